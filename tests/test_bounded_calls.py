@@ -45,7 +45,7 @@ def test_number_of_blocked_calls_is_limited() -> None:
     calls = BoundedCalls(0.0)
     for number in range(16):
         calls.begin(str(number), lambda: free.wait(30))
-    with pytest.raises(TimeoutError, match="16 others"):
+    with pytest.raises(TimeoutError, match="16 other calls"):
         calls.begin("one more", lambda: None)
     free.set()
 

@@ -343,7 +343,7 @@ NAMES: Mapping[str, str] = {
     "agent.queues.resize_bounds.Bound": "agent.queues.rules.resize_admission._Bound",
     "agent.queues.resize_bounds.checked_queues": "agent.moved.earlier.checked_queues",
     "agent.queues.resize_bounds.checks": "agent.queues.rules.resize_admission._checks",
-    "agent.queues.resize_bounds.room": "agent.queues.rules.resize_admission._room",
+    "agent.queues.resize_bounds.room": "agent.queues.rules.resize_admission._headroom",
     "agent.queues.simulation.Event": "agent.queues.scheduler.cycle.SimulatedEvent",
     "agent.queues.simulation.EventKind": "agent.queues.scheduler.cycle.EventKind",
     "agent.queues.simulation.Outcome": "agent.queues.scheduler.simulation.SimulationOutcome",
@@ -390,6 +390,7 @@ INSIDE: Mapping[str, Mapping[str, str]] = {
     "agent.queues.accounting.ledger.Reserved": {"plus": "agent.moved.earlier.reserved_plus"},
     "agent.queues.accounting.queue_status.StatusWatch": {"look": "update"},
     "agent.queues.rules.tree.ancestry": {"shares": "queues"},
+    "agent.queues.scheduler.solver.Solver": {"patience": "max_scenarios"},
 }
 
 # classes whose arguments are now keyword-only, but used to be positional

@@ -1,5 +1,5 @@
 # Generated from charts/pinfold by `make generate`.
-# Returns all CPUs to all containers after pinfold was deleted, and removes its state and reports. A pod is ready once its
+# Unpins all containers after pinfold was deleted, and removes its state and reports. A pod is ready once its
 # node is done. It changes nothing while a DaemonSet of agents exists.
 apiVersion: v1
 kind: ServiceAccount
@@ -8,7 +8,7 @@ metadata:
   namespace: kube-system
 ---
 # Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, and its
-# NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); any other token of the account writes nothing.
+# NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); writes with any other token are denied.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -91,8 +91,8 @@ spec:
     spec:
       serviceAccountName: pinfold-cleanup
       terminationGracePeriodSeconds: 1
-      hostNetwork: true # the kubelet's API on loopback, hotplug events, and a start before the network plugin
-      hostPID: true # the tasks in cgroups, the kubelet's flags, and other programs that pin
+      hostNetwork: true # to reach the kubelet on loopback, receive hotplug events, and start before the network plugin
+      hostPID: true # to see the tasks in cgroups, the kubelet's flags, and other programs that pin
       nodeSelector:
         kubernetes.io/os: linux
         pinfold/enabled: "true"

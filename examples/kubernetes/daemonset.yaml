@@ -50,15 +50,15 @@ spec:
         app.kubernetes.io/name: pinfold
       annotations:
         kubectl.kubernetes.io/default-container: pinfold
-        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold (docs/concepts/guarantees.md)
+        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold; see `pinfold docs guarantees`
         # A copy of the ConfigMap, so that a change starts a rollout. An agent that the rollout has not reached uses it
         # if it restarts while the ConfigMap is invalid.
         pinfold.dev/config: "" # filled in by kustomization.yaml
     spec:
       serviceAccountName: pinfold
       priorityClassName: "system-node-critical"
-      hostNetwork: true # the kubelet's API on loopback, hotplug events, and a start before the network plugin
-      hostPID: true # the tasks in cgroups, the kubelet's flags, and other programs that pin
+      hostNetwork: true # to reach the kubelet on loopback, receive hotplug events, and start before the network plugin
+      hostPID: true # to see the tasks in cgroups, the kubelet's flags, and other programs that pin
       nodeSelector:
         kubernetes.io/os: linux
         pinfold/enabled: "true"

@@ -1,5 +1,5 @@
 # Generated from charts/pinfold by `make generate`.
-# A patch for kustomization.yaml that adds the container of docs/guides/migration.md.
+# A patch for kustomization.yaml that adds the migration container; see `pinfold docs migration`.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: pinfold, namespace: kube-system}

@@ -1,6 +1,6 @@
 # Generated from charts/pinfold by `make generate`.
-# NodeResourceTopology as pinfold writes it, for clusters that do not have the definition yet. Where a scheduler plugin or node feature
-# discovery brings its own, use that one.
+# The NodeResourceTopology CRD, for clusters that do not have it yet. If a scheduler plugin or Node Feature Discovery
+# installs this CRD, use that one instead.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

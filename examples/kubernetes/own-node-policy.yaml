@@ -1,6 +1,6 @@
 # Generated from charts/pinfold by `make generate`.
 # Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, and its
-# NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); any other token of the account writes nothing.
+# NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); writes with any other token are denied.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

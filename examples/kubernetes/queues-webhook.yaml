@@ -1,5 +1,5 @@
 # Generated from charts/pinfold by `make generate`.
-# Calls the accountant for resizes that may grow a pod of KAI-Scheduler. Without Helm, queues-install.sh adds the caBundle.
+# Calls the accountant for resizes that may scale up a pod of KAI-Scheduler. Without Helm, queues-install.sh adds the caBundle.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata:
@@ -15,9 +15,9 @@ webhooks:
         scope: Namespaced
     clientConfig:
       service: {name: pinfold-queues, namespace: kube-system, path: /validate-resize, port: 443}
-    matchConditions: # pods of other schedulers need not come here at all
+    matchConditions: # skip the pods of other schedulers
       - {name: scheduled-by-kai, expression: "object.spec.schedulerName == 'kai-scheduler'"}
-      # Shrinks pass even if no replica answers. After an infeasible resize, a pod holds what was allocated, not its spec.
+      # Scale-downs are admitted even if no replica is available. After an infeasible resize, the allocated resources count.
       - name: may-grow
         expression: >-
           ['cpu', 'memory'].exists(r,
@@ -35,7 +35,7 @@ webhooks:
                   old.name == new.name &&
                   !quantity(new.?resources.?requests[?r].orValue('0')).isGreaterThan(
                     quantity(old.?allocatedResources[?r].orValue('0')))))))
-    failurePolicy: Fail # with Ignore, as in KAI-Scheduler, growth passes unchecked while no replica answers
+    failurePolicy: Fail # with Ignore, as in KAI-Scheduler, scale-ups are admitted unchecked while no replica is available
     matchPolicy: Equivalent
-    sideEffects: NoneOnDryRun # the ledger reserves, except in a dry run
+    sideEffects: NoneOnDryRun # the ledger reserves quota, except in a dry run
     timeoutSeconds: 5

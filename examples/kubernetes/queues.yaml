@@ -1,6 +1,7 @@
 # Generated from charts/pinfold by `make generate`.
-# The queue accountant: resize admission, fair share and reclaim (docs/concepts/accountant.md). Without Helm, queues-install.sh creates
-# its certificate and applies this file. Every synced replica is Ready; the Lease holder decides, and the others forward to it.
+# The queue accountant: resize admission, fair share and reclaim; see `pinfold docs accountant`. Without Helm,
+# queues-install.sh creates its certificate and applies this file. Every synced replica is Ready; the Lease holder decides,
+# and the others forward to it.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: pinfold-queues, namespace: kube-system}
@@ -69,7 +70,7 @@ rules:
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: {name: pinfold-queues-reader} # bind it to those who may see all queues and jobs
+metadata: {name: pinfold-queues-reader} # bind it to users who may read all queues and jobs
 rules:
   - {apiGroups: [queues.pinfold.dev], resources: [queues], verbs: [get]}
 ---

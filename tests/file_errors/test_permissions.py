@@ -66,4 +66,4 @@ def test_doctor_reports_a_directory_below_an_inaccessible_one(disk: FakeFilesyst
     Path("/data").chmod(0)
     (result,) = directories({"state.directory": Path("/data/state")})
     assert result.level is Severity.FAILURE
-    assert "/data cannot be written" in str(result)
+    assert "/data is not writable" in str(result)

@@ -163,7 +163,7 @@ def test_reports_a_socket_that_is_not_an_nri_runtime(runtime: FakeRuntime, recor
 def test_rejected_registration_reports_the_runtime_message(runtime: FakeRuntime, recorder: Recorder) -> None:
     runtime.accept()
     runtime.send(WireMessage(MuxConnection.PLUGIN_CALLS, 1, MessageKind.ANSWER, b"\x0a\x07\x08\x02\x12\x03no!"))
-    assert recorder.next() == ("disconnected", "the runtime refused: no! (code 2)")
+    assert recorder.next() == ("disconnected", "the runtime rejected the request: no! (code 2)")
 
 
 def test_unresponsive_runtime_times_out(runtime: FakeRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,5 +1,6 @@
 # Alert rules for Prometheus. Check with: promtool check rules docs/monitoring/alerts.yaml
-# They expect the target label `node` and the jobs pinfold and pinfold-queues, with or without a namespace (README.md).
+# They expect the target label `node` and the jobs pinfold and pinfold-queues, with or without a namespace.
+# See `pinfold docs monitoring`.
 groups:
   - name: pinfold
     rules:
@@ -28,22 +29,22 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} CPUs of {{ or $labels.node $labels.instance }} are in no set"
-          description: "This is a bug: please report it with the archive that `pinfold gather` makes."
+          summary: "{{ $value }} CPUs of {{ or $labels.node $labels.instance }} are not shared, reserved or allocated"
+          description: "This is a bug: please report it with the support bundle from `pinfold gather`."
       - alert: PinfoldMispinned
         expr: pinfold_mispinned_cgroups > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} cgroups of {{ or $labels.node $labels.instance }} differ from their allocation"
-          description: "A container may run where it should not. `pinfold status` names the first one and why it could not be written."
+          description: "A container may be running on the wrong CPUs. `pinfold status` shows the first such cgroup and why it could not be written."
       - alert: PinfoldNotApplied
         expr: pinfold_containers{enforcement="not_applied"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The kernel does not enforce the allocations of {{ $value }} containers on {{ or $labels.node $labels.instance }}"
-          description: "Their tasks have other CPUs, memory nodes or quotas, or were not found. `pinfold status` gives the reasons."
+          description: "Their tasks have the wrong CPUs, memory nodes or quotas, or were not found. `pinfold status` shows the reasons."
       - alert: PinfoldInterference
         # disturbed for most of the last 10 minutes, and still measured
         expr: avg_over_time(pinfold_interference_disturbed[10m]) > 0.5 and pinfold_interference_disturbed
@@ -51,7 +52,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The exclusive CPUs {{ $labels.cpus }} of {{ or $labels.node $labels.instance }} are disturbed"
-          description: "Other tasks, interrupts or the hypervisor take their time. On the node, `pinfold status` shows the pod, and `pinfold explain POD` names the cause and the remedy."
+          description: "Other tasks, interrupts or the hypervisor are using these CPUs. On the node, `pinfold status` shows the pod, and `pinfold explain POD` names the cause and the remedy."
       - alert: PinfoldNRIDisconnected
         expr: pinfold_nri_connected == 0 and pinfold_nri_enabled == 1
         for: 5m
@@ -65,7 +66,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} exclusive containers of {{ or $labels.node $labels.instance }} started before their cpuset was applied"
-          description: "They are pinned now, but may have counted the wrong CPUs. `pinfold status` names them; restart them."
+          description: "They are pinned now, but may have detected the wrong number of CPUs at startup. `pinfold status` names them; restart them."
       - alert: PinfoldStartsMissed
         expr: sum by (node, instance) (increase(pinfold_container_starts_total{outcome=~"unknown|late|failed"}[15m])) > 0
         labels: {severity: warning}
@@ -84,28 +85,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "exclusive CPUs of {{ or $labels.node $labels.instance }} are shared for {{ $value | humanizeDuration }} during changes"
-          description: "Writing cgroups takes long: look for a slow container runtime or a machine without free CPU time."
+          description: "Cgroup writes are slow. Check for a slow container runtime or a CPU-saturated node."
       - alert: PinfoldPodsRefused
         expr: pinfold_refused_pods > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} pods are refused on {{ or $labels.node $labels.instance }}"
-          description: "The status page and `pinfold explain POD` say why, who holds the NUMA node and what would fit."
+          summary: "{{ $value }} pods are rejected on {{ or $labels.node $labels.instance }}"
+          description: "The status page and `pinfold explain POD` show the reason, the pods that occupy each NUMA node, and what would fit."
       - alert: PinfoldPodsBelowGrant
         expr: pinfold_marked_pods{mark!="misaligned"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} pods of {{ or $labels.node $labels.instance }} are {{ $labels.mark }}"
-          description: "They run with less than they asked for or were granted; `pinfold status` says what they lack."
+          description: "They run with fewer exclusive resources than they requested or were allocated. `pinfold status` shows what they lack."
       - alert: PinfoldResizeWaits
         expr: pinfold_resizes{state=~"deferred|error"} > 0
         for: 30m
         labels: {severity: info}
         annotations:
-          summary: "{{ $value }} resizes on {{ or $labels.node $labels.instance }} are {{ $labels.state }}"
-          description: "`pinfold status` has the shortfall of each: resource, NUMA node, amount."
+          summary: "{{ $value }} resizes on {{ or $labels.node $labels.instance }} are in state {{ $labels.state }}"
+          description: "`pinfold status` shows the resource, NUMA node and amount that each resize lacks."
       - alert: PinfoldSourceSilent
         expr: pinfold_source_readable == 0
         for: 5m
@@ -124,15 +125,15 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "occupancy reports of {{ or $labels.node $labels.instance }} do not arrive"
-          description: "Schedulers and queue accounting work with an older picture of this node; the agent's log has the reason."
+          summary: "occupancy reports of {{ or $labels.node $labels.instance }} are not being delivered"
+          description: "Schedulers and queue accounting use stale data about this node. The agent's log has the reason."
       - alert: PinfoldClientsLimited
         expr: sum by (node, instance, client_group) (rate(pinfold_podresources_calls_total{code="RESOURCE_EXHAUSTED"}[5m])) > 1
         for: 15m
         labels: {severity: info}
         annotations:
           summary: "clients of group {{ $labels.client_group }} are rate-limited on {{ or $labels.node $labels.instance }}"
-          description: "Give a busy client a group of its own (podResources.clients) or raise qps and burst."
+          description: "Move the busy client to a separate socket (podResources.clients), or raise qps and burst."
       - alert: PinfoldNodeFull
         expr: sum by (node, instance) (pinfold_numa_cpus{state="free"}) == 0
         for: 30m
@@ -150,7 +151,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the queue accountant on {{ or $labels.node $labels.instance }} cannot be scraped"
-          description: "Check its pod and its log. If no replica is running, growth fails, or passes unchecked if the webhook's failurePolicy is Ignore."
+          description: "Check its pod and its log. If no replica is running, scale-up resizes fail, or pass unchecked if the webhook's failurePolicy is Ignore."
       - alert: PinfoldAccountantNoLeader
         expr: sum by (job) (pinfold_queue_answers) == 0
         for: 2m
@@ -185,4 +186,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "queue {{ $labels.queue }} exceeds its {{ $labels.bound }} of {{ $labels.resource }}"
-          description: "Shrink or delete pods of the queue, or raise the bound. `pinfold queues status` shows the amounts."
+          description: "Shrink or delete pods of the queue, or raise its limit or quota. `pinfold queues status` shows the amounts."

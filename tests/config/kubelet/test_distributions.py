@@ -101,7 +101,7 @@ def test_forced_takeover_warns(host):
 def test_plan_lists_flags_found_only_in_the_running_process(host):
     host.put("/var/lib/kubelet/config.yaml", document({"reservedSystemCPUs": "0"}))
     host.run("kubelet", "kubelet", "--config=/var/lib/kubelet/config.yaml", "--topology-manager-policy=restricted")
-    assert "its files and its unit, which count here: topologyManagerPolicy." in invoke(host, import_command, "--plan")
+    assert "the running kubelet differs in topologyManagerPolicy." in invoke(host, import_command, "--plan")
 
 
 def test_plan_rejects_a_root_directory_that_apply_would_not_find(host):
@@ -145,7 +145,7 @@ def test_host_kubelet_is_detected_although_another_directory_is_configured(host)
 def test_kubelet_in_another_pid_namespace_belongs_to_another_node(host):
     host.run("kubelet", "kubelet", "--root-dir=/other", *layouts.FLAGS, directory="/other", pids="700\t1")
     ((level, text),) = findings(host)
-    assert (level, text.startswith("unknown whether it pins")) == ("warning", True)
+    assert (level, text.startswith("cannot determine whether the kubelet pins")) == ("warning", True)
 
 
 def test_k3s_without_a_unit_has_unknown_settings(host):

@@ -300,7 +300,7 @@ def test_state_of_a_newer_version_is_never_overwritten(tmp_path: Path, name: str
     (tmp_path / name).write_bytes(newer)
     with StateStore(tmp_path) as store:
         for attempt in (lambda: store.load(NOW), lambda: store.save(small_state(1))):
-            with pytest.raises(NewerStateFileError, match=rf"{name}: written in schema {SCHEMA + 1}") as caught:
+            with pytest.raises(NewerStateFileError, match=rf"{name}: the file has schema {SCHEMA + 1}") as caught:
                 attempt()
             assert caught.value.state is None
     assert (tmp_path / name).read_bytes() == newer

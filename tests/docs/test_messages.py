@@ -1,40 +1,47 @@
-"""docs/guides/troubleshooting.md explains messages that the program really gives; docs/architecture.md names files that are there."""
+"""Checks that the messages which the guides explain, and the paths which docs/architecture.md names, exist."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 
+import pytest
+
 from tests.docs.pages import ROOT, literals, marked
 
-_FILLED = re.compile(r"\.\.\.|\bN\b|\"\.\.\.\"")  # what differs from time to time
-_OF_OTHERS = {  # words that reach our messages from outside: gRPC's status codes, errno names, HTTP, our own commands' names
-    "UNIMPLEMENTED", "FAILED_PRECONDITION", "RESOURCE_EXHAUSTED", "UNAVAILABLE", "UNKNOWN", "EACCES", "HTTP 401", "HTTP 403",
-}  # fmt: skip
+# Text that reaches pinfold's messages from elsewhere: a gRPC status code, an errno name and an HTTP status.
+_EXTERNAL = {"UNAVAILABLE", "EACCES", "HTTP 403"}
+# Messages that the agent assembles from a fixed part and a value, with their templates.
+_ASSEMBLED = {
+    "the kubelet runs with cpuManagerPolicy static": "the kubelet runs with X X",
+    **dict.fromkeys(("source-kubelet", "source-pods", "source-apiserver"), "source-X"),
+    **dict.fromkeys(("exceeds limit", "exceeds quota"), "growth X exceeds X"),
+}
 
 
-def fragments() -> Iterator[str]:
-    """The fixed parts of the messages in the tables' first columns."""
-    for line in (ROOT / "docs/guides/troubleshooting.md").read_text(encoding="utf-8").splitlines():
+def fragments(page: str) -> Iterator[str]:
+    """Yield the fixed parts of the messages in the first column of a guide's tables. `...` marks a variable part."""
+    for line in (ROOT / "docs/guides" / page).read_text(encoding="utf-8").splitlines():
         if line.startswith("| `"):
             for message in re.findall(r"`([^`]+)`", line.split(" | ")[0]):
-                yield from (part for part in _FILLED.split(message) if part.strip(' :,"'))
+                yield from filter(None, (part.strip(" :,") for part in message.split("...")))
 
 
-def test_the_messages_that_are_explained_are_given() -> None:
+@pytest.fixture(scope="module")
+def source_text() -> str:
+    """All string literals of the agent."""
     modules = [path for path in (ROOT / "agent").rglob("*.py") if not path.stem.endswith(("_pb2", "_pb2_grpc"))]
-    texts = [text for path in modules for text in literals(path)]
-    said = "\n".join(texts)
-    # of a message that is filled in at several places: a part of it
-    cut = (part.strip(" :,") for text in texts if "X" in text for part in text.split("X"))
-    parts = {part for part in cut if len(part) >= 7}
-    found = [part.strip(' :",') for part in fragments()]
-    unknown = [part for part in found if part not in _OF_OTHERS and part not in said]
-    assert len(found) > 30
-    assert [message for message in unknown if not any(part in message for part in parts)] == []
+    return "\n".join(text for path in modules for text in literals(path))
 
 
-def test_the_files_and_folders_that_the_architecture_names_are_there() -> None:
+@pytest.mark.parametrize(("page", "at_least"), [("troubleshooting.md", 30), ("queues.md", 5)])
+def test_explained_messages_exist_in_the_source(source_text: str, page: str, at_least: int) -> None:
+    found = list(fragments(page))
+    assert len(found) >= at_least
+    assert [part for part in found if part not in _EXTERNAL and _ASSEMBLED.get(part, part) not in source_text] == []
+
+
+def test_paths_named_in_the_architecture_page_exist() -> None:
     names = {text for text in marked(ROOT / "docs/architecture.md") if re.fullmatch(r"[\w/]+(\.py|/)", text)}
     assert len(names) > 30
     assert [each for each in names if not (ROOT / each).exists() and not (ROOT / "agent" / each).exists()] == []

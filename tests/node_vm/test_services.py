@@ -1,4 +1,4 @@
-"""`pinfold pin` with real systemd, Redis, Podman and Docker: docs/guides/standalone.md is run as written, and the kernel is checked."""
+"""Runs docs/guides/standalone.md with real systemd, Redis, Podman and Docker, and checks the result in the kernel."""
 
 from __future__ import annotations
 

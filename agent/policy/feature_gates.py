@@ -75,8 +75,8 @@ class FeatureGates:
     def of(cls, gates: Mapping[str, bool], *, kubelet_version: str = "1.36") -> FeatureGates:
         """Return the feature gates of a kubelet release, with overrides by Kubernetes name.
 
-        AllAlpha and AllBeta set every gate of that stage that is not set explicitly (component-base/featuregate). Gates that
-        pinfold does not use are ignored, because a kubelet config contains many.
+        AllAlpha and AllBeta set every gate of that stage that is not set explicitly (component-base/featuregate). Gates
+        that pinfold does not use are ignored, because a kubelet config contains many.
 
         Raises FeatureGateError if PodLevelResourceManagers is enabled without PodLevelResources (KEP-5526 needs KEP-2837).
         """

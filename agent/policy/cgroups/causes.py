@@ -80,7 +80,7 @@ class Activity:
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """Two snapshots, and what is known about the processes that ran between them."""
+    """Two snapshots of the machine, with the containers and cgroups of the processes that ran between them."""
 
     before: Activity
     after: Activity

@@ -201,7 +201,7 @@ def test_result_includes_merges_and_hint_of_each_container(scope: str, merges: l
     assert too_large.claims == exclusive_requests(pod, managers.gates)
     assert too_large.message.startswith("Resources cannot be allocated with Topology locality: cpu: requested ")
     assert [step.container for step in too_large.merges] == refused
-    assert too_large.rule.startswith("topologyManagerPolicy single-numa-node wants ")
+    assert too_large.rule.startswith("topologyManagerPolicy single-numa-node requires ")
 
 
 def test_pod_scope_aligns_total_memory_of_all_containers() -> None:
@@ -244,7 +244,10 @@ def test_memory_only_rejection_includes_amounts() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", topology_policy="single-numa-node", memory_gib=10)
     verdict = admit(managers, fresh(managers), named("p", guaranteed("1", "15Gi")))
     assert verdict.reason == "TopologyAffinityError"
-    assert f"memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} free" in verdict.message
+    assert (
+        f"memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} of {9 * GIB} allocatable bytes free"
+        in verdict.message
+    )
     assert verdict.hint
 
 
@@ -384,7 +387,10 @@ def test_pod_level_memory_rejection_includes_amounts_regardless_of_cpu_pool() ->
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", memory_gib=10, **scoped("pod", "single-numa-node"))
     pod = pod_level("2", guaranteed("2", name="main"), app(name="side"), memory="15Gi")
     verdict = admit(managers, fresh(managers), pod)
-    assert f": memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} free" in verdict.message
+    assert (
+        f": memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} of {9 * GIB} allocatable bytes free"
+        in verdict.message
+    )
 
 
 def test_pod_level_cpu_rejection_includes_amounts_regardless_of_memory_pool() -> None:

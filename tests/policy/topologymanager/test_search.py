@@ -98,7 +98,8 @@ ONLY_1 = CapacityHints(0b01, (), 1)
         ),
         pytest.param([MergeHints((Hint(0b111, False),)), MergeHints((Hint(0b1, False),))], None, 0b1, id="narrower if necessary"),
         pytest.param(
-            [MergeHints((), anywhere=True), MergeHints((Hint(0b110, False),), anywhere=True)], None, 0b110, id="any means all nodes"
+            [MergeHints((), anywhere=True), MergeHints((Hint(0b110, False),), anywhere=True)], None, 0b110,
+            id="any node means all nodes"
         ),
         pytest.param([MergeHints((Hint(0b110, True), Hint(0b1, True)))], 0b1, 0b1, id="the narrower of two that are preferred"),
         pytest.param(

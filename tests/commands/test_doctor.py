@@ -101,7 +101,7 @@ def test_other_cpu_pinning_programs_are_reported(tmp_path: Path) -> None:
     assert [line.split()[0] for line in lines] == ["failure", "warning", "warning"]
     assert "the kubelet's --cpu-manager-policy (process 7): the kubelet runs with cpuManagerPolicy static" in lines[0]
     assert "koordlet is running (process 8)" in lines[1]
-    assert "pinfold runs (process 9): it is a second pinfold" in lines[2]
+    assert "pinfold is running (process 9): it is a second pinfold" in lines[2]
     assert result.return_value == 1
 
 

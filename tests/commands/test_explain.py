@@ -63,7 +63,7 @@ def test_a_pod_that_fits_is_shown_with_its_cpus_and_the_rule(
     assert lines[0] == "pod default/pod-0  Guaranteed, admitted"
     assert lines[1].startswith("  main  CPUs ")
     assert "  rule: topologyManagerPolicy single-numa-node found a preferred NUMA alignment" in lines
-    assert any(line.startswith("    NUMA 0: ") and " free of " in line for line in lines)
+    assert any(line.startswith("    NUMA 0: ") and "14 of 14 assignable CPUs free" in line for line in lines)
 
 
 def test_pods_in_one_file_are_admitted_in_order(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

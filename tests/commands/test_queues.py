@@ -42,7 +42,7 @@ def test_status_shows_the_tree_with_bars() -> None:
 def test_status_explains_a_fair_share() -> None:
     result = run("status", str(EXAMPLE), "--queue", "vision")
     assert "queue research, gpu: fair share 8 GPUs of 8 GPUs in the cluster = quota 8 GPUs + " in result.output
-    assert "queue vision, gpu: fair share 3.5 GPUs of 8 GPUs that research divides = quota 3.5 GPUs + " in result.output
+    assert "queue vision, gpu: fair share 3.5 GPUs of 8 GPUs in research = quota 3.5 GPUs + " in result.output
     with pytest.raises(AgentError, match="nobody"):
         raise run("status", str(EXAMPLE), "--queue", "nobody").exception or AssertionError
 

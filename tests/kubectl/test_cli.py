@@ -86,7 +86,7 @@ def test_nodes_table(user: User) -> None:
             "pods -A -l tier=front --no-headers",
             (
                 "team web n1 Shared <none> <none> <none> QoS class BestEffort: container app has no cpu or memory limit; "
-                "give it cpu and memory limits with equal requests"
+                "set cpu and memory limits, and requests equal to them"
             ),
         ),
         ("pods -A --status pinned -o name", "pod/db"),

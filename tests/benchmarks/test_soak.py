@@ -165,7 +165,7 @@ def test_invariant_violations_are_detected() -> None:
 
     assert laws(CPUState(CPUSet.parse("0-7"))) == []
     (gone,) = laws(cpus("0,3-7", a={"app": "1-2"}))
-    assert gone == "pod a holds something and is not here"
+    assert gone == "pod a has an allocation but no record"
     assert "CPUs 2 of pod b have two owners" in "; ".join(laws(cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})))
     assert "CPUs 1 are exclusive and shared" in "; ".join(laws(cpus("0-1,3-7", a={"app": "1-2"})))
     assert "CPUs 7 belong to no pool and no pod" in "; ".join(laws(CPUState(CPUSet.parse("0-6"))))
@@ -183,7 +183,7 @@ def test_invariant_violations_are_detected() -> None:
                     trend("memory", "MiB", [(1.0, 1.0), (9.0, 5.0), (10.0, 5.0), (11.0, 5.0)], 1, warm_up=8, room=3)
                 ]
             },
-            "memory rises by 4.0 MiB while it warms up, more than 3",
+            "memory rises by 4.0 MiB during the warm-up, more than 3",
         ),
         ({"idle": {"agent": Cost(60, 0.1, 35.0, 0, {})}}, "agent wakes up 35/s when idle"),
         ({"idle": {"agent": Cost(60, 3.0, 1.0, 0, {})}}, "agent uses 3.00 % when idle"),

@@ -76,7 +76,7 @@ def test_row_shows_its_reference_and_whether_its_target_is_met() -> None:
         "p50": "2 ms",
         "p99": "3 ms",
         "min": "1 ms",
-        "beside it, same run": "plain: 4 ms (4x)",
+        "reference, same run": "plain: 4 ms (4x)",
         "Go, as recorded": "a program in Go: 500 µs (0.50x)",
         "target": "p50 < 1 ms",
         "": "missed, 2.0x the target",

@@ -38,7 +38,7 @@ _GRACE_PERIOD = "io.kubernetes.pod.terminationGracePeriod"  # the kubelet's anno
 _DEFAULT_GRACE_SECONDS = 30
 MAX_ANSWER = 16 << 20  # bytes; the same limit as the kubelet's client
 Request = TypeVar("Request")
-Response = TypeVar("Answer")
+Response = TypeVar("Response")
 _ALIVE = (cri.CONTAINER_CREATED, cri.CONTAINER_RUNNING)
 
 

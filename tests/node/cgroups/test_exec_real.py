@@ -272,7 +272,7 @@ def test_without_an_agent_nothing_runs(node: Node) -> None:
     node.stop()
     ran = node.run("echo", "ran")
     assert (ran.returncode, ran.stdout) == (3, "")
-    assert "no agent answers" in ran.stderr
+    assert "no agent is listening" in ran.stderr
 
 
 def test_the_command_outlives_the_agent(node: Node) -> None:

@@ -124,7 +124,7 @@ def test_cpuset_error_reports_the_cpus_of_the_parent(subtree: tuple[Hierarchy, P
     first, second, *_ = need_cpus(2, hierarchy)
     hierarchy.create(parent / "a" / "b")
     hierarchy.write(parent / "a", Settings(cpus=CPUSet.of([first])))
-    with pytest.raises(OutsideParentError, match=f"the parent cgroup has '{first}' only") as caught:
+    with pytest.raises(OutsideParentError, match=f"the parent cgroup has only '{first}'") as caught:
         hierarchy.write(parent / "a" / "b", Settings(cpus=CPUSet.of([first, second])))
     assert caught.value.errno == errno.EACCES
 

@@ -210,9 +210,7 @@ def reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResu
     cores = (CPUSet(mask) for mask in topology.core_masks.values())
     halves = union(core for core in cores if core & reserved) - reserved
     if halves:
-        text = (
-            f"CPUs {reserved} are reserved, but their SMT siblings {halves} are not: system tasks slow down pods there"
-        )
+        text = f"the reserved set {reserved} splits a core: system tasks slow down pods on its SMT siblings ({halves})"
         yield CheckResult("reserved", Severity.WARNING, text, f"reserve whole cores: {reserved | halves}")
     if reserved and not halves:
         yield CheckResult("reserved", Severity.OK, f"CPUs {reserved}")

@@ -306,7 +306,9 @@ class Server:
         try:
             context = client_context(access.ca_file, access.ca_data)
         except ssl.SSLError as error:
-            raise AccessError(f"{self._display_url('')}: cannot load the CA certificate: {error.reason}") from error
+            raise AccessError(
+                f"{self._display_url('')}: cannot load the CA certificate: {error.reason or error}"
+            ) from error
         if not access.verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

@@ -149,7 +149,7 @@ def test_restricted_parent_cpuset_fails_readiness_and_is_extended_after_hotplug(
     parent = node.kernel.root / "pinfold"
     node.kernel.write(parent / "cpuset.cpus", "0-5")
     node.call("look")
-    assert "0-5 only" in node.health.ready()["enforcement"].reason
+    assert "limits its containers to CPUs 0-5" in node.health.ready()["enforcement"].reason
     node.hotplug(7)
     assert (node.kernel.read(parent / "cpuset.cpus.effective"), node.health.problems()) == ("0-7", ())
 

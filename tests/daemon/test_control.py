@@ -94,5 +94,5 @@ def test_repair_without_state_reports_it_and_creates_nothing(tmp_path: Path, opt
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
     assert f"{directory}: no state to repair" in done.stderr
-    assert "the agent writes it at its first start" in done.stderr
+    assert "the agent creates the state on its first start" in done.stderr
     assert not directory.exists()

@@ -119,7 +119,7 @@ def test_cpus_align_with_device_reported_after_the_pod(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
         node.pods["a"] = pod_with_device("a")
         waiting = node.until("a", lambda pod: bool(pod["unplaced"]))
-        assert "waits for the kubelet to tell its devices: example.com/gpu" in waiting["unplaced"]
+        assert "waiting for the kubelet to report the pod's devices: example.com/gpu" in waiting["unplaced"]
         assert not placed(waiting)
         node.resources.pods = [holding("a", device(GPU, "gpu-1", numa=1))]
         pod = node.until("a", placed)
@@ -156,7 +156,7 @@ def test_pod_is_unplaced_when_its_devices_numa_node_has_no_free_cpus(tmp_path: P
         wait_until(lambda: ("Unplaced", "a") in node.events)
         assert node.agent is not None
         explained = node.agent.control.call("explain", {"pod": "a"})["pods"][0]["text"]
-        assert "example.com/gpu and cpu have none in common" in explained
+        assert "example.com/gpu and cpu have no preferred hint in common" in explained
         node.pods["big"] = {**node.pods["big"], "status": {"phase": "Succeeded"}}
         assert cpus(node.until("a", placed)) <= NODES[where]
 
@@ -168,7 +168,7 @@ def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> 
         far = next(index for index, there in enumerate(NODES) if not before <= there)
         node.resources.pods = [holding("a", device(GPU, f"gpu-{far}", numa=far))]
         pod = node.until("a", lambda pod: bool(pod["misaligned"]))
-        assert pod["misaligned"] == f"container main: 1 of {GPU} on NUMA node {far}, its CPUs on {1 - far}"
+        assert pod["misaligned"] == f"container main: 1 {GPU} on NUMA node {far}, but its CPUs on NUMA node {1 - far}"
         assert cpus(pod) == before
         wait_until(lambda: node.events == [("DevicesElsewhere", "a")], lambda: node.events)
         assert node.metric("pinfold_marked_pods", mark="misaligned") == 1

@@ -138,7 +138,7 @@ def test_exec_runs_on_allocated_cpus_and_returns_exit_code(agent: Agent) -> None
         [*command[:-3], "nobody", "main", "--", "true"], capture_output=True, text=True, check=False
     )
     assert refused.returncode == 2
-    assert "no pod default/nobody is here" in refused.stderr
+    assert "pod default/nobody not found on this node" in refused.stderr
 
 
 def test_lost_state_is_rebuilt_from_running_containers_before_admission(agent: Agent) -> None:
@@ -177,7 +177,9 @@ def test_a_parent_cgroup_with_fewer_cpus_than_the_machine_is_a_warning(tmp_path:
         section = {"backend": "cgroup", "parent": f"{outer}/inner", "periodSeconds": 0.1}
         with running(tmp_path, node={"root": "/"}, enforcement=section) as agent:
             status = agent.until(lambda status: not status["ready"])
-            assert any(f"CPUs {next(iter(cpus))} only" in problem for problem in status["problems"])
+            assert any(
+                f"limits its containers to CPUs {next(iter(cpus))}," in problem for problem in status["problems"]
+            )
             hierarchy.write(outer, Settings(cpus=cpus))
             hierarchy.inherit(outer / "inner")
             agent.until(lambda status: status["ready"])

@@ -229,6 +229,6 @@ def test_rejects_eviction_config_when_no_pod_could_be_evicted() -> None:
 def test_without_an_api_server_the_agent_does_not_start() -> None:
     flags = {"enforcement.eviction": {}, "enforcement.backend": "none", "sources.kubelet.url": "http://127.0.0.1:1"}
     config = load(None, flags).config
-    assert [str(fault) for fault in config_errors(config) if "API server" in str(fault)] == [
+    assert [str(fault) for fault in config_errors(config) if "sources.apiserver" in str(fault)] == [
         "sources.apiserver: neither url nor KUBERNETES_SERVICE_HOST is set"
     ]

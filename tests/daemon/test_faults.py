@@ -89,7 +89,7 @@ def test_deleted_state_directory_is_reported_and_reused_once_recreated(tmp_path:
         status = agent.until(lambda status: not status["ready"])
         assert status["pods"] == before["pods"]
         assert str(agent.state) in status["problems"][0]
-        assert "create the state directory again" in status["problems"][0]
+        assert "recreate the state directory" in status["problems"][0]
         agent.state.mkdir(mode=0o700)
         agent.until(lambda status: status["ready"] and len(status["pods"]) == 2)
         agent.kill()

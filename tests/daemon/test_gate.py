@@ -321,9 +321,9 @@ def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> Non
 def test_a_missing_connection_is_a_problem_that_is_logged_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     assert node.gate.problem == ""
     node.runtime.close()
-    wait_until(lambda: "no runtime listens there" in node.gate.problem)
+    wait_until(lambda: "connection refused" in node.gate.problem)
     wait_until(lambda: caplog.text.count("NRI is not connected") == 2)
-    node.gate.disconnected(NRIError(f"{node.runtime.path}: no runtime listens there"))
+    node.gate.disconnected(NRIError(f"{node.runtime.path}: connection refused"))
     assert caplog.text.count("NRI is not connected") == 2, "the end of the connection, and why there is no new one"
 
 

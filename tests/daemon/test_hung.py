@@ -123,7 +123,7 @@ def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Pa
             with pytest.raises(StateWriteError, match="timed out") as raised:
                 state_manager.apply_rules(state_manager.rules)
         assert len(raised.traceback) < 5, "what is raised again and again keeps no frame of before"
-    with pytest.raises(Exception, match="held by another pinfold"), started(tmp_path):
+    with pytest.raises(Exception, match="locked by another pinfold"), started(tmp_path):
         pass
     assert calls.late == 1
 
@@ -181,7 +181,9 @@ def test_hung_cgroup_write_blocks_no_other_and_is_corrected_on_completion(tmp_pa
         start("second", "c", "2")
         daemon.inbox.notify()
         assert wait_until(lambda: cpus("second", "c") == own("second"))
-        assert wait_until(lambda: "not answered yet" in daemon.health_checks.ready()["enforcement"].reason)
+        assert wait_until(
+            lambda: "timed out waiting for the kernel" in daemon.health_checks.ready()["enforcement"].reason
+        )
         disk.open.set()  # the first write comes now, and says what was right before the second pod
         assert wait_until(lambda: cpus("shared", "a") == str(state_manager.state.grants.cpu.default))
         assert wait_until(daemon.health_checks.is_ready)

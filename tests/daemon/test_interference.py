@@ -67,7 +67,7 @@ def test_reports_lost_time_foreign_usage_and_steal_time(node):
     assert totals == pytest.approx([2.5, 5.6, 0.4])
     assert found[f"disturbed{LABELS}"] == found['owners{state="disturbed"}'] == 1
     assert "  lost 25%\n" in text(node)
-    assert "default/db disturbed: `pinfold explain default/db` names the cause" in text(node)
+    assert "default/db disturbed: `pinfold explain default/db` shows the cause" in text(node)
     assert ["25%", "28%", "2%"] in [line.split()[-3:] for line in text(node, wide=True).splitlines()]
 
 

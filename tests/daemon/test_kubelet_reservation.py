@@ -29,7 +29,7 @@ def test_counts_whole_cpus_reserved_by_kubelet(settings, expected):
 @pytest.mark.parametrize(
     ("settings", "warning"),
     [
-        ({"kubeReserved": {"cpu": "1"}}, "the kubelet reserves 1 CPUs, and pinfold reserves 2 (0-1)"),
+        ({"kubeReserved": {"cpu": "1"}}, "the kubelet reserves 1 CPU, and pinfold reserves 2 (0-1)"),
         ({"reservedSystemCPUs": "0-1"}, ""),
         (
             {"reservedSystemCPUs": "0-3"},

@@ -69,7 +69,7 @@ def place(tmp_path: Path) -> AgentDirectory:
 def test_valid_configuration_passes_and_creates_nothing(place: AgentDirectory) -> None:
     done = place.call("config", "check")
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.startswith("the agent starts with this configuration\n")
+    assert done.stdout.startswith("the configuration is valid\n")
     assert place.there() == set()
 
 
@@ -271,7 +271,7 @@ def test_unresponsive_systemd_is_probed_once_and_warnings_are_logged_once(
         assert agent.stop() == 0
         log = agent.log()
     assert silent.manager.connections == 1
-    for said in ("did you mean PodLevelResourceManagers", "cgroups are written directly", "no answer within 5 s"):
+    for said in ("did you mean PodLevelResourceManagers", "cgroups are written directly", "timed out after 5 s"):
         assert log.count(said) == 1, log
 
 
@@ -334,7 +334,7 @@ def test_runtime_without_nri_warns_with_the_setting_to_enable_it(place: AgentDir
     place.values["enforcement"] = {"backend": "cgroup", "nri": {"socket": str(place.directory / "nri.sock")}}
     checked = place.call("config", "check")
     assert "warning: enforcement.nri: " in checked.stderr
-    assert "there is no such socket" in checked.stderr
+    assert "socket not found" in checked.stderr
     assert "enable_nri" in checked.stderr
     found = [line for line in place.call("doctor").stdout.splitlines() if " nri " in line]
     assert [line.split()[0] for line in found] == ["warning"]

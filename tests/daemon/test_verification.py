@@ -155,7 +155,7 @@ def test_container_without_cgroup_is_shown_as_not_applied_in_every_view(node, ca
     assert status["ready"]
     assert "no cgroup of its pod was found" in status["pods"][0]["notApplied"]
     assert "exclusive  0     not applied" in click.unstyle("\n".join(render(status)))
-    assert "Allocations that the kernel does not enforce" in render_body(PageContent(status, None, {}, {}))
+    assert "Allocations not applied" in render_body(PageContent(status, None, {}, {}))
     assert [each.level for each in containers(status)] == [Severity.FAILURE]
     assert caplog.text.count("allocation checked") == 1
     message = pod_message(

@@ -121,7 +121,7 @@ def test_timeout_error_reports_elapsed_timeout(tmp_path: Path) -> None:
     with served(hangs) as part:
         server = Server(Access(part.url, timeout_seconds=0.2))
         with pytest.raises(AccessError, match=r"timed out after 0.2 s"):
-            list(server.lines("/", {}, limit=9, quiet_seconds=300.0, agreed=lambda: None))
+            list(server.lines("/", {}, limit=9, quiet_seconds=300.0, on_open=lambda: None))
         done.set()
 
 

@@ -64,7 +64,7 @@ def test_paths_are_relative_to_kubeconfig(tmp_path: Path) -> None:
             {"server": "https://x"},
             {"exec": {"command": "aws", "apiVersion": f"{API}alpha1"}},
             {},
-            "alpha1 cannot be used",
+            "alpha1 is not supported",
         ),
         (
             {"server": "https://x"},
@@ -117,7 +117,7 @@ def test_rejects_malformed_kubeconfig(tmp_path: Path, content: bytes) -> None:
 
 
 def test_invalid_ca_certificate_fails_on_first_use() -> None:
-    with pytest.raises(AccessError, match="certificate authority"):
+    with pytest.raises(AccessError, match="cannot load the CA certificate: (?!None)"):
         Server(Access("https://127.0.0.1:1", ca_data="not a certificate")).get("/", limit=1)
 
 

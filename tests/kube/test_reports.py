@@ -399,7 +399,7 @@ def count_iterations(running: Running, monkeypatch: pytest.MonkeyPatch) -> Itera
         next(turns)
         return quiet(seen)
 
-    monkeypatch.setattr(running.writer, "_quiet", counted)
+    monkeypatch.setattr(running.writer, "_seconds_until_due", counted)
     return turns
 
 

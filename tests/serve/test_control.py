@@ -128,7 +128,7 @@ def test_one_connection_serves_multiple_requests(path: Path) -> None:
         (b'{"method": "echo", "params": []}\n', "params is not an object"),
         (b'{"method": "what"}\n', "unknown method 'what'"),
         (b'{"method": "echo"}', "is truncated or exceeds"),
-        (b"x" * (MAX_REQUEST_BYTES + 2), f"within {MAX_REQUEST_BYTES} bytes"),
+        (b"x" * (MAX_REQUEST_BYTES + 2), f"exceeds {MAX_REQUEST_BYTES} bytes"),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else None,
 )

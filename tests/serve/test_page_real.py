@@ -53,9 +53,7 @@ def test_every_cpu_shows_its_owner_without_console_errors(agent: Agent, browser:
     assert set(owners) == set(range(32))
     assert {cpu for cpu, owner in owners.items() if owner == "default/db: exclusive, container main"} == set(held)
     assert owners[0] == "reserved for the system"
-    assert {owner for cpu, owner in owners.items() if cpu not in held and cpu} == {
-        "shared by all containers without CPUs of their own"
-    }
+    assert {owner for cpu, owner in owners.items() if cpu not in held and cpu} == {"shared pool"}
     assert browser.complaints() == []
 
 
@@ -80,13 +78,13 @@ def test_the_page_follows_changes_and_outlives_a_restart_of_the_agent(agent: Age
     agent.manifest("late", pod_text("late", "2"))
     browser.until(f"{_TEXT}.includes('default/late')")
     agent.manifest("huge", pod_text("huge", "200"))
-    text = browser.until(_TEXT, lambda text: "Refused pods (1)" in text)
+    text = browser.until(_TEXT, lambda text: "Rejected pods (1)" in text)
     assert "default/huge" in text
-    assert "Asks for 200 exclusive CPUs; free now: NUMA 0:" in text
+    assert "Requests 200 exclusive CPUs; free now: NUMA 0:" in text
     assert browser.complaints() == []
 
     agent.kill()
-    browser.until("return document.getElementById('link').textContent", lambda text: "no answer" in text)
+    browser.until("return document.getElementById('link').textContent", lambda text: "agent unreachable" in text)
     agent.remove("late")
     agent.start()
     agent.until(lambda status: not status["pods"])
@@ -102,7 +100,7 @@ def test_rejected_pod_links_to_its_explanation(agent: Agent, browser: Browser) -
     agent.until(lambda status: len(status["refused"]) == 1)
     browser.open(address(agent))
     browser.run("document.querySelector('.refusal a').click()")
-    text = browser.until(_TEXT, lambda text: "Why: default/b" in text)
+    text = browser.until(_TEXT, lambda text: "Admission of default/b" in text)
     assert "would fit without any one of: default/a" in text
     assert "NUMA 1: " in text
     assert browser.complaints() == []

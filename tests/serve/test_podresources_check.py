@@ -51,7 +51,7 @@ VIEW = PodResourcesView(
     allocatable_memory=(MemoryBlock("hugepages-2Mi", 512 << 20, 2),),
 )
 TEXT = """\
-{path}: answers
+{path}: connected
 ALLOCATABLE    AMOUNT  NUMA
 CPUs           2-7     -
 hugepages-2Mi  512Mi   1
@@ -226,7 +226,7 @@ def test_permission_error_reports_socket_owner() -> None:
         owner = f"owner {pwd.getpwuid(os.geteuid()).pw_name}, group {grp.getgrgid(path.stat().st_gid).gr_name}"
         with as_nobody():
             refusal = refused(path)
-    assert str(refusal) == f"{path}: not permitted ({owner}, mode 0000)"
+    assert str(refusal) == f"{path}: permission denied ({owner}, mode 0000)"
     assert "join the group that owns the socket" in refusal.hint
 
 

@@ -87,7 +87,7 @@ def test_pod_without_uid_prevents_removal_of_known_pods() -> None:
 def test_oversized_response_is_not_read_fully(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kubelet_source, "MAX_BYTES", 10_000)
     with polled(lists(pod("a")), lambda to: to.raw(b" " * 20_000)) as (source, _):
-        wait_until(lambda: "more than 10000 bytes" in source.view().fault)
+        wait_until(lambda: "response exceeds 10000 bytes" in source.view().fault)
 
 
 def test_slow_kubelet_times_out_and_is_retried() -> None:
@@ -129,7 +129,7 @@ def test_pods_of_another_node_are_reported_and_terminate_none() -> None:
     other = pod("x")
     other["spec"]["nodeName"] = "n2"
     with polled(lists(pod("a")), lists(other)) as (source, _):
-        wait_until(lambda: "lists pods of node n2, before of n1" in source.view().fault, source.view)
+        wait_until(lambda: "lists pods of node n2, but previously of node n1" in source.view().fault, source.view)
         assert names(source) == ["a"]
 
 

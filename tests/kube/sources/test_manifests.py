@@ -120,7 +120,7 @@ def test_duplicate_pod_name_in_two_files_is_reported(source: ManifestDirectory) 
     (source.path / "b.yaml").write_text(pod_text("a"))
     (problem,) = source.list().problems
     assert "b.yaml:" in problem
-    assert "pod default/a is in a.yaml too" in problem
+    assert "pod default/a is also defined in a.yaml" in problem
 
 
 def test_a_directory_that_cannot_be_listed_keeps_its_pods(source: ManifestDirectory, tmp_path: Path) -> None:

@@ -323,7 +323,7 @@ def test_idle_kubelet_is_healthy_while_stream_is_open(tmp_path: Path) -> None:
         assert feed.view().wanted is before.wanted
         kubelet.watches.append(tells(then=CUT, text="gone"))
         kubelet.cut()
-        until_fault(feed, "has ended")
+        until_fault(feed, "the kubelet closed the pod watch")
         lost = feed.view()
         assert before.heard + 0.1 < lost.heard  # its age counts from the end of the stream, not from the last event
         until_fault(feed, "gone")

@@ -117,7 +117,7 @@ def test_rejects_malformed_kubeconfig(tmp_path: Path, content: bytes) -> None:
 
 
 def test_invalid_ca_certificate_fails_on_first_use() -> None:
-    with pytest.raises(AccessError, match="cannot load the CA certificate: (?!None)"):
+    with pytest.raises(AccessError, match=r"cannot load the CA certificate: (?!None)"):
         Server(Access("https://127.0.0.1:1", ca_data="not a certificate")).get("/", limit=1)
 
 

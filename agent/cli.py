@@ -140,11 +140,11 @@ def run_command(command: click.Command, program: str, args: list[str] | None) ->
 
 def _print_error(error: AgentError) -> None:
     from agent.formats.safe_text import visible
-    from agent.log import ERROR_PREFIX, goes_to_journal
+    from agent.log import ERROR_PREFIX, is_journal_stream
 
     text = f"pinfold: error: {error}" + (f"\n         hint:  {error.hint}" if error.hint else "")
     lines = visible(text, lines=True)  # escape control characters in untrusted names
-    prefix = ERROR_PREFIX if goes_to_journal(sys.stderr) else ""
+    prefix = ERROR_PREFIX if is_journal_stream(sys.stderr) else ""
     for line in lines.splitlines():
         click.echo(prefix + line, err=True)
 

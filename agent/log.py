@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from typing import TextIO
 
 from agent.formats.safe_text import visible
-from agent.formats.table import Tone, toned
+from agent.formats.table import Tone, colorize
 
 ERROR_PREFIX = "<3>"  # sd-daemon(3): the priority of a line, for the journal
 _DROPPED = "log lines dropped: their reader had stopped"
@@ -57,7 +57,7 @@ class PlainFormatter(logging.Formatter):
             text = f"{text}\n{self.formatException(record.exc_info)}"
         if not self._journal:
             tone = _TONES.get(record.levelno, Tone.PLAIN) if self._coloured else Tone.PLAIN
-            level = toned(f"{record.levelname.lower():7}", tone)
+            level = colorize(f"{record.levelname.lower():7}", tone)
             return f"{datetime.now(UTC).astimezone():%H:%M:%S} {level} {text}"
         prefix = f"<{_PRIORITIES.get(record.levelno, 6)}>"
         return "\n".join(prefix + line for line in text.splitlines())
@@ -78,7 +78,7 @@ class JSONFormatter(logging.Formatter):
         return json.dumps(line)
 
 
-def goes_to_journal(stream: TextIO) -> bool:
+def is_journal_stream(stream: TextIO) -> bool:
     """Return whether the stream is connected to the journal.
 
     JOURNAL_STREAM identifies that stream by device and inode (systemd.exec(5)). The variable alone is not enough,
@@ -180,7 +180,7 @@ class NonBlockingHandler(logging.Handler):
 def set_up(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
     """Log to `stream`, in the format that suits it: journal, terminal or JSON."""
     handler = NonBlockingHandler(stream.fileno())
-    if goes_to_journal(stream):
+    if is_journal_stream(stream):
         handler.setFormatter(PlainFormatter(journal=True))
     elif stream.isatty():
         handler.setFormatter(PlainFormatter(journal=False))

@@ -12,7 +12,7 @@ def own_pod(environment: Mapping[str, str] = os.environ) -> tuple[str, str] | No
     return (environment.get("PINFOLD_NAMESPACE", ""), name) if name else None
 
 
-def advice(*, on_host: str, in_pod: str) -> str:
+def hint_for_deployment(*, on_host: str, in_pod: str) -> str:
     """Return `in_pod` if this process runs in one of the chart's pods, and `on_host` otherwise."""
     return on_host if own_pod() is None else in_pod
 

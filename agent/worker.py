@@ -106,7 +106,7 @@ class Follower:
         self._due = threading.Event()
         self.worker = Worker(name, self._run, self._interrupt)
 
-    def answered(self) -> None:
+    def record_response(self) -> None:
         """Record a good response from the server; `work` calls this."""
         self._healthy_since = min(self._healthy_since, time.monotonic())
 

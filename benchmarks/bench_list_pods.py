@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from agent.accountant.client import QueueClient, QueueQuestionError, QueueServerError, ServerAddress
+from agent.accountant.client import QueueClient, QueueRequestError, QueueServerError, ServerAddress
 from agent.accountant.kind_watch import KINDS, POD
 from benchmarks.bench_queue_server import NODES, cluster
 from benchmarks.figure import Figure, Scale
@@ -157,6 +157,6 @@ def is_synced(client: QueueClient) -> bool:
     """Return whether the accountant has finished its initial list of every kind."""
     try:
         client.get("/v1/queues")
-    except (QueueServerError, QueueQuestionError):
+    except (QueueServerError, QueueRequestError):
         return False
     return True

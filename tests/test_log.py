@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.log import PlainFormatter, goes_to_journal
+from agent.log import PlainFormatter, is_journal_stream
 
 REFUSED = [sys.executable, "-m", "agent", "config", "show", "--set", "cpuManagerPolicie=static"]
 
@@ -48,7 +48,7 @@ def test_error_has_error_priority_in_the_journal(tmp_path: Path, journal: str | 
 
 def test_stream_without_a_descriptor_is_not_the_journal() -> None:
 
-    assert not goes_to_journal(io.StringIO())
+    assert not is_journal_stream(io.StringIO())
 
 
 LOG = "import logging; from agent.log import say, set_up; set_up(); say(logging.getLogger(), {}, 'event', cpus='1-2')"

@@ -66,7 +66,7 @@ def test_backoff_increases_with_failures_and_resets_after_a_healthy_period(monke
 
     def work() -> float:
         if len(failures) == 3:
-            feed.heard()
+            feed.record_contact()
             time.sleep(0.1)  # healthy for a while before it fails
         raise AgentError("gone")
 
@@ -86,7 +86,7 @@ def test_unexpected_exception_is_reported_as_a_source_error_and_retried(
     def work() -> float:
         if not well.is_set():
             raise KeyError("metadata")
-        feed.heard()
+        feed.record_contact()
         return 60.0
 
     feed = Feed("some", work, lambda: None)

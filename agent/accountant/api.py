@@ -13,7 +13,14 @@ from http import HTTPStatus
 
 from agent.accountant.forwarding import WAIT_SECONDS, Forward
 from agent.accountant.metrics import REFUSED, REPORTS
-from agent.accountant.questions import Answer, BusyError, NotInSyncError, QueueQuestions, StandbyError, UnknownNameError
+from agent.accountant.questions import (
+    BusyError,
+    NotInSyncError,
+    QueryResult,
+    QueueQueries,
+    StandbyError,
+    UnknownNameError,
+)
 from agent.accountant.service import AccountantService
 from agent.errors import AgentError
 from agent.formats.fields import Field, FieldError
@@ -28,7 +35,7 @@ from agent.queues.accounting.what_if import (
     parse_question,
 )
 from agent.queues.output.page import HEADERS, render_page
-from agent.serve.routes import LoopPosting, PooledRoute, Posting, Request, Response, Route
+from agent.serve.routes import AsyncPostRoute, PooledRoute, PostRoute, Request, Response, Route
 from agent.serve.series import Counters
 
 JSON = "application/json"
@@ -50,7 +57,7 @@ class QueueAPI:
     """
 
     def __init__(
-        self, questions: QueueQuestions, service: AccountantService, counters: Counters, forward: Forward | None = None
+        self, questions: QueueQueries, service: AccountantService, counters: Counters, forward: Forward | None = None
     ) -> None:
         self._questions = questions
         self._service = service
@@ -77,12 +84,12 @@ class QueueAPI:
         }
         return {path: PooledRoute(self._on_leader(route), self.reads) for path, route in routes.items()}
 
-    def questions(self) -> Mapping[str, Posting]:
+    def query_routes(self) -> Mapping[str, PostRoute]:
         """Return the read-only POST routes, which take a query in the request body."""
 
-        def posting(run_query: Callable[[object], Answer], threads: Executor | None = None) -> Posting:
+        def posting(run_query: Callable[[object], QueryResult], threads: Executor | None = None) -> PostRoute:
             route = self._on_leader(_query_route(lambda request: run_query(parse_question(request.body))))
-            return Posting(route, MAX_QUESTION_BYTES, threads)
+            return PostRoute(route, MAX_QUESTION_BYTES, threads)
 
         queries = self._questions
         return {
@@ -91,11 +98,11 @@ class QueueAPI:
             "/v1/simulate": posting(queries.simulate),
         }
 
-    def intake(self) -> Mapping[str, Posting | LoopPosting]:
+    def write_routes(self) -> Mapping[str, PostRoute | AsyncPostRoute]:
         """Return the POST routes that change state: node reports and node release. They require an authorized client."""
         return {
-            "/v1/reports": LoopPosting(self._handle_report, MAX_REPORT_BYTES),
-            "/v1/release": Posting(self._on_leader(self._release), MAX_RELEASE_BYTES),
+            "/v1/reports": AsyncPostRoute(self._handle_report, MAX_REPORT_BYTES),
+            "/v1/release": PostRoute(self._on_leader(self._release), MAX_RELEASE_BYTES),
         }
 
     def _on_leader(self, route: Route) -> Route:
@@ -113,7 +120,7 @@ class QueueAPI:
         return self._forward(request, time.monotonic() + wait_seconds, timeout_seconds)
 
     def _page(self, request: Request) -> Response:
-        self._questions.answers()
+        self._questions.require_leader()
         return Response(render_page(self._service.view(_shard(request))), HTML, headers=HEADERS)
 
     async def _handle_report(self, request: Request) -> Response:
@@ -123,9 +130,9 @@ class QueueAPI:
         """
         if len(request.body) <= _MAX_HEARTBEAT_BYTES:
             with suppress(ReportError, StandbyError):
-                self._questions.answers()
+                self._questions.require_leader()
                 report = decode_report(request.body)
-                if _may_report(request.peer, report.node) and self._service.take_heartbeat(report):
+                if _may_report(request.peer, report.node) and self._service.record_heartbeat(report):
                     return self._acknowledge(report, Taken.OLD)
         take = error_responses(self._apply_report)
         return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
@@ -136,7 +143,7 @@ class QueueAPI:
         A standby forwards the report, or rejects it so that the node reconnects and may reach the Lease holder.
         """
         if self._forward is None:
-            self._questions.answers()
+            self._questions.require_leader()
         try:
             report = decode_report(request.body)
         except ReportError:
@@ -148,7 +155,7 @@ class QueueAPI:
             return error_response(text, HTTPStatus.FORBIDDEN)
         if (forwarded := self._forward_to_leader(request, 0, _REPORT_SECONDS)) is not None:
             return forwarded
-        self._questions.answers()
+        self._questions.require_leader()
         return self._acknowledge(report, self._service.take_report(report))
 
     def _acknowledge(self, report: NodeReport, taken: Taken) -> Response:
@@ -161,7 +168,7 @@ class QueueAPI:
         return _json(document)
 
     def _release(self, request: Request) -> Response:
-        self._questions.answers()
+        self._questions.require_leader()
         try:
             field = Field(json.loads(request.body)).get("node")
             name = field.text(253)
@@ -205,7 +212,7 @@ def _status(error: AgentError) -> HTTPStatus:
     return HTTPStatus.NOT_FOUND if isinstance(error, UnknownNameError) else HTTPStatus.BAD_REQUEST
 
 
-def _query_route(run_query: Callable[[Request], Answer]) -> Route:
+def _query_route(run_query: Callable[[Request], QueryResult]) -> Route:
     """Wrap a query in a route that encodes its result.
 
     The response is JSON by default, text with ?output=text, and {"answer": JSON, "text": text} with ?output=both.

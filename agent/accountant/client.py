@@ -24,7 +24,7 @@ class QueueServerError(AgentError):
     hint = "check that `pinfold queues serve` is running at that address; see its log, and queues.api or queues.socket"
 
 
-class QueueQuestionError(AgentError):
+class QueueRequestError(AgentError):
     """The accountant rejected the request with a 4xx status."""
 
     exit_status = 2
@@ -49,7 +49,7 @@ class QueueClient:
         self._address = address
 
     def get(self, path: str, **query: str) -> str:
-        """Send a GET request and return the response body. Raises QueueServerError or QueueQuestionError."""
+        """Send a GET request and return the response body. Raises QueueServerError or QueueRequestError."""
         return self._request("GET", f"{path}?{urlencode(query)}" if query else path, None)
 
     def post(self, path: str, document: object, **query: str) -> str:
@@ -72,7 +72,7 @@ class QueueClient:
             return text
         details = _decode_error(text)
         if 400 <= response.status < 500:
-            raise QueueQuestionError(f"{self._address.target}: {details['error']}", hint=str(details.get("hint", "")))
+            raise QueueRequestError(f"{self._address.target}: {details['error']}", hint=str(details.get("hint", "")))
         hint = str(details.get("hint", "")) or None  # the default hint is for a server that is not running
         raise QueueServerError(f"{self._address.target}: {response.status} {details['error']}", hint=hint)
 

@@ -1,7 +1,7 @@
 """The accountant's read-only gRPC API, `pinfold.queues.v1.Queues`, with health checking and reflection.
 
 The JSON form of each request and response is the JSON of the HTTP API, so the two APIs cannot diverge.
-`message_of` builds the same messages as `google.protobuf.json_format.ParseDict`, seven times faster for the queue
+`message_from_json` builds the same messages as `google.protobuf.json_format.ParseDict`, seven times faster for the queue
 list: it caches the field conversions of each type and lets the constructor validate the values.
 """
 
@@ -29,13 +29,20 @@ from grpc_reflection.v1alpha import reflection
 from agent.accountant.api import JSON, QUERY_SECONDS
 from agent.accountant.auth import Authorizer, CallerError
 from agent.accountant.forwarding import WAIT_SECONDS, Forward
-from agent.accountant.questions import Answer, BusyError, NotInSyncError, QueueQuestions, StandbyError, UnknownNameError
+from agent.accountant.questions import (
+    BusyError,
+    NotInSyncError,
+    QueryResult,
+    QueueQueries,
+    StandbyError,
+    UnknownNameError,
+)
 from agent.errors import AgentError, BadInputError
 from agent.proto import queues_v1_pb2 as v1
 from agent.queues.accounting.permissions import Permission
 from agent.queues.accounting.what_if import MAX_BYTES
 from agent.serve.connections import QUEUE_GRPC
-from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
+from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, UnreadResponses, bounded_server
 from agent.serve.http import HTTPAddressError, is_loopback
 from agent.serve.loop import ServingLoop
 from agent.serve.routes import Request, bearer_token
@@ -80,10 +87,10 @@ _HTTP = {
     "Simulate": ("POST", "/v1/simulate"),
 }
 Context = grpc.aio.ServicerContext[bytes, bytes]
-Handler = Callable[[Any], Answer]  # takes the request in its JSON form
+Handler = Callable[[Any], QueryResult]  # takes the request in its JSON form
 
 
-def message_of(document: Mapping[str, Any], kind: type[M]) -> M:
+def message_from_json(document: Mapping[str, Any], kind: type[M]) -> M:
     """Build a protobuf message from its JSON form.
 
     document: fields by JSON name, with integers as numbers and null for absent fields.
@@ -106,10 +113,10 @@ def _arguments(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str,
 @cache
 def _fields(descriptor: Descriptor) -> Mapping[str, tuple[str, _Convert | None]]:
     """Map each JSON name to the field name and the conversion to apply before calling the constructor."""
-    return {field.json_name: (field.name, _conversion(field)) for field in descriptor.fields}
+    return {field.json_name: (field.name, _field_converter(field)) for field in descriptor.fields}
 
 
-def _conversion(field: FieldDescriptor) -> _Convert | None:
+def _field_converter(field: FieldDescriptor) -> _Convert | None:
     kind = field.message_type
     if kind is None:
         return None
@@ -151,7 +158,7 @@ class QueueService:
     def __init__(
         self,
         loop: ServingLoop,
-        questions: QueueQuestions,
+        questions: QueueQueries,
         access: SocketAccess | None = None,
         address: str = "127.0.0.1",
         port: int = 0,
@@ -170,7 +177,7 @@ class QueueService:
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
         self._in_flight = 0
-        self._unread = Unread(UNREAD_BYTES)
+        self._unread = UnreadResponses(UNREAD_BYTES)
         self._threads = ThreadPoolExecutor(_THREADS, "questions")
 
     @property
@@ -219,7 +226,7 @@ class QueueService:
 
     def _listen(self, server: grpc.aio.Server) -> None:
         if not is_loopback(self.address) and (
-            self._tls is None or not (self._tls.asks_for_certificates or self._authorizer)
+            self._tls is None or not (self._tls.requests_client_certificates or self._authorizer)
         ):
             raise HTTPAddressError(
                 f"queues.grpc: {self.address} is not a loopback address", hint="set certificate, key and clientCA"
@@ -278,7 +285,7 @@ class QueueService:
         }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
-    def _dispatch(self, name: str, handler: Handler, question: Mapping[str, Any]) -> Answer:
+    def _dispatch(self, name: str, handler: Handler, question: Mapping[str, Any]) -> QueryResult:
         """Handle a request locally on the leader, or forward it to the leader over HTTP on a standby."""
         if self._forward is None:
             return handler(question)
@@ -292,7 +299,7 @@ class QueueService:
         document = json.loads(response.body)
         if response.status != HTTPStatus.OK:
             raise _ERRORS.get(response.status, BadInputError)(document["error"], hint=document.get("hint", ""))
-        return Answer(lambda: document)
+        return QueryResult(lambda: document)
 
     async def _authorize(self, context: Context) -> None:
         if self._authorizer is None or context.peer().startswith("unix:"):
@@ -339,4 +346,4 @@ def _shard(question: Mapping[str, Any]) -> str:
 def _handle(data: bytes, request: type[Message], response: type[Message], handler: Handler) -> bytes:
     """Decode a request, run its handler and encode the response. Raises DecodeError or AgentError."""
     question = MessageToDict(request.FromString(data))
-    return message_of(handler(question).encoded(), response).SerializeToString()
+    return message_from_json(handler(question).encoded(), response).SerializeToString()

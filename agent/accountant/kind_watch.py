@@ -20,7 +20,7 @@ from agent.formats.queue_objects import (
     QUEUE_API,
     QueueObjects,
     decode_objects,
-    joined,
+    merge_objects,
 )
 from agent.kube.access import Access, AccessError
 from agent.kube.client import Server, StatusError
@@ -95,7 +95,14 @@ class KindWatch:
         server = Server(access)
         self._where = f"{access.url.rstrip('/')}{kind.path}"
         self._source = ListWatch(
-            server, self._where, kind.path, self._items, LIST_BOUNDS, self._replace, self._change, self._on_success
+            server,
+            self._where,
+            kind.path,
+            self._items,
+            LIST_BOUNDS,
+            self._replace,
+            self._apply_change,
+            self._on_success,
         )
         self._lock = threading.Lock()
         self._objects: dict[str, _Decoded] = {}
@@ -132,7 +139,7 @@ class KindWatch:
                 return self._joined[1]
             parts = [self._objects[uid] for uid in self._invalid] if self.kind is POD else [*self._objects.values()]
         groups = QueueObjects(pod_groups=tuple([each for each in parts if isinstance(each, PodGroup)]))
-        self._joined = changes, joined([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
+        self._joined = changes, merge_objects([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
         return self._joined[1]
 
     def uids(self) -> Sequence[str]:
@@ -164,7 +171,7 @@ class KindWatch:
         self.problem = str(error) or type(error).__name__
 
     def _on_success(self) -> None:
-        self._follower.answered()
+        self._follower.record_response()
         if self.problem not in ("", _NOT_LISTED):
             say(log, logging.INFO, "watch recovered", kind=self.kind.name)
         self.problem = ""
@@ -188,7 +195,7 @@ class KindWatch:
             raise AccessError(f"{self._where}: not a {self.kind.name}List")
         return items or []
 
-    def _change(self, kind: str, obj: Mapping[str, object]) -> None:
+    def _apply_change(self, kind: str, obj: Mapping[str, object]) -> None:
         uid, decoded = self._decode_or_cached(obj)
         with self._lock:
             changed = self._put(uid, None if kind == "DELETED" else decoded)

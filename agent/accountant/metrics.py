@@ -18,7 +18,15 @@ from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.charge import QueueTotals
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeReason
-from agent.serve.metrics import CONTENT_TYPE, family_head, family_text, label_text, sample_text, tallied, write_metrics
+from agent.serve.metrics import (
+    CONTENT_TYPE,
+    counter_families,
+    family_head,
+    family_text,
+    label_text,
+    sample_text,
+    write_metrics,
+)
 from agent.serve.routes import Request, Response
 from agent.serve.series import Counters, Series
 
@@ -236,7 +244,7 @@ class QueueMetrics:
         self._gauges = QueueGauges(namespace)
         self._written: tuple[tuple[AccountantView, ...], Sequence[bytes]] | None = None
 
-    def answer(self, _: Request) -> Response:
+    def handle(self, _: Request) -> Response:
         """Handle a request for /metrics."""
         return Response(self.text(), CONTENT_TYPE)
 
@@ -246,7 +254,7 @@ class QueueMetrics:
         help_text = "1 if this replica is the leader or runs without a Lease, 0 if it is a standby."
         head = family_text("pinfold_queue_answers", _GAUGE, help_text, [("", float(is_leader))])
         amounts = self._formatted_gauges(self._service.views()) if is_leader else ()
-        return b"".join([head.encode(), *amounts, write_metrics(tallied(self._counters)).encode()])
+        return b"".join([head.encode(), *amounts, write_metrics(counter_families(self._counters)).encode()])
 
     def _formatted_gauges(self, views: tuple[AccountantView, ...]) -> Sequence[bytes]:
         with self._writing:  # one thread formats; the others wait and share the result

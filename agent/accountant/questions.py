@@ -77,7 +77,7 @@ class BusyError(AgentError):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class QueryResult:
     """A query result that is rendered lazily as JSON or text."""
 
     encoded: Callable[[], dict[str, Any]]  # renders the JSON document
@@ -86,13 +86,13 @@ class Answer:
 
 def _shard_result(
     view: AccountantView, encoded: Callable[[], dict[str, Any]], lines: Callable[[], Iterable[str]] | None = None
-) -> Answer:
+) -> QueryResult:
     """Return a result that also identifies the shard it applies to."""
     shard_lines = None if lines is None else lambda: (*part_lines(view.part), *lines())
-    return Answer(lambda: {**encode_part(view.part), **encoded()}, shard_lines)
+    return QueryResult(lambda: {**encode_part(view.part), **encoded()}, shard_lines)
 
 
-class QueueQuestions:
+class QueueQueries:
     """The handlers of the accountant's queries.
 
     standby: called before each query to check that this replica is the leader.
@@ -106,25 +106,25 @@ class QueueQuestions:
         self._standby = standby
         self._searching = threading.Lock()  # searches can be slow, so only one runs at a time
 
-    def answers(self) -> None:
+    def require_leader(self) -> None:
         """Raise StandbyError unless this replica is the leader."""
         if why := self._standby():
             raise StandbyError(f"this replica is not the leader: {why}")
 
     def view(self, shard: str = "") -> AccountantView:
         """Return a snapshot of the cluster as one shard's scheduler sees it. Raises ShardError for an unknown shard."""
-        self.answers()
+        self.require_leader()
         view = self._service.view(shard)
         if not view.capture.has_objects:
             raise NotInSyncError(Unready.NO_OBJECTS.value)
         return view
 
-    def queues(self, shard: str = "") -> Answer:
+    def queues(self, shard: str = "") -> QueryResult:
         """Return the status of all queues."""
         view = self.view(shard)
         return _shard_result(view, lambda: encode_view(view), lambda: accountant_lines(view))
 
-    def queue(self, name: str, shard: str = "") -> Answer:
+    def queue(self, name: str, shard: str = "") -> QueryResult:
         """Return one queue with its path to the root. Raises UnknownNameError if it does not exist."""
         view = self.view(shard or self._shard_of_queue(name))
         if name not in view.tree.queues:
@@ -142,23 +142,23 @@ class QueueQuestions:
         queue = next((each for each in whole.queues if each.name == name), None)
         return "" if queue is None else shard_with(whole, queue.labels)
 
-    def fair_shares(self, shard: str = "") -> Answer:
+    def fair_shares(self, shard: str = "") -> QueryResult:
         """Return the fair shares of all queues."""
         view = self.view(shard)
         return _shard_result(view, lambda: encode_fair_shares(view))
 
-    def reservations(self) -> Answer:
+    def reservations(self) -> QueryResult:
         """Return the reservations for admitted resizes that no node has reported yet."""
         view = self.view()
-        return Answer(lambda: encode_reservations(view))
+        return QueryResult(lambda: encode_reservations(view))
 
-    def nodes(self) -> Answer:
+    def nodes(self) -> QueryResult:
         """Return the nodes that are accounted for. This works before the objects are loaded."""
-        self.answers()
+        self.require_leader()
         view = self._service.view()
-        return Answer(lambda: encode_nodes(view))
+        return QueryResult(lambda: encode_nodes(view))
 
-    def check_resize(self, question: object) -> Answer:
+    def check_resize(self, question: object) -> QueryResult:
         """Check whether a pod resize would be admitted, without reserving quota."""
         self.view()
         old, new = decode_resize_question(question, self._find_pod)
@@ -170,13 +170,13 @@ class QueueQuestions:
             if warning is not None:
                 yield f"warning: {warning}"
 
-        return Answer(lambda: {**encode_resize(verdict.answer), "unready": warning}, lines)
+        return QueryResult(lambda: {**encode_resize(verdict.answer), "unready": warning}, lines)
 
     def _find_pod(self, name: str) -> Pod | None:
         namespace, _, pod = name.rpartition("/")
         return self._service.pod(namespace or "default", pod)
 
-    def reclaim(self, document: object) -> Answer:
+    def reclaim(self, document: object) -> QueryResult:
         """Return the victims that would be evicted for a job. Raises UnknownNameError or BusyError."""
         shard, name = shard_asked(document), job_asked(document)
         with self._search_lock():
@@ -196,7 +196,7 @@ class QueueQuestions:
             found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
         return _shard_result(view, lambda: encode_answer(found), lambda: answer_lines(found))
 
-    def simulate(self, document: object) -> Answer:
+    def simulate(self, document: object) -> QueryResult:
         """Simulate scheduling cycles, starting from the running and pending jobs. Raises BusyError."""
         with self._search_lock():
             view = self.view(shard_asked(document))

@@ -23,7 +23,7 @@ from agent.accountant.grpc import QueueService
 from agent.accountant.lease import LeaseCandidate
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.accountant.objects import ClusterObjects, QueueIntake
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.accountant.replica import Forwarding, Replica
 from agent.accountant.service import AccountantService, Clock, steady_clock
 from agent.accountant.store import AccountantStore
@@ -46,7 +46,7 @@ from agent.serve.connections import QUEUE_API, QUEUE_REPORTS
 from agent.serve.health import Check, HealthChecks, check_workers
 from agent.serve.http import HTTPServer, Limits
 from agent.serve.loop import ServingLoop
-from agent.serve.routes import InlineRoute, LoopPosting, PooledRoute, Posting, Response, Route, health_routes
+from agent.serve.routes import AsyncPostRoute, InlineRoute, PooledRoute, PostRoute, Response, Route, health_routes
 from agent.serve.series import Counters
 from agent.serve.sockets import LocalServers, SocketAccess
 from agent.serve.tls import GRPCCertificates, ServerTLS
@@ -56,7 +56,7 @@ _log = logging.getLogger("pinfold")
 TICK_SECONDS = 5.0
 _BATCH_SECONDS = 0.02  # pod events are applied at most this often
 # Agents keep their connection between reports. Some bearer tokens have several kilobytes.
-_API_LIMITS = Limits(head_bytes=16384, connections=QUEUE_API, idle_seconds=300.0)
+API_LIMITS = Limits(head_bytes=16384, connections=QUEUE_API, idle_seconds=300.0)
 
 
 def accountant_options(section: QueuesSection) -> AccountantOptions:
@@ -87,7 +87,7 @@ def accountant_options(section: QueuesSection) -> AccountantOptions:
     )
 
 
-def total_of(section: QueuesSection) -> ResourceQuantities | None:
+def configured_total(section: QueuesSection) -> ResourceQuantities | None:
     """Return the configured total capacity, or None to sum the nodes. Raises ConfigError if it is invalid."""
     try:
         return parse_total(section.total) if section.total else None
@@ -156,7 +156,7 @@ class QueueServer:
         store = None
         if section.stateDirectory:
             store = self._stack.enter_context(AccountantStore(Path(section.stateDirectory)))
-        self.service = AccountantService(accountant_options(section), self._clock, store, total_of(section))
+        self.service = AccountantService(accountant_options(section), self._clock, store, configured_total(section))
         self._stack.callback(self.service.close)
         intake = QueueIntake([Path(each) for each in section.objects], self._cluster, self.service, self.health_checks)
         if self._cluster is not None:
@@ -202,23 +202,23 @@ class QueueServer:
 
     def _serve(self, forward: Forward | None) -> None:
         section, standby = self._section, self._replica.standby
-        questions = QueueQuestions(self.service, standby)
+        questions = QueueQueries(self.service, standby)
         api = QueueAPI(questions, self.service, self.counters, forward)
         self._stack.callback(api.close)
         health = health_routes(self.health_checks)
         self._serve_webhook(section.webhook, health, forward)
-        metrics = QueueMetrics(self.service, self.counters, standby, section.metricsNamespace).answer
+        metrics = QueueMetrics(self.service, self.counters, standby, section.metricsNamespace).handle
         routes: dict[str, Route] = {**api.routes(), **health, "/metrics": PooledRoute(metrics, api.reads)}
         # A separate event loop, so that reports from thousands of nodes do not delay the webhook.
         loop = self._stack.enter_context(ServingLoop(self._loop.budget))
         self._serve_api(loop, section.api, routes, api)
         if section.socket:
             access = SocketAccess(Path(section.socket), int(section.socketMode, 8), section.socketGroup or None)
-            posts = {**api.questions(), **api.intake()}
-            self._listen(HTTPServer(loop, "", 0, routes, _API_LIMITS, posts=posts, socket=access))
+            posts = {**api.query_routes(), **api.write_routes()}
+            self._listen(HTTPServer(loop, "", 0, routes, API_LIMITS, posts=posts, socket=access))
         self._serve_grpc(section.grpc, questions, forward)
 
-    def _reviewer(self, holder: ReviewForwarder | None = None) -> LoopPosting:
+    def _reviewer(self, holder: ReviewForwarder | None = None) -> AsyncPostRoute:
         """Return an admission review handler for use on a single event loop."""
         return ResizeWebhook(
             self.service,
@@ -251,13 +251,13 @@ class QueueServer:
         if not section.port:
             return
         tls: ServerTLS | None = None
-        posts: dict[str, Posting | LoopPosting] = dict(api.questions())
-        limits, guard = _API_LIMITS, None
+        posts: dict[str, PostRoute | AsyncPostRoute] = dict(api.query_routes())
+        limits, guard = API_LIMITS, None
         if section.certificate:
             tls = files = ServerTLS(Path(section.certificate), Path(section.key), _path(section.clientCA))
             self.health_checks.watch("api-certificate", lambda: Check(True, files.problem))
             if self._section.accepts_remote_reports:
-                posts |= api.intake()
+                posts |= api.write_routes()
                 limits, guard = replace(limits, connections=QUEUE_REPORTS), self._authorizer.guard
             elif section.address not in ("127.0.0.1", "::1"):
                 raise ConfigError(
@@ -270,7 +270,7 @@ class QueueServer:
         self.api = HTTPServer(loop, section.address, section.port, routes, limits, posts=posts, tls=tls, guard=guard)
         self._listen(self.api)
 
-    def _serve_grpc(self, section: QueuesGRPCSection, questions: QueueQuestions, forward: Forward | None) -> None:
+    def _serve_grpc(self, section: QueuesGRPCSection, questions: QueueQueries, forward: Forward | None) -> None:
         if not section.socket and not section.port:
             return
         access = tls = None
@@ -344,7 +344,7 @@ def _path(text: str) -> Path | None:
     return Path(text) if text else None
 
 
-class LocalQueues:
+class EmbeddedAccountantSink:
     """The report sink for an accountant embedded in the agent. Delivery is synchronous."""
 
     name = "queues"

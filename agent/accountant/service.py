@@ -121,14 +121,14 @@ class AccountantService:
         """
         with self._lock:
             done = self._accountant.rebuild_ledger(self._clock())
-            self._changed()
+            self._mark_changed()
         return done
 
     def inherit(self, reservations: Mapping[str, Reservation]) -> None:
         """Add the reservations of the previous Lease holder."""
         with self._lock:
             self._accountant.ledger_watch.inherit(reservations, self._clock())
-            self._changed()
+            self._mark_changed()
 
     def complete_reservations(self) -> Mapping[str, Reservation] | None:
         """Return all reservations; None if some may have been lost."""
@@ -159,7 +159,7 @@ class AccountantService:
             for step, some in in_batches(changes, pods, _BATCH_SIZE) if self.has_objects else [(changes, pods)]:
                 with self._lock:
                     gone = self._accountant.take_objects(step, self._clock(), some)
-                    self._changed()
+                    self._mark_changed()
                 for node in gone:
                     self._save_node(node)
                 time.sleep(_YIELD_SECONDS)
@@ -175,7 +175,7 @@ class AccountantService:
             was_stale = self._accountant.accounting.is_stale(report.node)
             taken = self._accountant.take_report(report, self._clock())
             if was_stale or taken is Taken.APPLIED:
-                self._changed()
+                self._mark_changed()
         if taken is Taken.APPLIED:
             self._save_node(report.node)
         return taken
@@ -184,7 +184,7 @@ class AccountantService:
         """Return the heartbeat interval that agents should use. Never blocks."""
         return self._accountant.heartbeat_seconds()
 
-    def take_heartbeat(self, report: NodeReport) -> bool:
+    def record_heartbeat(self, report: NodeReport) -> bool:
         """Record a heartbeat if the report repeats a live node's last one.
 
         Never blocks. If it returns False, call `take_report` instead.
@@ -209,7 +209,7 @@ class AccountantService:
         """Stop accounting for a permanently removed node. Return False if the node is unknown."""
         with self._lock:
             known = self._accountant.release(node, self._clock())
-            self._changed()
+            self._mark_changed()
         self._save_node(node)
         return known
 
@@ -234,7 +234,7 @@ class AccountantService:
         """Run periodic expiry and persistence, and return the number of tracked pods. Call it every few seconds."""
         with self._lock:
             gone = self._accountant.tick(self._clock())
-            self._changed()
+            self._mark_changed()
             done = self._journal.write_ledger(self._accountant.ledger.reservations) if self._journal else None
             pods = len(self._accountant.groups)
         if done is not None:
@@ -262,7 +262,7 @@ class AccountantService:
             if ledger is before:
                 return verdict, None
             accountant.ledger = ledger
-            self._changed()
+            self._mark_changed()
             uid = uid_of(old)
             reservation = ledger.reservations.get(uid)
             if self._journal is None or reservation is None or reservation is before.reservations.get(uid):
@@ -287,7 +287,7 @@ class AccountantService:
             ledger = self._accountant.ledger
             if ledger.reservations.get(uid) is reservation:
                 self._accountant.ledger = ledger.changed({uid: before})
-                self._changed()
+                self._mark_changed()
 
     def resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> ReviewResult:
         """Decide a resize and wait until its reservation is on disk. Raises StoreError if the write fails."""
@@ -337,7 +337,7 @@ class AccountantService:
         with self._lock:
             return self._accountant.observed.named(namespace, name)
 
-    def _changed(self) -> None:
+    def _mark_changed(self) -> None:
         self._changes += 1
 
     def _write_store(self, write: Callable[[AccountantStore], None]) -> None:

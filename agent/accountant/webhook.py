@@ -34,7 +34,7 @@ from agent.queues.accounting.resize_check import Unready
 from agent.queues.rules.resize_admission import ResizeReason
 from agent.serve.connections import WEBHOOK
 from agent.serve.http import Limits
-from agent.serve.routes import LoopPosting, Request, Response
+from agent.serve.routes import AsyncPostRoute, Request, Response
 from agent.serve.series import Counters
 
 log = logging.getLogger(__name__)
@@ -79,9 +79,9 @@ class ResizeWebhook:
         self._standby = standby
         self._commits = _CommitWaiter(service.commit)
 
-    def posting(self) -> LoopPosting:
+    def posting(self) -> AsyncPostRoute:
         """Return the POST handler to register under PATH."""
-        return LoopPosting(self.answer, MAX_BYTES)
+        return AsyncPostRoute(self.answer, MAX_BYTES)
 
     async def answer(self, request: Request) -> Response:
         """Handle one AdmissionReview. An undecodable body gets HTTP 400, because a response needs the review's UID."""

@@ -17,7 +17,7 @@ from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
-from agent.daemon.node_kubelet import load_on_node, node_kubelet
+from agent.daemon.node_kubelet import load_with_kubelet_defaults, node_kubelet
 from agent.daemon.preflight import config_errors, config_warnings, nri_problem
 from agent.daemon.settings import POD_LEVEL_MANAGERS, manager_config, node_capacity, reserved
 from agent.errors import AgentError
@@ -56,7 +56,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
       pinfold config show --config ./config.yaml
       pinfold config show --changed
     """
-    loaded = load_on_node(find_config(config), parse_flags(flags))
+    loaded = load_with_kubelet_defaults(find_config(config), parse_flags(flags))
     values = {key: (value, _origin(loaded, key, default=default)) for key, value, default in flatten(loaded.config)}
     if changed:
         values = {key: found for key, found in values.items() if found[1] != "default"}
@@ -88,7 +88,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     Example:
       pinfold config check --config ./config.yaml
     """
-    loaded = load_on_node(find_config(config), parse_flags(flags))
+    loaded = load_with_kubelet_defaults(find_config(config), parse_flags(flags))
     found = list(config_errors(loaded.config)) if root is None else []
     for warning in config_warnings(loaded):
         click.echo(f"warning: {warning}", err=True)
@@ -97,7 +97,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     lines: list[str] = []
     with open_sysroot(root if root is not None else Path(loaded.config.node.root)) as directory:
         try:
-            lines += facts(loaded, directory)
+            lines += summary_lines(loaded, directory)
         except AgentError as error:
             found.insert(0, error)
     for fault in found[1:]:
@@ -150,7 +150,7 @@ def reload(socket: Path) -> int:
     return 0
 
 
-def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
+def summary_lines(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
     """Yield lines that describe the effect of the configuration on a machine.
 
     directory: the machine's root directory.

@@ -20,13 +20,13 @@ from agent.daemon.backends import group_path, systemd
 from agent.daemon.kubelet_policy import KubeletConflictError, kubelet_policy
 from agent.daemon.kubelet_reservation import reservation_problem
 from agent.daemon.node_kubelet import follows_kubelet, kubelet_defaults, kubelet_warnings, node_kubelet
-from agent.daemon.preflight import gated, nri_problem
+from agent.daemon.preflight import is_start_gate_enabled, nri_problem
 from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_ids
 from agent.formats.safe_text import visible
-from agent.formats.table import Tone, toned
+from agent.formats.table import Tone, colorize
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.node import doctor as doctor_checks
@@ -34,8 +34,8 @@ from agent.node.cgroups.hierarchy import detect
 from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
-from agent.node.state.store import NAME, holding_pid
-from agent.own_pod import MIGRATE, advice
+from agent.node.state.store import NAME, lock_holder_pid
+from agent.own_pod import MIGRATE, hint_for_deployment
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import isolcpus_warning, start
@@ -58,13 +58,13 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
       pinfold doctor
       pinfold doctor --config ./config.yaml -o json
     """
-    findings = list(examine(load(find_config(config), parse_flags(flags)).config))
+    findings = list(run_checks(load(find_config(config), parse_flags(flags)).config))
     shown = [{"check": each.check, "level": str(each.level), "text": each.text, "hint": each.hint} for each in findings]
-    show(output, {"ok": fit(findings), "findings": shown}, render(findings))
-    return 0 if fit(findings) else 1
+    show(output, {"ok": all_passed(findings), "findings": shown}, render(findings))
+    return 0 if all_passed(findings) else 1
 
 
-def fit(findings: Sequence[CheckResult]) -> bool:
+def all_passed(findings: Sequence[CheckResult]) -> bool:
     """Return whether no check failed."""
     return all(each.level is not Severity.FAILURE for each in findings)
 
@@ -72,7 +72,7 @@ def fit(findings: Sequence[CheckResult]) -> bool:
 def render(findings: Sequence[CheckResult]) -> Iterator[str]:
     """Format the check results as lines of text."""
     for each in findings:
-        yield f"{toned(f'{each.level:<8}', _TONES[each.level])} {each.check:<12} {visible(each.text)}"
+        yield f"{colorize(f'{each.level:<8}', _TONES[each.level])} {each.check:<12} {visible(each.text)}"
         if each.hint and each.level is not Severity.OK:
             yield f"{'':<21} -> {visible(each.hint)}"
     failures = sum(each.level is Severity.FAILURE for each in findings)
@@ -81,7 +81,7 @@ def render(findings: Sequence[CheckResult]) -> Iterator[str]:
     yield f"{plural(failures, 'failure')}, {plural(warnings, 'warning')}: {summary}"
 
 
-def examine(config: Config) -> Iterator[CheckResult]:
+def run_checks(config: Config) -> Iterator[CheckResult]:
     """Run all checks, in the order in which their problems should be fixed."""
     root, kubelet = Path(config.node.root), node_kubelet(config)
     yield from doctor_checks.kernel(root)
@@ -95,7 +95,7 @@ def examine(config: Config) -> Iterator[CheckResult]:
         yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
         yield _source_result(name, fault, kubelet)
-    yield from doctor_checks.services(root, [pid] if (pid := holding_pid(Path(config.state.directory))) else [])
+    yield from doctor_checks.services(root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else [])
     yield from doctor_checks.unit_enabled(root)
     yield from _check_running_agent(config)
     state = Path(config.state.directory)
@@ -119,13 +119,13 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     for conflict in found:
         if observes:
             text = f"{conflict}; pinfold only observes, because enforcement.onKubeletPolicy is observe"
-            hint = advice(
+            hint = hint_for_deployment(
                 on_host="pinfold does not pin pods while the kubelet does", in_pod=f"to take the node over, {MIGRATE}"
             )
             yield CheckResult("kubelet", Severity.WARNING, text, hint)
         else:
             yield CheckResult("kubelet", Severity.FAILURE, str(conflict), KubeletConflictError.hint)
-    for left in policy.left_files():
+    for left in policy.leftover_state_files():
         yield CheckResult("kubelet", Severity.WARNING, str(left), left.hint)
     if not policy.is_known:
         text = f"cannot determine whether the kubelet pins pods: {kubelet.directory} has no state files, and {kubelet.problem}"
@@ -139,7 +139,7 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
 
 def _check_nri(config: Config) -> Iterator[CheckResult]:
     """Check the runtime's NRI socket, if the start gate is configured."""
-    if config.enforcement.nri is None or not gated(config):
+    if config.enforcement.nri is None or not is_start_gate_enabled(config):
         return
     problem = nri_problem(config)
     if problem is None:
@@ -209,7 +209,7 @@ def _check_running_agent(config: Config) -> Iterator[CheckResult]:
             uids = [pod["uid"] for pod in status["pods"]]
             top = locate_kubepods(detect(Path(section.cgroupRoot)), section.kubeletCgroupRoot, uids)
             owners += [top.path] if top is not None else []
-        yield from doctor_checks.strangers(Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive)
+        yield from doctor_checks.host_processes(Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive)
 
 
 def _source_result(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:

@@ -13,7 +13,7 @@ import click
 
 from agent.commands.options import socket_option
 from agent.errors import AgentError
-from agent.node.exec_process import Ended, run_in_cgroups
+from agent.node.exec_process import ExitStatus, run_in_cgroups
 from agent.node.machine.processes import Process
 from agent.policy.pods.host_workloads import container_engine
 from agent.serve.control_client import (
@@ -77,7 +77,7 @@ def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
     click.echo(f"pinfold: {request.pod} {request.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
 
 
-def _report_exit(client: ControlClient, grant: ExecGrant, ended: Ended) -> None:
+def _report_exit(client: ControlClient, grant: ExecGrant, ended: ExitStatus) -> None:
     """Report the command's exit to the agent. For an init container, retry, because its pod is waiting for it."""
     finished = ExecFinished(grant.uid, grant.container, ended.exit_code, ended.signal).encode()
     deadline = time.monotonic() + (REPORT_SECONDS if grant.must_report else 0.0)
@@ -100,7 +100,7 @@ def _report_exit(client: ControlClient, grant: ExecGrant, ended: Ended) -> None:
             return
 
 
-def _exit_code(ended: Ended) -> int:
+def _exit_code(ended: ExitStatus) -> int:
     if ended.signal is None:
         return ended.exit_code or 0
     # Terminate with the same signal as the command, so that the calling shell or service manager sees it. Do not dump

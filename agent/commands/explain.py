@@ -17,14 +17,14 @@ from agent.commands.pods import MAX_FILE_BYTES, files_option, is_file_argument, 
 from agent.commands.state_files import read_state
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.node_kubelet import load_on_node
-from agent.daemon.settings import feature_gates, free_hugepages_now, manager_config, node_capacity
+from agent.daemon.node_kubelet import load_with_kubelet_defaults
+from agent.daemon.settings import feature_gates, manager_config, node_capacity, read_free_hugepages
 from agent.errors import AgentError
 from agent.formats.documents import MAX_BYTES
 from agent.formats.explanation import explain_each
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import NoPodError, PodTemplate, Templates, decode_templates, describe_skipped
-from agent.formats.table import Tone, toned
+from agent.formats.table import Tone, colorize
 from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
@@ -90,8 +90,8 @@ def command(
 
     POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
     node. Manifests may contain Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are
-    skipped. Pods are
-    evaluated in order, by the running agent or, with --offline, by the command itself. Nothing is changed.
+    skipped. Pods are evaluated in order, by the running agent or, with --offline, by the command itself. Nothing is
+    changed.
 
     The exit status is 1 if a pod or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
 
@@ -125,7 +125,7 @@ def _colour_verdict(text: str) -> str:
     """Return an explanation with its verdict, which ends the first line, in colour."""
     first, end, rest = text.partition("\n")
     subject, comma, verdict = first.rpartition(", ")
-    return subject + comma + toned(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD) + end + rest
+    return subject + comma + colorize(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD) + end + rest
 
 
 def _read_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
@@ -191,10 +191,10 @@ def _lint_config(path: Path | None, flags: tuple[str, ...]) -> Config:
 
 
 def _load_node(root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None) -> _Node:
-    config = load_on_node(config_path, parse_flags(flags)).config
+    config = load_with_kubelet_defaults(config_path, parse_flags(flags)).config
     with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
-        hugepages = free_hugepages_now(config, directory)
+        hugepages = read_free_hugepages(config, directory)
     managers = start(machine, manager_config(machine, config))
     state = State(Epoch(0, "0" * 16))
     if state_path is not None:
@@ -239,7 +239,7 @@ def _lint_lines(place: str, template: PodTemplate, findings: tuple[LintFinding, 
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")
-        yield f"  {toned(severity, tone)}{colon}{text}"
+        yield f"  {colorize(severity, tone)}{colon}{text}"
         yield f"    {finding.advice}"
 
 

@@ -19,8 +19,8 @@ from agent.model.cpuset import CPUSet, union
 from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.usage import read_memory_by_node, read_times
 from agent.node.machine.activity import is_virtual, read_cgroup, read_cpu_times, read_interrupts, read_threads
-from agent.policy.cgroups.causes import Activity, Scene, Victim, busy_threads, find_causes
-from agent.policy.cgroups.interference import Sample, Subject, Track, advance, sum_times
+from agent.policy.cgroups.causes import Activity, MachineSamples, Victim, busy_threads, find_causes
+from agent.policy.cgroups.interference import MeasurementHistory, MeasurementTarget, Sample, advance, sum_times
 from agent.serve.control_client import ControlClient
 
 _SAMPLE_SECONDS = 1.0
@@ -64,10 +64,10 @@ def _search_causes(
     """Take two snapshots of CPU activity, and return the causes of interference by owner. Raises CgroupError."""
     root, hierarchy = Path(site["root"]), detect(Path(site["cgroupRoot"]))
     subjects = {
-        name: Subject(CPUSet.parse(each["reading"]["cpus"]), PurePosixPath(each["cgroup"]))
+        name: MeasurementTarget(CPUSet.parse(each["reading"]["cpus"]), PurePosixPath(each["cgroup"]))
         for name, each in owners.items()
     }
-    tracks = {name: Track(subject) for name, subject in subjects.items()}
+    tracks = {name: MeasurementHistory(subject) for name, subject in subjects.items()}
     pids = {name: set(hierarchy.processes(subject.group)) for name, subject in subjects.items()}
     virtual = is_virtual(root)
 
@@ -80,13 +80,13 @@ def _search_causes(
         return Activity(now, times, threads, read_interrupts(root))
 
     siblings = {name: CPUSet.parse(each["siblings"]) for name, each in owners.items()}
-    with _off_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
+    with _leave_examined_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
         before = snapshot()
         wait(_SAMPLE_SECONDS)
         after = snapshot()
     cgroups = {pid: read_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in busy_threads(before, after)}}
     containers = dict(_container_processes(hierarchy, site["containers"]))
-    scene = Scene(before, after, containers, cgroups, hierarchy.version, site["isolated"])
+    scene = MachineSamples(before, after, containers, cgroups, hierarchy.version, site["isolated"])
     found = {}
     for name, subject in subjects.items():
         memory = read_memory_by_node(hierarchy, subject.group)
@@ -104,7 +104,7 @@ def _search_causes(
 
 
 @contextmanager
-def _off_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
+def _leave_examined_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
     """Move this process off the examined CPUs and their SMT siblings, if other CPUs are available."""
     allowed = CPUSet.of(os.sched_getaffinity(0))
     os.sched_setaffinity(0, allowed - cpus - siblings or allowed - cpus or allowed)

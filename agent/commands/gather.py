@@ -64,8 +64,7 @@ def command(
 
     The names of pods, namespaces and containers are replaced with pseudonyms. Labels and annotations are omitted, except
     requests for isolated CPUs. `pinfold replay --check` and `pinfold topology --sysroot` can read the bundle. The
-    agent does not
-    need to be running.
+    agent does not need to be running.
 
     \b
     Examples:

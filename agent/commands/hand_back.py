@@ -15,7 +15,7 @@ from typing import Any
 
 from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
-from agent.daemon.backends import assemble, systemd
+from agent.daemon.backends import build_backend, systemd
 from agent.daemon.control import encode_pin
 from agent.daemon.enforcement import Target
 from agent.daemon.host_isolation import restore_host
@@ -25,7 +25,7 @@ from agent.daemon.rules import read_machine
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.state import State
-from agent.node.cgroups.enforcer import Groups
+from agent.node.cgroups.enforcer import CgroupOperations
 from agent.node.cgroups.errors import CgroupGoneError
 from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
@@ -56,7 +56,7 @@ def restricted_cgroups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | Non
     return narrow
 
 
-def widen(writer: Groups, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
+def widen(writer: CgroupOperations, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
     """Set the cpusets of these cgroups to all online CPUs. Raises CgroupError."""
     for group in groups:
         try:
@@ -91,7 +91,7 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
         widened = [{"cgroup": str(group), "pod": "", "settings": {"cpus": str(online)}} for group in groups]
         return {"applied": apply, "changes": widened, "failed": {}}
     with ExitStack() as stack:
-        enforcement = assemble(config, stack, located=lambda: kubelet).enforcement
+        enforcement = build_backend(config, stack, located=lambda: kubelet).enforcement
         hierarchy = enforcement.hierarchy
         if hierarchy is None:
             return {"applied": apply, "changes": [], "failed": {}}
@@ -117,12 +117,12 @@ def _update_runtime(
     endpoint: str, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
 ) -> Mapping[CgroupKey, AgentError]:
     """Replace the cpusets that the runtime has stored, which it would otherwise reapply at the kubelet's next resize."""
-    from agent.node.cgroups.runtime import CRIClient, RememberedSets
+    from agent.node.cgroups.runtime import CRIClient, StoredCpusets
 
     failed: dict[CgroupKey, AgentError] = {}
     # a long timeout is fine, because this blocks only the command
     with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-        sets = RememberedSets(client)
+        sets = StoredCpusets(client)
         for container_id, key in containers.items():
             try:
                 sets.replace(container_id, cpus)
@@ -171,7 +171,7 @@ def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bo
     return narrow
 
 
-def keep_quotas_lifted(config: Config, state: State, endpoint: str) -> None:
+def persist_unlimited_quotas(config: Config, state: State, endpoint: str) -> None:
     """Notify the runtime of pinned containers that run without a CPU quota. Raises CgroupError.
 
     The runtime stores the quota of each container created under the kubelet's none policy, and would reapply it at the first

@@ -29,7 +29,7 @@ from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
 from agent.daemon.node_kubelet import node_kubelet
-from agent.daemon.rules import rules_here
+from agent.daemon.rules import local_rules
 from agent.daemon.state import NodeRules
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
@@ -38,9 +38,9 @@ from agent.formats.kubelet_files.handover import (
     CPU_FILE,
     MEMORY_FILE,
     Imported,
+    disabled_policy_checkpoints,
     read_files,
     record_pods,
-    switched_off,
 )
 from agent.formats.kubelet_files.show import guess_manager, view
 from agent.formats.node_pods import decode_node_pod
@@ -51,7 +51,7 @@ from agent.model.state import Epoch, PodRecord, State
 from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
-from agent.own_pod import MIGRATE, advice
+from agent.own_pod import MIGRATE, hint_for_deployment
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
 from agent.serve.control_client import AgentNotRunningError, ControlClient
@@ -127,8 +127,7 @@ def import_command(
 
     Without DIR, the node is migrated: pinfold's state is written, the kubelet's policies are copied into pinfold's
     configuration, and the kubelet's checkpoints are replaced by checkpoints that are valid only with the CPU and
-    memory manager
-    policies set to none. Stop the kubelet first; its pods keep running.
+    memory manager policies set to none. Stop the kubelet first; its pods keep running.
 
     With DIR, only pinfold's state is written, from the checkpoints in that directory.
 
@@ -171,8 +170,8 @@ def import_command(
         values = load(config, {**settings, **options}).config
         for warning in take_over_warnings(loaded, kubelet, settings):
             click.echo(f"warning: {visible(warning)}")
-    rules = rules_here(values, root)
-    records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.of_kubelet)
+    rules = local_rules(values, root)
+    records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet)
     for note in imported.notes:
         click.echo(f"note: {note}")
     plan = plan_repair(rules.managers, imported.grants, records, rules.change_from(None))
@@ -306,7 +305,7 @@ def _finish_take_over(
     kept = Path(config.state.directory) / BACKUP_DIRECTORY
     if apply_:
         replace_kubelet_checkpoints(Path(config.state.directory), directory, files)
-    for name in switched_off(files):
+    for name in disabled_policy_checkpoints(files):
         click.echo(
             f"{'replaced' if apply_ else 'to replace'}: {directory / name}, with a checkpoint for policy none; backup in {kept}"
         )
@@ -320,7 +319,7 @@ def replace_kubelet_checkpoints(own: Path, directory: Path, files: Mapping[str, 
 
     own: pinfold's state directory, which receives the backups.
     """
-    off = switched_off(files)
+    off = disabled_policy_checkpoints(files)
     for name in off:
         (own / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
         write_file(own / BACKUP_DIRECTORY / name, files[name])
@@ -405,12 +404,12 @@ def require_stopped(config: Config, kubelet: Kubelet) -> None:
     else:
         raise BadInputError(
             "the agent is running and would pin the pods again",
-            hint=advice(on_host="stop it first: systemctl stop pinfold", in_pod=MIGRATE),
+            hint=hint_for_deployment(on_host="stop it first: systemctl stop pinfold", in_pod=MIGRATE),
         )
     if kubelet.runs:
         raise BadInputError(
             "the kubelet is running and would overwrite these files",
-            hint=advice(on_host="stop it first; its pods keep running", in_pod=MIGRATE),
+            hint=hint_for_deployment(on_host="stop it first; its pods keep running", in_pod=MIGRATE),
         )
 
 

@@ -26,10 +26,10 @@ from agent.daemon.rules import read_machine
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
-    ended_by_whole_cores,
     export,
     forms_for,
-    sharing_isolated,
+    pods_failing_smt_alignment,
+    with_isolated_cpus_shared,
 )
 from agent.formats.safe_text import visible
 from agent.model.state import State
@@ -106,7 +106,7 @@ def export_command(
     if mode == "apply":
         require_stopped(values, kubelet)
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
-    made = export(sharing_isolated(state), forms)
+    made = export(with_isolated_cpus_shared(state), forms)
     for text in made.lost:
         click.echo(f"lost: {text}")
     if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
@@ -147,7 +147,7 @@ def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
     own = Path(config.state.directory)
     state, theirs = read_state(own), kubelet.settings.values if kubelet.settings is not None else {}
     has_gate = kubelet_has_pod_level_managers(theirs.get("featureGates") or {}, version)
-    made = export(sharing_isolated(state), forms_for(version, pod_level_managers=has_gate))
+    made = export(with_isolated_cpus_shared(state), forms_for(version, pod_level_managers=has_gate))
     if made.refused:
         raise BadInputError(
             f"kubelet {version} would not start: {'; '.join(made.refused)}",
@@ -187,7 +187,7 @@ def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
 
 def _without_unsafe_options(config: Config, state: State) -> Config:
     """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
-    if not (ended := list(ended_by_whole_cores(sharing_isolated(state), read_machine(config).topology))):
+    if not (ended := list(pods_failing_smt_alignment(with_isolated_cpus_shared(state), read_machine(config).topology))):
         return config
     click.echo(
         f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} readmits running pods, and would terminate "
@@ -226,7 +226,7 @@ def _is_replaceable(path: Path) -> bool:
 
 def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
     # Imported here because they load the systemd and runtime clients, which no other checkpoint command needs.
-    from agent.commands.hand_back import hand_back_cgroups, keep_quotas_lifted
+    from agent.commands.hand_back import hand_back_cgroups, persist_unlimited_quotas
     from agent.daemon.host_isolation import restore_host
 
     host = restore_host(config, apply=apply_)
@@ -239,7 +239,7 @@ def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_
         click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")
     try:
         if apply_:
-            keep_quotas_lifted(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
+            persist_unlimited_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
     except AgentError as error:
         click.echo(
             f"warning: the runtime may restore the CPU quota of pinned containers; run this command again: {visible(str(error))}"

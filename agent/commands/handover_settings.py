@@ -153,7 +153,7 @@ def take_over_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[
                 f"{loaded.origin(key)}: {key} is {ours[key]}, the kubelet has {kubelet_values[key]}; "
                 "pinfold uses its own value, so change it there to keep the kubelet's behavior"
             )
-    if not config.sources.of_kubelet:
+    if not config.sources.has_kubelet:
         yield (
             "no pod source is configured for this kubelet, so pinfold will not see its pods start or terminate: "
             "set sources.pods, sources.kubelet or sources.apiserver (see `pinfold docs kubelet`)"

@@ -21,9 +21,9 @@ from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
 from agent.node import host_services as drop_in_files
 from agent.node.cgroups.hierarchy import detect
-from agent.node.host_services import HOST_UNITS, MARK, FileChange, Verb, drop_ins, every_path, host_unit_of
+from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, all_drop_in_paths, drop_ins, host_unit_of
 from agent.node.machine.topology import read_topology
-from agent.own_pod import advice, own_pod
+from agent.own_pod import hint_for_deployment, own_pod
 from agent.policy.discovery import policy_machine
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
@@ -80,7 +80,7 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
         _require_pods_outside_host_units(loaded)
         cpus, notes = host_cpus(loaded, shared=shared)
         wanted = drop_ins(cpus, detect(Path(loaded.enforcement.cgroupRoot)).version)
-    changes = drop_in_files.plan(directory, wanted, every_path(), MARK)
+    changes = drop_in_files.plan(directory, wanted, all_drop_in_paths(), MARK)
     done = mode != "plan"
     if done:
         drop_in_files.apply(changes)
@@ -124,11 +124,11 @@ def next_commands(changes: Sequence[FileChange], config: Config) -> list[str]:
     The cpuset of a unit whose drop-in was removed is widened directly. systemd would request an empty cpuset, which the kernel
     rejects while the cgroup has processes.
     """
-    if all(each.verb is Verb.KEEP for each in changes):
+    if all(each.verb is FileAction.KEEP for each in changes):
         return []
     if any(map(_is_cgroup_v1_drop_in, changes)):
         return ["systemctl daemon-reexec"]
-    freed = [each.path.parent.name.removesuffix(".d") for each in changes if each.verb is Verb.REMOVE]
+    freed = [each.path.parent.name.removesuffix(".d") for each in changes if each.verb is FileAction.REMOVE]
     groups = [Path(config.enforcement.cgroupRoot) / unit / "cpuset.cpus" for unit in freed if unit in HOST_UNITS]
     narrowed = [group for group in groups if group.exists()]
     if not narrowed:
@@ -146,7 +146,7 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
 
     after: the result of `next_commands`.
     """
-    count = sum(change.verb is not Verb.KEEP for change in changes)
+    count = sum(change.verb is not FileAction.KEEP for change in changes)
     for change in changes:
         yield f"{change.verb:<8} {visible(str(change.path))}"
         yield from (f"         | {line}" for line in change.content.splitlines() if not line.startswith("#"))
@@ -163,7 +163,7 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
         )
         yield from (f"  {each}" for each in after)
     else:
-        hint = advice(on_host="add --apply to write them", in_pod=_IN_POD_HINT)
+        hint = hint_for_deployment(on_host="add --apply to write them", in_pod=_IN_POD_HINT)
         yield f"{plural(count, 'file')} to change; nothing was changed ({hint})"
 
 

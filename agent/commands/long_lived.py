@@ -18,7 +18,7 @@ _OBJECTS_PER_POD = 20
 _MIN_FROZEN = 300_000
 
 
-class LongLived:
+class GarbageCollectionPolicy:
     """Controls the garbage collection of old objects for the whole process. Call `collect` every few seconds."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from agent.formats.table import table_lines
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_client import (
     PodNotFoundError,
-    Seen,
+    PodResourcesResponses,
     block_nodes,
     cpu_set,
     query,
@@ -74,7 +74,7 @@ def check(pod: str | None, namespace: str | None, path: Path, output: str, timeo
     show(output, {"socket": str(path), **_json(seen)}, _text_lines(path, seen))
 
 
-def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: float) -> Seen:
+def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: float) -> PodResourcesResponses:
     """Query one pod, the pods of one namespace, or all pods."""
     if pod is None:
         seen = query(path, None, timeout)
@@ -87,7 +87,7 @@ def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: flo
     return query(path, (last[0], last[2]), timeout)
 
 
-def _text_lines(path: Path, seen: Seen) -> Iterator[str]:
+def _text_lines(path: Path, seen: PodResourcesResponses) -> Iterator[str]:
     allocatable = seen.allocatable
     yield f"{path}: connected"
     rows = [("CPUs", str(cpu_set(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
@@ -122,7 +122,7 @@ def _table_entries(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
     yield from pod.containers or [v1.ContainerResources(name="none")]
 
 
-def _empty_field_reasons(seen: Seen) -> Iterator[str]:
+def _empty_field_reasons(seen: PodResourcesResponses) -> Iterator[str]:
     """Yield each reason for an empty field once, with the containers that it applies to."""
     reasons: dict[str, list[str]] = {}
     for pod in seen.found:
@@ -159,7 +159,7 @@ def _format_size(size: int) -> str:
     return f"{size} B"
 
 
-def _json(seen: Seen) -> Mapping[str, Any]:
+def _json(seen: PodResourcesResponses) -> Mapping[str, Any]:
     return {
         "allocatable": {
             "cpus": str(cpu_set(seen.allocatable.cpu_ids)),
@@ -179,7 +179,9 @@ def _json(seen: Seen) -> Mapping[str, Any]:
     }
 
 
-def _container_json(pod: v1.PodResources, container: v1.ContainerResources, seen: Seen) -> Mapping[str, Any]:
+def _container_json(
+    pod: v1.PodResources, container: v1.ContainerResources, seen: PodResourcesResponses
+) -> Mapping[str, Any]:
     return {
         "name": container.name,
         "cpus": str(cpu_set(container.cpu_ids)),

@@ -23,7 +23,7 @@ from agent.commands.output import output_option, show, structured
 from agent.errors import BadInputError
 from agent.formats.fields import FieldError
 from agent.formats.pods import encode_pod
-from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_objects, joined
+from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_objects, merge_objects
 from agent.formats.queue_usage import USAGE_HINT, decode_usage
 from agent.formats.safe_text import visible
 from agent.model.pod import Pod
@@ -53,7 +53,7 @@ from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import QueueCharge, ResizeOptions, decide_resize
 from agent.queues.rules.workloads import SCHEDULER_NAME
-from agent.queues.scheduler.completion import completed, idle_job
+from agent.queues.scheduler.completion import completed, job_without_pods
 from agent.queues.scheduler.cycle import ask
 from agent.queues.scheduler.jobs import Job, job_named
 from agent.queues.scheduler.reasons import queue_order
@@ -179,7 +179,7 @@ class QueueContext:
             parts.append(importlib.import_module("agent.accountant.cluster").read_cluster(self.kubeconfig))
         elif not self.files:
             raise click.UsageError("specify object files, --kubeconfig or --server")
-        objects = joined(parts)
+        objects = merge_objects(parts)
         if self.usage is None:
             return objects
         return replace(objects, usage={**objects.usage, **_read_usage(self.usage, objects)})
@@ -624,7 +624,7 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
 
 def _find_job(reading: QueueFiles, name: str) -> Job:
     wanted, part = _with_namespace(name), reading.snapshot.part
-    found = job_named(reading.snapshot.jobs, wanted) or idle_job(reading.objects, wanted)
+    found = job_named(reading.snapshot.jobs, wanted) or job_without_pods(reading.objects, wanted)
     if found is not None:
         return found
     if part.shard is not None and (shard := shard_of_job(reading.objects, wanted)) not in ("", part.name):

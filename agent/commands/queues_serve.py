@@ -18,7 +18,7 @@ from agent.accountant.grpc import QueueService
 from agent.accountant.lease import LeaseCandidate, LeaseName
 from agent.accountant.objects import ClusterObjects
 from agent.accountant.server import QueueServer
-from agent.commands.long_lived import LongLived
+from agent.commands.long_lived import GarbageCollectionPolicy
 from agent.commands.options import config_options, parse_flags
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config, QueuesSection, ServerSource
@@ -27,7 +27,7 @@ from agent.daemon.source_settings import access, apiserver_access, own_namespace
 from agent.kube.access_reviews import AccessReviews
 from agent.log import say, set_up
 from agent.node.service_manager import from_environment
-from agent.node.signals import act_on
+from agent.node.signals import handle_signals
 from agent.queues.accounting.election import ElectionOptions, address_of, identity_of
 from agent.serve.loop import ServingLoop
 
@@ -67,8 +67,8 @@ def serve(config: Config) -> None:
         cluster = ClusterObjects(apiserver_access(config), pods=section.apiserverPods, queue_label=section.queueLabel)
     sys.setswitchinterval(SWITCH_SECONDS)
     stopped, service = threading.Event(), from_environment()
-    act_on({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _log_sighup})
-    ticked = LongLived().collect
+    handle_signals({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _log_sighup})
+    ticked = GarbageCollectionPolicy().collect
     reviews = AccessReviews(apiserver_access(config)) if section.accepts_tokens else None
     candidate = lease(config)
     peers = None if candidate is None else forwarder(section, candidate)

@@ -25,7 +25,7 @@ from agent.commands.found_agent import (
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.daemon.run import run
-from agent.daemon.server_settings import page_address
+from agent.daemon.server_settings import status_page_url
 from agent.errors import AgentError, BadInputError
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect
@@ -192,7 +192,7 @@ def run_in(directory: Path, config: Path | None, values: dict[str, Any]) -> None
     enforces = loaded.config.enforcement.traits.enforces
 
     def show_next_steps() -> None:
-        click.echo("\n".join(next_steps(directory, page_address(loaded.config), enforces=enforces)))
+        click.echo("\n".join(next_steps(directory, status_page_url(loaded.config), enforces=enforces)))
 
     try:
         with register_directory(directory):

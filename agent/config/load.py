@@ -145,7 +145,7 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
     """Format the validation errors, one per line, each with its origin and key."""
     faults = []
     for fault in error.errors(include_url=False):
-        key = _dotted(fault)
+        key = _dotted_key(fault)
         what = _MESSAGES.get(fault["type"], fault["msg"].removeprefix("Input "))
         if isinstance(cause := (fault.get("ctx") or {}).get("error"), ValueError):
             what = str(cause)
@@ -164,7 +164,7 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
 
 def _spelling_hint(error: ValidationError) -> str | None:
     """Return a hint for unknown keys that resemble valid ones; None if there are none."""
-    unknown = [_dotted(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"]
+    unknown = [_dotted_key(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"]
     if dotted := next((key for key in unknown if "." in key and _closest_key(key) == key), ""):
         section, _, name = dotted.rpartition(".")
         return f"use nested YAML keys: write `{section}:`, then `{name}:` indented on the next line"
@@ -172,7 +172,7 @@ def _spelling_hint(error: ValidationError) -> str | None:
     return f"did you mean {', '.join(meant)}? see `pinfold docs configuration` for all keys" if meant else None
 
 
-def _dotted(fault: ErrorDetails) -> str:
+def _dotted_key(fault: ErrorDetails) -> str:
     return ".".join(str(part) for part in fault["loc"])
 
 

@@ -547,7 +547,7 @@ class SourcesSection(Section):
     apiserver: APIServerSourceSection | None = None
 
     @property
-    def of_kubelet(self) -> bool:
+    def has_kubelet(self) -> bool:
         """Whether a source of kubelet-managed pods is configured."""
         return any(each is not None for each in (self.kubelet, self.pods, self.apiserver))
 
@@ -856,7 +856,7 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _check_eviction(self) -> Config:
-        if self.enforcement.eviction is not None and not self.sources.of_kubelet:
+        if self.enforcement.eviction is not None and not self.sources.has_kubelet:
             raise ValueError(
                 "enforcement.eviction: only a kubelet's pods can be evicted: configure sources.apiserver, pods or kubelet"
             )

@@ -12,9 +12,8 @@ writes cgroups (`enforcement`), checks them (`verification`) and publishes (`pub
     serving and its pool          gRPC, HTTP                      reads the snapshot and the published view
     report-writer, accountant,    a connection and its backlog    receives values from it;
     events, evictions,                                            evictions returns results and sets a flag
-    restarts, log
-    host-isolation                the host's CPUs, their record   receives a goal from it
-    calls                         one write that may hang         a flag, when a write that timed out completes
+    restarts, log host-isolation                the host's CPUs, their record   receives a goal from it calls
+    one write that may hang         a flag, when a write that timed out completes
 
 Where to add a feature:
 

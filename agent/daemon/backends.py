@@ -72,7 +72,7 @@ class Backend:
         return self.enforcement
 
 
-def assemble(
+def build_backend(
     config: Config,
     stack: ExitStack,
     on_late_write: Callable[[], None] = lambda: None,
@@ -112,9 +112,9 @@ def assemble(
 
     hold = units.hold if units is not None else None
     if runtime is not None and kubelet is not None and hierarchy.version == 1:
-        from agent.node.cgroups.runtime import RememberedSets
+        from agent.node.cgroups.runtime import StoredCpusets
 
-        hold = RememberedSets(runtime).hold
+        hold = StoredCpusets(runtime).hold
     enforcer = CgroupEnforcer(units or hierarchy, find, time.monotonic, hold=hold)
     enforcement = Enforcement(
         enforcer=enforcer,
@@ -169,7 +169,7 @@ def _runtime_client(section: EnforcementSection, calls: BoundedCalls, stack: Exi
 
 
 def _kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | None) -> KubeletCgroups | None:
-    if not config.sources.of_kubelet:
+    if not config.sources.has_kubelet:
         return None
     list_instances = runtime.instances if runtime is not None else None
     return KubeletCgroups(hierarchy, config.enforcement.kubeletCgroupRoot, list_instances)

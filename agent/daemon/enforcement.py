@@ -11,7 +11,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.machine import Machine
 from agent.model.state import PodRecord, State
-from agent.node.cgroups.enforcer import CgroupsNow, Enforcer
+from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
@@ -26,7 +26,7 @@ from agent.policy.cgroups.late import was_never_pinned
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
-from agent.policy.cgroups.tasks import Place, Tasks, adjusted
+from agent.policy.cgroups.tasks import TaskLocation, Tasks, adjust_intents
 from agent.policy.cgroups.verification import Verdict, on_released_node, verify
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -93,7 +93,7 @@ class _SteadyState:
     """The cached result of an `apply` that wrote nothing; valid while its inputs are unchanged."""
 
     target: Target
-    seen: CgroupsNow
+    seen: CgroupSnapshot
     tasks: Mapping[ContainerCgroup, Tasks]
     settings: Mapping[CgroupKey, Settings]
     verdicts: Mapping[ContainerCgroup, Verdict]
@@ -119,7 +119,9 @@ class Enforcement:
     verdicts: Mapping[ContainerCgroup, Verdict] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
     # the cgroups and tasks as the last `apply` found them, before its writes
-    located: tuple[CgroupsNow, Mapping[ContainerCgroup, Tasks]] = field(default_factory=lambda: (CgroupsNow(), {}))
+    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, Tasks]] = field(
+        default_factory=lambda: (CgroupSnapshot(), {})
+    )
     _steady: _SteadyState | None = None
     _applied: Target | None = None  # the target of the last `apply`
     _opened_for: Machine | None = None
@@ -153,7 +155,7 @@ class Enforcement:
             seen = self.enforcer.observe(key.pod)
             tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned(target, seen.groups, tasks)
-            intents = adjusted(self._intents_of(target), seen.groups, tasks)
+            intents = adjust_intents(self._intents_of(target), seen.groups, tasks)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
                 seen = self.enforcer.observe(key.pod)
@@ -163,7 +165,7 @@ class Enforcement:
             intents, {each: seen.groups[each] for each in (key, replace(key, inner=True)) if each in seen.groups}
         ).pins:
             raise CgroupError(str(key), "the cgroup does not have the value that was written")
-        if intents.of(key).own and key in tasks and tasks[key].place is Place.SANDBOX:
+        if intents.of(key).own and key in tasks and tasks[key].place is TaskLocation.SANDBOX:
             raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
         return intents.of(key).settings
 
@@ -190,13 +192,13 @@ class Enforcement:
         self._applied = target
         return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
 
-    def _write(self, target: Target, seen: CgroupsNow, tasks: Mapping[ContainerCgroup, Tasks]) -> EnforcementResult:
+    def _write(self, target: Target, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, Tasks]) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
             key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
         }
         self._record_unpinned(target, seen.groups, tasks)
-        intents = adjusted(self._intents_of(target), seen.groups, tasks)
+        intents = adjust_intents(self._intents_of(target), seen.groups, tasks)
         plan = pins_of(intents, seen.groups) if seen.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
         resizing = in_progress(target.state)
@@ -214,7 +216,7 @@ class Enforcement:
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
 
-    def _observe(self, target: Target) -> tuple[CgroupsNow, Mapping[ContainerCgroup, Tasks]]:
+    def _observe(self, target: Target) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, Tasks]]:
         """Read all cgroups, and find the containers' tasks. Raises CgroupError."""
         pods = target.state.pods
         if self.kubelet is not None:
@@ -224,7 +226,7 @@ class Enforcement:
         return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
     def _locate_tasks(
-        self, seen: CgroupsNow, pods: Mapping[str, PodRecord], running: Collection[ContainerCgroup]
+        self, seen: CgroupSnapshot, pods: Mapping[str, PodRecord], running: Collection[ContainerCgroup]
     ) -> Mapping[ContainerCgroup, Tasks]:
         found = self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
         return found if self.slices is None else {**found, **self.slices.locate(pods)}
@@ -232,7 +234,7 @@ class Enforcement:
     def _verify(
         self,
         target: Target,
-        seen: CgroupsNow,
+        seen: CgroupSnapshot,
         tasks: Mapping[ContainerCgroup, Tasks],
         written: Collection[CgroupKey],
         faults: Mapping[CgroupKey, AgentError],
@@ -242,7 +244,7 @@ class Enforcement:
         if written:
             groups = {key: each for key, each in groups.items() if key not in written}
             groups |= self.enforcer.read(written).groups
-            if any(each.place is not Place.OWN or each.problem for each in tasks.values()):
+            if any(each.place is not TaskLocation.OWN or each.problem for each in tasks.values()):
                 tasks = self._locate_tasks(
                     seen, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
                 )
@@ -328,14 +330,14 @@ class Enforcement:
         if self.exec_cgroups is not None:
             self.exec_cgroups.open()
 
-    def too_narrow(self, cpus: CPUSet) -> AgentError | None:
+    def parent_cpuset_error(self, cpus: CPUSet) -> AgentError | None:
         """Return an error if a parent cgroup excludes some of these CPUs. Raises CgroupError."""
-        return self.exec_cgroups.too_narrow(cpus) if self.exec_cgroups is not None else None
+        return self.exec_cgroups.parent_cpuset_error(cpus) if self.exec_cgroups is not None else None
 
     def plan(self, target: Target) -> tuple[Pin, ...]:
         """Return what `apply` would write, without changing anything. Raises CgroupError."""
         seen, tasks = self._observe(target)
-        return pins_of(adjusted(self._intents_of(target), seen.groups, tasks), seen.groups).pins
+        return pins_of(adjust_intents(self._intents_of(target), seen.groups, tasks), seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
         """Return the reasons why grants are not applied or may be overwritten, one sentence each."""

@@ -19,7 +19,7 @@ from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.log import say
 from agent.model.state import State
-from agent.node.cgroups.errors import CgroupBusyError, CgroupLateError, PartitionError
+from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from agent.node.state.decision_log import DecisionLog
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
@@ -93,7 +93,7 @@ class EventRecorder:
 
     def record_repair(self) -> None:
         """Log automatic repair steps, and fail readiness while others wait for an operator."""
-        log_steps(self._state_manager.take_repaired())
+        log_steps(self._state_manager.drain_repairs())
         waiting = describe_waiting_steps(self._state_manager.repair)
         if waiting:
             self._problems.report("repair", AgentError(waiting, hint=APPLY))
@@ -122,7 +122,9 @@ class EventRecorder:
         self._problems.warn("units", "; ".join(at_risk), "may not stay in force")
         self._counters.observe("pinfold_isolation_gap_seconds", done.gap_seconds)
         # a container has just started in the cgroup, or memory is migrating: an error only if it persists
-        transient = {key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupLateError)}
+        transient = {
+            key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupTimeoutError)
+        }
         faults = {key: fault for key, fault in done.faults.items() if key not in transient - self._transient}
         self._transient = transient
         # a conflict with another program's cpuset partition is reported in the container's verdict instead

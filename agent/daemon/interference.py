@@ -18,9 +18,9 @@ from agent.node.cgroups.usage import read_times
 from agent.node.machine.activity import is_virtual, read_cpu_times
 from agent.policy.cgroups.interference import (
     Interference,
+    MeasurementHistory,
+    MeasurementTarget,
     Sample,
-    Subject,
-    Track,
     advance,
     find_subjects,
     sum_times,
@@ -72,12 +72,17 @@ class InterferenceMeter:
         online, before = target.machine.topology.all, self.interference.tracks
         subjects = find_subjects(target.state, online, seen.paths, seen.groups, tasks, self._enforcement.verdicts)
 
-        def continued(track: Track | str | None, subject: Subject | str) -> Track | str:
+        def continued(
+            track: MeasurementHistory | str | None, subject: MeasurementTarget | str
+        ) -> MeasurementHistory | str:
             if isinstance(subject, str):
                 return subject
-            if isinstance(track, Track) and (track.subject.cpus, track.subject.group) == (subject.cpus, subject.group):
+            if isinstance(track, MeasurementHistory) and (track.subject.cpus, track.subject.group) == (
+                subject.cpus,
+                subject.group,
+            ):
                 return track._replace(subject=subject)
-            return Track(subject)
+            return MeasurementHistory(subject)
 
         self.interference = Interference({key: continued(before.get(key), each) for key, each in subjects.items()})
 
@@ -87,10 +92,10 @@ class InterferenceMeter:
             return
         self._sampled_at, times = self._clock(), read_cpu_times(self._root, virtual=self._is_virtual)
         for owner, track in tracks.items():
-            if isinstance(track, Track):
+            if isinstance(track, MeasurementHistory):
                 subject = track.subject
                 if (own := read_times(hierarchy, subject.group, subject.limited)) is None:
-                    tracks[owner] = Track(subject, reason="its cgroup no longer exists")
+                    tracks[owner] = MeasurementHistory(subject, reason="its cgroup no longer exists")
                 else:
                     tracks[owner] = advance(track, Sample(self._sampled_at, own, sum_times(times, subject.cpus)))
         self.interference = Interference(tracks)
@@ -110,7 +115,7 @@ class InterferenceMeter:
             if pod.namespaced_name == name and not target.released:
                 cpus = reading.cpus
                 owner: dict[str, Any] = {"reading": encode_reading(container, reading)}
-                if isinstance(track := self.interference.tracks.get((pod.uid, container)), Track):
+                if isinstance(track := self.interference.tracks.get((pod.uid, container)), MeasurementHistory):
                     cores = union(CPUSet(mask) for mask in topology.core_masks.values() if mask & cpus.mask)
                     nodes = CPUSet.of(node for node, mask in topology.numa_masks.items() if mask & cpus.mask)
                     owner |= {"cgroup": str(track.subject.group), "siblings": str(cores - cpus), "nodes": str(nodes)}

@@ -10,7 +10,7 @@ from pathlib import Path
 from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import CONFIGZ
 from agent.errors import AgentError
-from agent.own_pod import MIGRATE, advice, own_pod
+from agent.own_pod import MIGRATE, hint_for_deployment, own_pod
 
 MAX_BYTES = 16 << 20
 _KEYS = {"cpuManagerPolicy": ("static", "none"), "memoryManagerPolicy": ("Static", "None")}
@@ -55,7 +55,7 @@ class LeftoverStateFile:
 class KubeletConflictError(AgentError):
     """The kubelet on this node also pins CPUs or memory."""
 
-    hint = advice(
+    hint = hint_for_deployment(
         on_host="migrate the node (`pinfold checkpoint import --plan`; see `pinfold docs migration`) and set the kubelet's "
         "policies to none/None in its config file, drop-ins and flags, or set enforcement.onKubeletPolicy: observe",
         in_pod=f"restart this pod with enforcement.onKubeletPolicy: observe; to migrate the node, {MIGRATE}",
@@ -99,7 +99,7 @@ class KubeletPolicy:
             elif later:
                 yield PolicyConflict(key, pinning, origin)
 
-    def left_files(self) -> Iterator[LeftoverStateFile]:
+    def leftover_state_files(self) -> Iterator[LeftoverStateFile]:
         """Yield the leftover state files that will prevent the kubelet's next start."""
         for key, (_, off) in _KEYS.items():
             next_policy = self.configured.get(key, ("", ""))[0] or off

@@ -16,7 +16,7 @@ class KubeletReservationError(AgentError):
 
 def reservation_problem(config: Config, managers: Managers, kubelet: Kubelet) -> KubeletReservationError | None:
     """Return an error if the kubelet's CPU reservation does not match; None if it does or no kubelet is used."""
-    if managers.cpu is None or not config.sources.of_kubelet:
+    if managers.cpu is None or not config.sources.has_kubelet:
         return None
     settings = kubelet.settings.values if kubelet.settings is not None else None
     ours, theirs = managers.cpu.reserved, None if settings is None else reserved_by_kubelet(settings)

@@ -327,7 +327,7 @@ class Daemon:
             return
         with self._reporting_errors("enforcement"):
             done = self._enforcement.apply(target)
-            narrow = self._enforcement.too_narrow(target.machine.topology.all)
+            narrow = self._enforcement.parent_cpuset_error(target.machine.topology.all)
             for line in self._recorder.record_drift(done):
                 self._outputs.publisher.add_drift(line)
             self._mispinned = len(done.faults) + len(done.starved)

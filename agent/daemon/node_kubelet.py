@@ -25,10 +25,10 @@ def node_kubelet(config: Config) -> Kubelet:
 
 def follows_kubelet(config: Config) -> bool:
     """Return whether the kubelet's settings apply to pinfold."""
-    return config.sources.of_kubelet or config.has_kubelet_config
+    return config.sources.has_kubelet or config.has_kubelet_config
 
 
-def load_on_node(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
+def load_with_kubelet_defaults(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
     """Read the configuration, with the kubelet's values as defaults. Raises ConfigError."""
     loaded = load(path, flags)
     return with_kubelet_defaults(loaded, node_kubelet(loaded.config)) if follows_kubelet(loaded.config) else loaded
@@ -64,7 +64,7 @@ def _inherited_values(config: Config, kubelet: Kubelet) -> dict[str, Any]:
 
 def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
     """Yield warnings about kubelet settings that are unknown or that pinfold does not support."""
-    if not config.sources.of_kubelet or not config.enforcement.traits.enforces:
+    if not config.sources.has_kubelet or not config.enforcement.traits.enforces:
         return
     if kubelet.settings is None:
         yield f"the kubelet's settings were not found, so cpuCFSQuota and maxPods may differ: {kubelet.problem}; {SETTINGS_HINT}"

@@ -17,7 +17,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import FLAG
 from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
-from agent.daemon.backends import Backend, assemble
+from agent.daemon.backends import Backend, build_backend
 from agent.daemon.server_settings import http_tls, sockets
 from agent.daemon.source_settings import access, apiserver_access
 from agent.daemon.source_settings import sources as pod_sources
@@ -42,9 +42,9 @@ def prepare(
     """Build the pod sources and the backend, and run all other checks. Raises the first of `config_errors`.
 
     loop: runs the sources.
-    stack, on_late_write, located: see `assemble`.
+    stack, on_late_write, located: see `build_backend`.
     """
-    feeds, backend = pod_sources(config, loop), assemble(config, stack, on_late_write, located)
+    feeds, backend = pod_sources(config, loop), build_backend(config, stack, on_late_write, located)
     for check in _checks(config):
         check()
     return feeds, backend
@@ -53,7 +53,7 @@ def prepare(
 def config_errors(config: Config) -> Iterator[AgentError]:
     """Yield the errors that would prevent a start, one per subject."""
     with ServingLoop() as loop, ExitStack() as stack:
-        for check in (lambda: pod_sources(config, loop), lambda: assemble(config, stack), *_checks(config)):
+        for check in (lambda: pod_sources(config, loop), lambda: build_backend(config, stack), *_checks(config)):
             try:
                 check()
             except AgentError as error:
@@ -121,15 +121,15 @@ def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
             yield f"{loaded.origin(f'{key}.{name}')}: {key}.{name} is ignored: not supported by this pinfold version"
 
 
-def gated(config: Config) -> bool:
+def is_start_gate_enabled(config: Config) -> bool:
     """Return whether the start gate is enabled, which requires NRI, an enforcing backend and a source of kubelet pods."""
     section = config.enforcement
-    return section.nri is not None and section.traits.enforces and config.sources.of_kubelet
+    return section.nri is not None and section.traits.enforces and config.sources.has_kubelet
 
 
 def nri_problem(config: Config) -> NRIError | None:
     """Return the error that keeps the configured start gate from working, if any. It does not prevent startup."""
-    if config.enforcement.nri is None or not gated(config):
+    if config.enforcement.nri is None or not is_start_gate_enabled(config):
         return None
     from agent.node.nri import check_socket
 
@@ -166,10 +166,10 @@ def _check_certificate(config: Config) -> None:
 def _check_queues(config: Config) -> None:
     if config.queues.enabled:
         from agent.accountant.server import (
-            total_of,  # the accountant's rules are slow to import, and most agents have none
+            configured_total,  # the accountant's rules are slow to import, and most agents have none
         )
 
-        total_of(config.queues)
+        configured_total(config.queues)
 
 
 def _check_distinct_sockets(config: Config) -> None:

@@ -186,11 +186,15 @@ class KubeletMirror:
         files, state = self._files, self._state_manager.state
         if files is None or (self._last is not None and not self._last[1].result.done()):
             return
-        from agent.formats.kubelet_files.handover import NEWEST, export, sharing_isolated  # slow, and rarely enabled
+        from agent.formats.kubelet_files.handover import (  # slow, and rarely enabled
+            NEWEST,
+            export,
+            with_isolated_cpus_shared,
+        )
 
         try:
             if self._last is None or self._last[0] is not state:
-                contents = export(sharing_isolated(state), NEWEST).files
+                contents = export(with_isolated_cpus_shared(state), NEWEST).files
                 self._last = state, self._calls.begin("kubelet files", lambda: files.write(contents))
             if problem := self._calls.wait(self._last[1]):
                 self._last = None

@@ -30,7 +30,7 @@ from agent.serve.series import Counters
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
-    from agent.fleet.publish import StatusMaker
+    from agent.fleet.publish import StatusBuilder
     from agent.kube.accountant_client import AccountantClient
     from agent.kube.reports import ReportWriter
     from agent.node.state.report_spool import ReportSpool
@@ -142,7 +142,7 @@ class Reporter:
         *,
         clock: Callable[[], float] = time.monotonic,
         now: Callable[[], float] = time.time,
-        status_maker: StatusMaker | None = None,
+        status_maker: StatusBuilder | None = None,
     ) -> None:
         self._status_maker = status_maker
         self._annotated: tuple[NodeView, Occupancy] | None = None
@@ -215,9 +215,9 @@ def reporter(
     """Build the reporter with its targets, including the in-process accountant `queues`, if any."""
     targets: list[ReportSink] = []
     if queues is not None:
-        from agent.accountant.server import LocalQueues
+        from agent.accountant.server import EmbeddedAccountantSink
 
-        targets.append(LocalQueues(queues))
+        targets.append(EmbeddedAccountantSink(queues))
     if (spool := config.reports.spool) is not None:
         from agent.node.state.report_spool import ReportSpool
 
@@ -226,9 +226,9 @@ def reporter(
     targets += senders
     status_maker = None
     if config.reports.kubernetes is not None and config.reports.kubernetes.status:
-        from agent.fleet.publish import StatusMaker
+        from agent.fleet.publish import StatusBuilder
 
-        status_maker = StatusMaker(in_pod="KUBERNETES_SERVICE_HOST" in os.environ)
+        status_maker = StatusBuilder(in_pod="KUBERNETES_SERVICE_HOST" in os.environ)
     return Reporter(origin(config), tuple(targets), counters, status_maker=status_maker)
 
 
@@ -269,7 +269,7 @@ def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent],
     writer = EventWriter(Server(apiserver_access(config)), node_name(config), failed)
     writer.worker.start()
     stack.callback(writer.worker.stop)
-    return writer.tell
+    return writer.enqueue
 
 
 def origin(config: Config) -> NodeIdentity:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.config.schema import Config
-from agent.daemon.settings import free_hugepages_now, hugepages_for_report, manager_config, node_capacity
+from agent.daemon.settings import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
 from agent.daemon.state import LoopOptions, NodeRules
 from agent.log import say
 from agent.model.machine import Machine
@@ -24,7 +24,7 @@ _log = logging.getLogger("pinfold")
 
 # The sections that are read at start, each with the keys that a reload still applies. All other keys are reloadable. The rules
 # are built from these keys only, so a key is either applied or reported as needing a restart.
-_RELOADABLE_KEYS = {
+RELOADABLE_KEYS = {
     "node": ("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages", "isolatedCPUs"),
     "state": ("memoryTolerance", "confirmNewCPUs"),
     "enforcement": ("periodSeconds", "podQuota", "hostIsolation"),
@@ -53,43 +53,43 @@ class ConfiguredRules:
         self._loaded, self._config = config, complete(config)
         self._load = load
         self._complete = complete
-        self._online_lists = _online_lists(config)
+        self._read_online_sets = _read_online_sets(config)
         self.rules = build_rules(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
         loaded = self._load()
         wanted = self._complete(loaded)
         config = _with_reloadable_keys(self._config, wanted)
-        online = _online_lists(config)
+        online = _read_online_sets(config)
         self.rules = build_rules(read_machine(config), config)
-        self._loaded, self._config, self._online_lists = loaded, config, online
-        for section in _RELOADABLE_KEYS:
+        self._loaded, self._config, self._read_online_sets = loaded, config, online
+        for section in RELOADABLE_KEYS:
             if getattr(config, section).model_dump() != getattr(wanted, section).model_dump():
                 say(_log, logging.WARNING, "needs a restart", section=section)
         return self.rules
 
     def rediscover(self) -> NodeRules:
         config = _with_reloadable_keys(self._config, self._complete(self._loaded))
-        self._online_lists = _online_lists(config)
+        self._read_online_sets = _read_online_sets(config)
         machine = read_machine(config)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def machine_changed(self) -> bool:
-        return _online_lists(self._config) != self._online_lists
+        return _read_online_sets(self._config) != self._read_online_sets
 
 
 def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
     """Return `loaded`, but keep the running value of every key that requires a restart."""
     sections = {
         name: getattr(running, name).model_copy(update={key: getattr(getattr(loaded, name), key) for key in keys})
-        for name, keys in _RELOADABLE_KEYS.items()
+        for name, keys in RELOADABLE_KEYS.items()
     }
     return loaded.model_copy(update=sections)
 
 
-def _online_lists(config: Config) -> list[bytes]:
+def _read_online_sets(config: Config) -> list[bytes]:
     """Read the kernel's lists of online CPUs and NUMA nodes."""
     lists = []
     for kind in ("cpu", "node"):
@@ -103,7 +103,7 @@ def read_machine(config: Config) -> Machine:
     return policy_machine(read_topology(Path(config.node.root)))
 
 
-def rules_here(config: Config, captured: Path | None) -> NodeRules:
+def local_rules(config: Config, captured: Path | None) -> NodeRules:
     """Build the rules for this machine, or for a captured one (a directory or an archive)."""
     with open_sysroot(captured if captured is not None else Path(config.node.root)) as directory:
         return build_rules(policy_machine(read_topology(directory)), config)
@@ -133,7 +133,7 @@ def _loop_options(config: Config) -> LoopOptions:
         strict_pod_quota=config.enforcement.podQuota == "strict",
         cfs_quota=config.cpuCFSQuota,
         host_isolation=frozenset(part for part in Part if isolation is not None and getattr(isolation, part)),
-        free_hugepages=partial(free_hugepages_now, config),
+        free_hugepages=partial(read_free_hugepages, config),
         reported_hugepages=partial(hugepages_for_report, config),
     )
 

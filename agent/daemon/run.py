@@ -39,18 +39,18 @@ from agent.daemon.node_kubelet import (
     with_kubelet_defaults,
 )
 from agent.daemon.observe import DeviceWatch, PodSources
-from agent.daemon.preflight import config_warnings, gated, prepare
+from agent.daemon.preflight import config_warnings, is_start_gate_enabled, prepare
 from agent.daemon.publish import Publisher
 from agent.daemon.report import build_remote_sinks, reporter, start_event_writer
 from agent.daemon.rules import ConfiguredRules
-from agent.daemon.server_settings import page_address, sockets
+from agent.daemon.server_settings import sockets, status_page_url
 from agent.daemon.servers import AgentServers, bind_http
 from agent.daemon.state import NodeRules, Snapshot, StateManager
 from agent.log import say
 from agent.node.machine.hotplug import Hotplug, HotplugError, KernelEvents
 from agent.node.other_managers import other_managers
 from agent.node.service_manager import from_environment
-from agent.node.signals import act_on
+from agent.node.signals import handle_signals
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
@@ -112,7 +112,11 @@ def run(
 
         enforces = state_manager.frozen is None and not backend.conflicts
         enforcement = backend.open() if enforces else _observe_only(backend, health_checks)
-        gate = _start_gate(config, snapshot, counters, inbox, sources) if enforces and gated(config) else None
+        gate = (
+            _start_gate(config, snapshot, counters, inbox, sources)
+            if enforces and is_start_gate_enabled(config)
+            else None
+        )
         serving = AgentServers(config, loop, snapshot, counters, health_checks, inbox, gate)
         queues = _queue_server(config, loop, stack)
         announce = start_event_writer(config, stack)
@@ -152,7 +156,7 @@ def run(
             host=_host_isolation(config, enforcement, watch, stack) if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
-            page=page_address(config),
+            page=status_page_url(config),
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
         _connect_inbox(inbox, sources, stack)
@@ -231,7 +235,7 @@ def _connect_inbox(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
     sources.start(inbox.notify)
     stack.callback(sources.stop)
     reload = partial(inbox.notify, Changed.CONFIGURATION)
-    act_on({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})
+    handle_signals({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})
 
 
 def _start_gate(
@@ -289,7 +293,7 @@ def _log_started(config: Config, rules: NodeRules) -> None:
         pod_level_managers=rules.managers.gates.pod_level_resource_managers,
         podresources=config.podResources.socket,
         control=config.control.socket,
-        page=page_address(config),
+        page=status_page_url(config),
     )
     if why := why_nothing_is_pinned(rules.managers):
         say(_log, logging.WARNING, "nothing is pinned", why=why)

@@ -36,7 +36,7 @@ def node_access(config: Config) -> SocketAccess:
     return SocketAccess(Path(section.socket), int(section.mode, 8), section.group or None)
 
 
-def page_address(config: Config) -> str:
+def status_page_url(config: Config) -> str:
     """Return the URL of the status page; empty if HTTP is disabled."""
     section = config.http
     address = section.address

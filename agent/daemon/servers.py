@@ -34,7 +34,7 @@ from agent.serve.sockets import LocalServers
 
 if TYPE_CHECKING:
     from agent.daemon.gate import StartGate
-    from agent.serve.metrics import GaugedNode
+    from agent.serve.metrics import NodeMetricsInput
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import Upstream
     from agent.serve.routes import Route
@@ -168,12 +168,12 @@ class AgentServers:
         machine = _cached_topology_reader(self._config, self._snapshot)
         return StatusPage(self.views, node_name(self._config), machine, daemon.interference).routes()
 
-    def _gauge_inputs(self, daemon: Daemon, service: NodeService | None) -> GaugedNode:
+    def _gauge_inputs(self, daemon: Daemon, service: NodeService | None) -> NodeMetricsInput:
         """Return the current inputs of the gauges."""
-        from agent.serve.metrics import GaugedNode
+        from agent.serve.metrics import NodeMetricsInput
 
         _, view = self.views.read()
-        return GaugedNode(
+        return NodeMetricsInput(
             view.state,
             view.managers.machine,
             self._health_checks.is_ready(),

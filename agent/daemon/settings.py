@@ -91,7 +91,7 @@ def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
     for resource, amount in whole.items():
         rest = amount.number - kept[resource].number if resource in kept else amount.number
         left[resource] = Quantity(max(rest, Fraction(0)))
-    return NodeCapacity(whole, left, has_kubelet=config.sources.of_kubelet)
+    return NodeCapacity(whole, left, has_kubelet=config.sources.has_kubelet)
 
 
 def feature_gates(config: Config) -> Mapping[str, bool]:
@@ -150,7 +150,7 @@ def _supported_options(options: Mapping[str, str], config: Config) -> Mapping[st
     return {name: text for name, text in options.items() if name not in ignored}
 
 
-def free_hugepages_now(config: Config, root: Path | None = None) -> FreeHugepages | None:
+def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepages | None:
     """Read the free hugepage counts and the rule for a shortage; None if `node.freeHugepages` is `ignore`.
 
     root: overrides `node.root`.
@@ -172,4 +172,4 @@ def _warn_hugepages_unknown(error: str) -> None:
 
 def hugepages_for_report(config: Config) -> FreeHugepages | None:
     """Read the free hugepage counts only if `node.freeHugepages` is `refuse`, because every report calls this."""
-    return free_hugepages_now(config) if config.node.freeHugepages == "refuse" else None
+    return read_free_hugepages(config) if config.node.freeHugepages == "refuse" else None

@@ -283,7 +283,7 @@ class StateManager:
         self._commit_state(with_all_steps(self.state, repair, self.rules.change_of(self.state)), self.rules, on_commit)
         return repair.applied()
 
-    def take_repaired(self) -> tuple[RepairStep, ...]:
+    def drain_repairs(self) -> tuple[RepairStep, ...]:
         """Return the safe repair steps that were committed since the last call."""
         steps, self._repaired = self._repaired, ()
         return steps

@@ -10,7 +10,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import Snapshot
 from agent.log import say
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.cgroups.verification import UNCHECKED, Outcome, Verdict, Verification, after_grace
+from agent.policy.cgroups.verification import UNCHECKED, Outcome, Verdict, Verification, apply_grace_period
 
 _log = logging.getLogger("pinfold")
 _BACKEND_NONE = "enforcement.backend is none"
@@ -38,7 +38,7 @@ class Verifier:
             return
         self._inputs = inputs
         found = {**dict.fromkeys(self._enforcement.running_containers, UNCHECKED), **self._enforcement.verdicts}
-        verdicts, self._missing_since = after_grace(
+        verdicts, self._missing_since = apply_grace_period(
             {key: each for key, each in found.items() if key.pod in pods},
             self._missing_since,
             time.monotonic(),

@@ -28,13 +28,13 @@ from agent.policy.admission.sharing import main_reason, why_shared
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.reconcile.devices import asks_for_a_place
+from agent.policy.reconcile.devices import requests_pinning
 from agent.queues.scheduler.node_fit import NodeFacts, NodeNeeds, why_not
 
 _EPOCH = Epoch(0, "0" * 16)  # a placeholder: State requires an epoch, but admission ignores it
 
 
-class Fits(StrEnum):
+class FitVerdict(StrEnum):
     """Whether a node can pin one pod, from best to worst."""
 
     YES = "Yes"
@@ -47,7 +47,7 @@ class NodeFit:
     """Whether one pod fits on one node, and where it would be placed."""
 
     node: str
-    fits: Fits
+    fits: FitVerdict
     reason: str = ""
     estimate: tuple[str, ...] = ()  # why the result is only an estimate
     eligible: bool = True  # the pod's node selector, affinity and tolerations allow the node
@@ -73,19 +73,19 @@ def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNod
     """Check one pod on every node, then add more pods to the nodes that fit until all replicas are placed."""
     attempts = [_place_replicas(workload, node, agent) for node, agent in nodes]
     first = [next(each) for each in attempts]
-    placed = sum(each.fits is Fits.YES for each in first)
+    placed = sum(each.fits is FitVerdict.YES for each in first)
     wanted = sum(each.eligible for each in first) if workload.replicas is None else workload.replicas
     if workload.replicas is not None:
-        further = (result for each in attempts for result in each if result.fits is Fits.YES)
+        further = (result for each in attempts for result in each if result.fits is FitVerdict.YES)
         placed += sum(1 for _ in islice(further, max(wanted - placed, 0)))
-    ordered = sorted(first, key=lambda each: (list(Fits).index(each.fits), each.node))
+    ordered = sorted(first, key=lambda each: (list(FitVerdict).index(each.fits), each.node))
     return WorkloadFit(workload, tuple(ordered), wanted, min(placed, wanted))
 
 
 def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
     """Yield the result of adding one replica after another to a node, until one does not fit."""
     if excluded := _why_excluded(workload.template, node):
-        yield NodeFit(node.name, Fits.NO, excluded, eligible=False)
+        yield NodeFit(node.name, FitVerdict.NO, excluded, eligible=False)
         return
     if (unavailable := _result_if_unavailable(agent)) is not None:
         yield unavailable
@@ -93,25 +93,25 @@ def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> 
     try:
         inputs, estimate = _inputs(agent)
     except BadInputError as error:
-        yield NodeFit(node.name, Fits.UNKNOWN, f"its published data cannot be read: {error}")
+        yield NodeFit(node.name, FitVerdict.UNKNOWN, f"its published data cannot be read: {error}")
         return
     managers = inputs.managers
     template = workload.pod(managers.gates)
     scoped_requests = requests_in_scope(managers, template)
-    if not asks_for_a_place(managers, template) or (
+    if not requests_pinning(managers, template) or (
         (scoped_requests.cpus or scoped_requests.pod_cpus) and why_nothing_is_pinned(managers)
     ):
         why = main_reason(template, why_shared(template, managers))
-        yield NodeFit(node.name, Fits.NO, f"it would not be pinned: {why}", estimate)
+        yield NodeFit(node.name, FitVerdict.NO, f"it would not be pinned: {why}", estimate)
         return
     for number in count():
         pod = replace(template, uid=f"replica-{number}")
         verdict = admit_pod(managers, None, State(_EPOCH, grants=inputs.free), pod, inputs.hugepages)
         if not verdict.admitted:
-            yield NodeFit(node.name, Fits.NO, f"{verdict.reason}: {verdict.message}", estimate)
+            yield NodeFit(node.name, FitVerdict.NO, f"{verdict.reason}: {verdict.message}", estimate)
             return
         if (lack := _insufficient_resource(node, inputs, pod)) is not None:
-            yield NodeFit(node.name, Fits.NO, f"{lack.reason}: {lack}")
+            yield NodeFit(node.name, FitVerdict.NO, f"{lack.reason}: {lack}")
             return
         yield _placement(
             node.name, inputs, pod, verdict, (*estimate, *_caveats(workload, pod, agent)), has_ids=not estimate
@@ -133,11 +133,11 @@ def _result_if_unavailable(agent: FleetNode) -> NodeFit | None:
     """Return the result if the agent's health or mode already determines it, otherwise None."""
     status = agent.published.status
     if agent.health in (Health.NO_AGENT, Health.DOWN, Health.NOT_READY):
-        return NodeFit(agent.name, Fits.NO, f"{agent.health}: {agent.reason}")
+        return NodeFit(agent.name, FitVerdict.NO, f"{agent.health}: {agent.reason}")
     if not agent.is_current:
-        return NodeFit(agent.name, Fits.UNKNOWN, f"{agent.health}: {agent.reason}")
+        return NodeFit(agent.name, FitVerdict.UNKNOWN, f"{agent.health}: {agent.reason}")
     if status is not None and status.mode is not AgentMode.ENFORCING:
-        return NodeFit(agent.name, Fits.NO, f"{status.mode}: {status.not_enforced}")
+        return NodeFit(agent.name, FitVerdict.NO, f"{status.mode}: {status.not_enforced}")
     return None
 
 
@@ -187,4 +187,4 @@ def _placement(
     numa = node_mask(node for node, mask in inputs.managers.machine.topology.numa_masks.items() if mask & cpus.mask)
     numa |= nodes_of(charged_blocks(verdict.grants.memory, pod.uid))
     reason = "" if cpus else f"only its memory would be pinned: {main_reason(pod, why_shared(pod, inputs.managers))}"
-    return NodeFit(name, Fits.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))
+    return NodeFit(name, FitVerdict.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))

@@ -37,7 +37,7 @@ class Health(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Published:
+class PublishedTopology:
     """The decoded contents of a NodeResourceTopology object."""
 
     policies: NodePolicies | None = None
@@ -65,7 +65,7 @@ class FleetNode:
     name: str
     health: Health
     reason: str = ""
-    published: Published = field(default_factory=Published)
+    published: PublishedTopology = field(default_factory=PublishedTopology)
     pod: AgentPod | None = None
 
     @property
@@ -88,25 +88,25 @@ def name_of(document: JSONObject) -> str:
     return Field(document)["metadata"]["name"].text()
 
 
-def decode_published(document: JSONObject) -> Published:
+def decode_published(document: JSONObject) -> PublishedTopology:
     """Decode a NodeResourceTopology object. Errors are returned in `error`, so that they affect only that node."""
     root, place = Field(document), ""
     try:
         attributes = {each["name"].text(): each.get("value").text() for each in root.get("attributes").elements()}
         if not all(name in attributes for name in _POLICY_ATTRIBUTES):
-            return Published(error="its NodeResourceTopology object was written by another exporter")
+            return PublishedTopology(error="its NodeResourceTopology object was written by another exporter")
         policies = NodePolicies(*(attributes[name] for name in _POLICY_ATTRIBUTES))
         zones = dict(sorted(map(_zone, root.get("zones").elements())))
         annotations = root["metadata"].get("annotations")
         if not annotations.get(STATUS_ANNOTATION).present:
-            return Published(policies, zones)
+            return PublishedTopology(policies, zones)
         place = f"annotation {STATUS_ANNOTATION}: "
         status = decode_agent_status(annotations[STATUS_ANNOTATION].text())
         place = f"annotation {HEARTBEAT}: "
         heartbeat = decode_heartbeat(annotations[HEARTBEAT].text())
-        return Published(policies, zones, status, heartbeat, annotations.get(ADMISSION).text())
+        return PublishedTopology(policies, zones, status, heartbeat, annotations.get(ADMISSION).text())
     except BadInputError as error:
-        return Published(error=f"its NodeResourceTopology object cannot be read: {place}{error}")
+        return PublishedTopology(error=f"its NodeResourceTopology object cannot be read: {place}{error}")
 
 
 def _zone(zone: Field) -> tuple[int, Mapping[str, Amounts]]:
@@ -165,7 +165,7 @@ def _agent_pod(root: Field) -> AgentPod:
 class Fleet:
     """The data published by all agents, by node."""
 
-    published: Mapping[str, Published]
+    published: Mapping[str, PublishedTopology]
     pods: Mapping[str, AgentPod] | None  # None if the user is not allowed to list them
     selector: str  # the label selector of the agent pods
     now_seconds: float  # Unix time
@@ -173,7 +173,7 @@ class Fleet:
     def node(self, name: str) -> FleetNode:
         """Return the view of one node, whether or not it has an agent."""
         published, pod = self.published.get(name), (self.pods or {}).get(name)
-        node = FleetNode(name, Health.UNKNOWN, "", published or Published(), pod)
+        node = FleetNode(name, Health.UNKNOWN, "", published or PublishedTopology(), pod)
         health, reason = self._health(node, has_object=published is not None)
         return replace(node, health=health, reason=reason)
 

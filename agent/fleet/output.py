@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from agent.fleet.fit import Fits, NodeFit, WorkloadFit
+from agent.fleet.fit import FitVerdict, NodeFit, WorkloadFit
 from agent.fleet.nodes import FleetNode
 from agent.fleet.pods import FleetPod
 from agent.fleet.status import AgentMode, ContainerPinning, PodState, encode_pinning
@@ -149,8 +149,8 @@ def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
         **({"WORKLOAD": workload} if with_workload else {}),
         "NODE": fit.node,
         "FITS": str(fit.fits),
-        "BASIS": NONE if fit.fits is Fits.UNKNOWN else "estimate" if fit.estimate else "exact",
-        "CPUS": UNKNOWN if fit.fits is Fits.YES and fit.cpus is None else str(fit.cpus or NONE),
+        "BASIS": NONE if fit.fits is FitVerdict.UNKNOWN else "estimate" if fit.estimate else "exact",
+        "CPUS": UNKNOWN if fit.fits is FitVerdict.YES and fit.cpus is None else str(fit.cpus or NONE),
         "NUMA": str(fit.numa_nodes or NONE),
         "REASON": "; ".join(filter(None, [fit.reason, *estimate])),
     }
@@ -158,19 +158,19 @@ def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
         **_header("NodeFit", fit.node),
         "workload": workload,
         "fits": str(fit.fits),
-        "exact": fit.fits is not Fits.UNKNOWN and not fit.estimate,
+        "exact": fit.fits is not FitVerdict.UNKNOWN and not fit.estimate,
         "reason": fit.reason,
         "estimateReasons": list(fit.estimate),
         "cpus": None if fit.cpus is None else str(fit.cpus),
         "numaNodes": None if fit.numa_nodes is None else str(fit.numa_nodes),
     }
-    return Result(f"node/{fit.node}" if fit.fits is Fits.YES else "", value, cells)
+    return Result(f"node/{fit.node}" if fit.fits is FitVerdict.YES else "", value, cells)
 
 
 def fit_summary(fit: WorkloadFit) -> str:
     """Return a one-line summary of how many replicas of a workload can be pinned."""
-    fitting = [each for each in fit.nodes if each.fits is Fits.YES]
-    unknown = sum(each.fits is Fits.UNKNOWN for each in fit.nodes)
+    fitting = [each for each in fit.nodes if each.fits is FitVerdict.YES]
+    unknown = sum(each.fits is FitVerdict.UNKNOWN for each in fit.nodes)
     return (
         f"{fit.workload.name}: {fit.placed} of {fit.wanted} pod{'s' * (fit.wanted != 1)} can be pinned now"
         + (" (estimate)" if any(each.estimate for each in fit.nodes) else "")

@@ -64,7 +64,7 @@ class NodeCondition:
         return self.verification.not_enforced(paused=self.paused, released=self.released)
 
 
-class StatusMaker:
+class StatusBuilder:
     """Builds the annotations of one node, reusing the results for unchanged pods.
 
     in_pod: the agent runs in a pod.

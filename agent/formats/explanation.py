@@ -19,11 +19,11 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
-from agent.policy.admission.advice import advised
+from agent.policy.admission.advice import with_verified_hint
 from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
+from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, format_amount
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
@@ -37,7 +37,7 @@ from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRul
 from agent.policy.pods.foreign_annotations import ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
-from agent.policy.reconcile.edits import edit_mistakes
+from agent.policy.reconcile.edits import describe_misspelled_fields
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.reconcile.preview import ResizeOutcome, is_resize, preview_resize, resize_hint
 from agent.policy.resize.state import same_sizes
@@ -204,13 +204,17 @@ def _explain_new(
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     held_devices, amounts = devices.of(pod.uid), PodAmounts()
     verdict = admit_pod(managers, capacity, state, pod, hugepages, held_devices, amounts)
-    verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
+    verdict = with_verified_hint(managers, capacity, state, pod, verdict, held_devices, amounts)
     if node.is_paused:
         verdict = _reject_if_exclusive(verdict, pod)
     derivation = _derive_result(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
-    if replaced is not None and not admitted_by_kubelet(replaced.source) and (mistakes := edit_mistakes(wanted)):
+    if (
+        replaced is not None
+        and not admitted_by_kubelet(replaced.source)
+        and (mistakes := describe_misspelled_fields(wanted))
+    ):
         rule = "a running pod is not replaced by a manifest with a misspelt field"
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
@@ -484,7 +488,7 @@ def _encode_node(node: NUMAReport) -> dict[str, Any]:
 
 
 def _format_amount(resource: str, amount: int) -> str:
-    return in_words("cpu", amount) if resource == "cpu" else format_bytes(amount)
+    return format_amount("cpu", amount) if resource == "cpu" else format_bytes(amount)
 
 
 def _manifest_amount(resource: str, amount: int) -> str:

@@ -68,7 +68,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
     uid = mirrored if _CONFIG_HASH.fullmatch(mirrored) else pod.uid
     statuses = pod.status.container_statuses
     running = {each.name for each in statuses if each.state is ContainerState.RUNNING}
-    allocated = _accepted(replace(pod, uid=uid))
+    allocated = _with_allocated_sizes(replace(pod, uid=uid))
     return NodePod(
         allocated,
         terminal=pod.terminal,
@@ -135,7 +135,7 @@ def container_id(text: str) -> str:
     return match[1] if match else ""
 
 
-def _accepted(pod: Pod) -> Pod:
+def _with_allocated_sizes(pod: Pod) -> Pod:
     """Return the pod with the allocated resources from its status (KEP-1287), and with its QoS class.
 
     If an allocated request differs from the spec, a resize is pending and the actual limit is used. Otherwise the

@@ -24,7 +24,7 @@ from agent.formats.documents import (
     split_documents,
 )
 from agent.formats.fields import Field, FieldError
-from agent.formats.manifests import MAX_PODS, ManifestError, PodManifest, decode_manifest_pod, wrong_kind
+from agent.formats.manifests import MAX_PODS, ManifestError, PodManifest, decode_manifest_pod, wrong_kind_message
 from agent.formats.pods import MAX_TEXT, describe
 from agent.formats.safe_text import visible
 from agent.policy.admission.lint import LintFinding, LintSeverity
@@ -156,7 +156,7 @@ class _TemplateReader:
         if not isinstance(value, Mapping):
             raise self._error(lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
         kind = str(value.get("kind") or "")
-        if _is_meant_as_pod(value, kind) and (why := wrong_kind(value, ("Pod",))):
+        if _is_meant_as_pod(value, kind) and (why := wrong_kind_message(value, ("Pod",))):
             raise self._error(lines.line, why)
         if kind.endswith("List") and "items" in value:
             yield from self._templates_in_list(value, lines)

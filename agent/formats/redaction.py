@@ -17,7 +17,7 @@ from typing import Any
 from agent.formats.pods import decode_pod
 from agent.model.pod import PREFER_ISOLATED, Container, ContainerStatus, Pod
 from agent.model.state import FirstGrant, Grants, PodRecord, State
-from agent.policy.cpumanager.isolated import asks_for_isolated
+from agent.policy.cpumanager.isolated import requests_isolated_cpus
 
 REDACTED = "(redacted)"
 _TOKEN = re.compile(r"[A-Za-z0-9](?:[-A-Za-z0-9._]*[A-Za-z0-9])?", re.ASCII)
@@ -112,7 +112,7 @@ class Redaction:
         return {
             f"{PREFER_ISOLATED}/container.{self.name(each.name, 'c')}": str(wish).lower()
             for each in pod.containers
-            if (wish := asks_for_isolated(pod, each.name)) is not None
+            if (wish := requests_isolated_cpus(pod, each.name)) is not None
         }
 
     def _redact_container(self, container: Container) -> Container:

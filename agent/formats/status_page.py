@@ -111,7 +111,7 @@ def render_body(content: PageContent) -> str:
         _render_interference(status["pods"]),
         _render_rejections(status),
         _render_resizes(status["pods"]),
-        _machine(content),
+        _render_topology(content),
         _nodes(content),
         _pods(content),
         _render_drift(status.get("drift", ())),
@@ -253,7 +253,7 @@ _LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "
 _MARK_LEGEND = {"alarm": "red corner: interference detected", "doubt": "grey corner: interference unknown"}
 
 
-def _machine(content: PageContent) -> str:
+def _render_topology(content: PageContent) -> str:
     """Render the topology diagram with its legend, or "" if the topology is unknown."""
     if content.topology is None:
         return ""
@@ -300,7 +300,7 @@ def _render_legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
 
 
 def _legend_item(classes: str, text: str, cpus: CPUSet) -> str:
-    return f"<li {_holder('legend ' + text, cpus)}>{_swatch(classes)}<span>{safe(text)} ({len(cpus)})</span></li>"
+    return f"<li {_highlight_attributes('legend ' + text, cpus)}>{_swatch(classes)}<span>{safe(text)} ({len(cpus)})</span></li>"
 
 
 def _nodes(content: PageContent) -> str:
@@ -319,7 +319,7 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
         bars = [(colours.get(pod, ""), len(cpus)) for pod, cpus in held]
         bars += [("shared", len(shared)), ("reserved", len(reserved))]
         parts.append(
-            f'<div class="soft">{count_of(len(every), "CPU")} <span class="cpus">{_listed(every)}</span></div>'
+            f'<div class="soft">{count_of(len(every), "CPU")} <span class="cpus">{_wrappable_cpu_list(every)}</span></div>'
             f"{_render_bar(bars)}<ul>"
         )
         for pod, cpus in held:
@@ -338,8 +338,8 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
 
 
 def _render_cpu_item(key: str, what: str, cpus: CPUSet) -> str:
-    shown = f'<span class="cpus">{_listed(cpus)}</span>' if cpus else '<span class="soft">none</span>'
-    return f'<li {_holder(key, cpus)}><span class="wrap">{what}</span><span>{shown}</span></li>'
+    shown = f'<span class="cpus">{_wrappable_cpu_list(cpus)}</span>' if cpus else '<span class="soft">none</span>'
+    return f'<li {_highlight_attributes(key, cpus)}><span class="wrap">{what}</span><span>{shown}</span></li>'
 
 
 def _render_bar(parts: Sequence[tuple[str, int]]) -> str:
@@ -447,8 +447,8 @@ def _render_row(
         for block in memory
     )
     return (
-        f'<tr {attributes} {_holder(f"row {key}", cpus)}>{head}<td data-name="Container">{safe(what)}</td>'
-        f'<td data-name="CPUs" class="cpus">{_listed(cpus) or "-"}</td><td data-name="Allocation">{how}</td>'
+        f'<tr {attributes} {_highlight_attributes(f"row {key}", cpus)}>{head}<td data-name="Container">{safe(what)}</td>'
+        f'<td data-name="CPUs" class="cpus">{_wrappable_cpu_list(cpus) or "-"}</td><td data-name="Allocation">{how}</td>'
         f'<td data-name="Memory">{blocks}</td></tr>'
     )
 
@@ -461,12 +461,12 @@ def _swatch(classes: str) -> str:
     )
 
 
-def _holder(key: str, cpus: CPUSet) -> str:
+def _highlight_attributes(key: str, cpus: CPUSet) -> str:
     """Return the HTML attributes that let the script highlight these CPUs on hover or keyboard focus."""
     return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
 
 
-def _listed(cpus: CPUSet) -> str:
+def _wrappable_cpu_list(cpus: CPUSet) -> str:
     """Format a CPU list as HTML that wraps only between ranges."""
     return str(cpus).replace(",", ",<wbr>")
 

@@ -49,7 +49,7 @@ class EventWriter:
         self._queued = threading.Event()
         self.worker = Worker("events", self._run, self._wake)
 
-    def tell(self, event: PodEvent) -> None:
+    def enqueue(self, event: PodEvent) -> None:
         """Queue an Event without blocking."""
         self._waiting.append((event, time.time()))
         self._queued.set()

@@ -306,7 +306,7 @@ def _note(text: str) -> None:
     click.echo(visible(text), err=True)
 
 
-def with_values(arguments: Sequence[str]) -> list[str]:
+def normalize_arguments(arguments: Sequence[str]) -> list[str]:
     """Rewrite kubectl-style arguments for click: add "true" after bare boolean flags, and split forms such as -o=json."""
     switches = {f"--{name}" for name in (*_KUBECTL_SWITCHES, "no-headers", "all-namespaces")}
     spelled: list[str] = []
@@ -323,7 +323,7 @@ def with_values(arguments: Sequence[str]) -> list[str]:
 def main(args: Sequence[str] | None = None) -> None:
     """Run the `kubectl pinfold` command line."""
     gc.disable()  # responses have millions of objects and no cycles; collecting them would double the time
-    run_command(cli, "kubectl pinfold", with_values(sys.argv[1:] if args is None else args))
+    run_command(cli, "kubectl pinfold", normalize_arguments(sys.argv[1:] if args is None else args))
 
 
 if __name__ == "__main__":

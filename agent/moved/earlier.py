@@ -13,7 +13,7 @@ from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantitie
 from agent.model.state import PodProblem, PodRecord, ResizeState
 from agent.policy.cpumanager.assignment import PickOptions, _pick_distributed, _pick_packed
 from agent.policy.pods.requests import SizingOptions
-from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
+from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, clear_resize_mark
 from agent.policy.reconcile.observation import DesiredPod
 from agent.queues.accounting.ledger import Reservation, Reserved
 from agent.queues.rules.charge import ChargeOptions, PodCharge, quantities_of
@@ -127,7 +127,7 @@ class ManifestPod(DesiredPod):
 
 def after_resize(record: PodRecord) -> PodRecord:
     if record.resize.state not in (ResizeState.DEFERRED, ResizeState.INFEASIBLE):
-        return pins_follow(record)
+        return clear_resize_mark(record)
     text = f"the kubelet resized it, its pins stay: {record.resize.message}"
     return replace(record, degraded=PodProblem(RESIZE_SHORT, text))
 

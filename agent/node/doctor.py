@@ -24,7 +24,7 @@ from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import Manager
 from agent.node.machine.processes import foreign_processes
 from agent.node.other_managers import PINNING_PROGRAMS, other_managers
-from agent.own_pod import advice
+from agent.own_pod import hint_for_deployment
 
 
 class Severity(StrEnum):
@@ -64,7 +64,9 @@ _SERVICES = {  # process name -> severity, how it interferes with pinning, and a
     "numad": (
         Severity.FAILURE,
         "rewrites cpusets and migrates memory",
-        advice(on_host="systemctl disable --now numad", in_pod="disable the numad service in the node's image"),
+        hint_for_deployment(
+            on_host="systemctl disable --now numad", in_pod="disable the numad service in the node's image"
+        ),
     ),
     "tuned": (
         Severity.WARNING,
@@ -216,7 +218,9 @@ def reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResu
         yield CheckResult("reserved", Severity.OK, f"CPUs {reserved}")
 
 
-def strangers(mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, others: CPUSet) -> Iterator[CheckResult]:
+def host_processes(
+    mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, others: CPUSet
+) -> Iterator[CheckResult]:
     """Check for host processes that are allowed to run on exclusive CPUs.
 
     groups: the cgroups that contain the containers' processes.
@@ -238,7 +242,7 @@ def strangers(mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, o
     shown = ", ".join(name for name, _ in names.most_common(6)) + (", ..." if len(names) > 6 else "")
     subject = "1 host process" if len(found) == 1 else f"{len(found)} host processes"
     text = f"{subject} can run on the exclusive CPUs {exclusive}: {shown}"
-    hint = advice(
+    hint = hint_for_deployment(
         on_host="`pinfold host-services --apply` confines them to the reserved CPUs; as a temporary fix on cgroup v2, run "
         f"`systemctl set-property --runtime system.slice AllowedCPUs={others}`, and the same for user.slice and init.scope",
         in_pod="`pinfold host-services` prints systemd drop-ins that confine them; add those to the node's image",

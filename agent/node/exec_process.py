@@ -50,14 +50,14 @@ class CommandNotStartedError(AgentError):
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class ExitStatus:
     """The exit code of a command, or the signal that killed it. The other field is None."""
 
     exit_code: int | None
     signal: int | None = None
 
 
-def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[str]) -> Ended:
+def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[str]) -> ExitStatus:
     """Run `command` in cgroups and wait for it to exit.
 
     The command's CPU affinity is reset to the cgroup's CPUs, regardless of the caller's affinity.
@@ -91,7 +91,7 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
                 case ["ended", reported]:
                     status = int(reported)
         code = os.waitstatus_to_exitcode(status)
-        return Ended(code) if code >= 0 else Ended(None, -code)
+        return ExitStatus(code) if code >= 0 else ExitStatus(None, -code)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 

@@ -46,7 +46,7 @@ def drop_ins(cpus: CPUSet, version: int) -> Mapping[PurePosixPath, str]:
     return manager | {_unit_drop_in_path(unit): _text("Service", "CPUAffinity", _EVERY_CPU) for unit in _RUNTIMES}
 
 
-def every_path() -> tuple[PurePosixPath, ...]:
+def all_drop_in_paths() -> tuple[PurePosixPath, ...]:
     """Return every path that `drop_ins` can return, relative to /etc/systemd."""
     one = CPUSet.of([0])
     return tuple(sorted({*drop_ins(one, 1), *drop_ins(one, 2)}))
@@ -77,7 +77,7 @@ class DropInError(AgentError):
     hint = "run as root, with /etc/systemd writable"
 
 
-class Verb(StrEnum):
+class FileAction(StrEnum):
     """The action to take on a drop-in file."""
 
     WRITE = "write"
@@ -94,14 +94,14 @@ class FileChange:
     """
 
     path: Path
-    verb: Verb
+    verb: FileAction
     content: str = ""
 
 
 def plan(
-    directory: Path, wanted: Mapping[PurePosixPath, str], every_path: Iterable[PurePosixPath], mark: str
+    directory: Path, wanted: Mapping[PurePosixPath, str], all_drop_in_paths: Iterable[PurePosixPath], mark: str
 ) -> tuple[FileChange, ...]:
-    """Return the changes that install the `wanted` files and remove the other files of `every_path`.
+    """Return the changes that install the `wanted` files and remove the other files of `all_drop_in_paths`.
 
     directory: /etc/systemd.
     mark: the first line of files that pinfold may replace or remove.
@@ -109,16 +109,16 @@ def plan(
     Raises DropInError.
     """
     changes: list[FileChange] = []
-    for name in sorted({*every_path, *wanted}):
+    for name in sorted({*all_drop_in_paths, *wanted}):
         path = directory / name
         here, content = _read(path, mark), wanted.get(name)
         if content is None:
             if here is not None:
-                changes.append(FileChange(path, Verb.REMOVE))
+                changes.append(FileChange(path, FileAction.REMOVE))
         elif here is None:
-            changes.append(FileChange(path, Verb.WRITE, content))
+            changes.append(FileChange(path, FileAction.WRITE, content))
         else:
-            changes.append(FileChange(path, Verb.KEEP if here == content else Verb.REPLACE, content))
+            changes.append(FileChange(path, FileAction.KEEP if here == content else FileAction.REPLACE, content))
     return tuple(changes)
 
 
@@ -132,9 +132,9 @@ def apply(changes: Iterable[FileChange], files: FileOps | None = None, *, prune:
     files = files or FileOps()
     for change in changes:
         try:
-            if change.verb is Verb.REMOVE:
+            if change.verb is FileAction.REMOVE:
                 _remove(change.path, files, prune=prune)
-            elif change.verb is not Verb.KEEP:
+            elif change.verb is not FileAction.KEEP:
                 _write(change.path, change.content, files)
         except OSError as error:
             raise DropInError(f"{change.path}: {error.strerror}") from error

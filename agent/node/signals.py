@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Mapping
 
 
-def act_on(actions: Mapping[signal.Signals, Callable[[], None]]) -> None:
+def handle_signals(actions: Mapping[signal.Signals, Callable[[], None]]) -> None:
     """Run each signal's action in a dedicated thread when the signal arrives. Call this once, from the main thread.
 
     Python runs a signal handler only when the main thread returns from a blocking call. A signal that arrives just before

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from agent.errors import AgentError
-from agent.own_pod import SEE_AGENT_LOG, advice
+from agent.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 CONTROL_SOCKET = Path("/run/pinfold/control.sock")
 MAX_ANSWER_BYTES = 64 * 1024 * 1024  # far more than the status of a full node
@@ -25,7 +25,7 @@ MAX_ANSWER_BYTES = 64 * 1024 * 1024  # far more than the status of a full node
 class AgentNotRunningError(AgentError):
     """No agent is listening on the control socket."""
 
-    hint = advice(
+    hint = hint_for_deployment(
         on_host="start the agent (systemctl start pinfold, or pinfold run), or specify its socket with --socket",
         in_pod=SEE_AGENT_LOG,
     )

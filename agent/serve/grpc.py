@@ -27,7 +27,7 @@ _OPTIONS = (
     ("grpc.http2.bdp_probe", 0),  # requests are small, and a probe ping after each one keeps gRPC's threads awake
 )
 
-TOO_MANY_UNREAD = "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `Unread.take` returns False
+TOO_MANY_UNREAD = "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `UnreadResponses.take` returns False
 
 Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
 
@@ -59,7 +59,7 @@ def bounded_server(
     return grpc.aio.server(options=(*_OPTIONS, *limits, *options), maximum_concurrent_rpcs=bounds.calls)
 
 
-class Unread:
+class UnreadResponses:
     """Limits the total size of the responses that clients have not read yet. Used only on the event loop."""
 
     def __init__(self, most_bytes: int) -> None:

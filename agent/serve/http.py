@@ -29,11 +29,11 @@ from agent.serve.listener import Listener
 from agent.serve.loop import ServingLoop
 from agent.serve.routes import (
     VIA,
+    AsyncPostRoute,
     Guard,
     InlineRoute,
-    LoopPosting,
     PooledRoute,
-    Posting,
+    PostRoute,
     Request,
     Response,
     Route,
@@ -59,7 +59,7 @@ class Limits:
     request_seconds: float = 5.0  # timeout for receiving the request line and headers
     body_seconds: float = 10.0  # timeout for receiving the body
     idle_seconds: float = 30.0  # timeout between two requests on a connection
-    answer_seconds: float = 10.0  # timeout for the client to read the response
+    response_seconds: float = 10.0  # timeout for the client to read the response
     connections: int = HTTP  # concurrent; a new one closes the oldest, so that idle connections cannot lock clients out
     large_bodies: int = 8  # bodies above 64 KiB that are read concurrently
 
@@ -78,7 +78,7 @@ class _Site:
     def __init__(
         self,
         routes: Mapping[str, Route],
-        posts: Mapping[str, Posting | LoopPosting],
+        posts: Mapping[str, PostRoute | AsyncPostRoute],
         limits: Limits,
         tls: ServerTLS | None,
         open_paths: frozenset[str],
@@ -93,7 +93,7 @@ class _Site:
         self._posts = posts
         # with TLS, DNS rebinding fails because the certificate does not match the page's host name
         self._any_host = public or tls is not None
-        self._requires_certificate = tls is not None and tls.asks_for_certificates and guard is None
+        self._requires_certificate = tls is not None and tls.requests_client_certificates and guard is None
         self._open_paths = open_paths
 
     def admit(self, head: h11.Request, peer: str, groups: tuple[str, ...]) -> tuple[Request, int]:
@@ -136,9 +136,9 @@ class _Site:
         route, loop = self._routes.get(request.path), asyncio.get_running_loop()
         try:
             match post:
-                case LoopPosting():
+                case AsyncPostRoute():
                     return await post.route(request)
-                case Posting():
+                case PostRoute():
                     return await loop.run_in_executor(post.threads, post.route, request)
             if isinstance(route, InlineRoute):
                 return route(request)
@@ -301,7 +301,7 @@ class _Connection:
         await self._write(b"".join([*filter(None, parts), self._http.send(h11.EndOfMessage()) or b""]))
 
     async def _write(self, data: bytes) -> None:
-        async with asyncio.timeout(self._limits.answer_seconds):
+        async with asyncio.timeout(self._limits.response_seconds):
             await self._stream.write(data)
 
 
@@ -357,7 +357,7 @@ class HTTPServer:
         routes: Mapping[str, Route],
         limits: Limits | None = None,
         *,
-        posts: Mapping[str, Posting | LoopPosting] | None = None,
+        posts: Mapping[str, PostRoute | AsyncPostRoute] | None = None,
         tls: ServerTLS | None = None,
         open_paths: Collection[str] = (),
         socket: SocketAccess | None = None,

@@ -35,7 +35,7 @@ Labels = Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class GaugedNode:
+class NodeMetricsInput:
     """A snapshot of the node from which the gauges are computed."""
 
     state: State  # the state in effect
@@ -55,7 +55,7 @@ class GaugedNode:
     interference: Interference = field(default_factory=Interference)
 
 
-def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
+def _kubelet_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     """Yield the kubelet's CPU Manager and pod resize gauges."""
     state, machine = observed.state, observed.machine
     static = state.policy.cpu_policy == "static"
@@ -91,7 +91,7 @@ def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
     )
 
 
-def _pinfold_gauges(observed: GaugedNode) -> Iterator[Metric]:
+def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     """Yield the `pinfold_*` gauges, except those for interference."""
     state = observed.state
     grants, records = state.grants, state.pods.values()
@@ -196,7 +196,7 @@ _INTERFERENCE_HELP = {
 }
 
 
-def _interference(observed: GaugedNode, *, pod_names: bool) -> Iterator[Metric]:
+def _interference(observed: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:
     """Yield the interference metrics of running containers and pods with exclusive CPUs. Unknown values are omitted."""
     owners: dict[tuple[tuple[str, str], ...], Reading] = {}  # keyed by label set, which must be unique
     if not observed.released:
@@ -237,7 +237,7 @@ def _source_gauges(sources: Mapping[str, SourceHealth]) -> Iterator[Metric]:
     )
 
 
-def _numa_cpus(observed: GaugedNode, held: CPUSet) -> Iterator[tuple[Labels, float]]:
+def _numa_cpus(observed: NodeMetricsInput, held: CPUSet) -> Iterator[tuple[Labels, float]]:
     reserved = observed.state.policy.reserved_cpus - held
     for node, mask in observed.machine.topology.numa_masks.items():
         cpus = CPUSet(mask)
@@ -283,7 +283,7 @@ class NodeCollector(Collector):
 
     def __init__(
         self,
-        observe: Callable[[], GaugedNode],
+        observe: Callable[[], NodeMetricsInput],
         counters: Counters,
         calls: Callable[[], Mapping[CallKind, int]],
         *,
@@ -301,11 +301,11 @@ class NodeCollector(Collector):
         yield from _pinfold_gauges(observed)
         yield from _interference(observed, pod_names=self._pod_names)
         yield _calls(calls)
-        yield from (family for family in tallied(self._counters) if family.name.startswith("pinfold_"))
+        yield from (family for family in counter_families(self._counters) if family.name.startswith("pinfold_"))
         if self._kubelet_names:
             yield from _kubelet_gauges(observed)
             yield from _kubelet_calls(calls)
-            yield from (family for family in tallied(self._counters) if not family.name.startswith("pinfold_"))
+            yield from (family for family in counter_families(self._counters) if not family.name.startswith("pinfold_"))
 
 
 def _calls(calls: Mapping[CallKind, int]) -> Metric:
@@ -349,7 +349,7 @@ def _kubelet_calls(calls: Mapping[CallKind, int]) -> Iterator[Metric]:
             yield counter(name, f"Number of PodResources {method} {what}.", [({"server_api_version": "v1"}, count)])
 
 
-def tallied(counters: Counters) -> Iterator[Metric]:
+def counter_families(counters: Counters) -> Iterator[Metric]:
     """Yield the metric families of all counters and histograms."""
     for series, values in counters.totals():
         for name in filter(None, (series.name, series.alias)):

@@ -37,7 +37,7 @@ from agent.model.state import Grants, PodRecord
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.proto import node_v1_pb2 as v1
 from agent.serve.connections import NODE_SERVICE
-from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
+from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, UnreadResponses, bounded_server
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
@@ -84,7 +84,7 @@ class NodeFeed:
         self._unread: NodeView | None = None
         self._number = 0
 
-    def show(self, view: NodeView) -> None:
+    def set_view(self, view: NodeView) -> None:
         """Store a new view and wake the watchers."""
         self._unread = view
         updated, self._updated = self._updated, asyncio.Event()
@@ -133,7 +133,7 @@ class NodeFeed:
         self._build_pending_event()
         return self._position.epoch, self._position.generation
 
-    def whole(self) -> v1.State:
+    def full_state(self) -> v1.State:
         """Return the full state of the newest view."""
         self._build_pending_event()
         if self._whole is None or self._whole[0] != self.number:
@@ -228,7 +228,7 @@ class OccupancyFeed:
         wanted = position.epoch, position.generation
         return next((each for each in self._reports if (str(each.epoch), each.generation) == wanted), None)
 
-    def whole(self, report: Occupancy) -> str:
+    def full_state(self, report: Occupancy) -> str:
         """Return a full report encoded as JSON."""
         if self._text is None or self._text[0] is not report:
             self._text = report, self._encoder.encode(report)
@@ -291,7 +291,7 @@ class NodeService:
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
         self._watchers = 0
-        self._unread = Unread(UNREAD_BYTES)
+        self._unread = UnreadResponses(UNREAD_BYTES)
         self._explaining = asyncio.Lock()
         self._waiting = 0
 
@@ -339,7 +339,7 @@ class NodeService:
             self._server = None
 
     def _on_view(self, view: NodeView) -> None:
-        self._feed.show(view)
+        self._feed.set_view(view)
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if view.ready else serving.NOT_SERVING
         self._tasks = [asyncio.ensure_future(self._health.set(name, status)) for name in ("", SERVICE)]
@@ -357,7 +357,7 @@ class NodeService:
 
     async def _status(self, data: bytes, context: Context) -> bytes:
         await _decode(v1.StatusRequest, data, context)
-        return await self._serialize_response(v1.StatusResponse(state=self._feed.whole()), context)
+        return await self._serialize_response(v1.StatusResponse(state=self._feed.full_state()), context)
 
     async def _watch(self, data: bytes, context: Context) -> None:
         await self._send(self._events(await _decode(v1.WatchRequest, data, context)), context)
@@ -400,7 +400,7 @@ class NodeService:
     async def _get_occupancy(self, data: bytes, context: Context) -> bytes:
         await _decode(v1.GetOccupancyRequest, data, context)
         report = self._occupancy.of(self._snapshots.read()[1])
-        text = self._occupancy.whole(report)
+        text = self._occupancy.full_state(report)
         return await self._serialize_response(
             v1.GetOccupancyResponse(position=_position_of(report), report_json=text), context
         )
@@ -417,7 +417,7 @@ class NodeService:
         sent = reports.find(request.resume) if request.HasField("resume") else None
         if sent is None:
             kind, sent = v1.OccupancyEvent.WHOLE, report
-            text = reports.whole(report)
+            text = reports.full_state(report)
             yield v1.OccupancyEvent(kind=kind, position=_position_of(report), report_json=text).SerializeToString()
         while True:
             report = reports.of(self._snapshots.read()[1])
@@ -468,7 +468,7 @@ async def _decode(kind: type[_M], data: bytes, context: Context) -> _M:
 
 
 def _full_state_event(feed: NodeFeed, lost: int) -> bytes:
-    event = v1.WatchEvent(kind=v1.WatchEvent.WHOLE, state=feed.whole(), lost_changes=lost)
+    event = v1.WatchEvent(kind=v1.WatchEvent.WHOLE, state=feed.full_state(), lost_changes=lost)
     return event.SerializeToString()
 
 

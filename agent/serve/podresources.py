@@ -21,7 +21,7 @@ from agent.formats.podresources import Answers
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from agent.serve.connections import POD_RESOURCES, ConnectionBudget
-from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
+from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, UnreadResponses, bounded_server
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 
@@ -179,7 +179,7 @@ class _EndpointServer:
         self._responses = answers
         self._file = SocketFile(endpoint.access)
         self._bucket = TokenBucket(endpoint.limit) if endpoint.limit else None
-        self._unread = Unread(endpoint.unread_bytes)
+        self._unread = UnreadResponses(endpoint.unread_bytes)
         self._server: grpc.aio.Server | None = None
         self.calls: Counter[CallKind] = Counter({self._kind(method, grpc.StatusCode.OK): 0 for method in METHODS})
 

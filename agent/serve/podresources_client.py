@@ -17,7 +17,7 @@ import grpc
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS, CPUSet, node_mask
-from agent.own_pod import SEE_AGENT_LOG, advice
+from agent.own_pod import SEE_AGENT_LOG, hint_for_deployment
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 
@@ -42,14 +42,14 @@ class PodNotFoundError(AgentError):
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class PodResourcesResponses:
     """The responses of one PodResources server."""
 
     found: tuple[v1.PodResources, ...]  # the requested pods
     allocatable: v1.AllocatableResourcesResponse
 
 
-def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Seen:
+def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> PodResourcesResponses:
     """Call GetAllocatableResources, and either List or, if `pod` is a (namespace, name) pair, Get.
 
     Raises PodResourcesConnectError, PodResourcesCallError or PodNotFoundError.
@@ -66,7 +66,9 @@ def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Se
         try:
             allocatable = call(stub.GetAllocatableResources, v1.AllocatableResourcesRequest())
             if pod is None:
-                return Seen(tuple(call(stub.List, v1.ListPodResourcesRequest()).pod_resources), allocatable)
+                return PodResourcesResponses(
+                    tuple(call(stub.List, v1.ListPodResourcesRequest()).pod_resources), allocatable
+                )
             namespace, name = pod
             try:
                 response = call(stub.Get, v1.GetPodResourcesRequest(pod_name=name, pod_namespace=namespace))
@@ -75,7 +77,7 @@ def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Se
                     raise
                 listed = call(stub.List, v1.ListPodResourcesRequest()).pod_resources
                 raise _not_found(path, namespace, name, listed) from error
-            return Seen((response.pod_resources,), allocatable)
+            return PodResourcesResponses((response.pod_resources,), allocatable)
         except grpc.RpcError as error:
             raise _call_error(path, error) from error
 
@@ -133,7 +135,7 @@ def _try_connect(path: Path) -> None:
     except FileNotFoundError as error:
         hint = "start the agent (systemctl start pinfold), or specify its socket with --socket"
         raise PodResourcesConnectError(
-            f"{path}: no such socket", hint=advice(on_host=hint, in_pod=SEE_AGENT_LOG)
+            f"{path}: no such socket", hint=hint_for_deployment(on_host=hint, in_pod=SEE_AGENT_LOG)
         ) from error
     except PermissionError as error:
         hint = "join the group that owns the socket, or run as root; podResources.group and mode configure it"
@@ -141,7 +143,7 @@ def _try_connect(path: Path) -> None:
     except ConnectionRefusedError as error:
         hint = "the socket is stale; start the agent (systemctl start pinfold)"
         raise PodResourcesConnectError(
-            f"{path}: no process is listening", hint=advice(on_host=hint, in_pod=SEE_AGENT_LOG)
+            f"{path}: no process is listening", hint=hint_for_deployment(on_host=hint, in_pod=SEE_AGENT_LOG)
         ) from error
     except OSError as error:
         hint = "check that the path is a socket and that its server is responding"

@@ -66,7 +66,7 @@ class InlineRoute:
 
 
 @dataclass(frozen=True, slots=True)
-class Posting:
+class PostRoute:
     """A POST handler that runs in a worker thread."""
 
     route: Route
@@ -75,7 +75,7 @@ class Posting:
 
 
 @dataclass(frozen=True, slots=True)
-class LoopPosting:
+class AsyncPostRoute:
     """A POST handler that runs on the event loop. It must not run for more than about a millisecond between awaits."""
 
     route: LoopRoute

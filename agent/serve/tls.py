@@ -45,7 +45,7 @@ class ServerTLS:
         self.reloads = 0
 
     @property
-    def asks_for_certificates(self) -> bool:
+    def requests_client_certificates(self) -> bool:
         """Whether the server requests client certificates."""
         return self._client_ca is not None
 
@@ -162,9 +162,9 @@ class GRPCCertificates:
         self._reloads = 0
 
     @property
-    def asks_for_certificates(self) -> bool:
+    def requests_client_certificates(self) -> bool:
         """Whether the server requires client certificates."""
-        return self._tls.asks_for_certificates
+        return self._tls.requests_client_certificates
 
     @property
     def problem(self) -> str:
@@ -177,7 +177,7 @@ class GRPCCertificates:
         return grpc.dynamic_ssl_server_credentials(
             self._read(),
             self._fetch,  # type: ignore[arg-type] # the stubs do not know that it may return None
-            require_client_authentication=self.asks_for_certificates,
+            require_client_authentication=self.requests_client_certificates,
         )
 
     def _fetch(self) -> grpc.ServerCertificateConfiguration | None:

@@ -45,7 +45,7 @@ from agent.node.state.store import StateStore
 from agent.policy.occupancy import NodeIdentity
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.health import HealthChecks
-from agent.serve.metrics import GaugedNode, NodeCollector
+from agent.serve.metrics import NodeCollector, NodeMetricsInput
 from agent.serve.node_service import NodeFeed
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
@@ -167,7 +167,7 @@ class World:
     def living(self) -> Iterator[RunningAgent]:
         """Start an agent from its state file."""
         counters, health_checks, shown, feed = Counters(), HealthChecks(), NodeSnapshots(), NodeFeed("soak")
-        shown.listen(feed.show)
+        shown.listen(feed.set_view)
         with StateStore(self.folder / "state") as store:
             state_manager = resume(store, self.rules())
             reporter = Reporter(NodeIdentity("soak", "kai.scheduler/queue"), (_Target(),), counters)
@@ -187,7 +187,7 @@ class World:
                     counters=counters,
                     kubelet_files=KubeletFiles(self.folder / "state"),
                     decision_log=DecisionLog(self.folder / "state", 1 << 20),
-                    announce=events.tell,
+                    announce=events.enqueue,
                 ),
             )
             registry = CollectorRegistry()
@@ -207,7 +207,7 @@ class World:
         state = agent.state_manager.state
         self.groups.run([uid for uid, record in state.pods.items() if uid in self.source.pods or record.pod.uid])
         if self.now % 5 == 0:
-            agent.feed.whole()
+            agent.feed.full_state()
         if self.now % 15 == 0:
             generate_latest(agent.registry)
         if len(self.wrong) < _MOST_WRONG:
@@ -431,8 +431,8 @@ def counting() -> Iterator[_Lines]:
         logger.setLevel(kept[1])
 
 
-def _observed(state_manager: StateManager, health_checks: HealthChecks) -> GaugedNode:
-    return GaugedNode(
+def _observed(state_manager: StateManager, health_checks: HealthChecks) -> NodeMetricsInput:
+    return NodeMetricsInput(
         state_manager.state,
         state_manager.managers.machine,
         health_checks.is_ready(),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.config.schema import Config, Section
-from agent.daemon.rules import _RELOADABLE_KEYS
+from agent.daemon.rules import RELOADABLE_KEYS
 from release.reference.config_schema import config_schema
 from release.reference.markdown import blocks, link_pages, table
 from release.reference.schema_rows import Row, literal, rows
@@ -24,7 +24,7 @@ def regions() -> dict[str, str]:
 def is_reloadable(key: str) -> bool:
     """Return whether a reload applies a change of this dotted key."""
     section, _, rest = key.partition(".")
-    return section not in _RELOADABLE_KEYS or rest.partition(".")[0] in _RELOADABLE_KEYS[section]
+    return section not in RELOADABLE_KEYS or rest.partition(".")[0] in RELOADABLE_KEYS[section]
 
 
 def _top(row: Row) -> str:

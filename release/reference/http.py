@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl
 
 from agent.accountant.api import QueueAPI
 from agent.accountant.metrics import QUEUE_SERIES
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.serve.routes import Request
 from agent.serve.series import Counters
 from release.reference import samples
@@ -30,7 +30,7 @@ _REQUESTS: tuple[tuple[str, object], ...] = (  # (target, body); a request witho
 def regions() -> dict[str, str]:
     """Return the generated regions of the page."""
     service = samples.accountant()
-    with closing(QueueAPI(QueueQuestions(service), service, Counters(QUEUE_SERIES))) as api:
+    with closing(QueueAPI(QueueQueries(service), service, Counters(QUEUE_SERIES))) as api:
         return {"samples": blocks(*(_exchange(api, target, body) for target, body in _REQUESTS))}
 
 
@@ -41,7 +41,7 @@ def _exchange(api: QueueAPI, target: str, body: object) -> str:
     else:
         text = json.dumps(body)
         title = f"`POST {target}` with `{text}`"
-        response = api.questions()[path].route(Request(path, method="POST", body=text.encode()))
+        response = api.query_routes()[path].route(Request(path, method="POST", body=text.encode()))
     return blocks(f"{title} returns status {int(response.status)}:", fenced("json", _format(json.loads(response.body))))
 
 

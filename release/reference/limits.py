@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.accountant import grpc as queue_grpc
 from agent.accountant import object_files
 from agent.accountant.api import MAX_RELEASE_BYTES
-from agent.accountant.server import _API_LIMITS
+from agent.accountant.server import API_LIMITS
 from agent.accountant.webhook import WEBHOOK_LIMITS
 from agent.commands import pods as pod_files
 from agent.config import yaml_file
@@ -158,13 +158,13 @@ def _grpc_servers() -> str:
 def _http_servers() -> str:
     servers = {
         "Agent, per listener": (Limits(), Limits().connections),
-        "Accountant API, per listener": (_API_LIMITS, _API_LIMITS.connections),
-        "Accountant API port that accepts node reports": (_API_LIMITS, connections.QUEUE_REPORTS),
+        "Accountant API, per listener": (API_LIMITS, API_LIMITS.connections),
+        "Accountant API port that accepts node reports": (API_LIMITS, connections.QUEUE_REPORTS),
         "Webhook": (WEBHOOK_LIMITS, WEBHOOK_LIMITS.connections),
     }
     rows = []
     for name, (each, count) in servers.items():
-        timeouts = (each.request_seconds, each.body_seconds, each.answer_seconds, each.idle_seconds)
+        timeouts = (each.request_seconds, each.body_seconds, each.response_seconds, each.idle_seconds)
         rows.append((name, f"{count:,}", size(each.head_bytes), *(f"{seconds:g} s" for seconds in timeouts)))
     header = ("Server", "Connections", "Header size", "Header timeout", "Body timeout", "Write timeout", "Idle timeout")
     return table(header, rows)

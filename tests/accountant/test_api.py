@@ -12,9 +12,9 @@ import pytest
 
 from agent.accountant.api import QueueAPI
 from agent.accountant.auth import Authorizer
-from agent.accountant.client import QueueClient, QueueQuestionError, QueueServerError, ServerAddress
+from agent.accountant.client import QueueClient, QueueRequestError, QueueServerError, ServerAddress
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.formats.pods import decode_pod
@@ -37,8 +37,8 @@ class Site:
 
     def __init__(self, loop: ServingLoop, path: Path, found: AccountantService) -> None:
         self.service, self.counters, self.path = found, Counters(QUEUE_SERIES), path
-        self.api = QueueAPI(QueueQuestions(found), found, self.counters)
-        posts = {**self.api.questions(), **self.api.intake()}
+        self.api = QueueAPI(QueueQueries(found), found, self.counters)
+        posts = {**self.api.query_routes(), **self.api.write_routes()}
         self.server = HTTPServer(loop, "", 0, self.api.routes(), posts=posts, socket=SocketAccess(path))
         self.server.start()
         self.client = QueueClient(ServerAddress(str(path)))
@@ -111,7 +111,7 @@ def test_administrator_can_release_a_node(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     assert site.post("/v1/release", {"node": "n1"}) == {"released": "n1"}
     assert share(site, "leaf")["allocated"]["cpu"] == 0
-    with pytest.raises(QueueQuestionError, match="no such node: n9"):
+    with pytest.raises(QueueRequestError, match="no such node: n9"):
         site.post("/v1/release", {"node": "n9"})
 
 
@@ -122,7 +122,7 @@ def test_queue_response_includes_ancestors_derivation_and_jobs(site: Site) -> No
     assert found["jobs"][0]["name"] == "prod/pg"
     assert {step["queue"] for step in found["fairShare"]} == {"dept", "leaf"}
     assert site.get("/v1/fair-shares")["fairShare"]["leaf"]["cpu"] == 2000
-    with pytest.raises(QueueQuestionError, match="no such queue"):
+    with pytest.raises(QueueRequestError, match="no such queue"):
         site.get("/v1/queue", name="other")
 
 
@@ -154,9 +154,9 @@ def test_what_if_reclaim_returns_victims(loop: ServingLoop, tmp_path: Path) -> N
     answer = site.post("/v1/reclaim", asked)
     assert answer["possible"] is False, "a made-up request is in no queue's request, so it has no fair share yet"
     assert answer["canReclaim"]["allowed"] is False
-    with pytest.raises(QueueQuestionError, match="prod/none has no pending or running pods"):
+    with pytest.raises(QueueRequestError, match="prod/none has no pending or running pods"):
         site.post("/v1/reclaim", {"job": "prod/none"})
-    with pytest.raises(QueueQuestionError, match="queue other does not exist"):
+    with pytest.raises(QueueRequestError, match="queue other does not exist"):
         site.post("/v1/reclaim", {"queue": "other"})
     site.server.stop()
 
@@ -181,7 +181,7 @@ def test_simulation_starts_from_running_jobs(site: Site) -> None:
     ],
 )
 def test_invalid_request_error_names_the_field(site: Site, path: str, document: Any, why: str) -> None:
-    with pytest.raises(QueueQuestionError, match=why):
+    with pytest.raises(QueueRequestError, match=why):
         site.post(path, document)
 
 
@@ -255,9 +255,9 @@ def test_reports_over_tcp_require_the_node_certificate(loop: ServingLoop, tmp_pa
     collector = make_pair(ca, tmp_path, "collector", "reports")
     stranger = make_pair(make_ca(tmp_path, "other"), tmp_path, "stranger", "system:node:n1")
     found = service()
-    api = QueueAPI(QueueQuestions(found), found, Counters(QUEUE_SERIES))
+    api = QueueAPI(QueueQueries(found), found, Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key, ca.certificate)
-    posts = {**api.questions(), **api.intake()}
+    posts = {**api.query_routes(), **api.write_routes()}
     server = HTTPServer(loop, "127.0.0.1", 0, api.routes(), posts=posts, tls=tls, guard=Authorizer(None, None).guard)
     server.start()
 

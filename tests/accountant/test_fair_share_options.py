@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from agent.accountant.objects import QueueIntake
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.accountant.server import accountant_options
 from agent.accountant.service import AccountantService
 from agent.config.schema import QueuesSection
@@ -24,7 +24,7 @@ class FileAccountant:
         service = AccountantService(accountant_options(section), Clock())
         self._directory = directory
         self._intake = QueueIntake([directory], None, service, HealthChecks())
-        self._questions = QueueQuestions(service)
+        self._questions = QueueQueries(service)
 
     def status_with(self, name: str, documents: list[Document]) -> Document:
         """Write a file, and return the status of all queues."""

@@ -23,7 +23,7 @@ from agent.accountant.api import QueueAPI
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
 from agent.accountant.grpc import SERVICE, QueueService
 from agent.accountant.metrics import QUEUE_SERIES
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import QueueObjects, decode_objects
@@ -70,9 +70,9 @@ def start(loop: ServingLoop, tmp_path: Path) -> Iterator[Start]:
 
     def start(accounts: AccountantService) -> Site:
         why = [""]
-        questions = QueueQuestions(accounts, lambda: why[0])
+        questions = QueueQueries(accounts, lambda: why[0])
         api = QueueAPI(questions, accounts, Counters(QUEUE_SERIES))
-        posts = {**api.questions(), **api.intake()}
+        posts = {**api.query_routes(), **api.write_routes()}
         server = HTTPServer(loop, "", 0, api.routes(), posts=posts, socket=SocketAccess(tmp_path / "h" / "http.sock"))
         server.start()
         served = QueueService(loop, questions, SocketAccess(tmp_path / "g" / "grpc.sock"))
@@ -344,7 +344,7 @@ def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
     pair, other_ca = make_pair(ca, tmp_path, "server", "accountant"), make_ca(tmp_path, "other")
     stranger = make_pair(other_ca, tmp_path, "stranger", "monitor")
     certificates = GRPCCertificates(pair.certificate, pair.key, ca.certificate)
-    served = QueueService(loop, QueueQuestions(service(objects=cluster())), None, "127.0.0.1", 0, certificates)
+    served = QueueService(loop, QueueQueries(service(objects=cluster())), None, "127.0.0.1", 0, certificates)
     served.start()
     try:
         assert ask(served.port, ca, client) == 2
@@ -368,16 +368,16 @@ def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
 def test_non_loopback_address_requires_certificates(loop: ServingLoop, pairs: tuple[Pair, Pair, Path]) -> None:
     _, pair, _ = pairs
     for tls in (None, GRPCCertificates(pair.certificate, pair.key)):
-        served = QueueService(loop, QueueQuestions(service()), None, "0.0.0.0", 0, tls)
+        served = QueueService(loop, QueueQueries(service()), None, "0.0.0.0", 0, tls)
         with pytest.raises(HTTPAddressError, match="not a loopback address"):
             served.start()
 
 
 def test_address_in_use_is_an_error(loop: ServingLoop) -> None:
-    first = QueueService(loop, QueueQuestions(service()))
+    first = QueueService(loop, QueueQueries(service()))
     first.start()
     try:
         with pytest.raises(HTTPAddressError, match=f"127.0.0.1 port {first.port}"):
-            QueueService(loop, QueueQuestions(service()), None, "127.0.0.1", first.port).start()
+            QueueService(loop, QueueQueries(service()), None, "127.0.0.1", first.port).start()
     finally:
         first.stop()

@@ -9,7 +9,7 @@ from google.protobuf.message_factory import GetMessageClass
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.accountant.grpc import message_of
+from agent.accountant.grpc import message_from_json
 from agent.proto import queues_v1_pb2 as v1
 
 Documents = st.SearchStrategy[Any]
@@ -55,7 +55,7 @@ def one(field: FieldDescriptor) -> Documents:
 def test_message_of_matches_protobuf_parse_dict(name: str, data: st.DataObject) -> None:
     descriptor = v1.DESCRIPTOR.message_types_by_name[name]
     kind, document = GetMessageClass(descriptor), data.draw(documents(descriptor))
-    assert message_of(document, kind) == ParseDict(document, kind())
+    assert message_from_json(document, kind) == ParseDict(document, kind())
 
 
 @pytest.mark.parametrize(
@@ -74,4 +74,4 @@ def test_message_of_matches_protobuf_parse_dict(name: str, data: st.DataObject) 
 )
 def test_rejects_document_that_does_not_match_message_type(document: dict[str, Any]) -> None:
     with pytest.raises((KeyError, TypeError, ValueError, ParseError)):
-        message_of(document, v1.ListQueuesResponse)
+        message_from_json(document, v1.ListQueuesResponse)

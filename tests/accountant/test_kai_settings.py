@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.accountant.server import accountant_options
 from agent.accountant.service import AccountantService
 from agent.config.schema import QueuesSection
@@ -79,7 +79,7 @@ def test_view_covers_one_shard_and_metrics_cover_all() -> None:
     objects = [*CLUSTER, *large, shard("default"), shard("large", "big"), running("job-0", "60", "job", "n2")]
     service = AccountantService(AccountantOptions(), Clock())
     service.take_objects(decode_objects(objects))
-    asked = QueueQuestions(service)
+    asked = QueueQueries(service)
     shown = {name: asked.queues(name).encoded() for name in ("", "large")}
     assert [(each["shard"], [queue["name"] for queue in each["queues"]]) for each in shown.values()] == [
         ("default", ["q"]),
@@ -120,7 +120,7 @@ def test_shard_can_have_its_own_scheduler_name() -> None:
     service, reasons = AccountantService(AccountantOptions(), Clock()), []
     for args in ({}, {"scheduler-name": "kai-b"}):
         service.take_objects(decode_objects([*CLUSTER[:3], waits, shard("default", args=args)]))
-        reasons.append(QueueQuestions(service).reclaim({"job": "prod/pg"}).encoded()["reason"])
+        reasons.append(QueueQueries(service).reclaim({"job": "prod/pg"}).encoded()["reason"])
     assert "uses the scheduler kai-b, not kai-scheduler" in reasons[0]
     assert reasons[1] == ""
 

@@ -74,10 +74,10 @@ def test_template_cache_does_not_change_decoded_pods():
 def test_heartbeat_fast_path_skips_gaps_and_stale_nodes():
     found = service(clock=(clock := Clock()))
     heartbeat = NodeReport("n1", (EPOCH, 1), (EPOCH, 1))
-    assert not found.take_heartbeat(heartbeat)
+    assert not found.record_heartbeat(heartbeat)
     found.take_report(report(1, {}))
-    assert not found.take_heartbeat(NodeReport("n1", (EPOCH, 2), (EPOCH, 2)))
+    assert not found.record_heartbeat(NodeReport("n1", (EPOCH, 2), (EPOCH, 2)))
     for seconds, alive in ((100, True), (100, True), (121, False)):
         clock.now += seconds
         found.tick()
-        assert found.take_heartbeat(heartbeat) is alive
+        assert found.record_heartbeat(heartbeat) is alive

@@ -12,7 +12,7 @@ import yaml
 from click.testing import CliRunner
 
 from agent.accountant.objects import QueueIntake
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.commands.queues import command
 from agent.queues.accounting.accountant import AccountantOptions
@@ -37,7 +37,7 @@ def test_commands_and_accountant_agree(tmp_path: Path, left_out: str) -> None:
     path.write_text(yaml.safe_dump_all([each for each in documents() if each["kind"] != left_out]))
     service = AccountantService(AccountantOptions(), Clock())
     QueueIntake([path], None, service, HealthChecks()).poll()
-    asked = QueueQuestions(service)
+    asked = QueueQueries(service)
     status, reclaim = command_says("status", str(path)), command_says("reclaim", str(path), "--job", "vision/urgent")
     said = asked.queues().encoded()
     assert [
@@ -60,6 +60,6 @@ def test_accountant_applies_taints_like_the_commands(tmp_path: Path) -> None:
     path.write_text(yaml.safe_dump_all(every))
     service = AccountantService(AccountantOptions(), Clock())
     QueueIntake([path], None, service, HealthChecks()).poll()
-    said = QueueQuestions(service).reclaim({"job": "vision/urgent"}).encoded()
+    said = QueueQueries(service).reclaim({"job": "vision/urgent"}).encoded()
     assert "maintenance" in said["reason"]
     assert said == command_says("reclaim", str(path), "--job", "vision/urgent")

@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from agent.accountant.client import QueueClient, ServerAddress
-from agent.accountant.server import QueueServer, total_of
+from agent.accountant.server import QueueServer, configured_total
 from agent.accountant.webhook import PATH
 from agent.config.load import ConfigError
 from agent.config.schema import QueuesSection
@@ -248,11 +248,11 @@ def test_rejects_invalid_configuration_section(values: dict[str, Any], why: str)
 
 
 def test_total_is_parsed_and_invalid_total_is_rejected() -> None:
-    assert total_of(QueuesSection()) is None
-    assert total_of(QueuesSection(total="cpu=2,memory=1Gi,gpu=1")) == (2000, 2**30, 1)
+    assert configured_total(QueuesSection()) is None
+    assert configured_total(QueuesSection(total="cpu=2,memory=1Gi,gpu=1")) == (2000, 2**30, 1)
     for text in ("cpu", "disk=1", "cpu=lots"):
         with pytest.raises(ConfigError, match=r"queues\.total"):
-            total_of(QueuesSection(total=text))
+            configured_total(QueuesSection(total=text))
 
 
 def test_non_loopback_api_requires_certificates(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:

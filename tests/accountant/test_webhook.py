@@ -425,7 +425,7 @@ def test_idle_connection_stays_open(loop: ServingLoop, ca: Pair, server_pair: Pa
     """An API server keeps idle connections for 90 seconds; a new one costs a handshake."""
     webhook = ResizeWebhook(reporting(p1=1), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
-    limits = replace(WEBHOOK_LIMITS, answer_seconds=0.2)
+    limits = replace(WEBHOOK_LIMITS, response_seconds=0.2)
     server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.posting()}, tls=tls)
     server.start()
     connection = Hook(server, service(), Counters(QUEUE_SERIES), ca).connect()

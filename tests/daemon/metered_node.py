@@ -13,7 +13,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.interference import InterferenceMeter
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.serve.metrics import GaugedNode, NodeCollector, write_metrics
+from agent.serve.metrics import NodeCollector, NodeMetricsInput, write_metrics
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from tests.daemon.loops import looping
@@ -64,7 +64,7 @@ class MeteredNode(Node):
 
     def metrics(self, *, pod_names=True):
         view = self.views.read()[1]
-        observed = GaugedNode(
+        observed = NodeMetricsInput(
             view.state,
             view.managers.machine,
             view.ready,

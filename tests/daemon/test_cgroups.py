@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from agent.bounded_calls import BoundedCalls
-from agent.daemon.backends import assemble
+from agent.daemon.backends import build_backend
 from agent.daemon.inbox import Changed
 from agent.model.pod import QOSClass
 from agent.model.state import PodPhase, ResizeState
@@ -32,7 +32,7 @@ class Node(Simulation):
         self.configure(enforcement={"cgroupRoot": str(self.kernel.root), "systemd": "none"})
 
     def build_enforcement(self):
-        return assemble(self._load(), ExitStack(), partial(self.inbox.notify, Changed.CGROUPS)).open()
+        return build_backend(self._load(), ExitStack(), partial(self.inbox.notify, Changed.CGROUPS)).open()
 
     def group(self, name: str = "db") -> Path:
         return self.kernel.root / self.enforcement.exec_cgroups.group(ContainerCgroup(name, "app"))

@@ -133,7 +133,7 @@ def test_repairs_state_after_change_with_running_pods(tmp_path: Path, row: Row) 
             assert [step.rule for step in state_manager.repair.waiting] == list(row.waits)
             assert marks(state_manager) == list(row.marks)
             assert bool(describe_waiting_steps(state_manager.repair)) == bool(row.waits)
-            made = [step.rule for step in state_manager.take_repaired()]
+            made = [step.rule for step in state_manager.drain_repairs()]
         assert made == list(row.made)
         row = replace(row, made=())
     with started(tmp_path, row.under) as state_manager:
@@ -257,7 +257,7 @@ def test_memory_drift_between_boots_becomes_new_baseline(tmp_path: Path) -> None
         reconcile(state_manager, big)
         assert not state_manager.repair.waiting
         assert marks(state_manager) == []
-        drift = [step.text for step in state_manager.take_repaired() if step.rule is RepairRule.MEMORY_DRIFT]
+        drift = [step.text for step in state_manager.drain_repairs() if step.rule is RepairRule.MEMORY_DRIFT]
         assert ["42991616 less" in drift[0], "42991616 more" in drift[1]] == [True, True]
         assert state_manager.state.grants.memory.machine[0].memory["memory"].total == 68676485120
 

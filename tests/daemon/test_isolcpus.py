@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from agent.commands.config import facts
+from agent.commands.config import summary_lines
 from agent.commands.status import render
 from agent.config.load import load
-from agent.formats.kubelet_files.handover import NEWEST, export, sharing_isolated
+from agent.formats.kubelet_files.handover import NEWEST, export, with_isolated_cpus_shared
 from tests.daemon.simulation import Simulation
 
 EXCLUSIVE = {"isolatedCPUs": "exclusive"}
@@ -28,7 +28,7 @@ def status(node):
 
 def test_status_and_config_check_warn_until_the_key_is_set(node):
     def warnings():
-        lines = (*facts(load(node.folder / "config.yaml"), node.folder / "root"), *status(node)["problems"])
+        lines = (*summary_lines(load(node.folder / "config.yaml"), node.folder / "root"), *status(node)["problems"])
         return [line for line in lines if "set node.isolatedCPUs: exclusive" in line]
 
     assert (len(warnings()), status(node)["ready"]) == (2, True)
@@ -63,6 +63,6 @@ def test_isolated_cpu_that_comes_back_online_is_not_shared(node):
 def test_kubelet_accepts_the_exported_state(node):
     node.sighup(node=EXCLUSIVE)
     node.apply("db")
-    exported = export(sharing_isolated(node.state), NEWEST)
+    exported = export(with_isolated_cpus_shared(node.state), NEWEST)
     assert (node.granted(), exported.refused) == ({"db": "4"}, ())
     assert b"0-3,5-7" in exported.files["cpu_manager_state"]

@@ -85,7 +85,7 @@ def test_agent_exits_or_observes_on_conflict_as_configured(tmp_path: Path) -> No
     assert "onKubeletPolicy: observe" in refused.value.hint
     observing = Config.model_validate({**values, "enforcement": {"onKubeletPolicy": "observe"}})
     assert len(conflicts(observing)) == 1
-    assert not backends.assemble(
+    assert not backends.build_backend(
         Config.model_validate({**values, "enforcement": {"backend": "none"}}), ExitStack()
     ).conflicts
 

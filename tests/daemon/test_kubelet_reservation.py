@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from agent.commands.doctor import examine
+from agent.commands.doctor import run_checks
 from agent.config.kubelet.merged import reserved_by_kubelet
 from agent.config.schema import Config
 from tests.node.machine.sysfs_tree import regular, write_tree
@@ -52,5 +52,5 @@ def test_doctor_compares_the_reservations(tmp_path, settings, warning):
         "enforcement": {"cgroupRoot": str(tmp_path / "cgroup")},
         "control": {"socket": str(tmp_path / "control.sock")},
     }
-    found = [each for each in examine(Config.model_validate(config)) if "the kubelet reserves" in each.text]
+    found = [each for each in run_checks(Config.model_validate(config)) if "the kubelet reserves" in each.text]
     assert [(each.level, each.text.partition(":")[0]) for each in found] == [("warning", warning)] * bool(warning)

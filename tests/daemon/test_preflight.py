@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from agent.config.schema import Config
-from agent.daemon.backends import assemble
+from agent.daemon.backends import build_backend
 from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 from tests.node.cgroups.scripted_manager import ScriptedManager
 
@@ -322,7 +322,7 @@ def with_runtime(place: AgentDirectory) -> Config:
 
 def test_runtime_client_is_closed_with_its_backend(place: AgentDirectory) -> None:
     with ExitStack() as stack:
-        kubelet = assemble(with_runtime(place), stack).enforcement.kubelet
+        kubelet = build_backend(with_runtime(place), stack).enforcement.kubelet
         assert kubelet is not None
         kubelet.find()  # the runtime is away: what was known holds
     with pytest.raises(ValueError, match="closed channel"):

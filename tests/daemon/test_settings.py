@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.commands.config import facts
+from agent.commands.config import summary_lines
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.rules import build_rules
@@ -73,7 +73,7 @@ def test_each_zone_subtracts_its_own_hugepages() -> None:
 def test_config_check_reports_hugepages(tmp_path: Path) -> None:
     root = sysfs_tree.write_tree(tmp_path / "root", sysfs_tree.regular(2, 1, 2, 2, 2, hugepages={2048: (512, 512)}))
     (tmp_path / "config.yaml").write_text("{}")
-    assert "memory: 2 GiB in hugepages" in "\n".join(facts(load(tmp_path / "config.yaml"), root))
+    assert "memory: 2 GiB in hugepages" in "\n".join(summary_lines(load(tmp_path / "config.yaml"), root))
 
 
 def test_pods_on_an_overcommitted_node_survive_and_can_only_shrink(tmp_path: Path) -> None:

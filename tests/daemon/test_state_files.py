@@ -130,7 +130,7 @@ def test_repair_is_applied_by_running_agent(tmp_path: Path) -> None:
         config = ("--config", agent.directory / "config.yaml")
         planned = pinfold("checkpoint", "repair", "--plan", *config)
         assert planned.returncode == 1
-        assert "waits reserved-held: CPUs 1 of pod default/a are now reserved" in planned.stdout
+        assert "waits reserved-held: CPU 1 of pod default/a is now reserved" in planned.stdout
         assert agent.cpus() == {"a": "1,17"}
         applied = pinfold("checkpoint", "repair", "--apply", "-o", "json", *config)
         assert applied.returncode == 0
@@ -151,7 +151,7 @@ def test_repair_plan_for_other_configuration_does_not_affect_running_agent(tmp_p
         before = (agent.state / "pinfold_state").read_bytes()
         planned = pinfold("checkpoint", "repair", "--plan", *config, "--set", "reservedSystemCPUs=0-1")
         assert planned.returncode == 1, planned.stderr
-        assert "waits reserved-held: CPUs 1 of pod default/a are now reserved" in planned.stdout
+        assert "waits reserved-held: CPU 1 of pod default/a is now reserved" in planned.stdout
         applied = pinfold("checkpoint", "repair", "--apply", *config, "--set", "reservedSystemCPUs=0-1")
         assert applied.returncode == 2
         assert "pinfold config reload" in applied.stderr
@@ -169,7 +169,7 @@ def test_reload_that_reserves_allocated_cpus_keeps_allocations(tmp_path: Path) -
         status = agent.until(lambda status: not status["ready"])
         assert "reserved-held" in status["problems"][0]
         assert agent.cpus() == {"a": "1,17"}
-        assert "are now reserved" in status["pods"][0]["degraded"]
+        assert "is now reserved" in status["pods"][0]["degraded"]
         agent.remove("a")
         agent.until(lambda status: status["ready"] and not status["pods"])
 

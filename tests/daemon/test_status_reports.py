@@ -9,7 +9,7 @@ import pytest
 from pydantic import ValidationError
 
 from agent.config.schema import Config
-from agent.fleet.nodes import Published, decode_published
+from agent.fleet.nodes import PublishedTopology, decode_published
 from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.report_parts import WriterOptions
@@ -40,7 +40,7 @@ def worker() -> Worker:
     )
 
 
-def published(cluster: Cluster) -> Published:
+def published(cluster: Cluster) -> PublishedTopology:
     return decode_published(wait_until(lambda: cluster.topologies.get("worker-1")))
 
 

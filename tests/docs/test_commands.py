@@ -13,7 +13,7 @@ import pytest
 
 from agent.cli import COMMANDS, cli
 from agent.kubectl.cli import cli as plugin
-from agent.kubectl.cli import with_values
+from agent.kubectl.cli import normalize_arguments
 from benchmarks.__main__ import main as benchmarks
 from tests.docs.pages import PAGES, ROOT, command_lines, literals, name
 
@@ -115,7 +115,7 @@ def test_pages_name_commands_and_options_that_exist(page: Path) -> None:
 
 def test_pages_name_plugin_commands_and_options_that_exist() -> None:
     typed = [line.partition("kubectl pinfold ")[2] for page in PAGES for line in command_lines(page)]
-    asked = [with_values(words(line)) for line in typed if line]
+    asked = [normalize_arguments(words(line)) for line in typed if line]
     assert len(asked) > 3
     assert [why for arguments in asked if (why := usage_error(arguments, plugin))] == []
 

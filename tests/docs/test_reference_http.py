@@ -8,7 +8,7 @@ from contextlib import closing
 
 from agent.accountant.api import QueueAPI
 from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.questions import QueueQueries
 from agent.accountant.server import QueueServer
 from agent.accountant.webhook import PATH as WEBHOOK_PATH
 from agent.config.schema import QueuesSection
@@ -68,8 +68,8 @@ def test_accountant_and_webhook_serve_exactly_the_documented_endpoints(tmp_path)
     context = trusting(ca.certificate, (client.certificate, client.key))
     with ServingLoop() as loop, QueueServer(section, loop) as server:
         assert get_paths(port, context) | {LEDGER_PATH} == documented("Queue accountant", "GET")
-        with closing(QueueAPI(QueueQuestions(server.service), server.service, server.counters)) as api:
-            posts = {*api.questions(), *api.intake()}
+        with closing(QueueAPI(QueueQueries(server.service), server.service, server.counters)) as api:
+            posts = {*api.query_routes(), *api.write_routes()}
         assert posts | {REVIEW_PATH} == documented("Queue accountant", "POST")
         assert {request(port, "POST", path, context)[0] for path in posts} == {400}  # the body is empty
         assert get_paths(webhook, context) == documented("Resize webhook", "GET")

@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.daemon.report import Reporter
 from agent.fleet.nodes import Fleet, FleetNode, agent_pods, decode_published
-from agent.fleet.publish import StatusMaker
+from agent.fleet.publish import StatusBuilder
 from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from agent.formats.node_resource_topology import encode_node_resource_topology
 from agent.formats.pods import encode_pod
@@ -46,7 +46,7 @@ class Worker:
         self.reports: list[Occupancy] = []
         self._capacity = capacity(f"cpu={self.managers.machine.topology.num_cpus - 1} memory=100Gi")
         self._reporter = Reporter(
-            NodeIdentity(name), (_Sink(self.reports),), Counters(), status_maker=StatusMaker(in_pod=in_pod)
+            NodeIdentity(name), (_Sink(self.reports),), Counters(), status_maker=StatusBuilder(in_pod=in_pod)
         )
         self.run(*pods)
 

@@ -46,7 +46,7 @@ def messages(part: HTTPPart) -> list[Any]:
 
 def test_event_contains_pod_and_reason() -> None:
     with writing([]) as (writer, part, faults):
-        writer.tell(pod_event(1))
+        writer.enqueue(pod_event(1))
         part.until(lambda: faults == [None])
         (asked,) = part.asked
         assert (asked.method, asked.path) == ("POST", "/api/v1/namespaces/default/events")
@@ -65,8 +65,8 @@ def test_event_contains_pod_and_reason() -> None:
 
 def test_retries_undelivered_events_but_not_rejected_ones() -> None:
     with writing([403, 500, 429]) as (writer, part, faults):
-        writer.tell(pod_event(1))
-        writer.tell(pod_event(2))
+        writer.enqueue(pod_event(1))
+        writer.enqueue(pod_event(2))
         part.until(lambda: bool(faults) and faults[-1] is None)
         assert messages(part) == ["no room 1", "no room 2", "no room 2", "no room 2"]
         assert [str(each).split(": ")[1] for each in faults if each is not None] == ["HTTP 403", "HTTP 500", "HTTP 429"]
@@ -82,7 +82,7 @@ def test_full_queue_drops_oldest_events() -> None:
     with served(answer) as part:
         writer = EventWriter(Server(Access(part.url)), "n1", interval_seconds=0.0)
         for number in range(MAX_WAITING + 50):
-            writer.tell(pod_event(number))
+            writer.enqueue(pod_event(number))
         writer.worker.start()
         hold.set()
         wait_until(lambda: len(part.asked) == MAX_WAITING)
@@ -93,7 +93,7 @@ def test_full_queue_drops_oldest_events() -> None:
 def test_event_that_crashes_the_worker_is_dropped(monkeypatch) -> None:
     monkeypatch.setattr(Server, "send", crash_once(Server.send))
     with writing([]) as (writer, part, faults):
-        writer.tell(pod_event(1))
-        writer.tell(pod_event(2))
+        writer.enqueue(pod_event(1))
+        writer.enqueue(pod_event(2))
         wait_until(lambda: faults == [None])
         assert messages(part) == ["no room 2"]

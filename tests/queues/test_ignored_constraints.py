@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agent.accountant.grpc import message_of
-from agent.accountant.questions import QueueQuestions
+from agent.accountant.grpc import message_from_json
+from agent.accountant.questions import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.formats.queue_objects import decode_objects
 from agent.proto import queues_v1_pb2
@@ -112,8 +112,8 @@ def test_accountant_reports_ignored_constraints_for_stored_pods_and_over_grpc() 
     }
     service = AccountantService(AccountantOptions(), Clock())
     service.take_objects(decode_objects([*CLUSTER, stored]))
-    questions = QueueQuestions(service)
-    reclaim = message_of(questions.reclaim({"job": "ml/w"}).encoded(), queues_v1_pb2.ReclaimResponse)
-    simulation = message_of(questions.simulate({}).encoded(), queues_v1_pb2.SimulateResponse)
+    questions = QueueQueries(service)
+    reclaim = message_from_json(questions.reclaim({"job": "ml/w"}).encoded(), queues_v1_pb2.ReclaimResponse)
+    simulation = message_from_json(questions.simulate({}).encoded(), queues_v1_pb2.SimulateResponse)
     for found in (reclaim.ignored_constraints, simulation.ignored_constraints):
         assert [(each.constraint, list(each.jobs)) for each in found] == [("VOLUMES", ["ml/w"])]

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from agent.node.state.store import NAME
 from agent.queues.accounting.node_report import encode_report
-from agent.serve.connections import RESERVED, fit
+from agent.serve.connections import RESERVED, scale_to_limit
 from agent.serve.http import HTTPServer, Limits
 from agent.serve.loop import ServingLoop
 from agent.serve.tls import ServerTLS
@@ -61,7 +61,7 @@ def idle_clients(*addresses: Path | int, each: int = CLIENTS) -> Iterator[list[s
 
 @given(st.lists(st.integers(1, 2000), max_size=30), st.integers(256, 20_000))
 def test_connection_limits_leave_the_reserve_and_close_no_listener(listeners: list[int], descriptors: int) -> None:
-    allowed = [fit(listeners, descriptors).allowed(usual) for usual in listeners]
+    allowed = [scale_to_limit(listeners, descriptors).allowed(usual) for usual in listeners]
     assert sum(allowed) + len(listeners) + RESERVED <= descriptors
     assert all(1 <= limit <= usual for limit, usual in zip(allowed, listeners, strict=True))
 

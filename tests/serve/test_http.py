@@ -190,7 +190,7 @@ def test_an_idle_connection_is_closed(start: Start) -> None:
 
 
 def test_client_that_does_not_read_response_is_disconnected(start: Start, loop: ServingLoop) -> None:
-    server = start(answer_seconds=0.2)
+    server = start(response_seconds=0.2)
     with socket.create_connection((server.address, server.port), timeout=20) as deaf:
         deaf.sendall(b"GET /large HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert established(server) == 1

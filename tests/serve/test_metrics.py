@@ -31,7 +31,7 @@ from agent.model.state import (
     ResizeState,
     State,
 )
-from agent.serve.metrics import CONTENT_TYPE, GaugedNode, NodeCollector, gauge, metrics_route, write_metrics
+from agent.serve.metrics import CONTENT_TYPE, NodeCollector, NodeMetricsInput, gauge, metrics_route, write_metrics
 from agent.serve.podresources import CallKind
 from agent.serve.routes import Request
 from agent.serve.series import SERIES, Counters
@@ -68,7 +68,7 @@ def scrape(
     registry = CollectorRegistry()
     registry.register(
         NodeCollector(
-            lambda: GaugedNode(observed, machine, True),
+            lambda: NodeMetricsInput(observed, machine, True),
             counters or Counters(),
             lambda: calls or {},
             kubelet_names=kubelet_names,

@@ -21,7 +21,7 @@ from tests.serve.views import empty_view
 def test_retained_changes_are_limited(size: int, kept: int) -> None:
     feed, view = NodeFeed("n1"), empty_view()
     for number in range(KEPT_CHANGES + 20):
-        feed.show(replace(view, problems=(str(number), "x" * size)))
+        feed.set_view(replace(view, problems=(str(number), "x" * size)))
         newest = feed.number
     changes = [feed.after(number) for number in range(newest)]
     events = [each.event for each in changes if each is not None]

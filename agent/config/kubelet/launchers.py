@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, assert_never
 
 from agent.config.kubelet.distributions import Distribution, Launcher
-from agent.config.kubelet.units import reachable, read_text
+from agent.config.kubelet.units import path_exists, read_text
 from agent.config.yaml_file import ConfigError, read_yaml
 
 # k3s copies the paths in `config` and `config-dir` into its own drop-in directory under these names
@@ -86,7 +86,7 @@ def _rancher(distribution: Distribution, root: Path, command: Sequence[str], env
     endpoint = "container-runtime-endpoint"
     pairs[:0] = [(endpoint, each) for each in (*settings.get(endpoint, ()), *_flag_values(command, f"--{endpoint}"))]
     drop_ins = f"{data}/agent/etc/kubelet.conf.d"
-    if not reachable(_host_path(root, drop_ins)):  # older releases pass everything as flags
+    if not path_exists(_host_path(root, drop_ins)):  # older releases pass everything as flags
         return Launch(tuple(f"--{name}={text}" for name, text in pairs))
     flags = (f"--{name}={text}" for name, text in pairs if name not in _RANCHER_COPIES)
     originals = {_RANCHER_COPIES[name]: text for name, text in pairs if name in _RANCHER_COPIES}
@@ -126,7 +126,7 @@ def _k0s(distribution: Distribution, root: Path, command: Sequence[str]) -> Laun
         return None
     data = _last_flag_value(command, "--data-dir") or distribution.data
     files = (distribution.config, f"{data}/kubelet-config.yaml")  # the second one before 1.32
-    config = next((each for each in files if reachable(_host_path(root, each))), files[0])
+    config = next((each for each in files if path_exists(_host_path(root, each))), files[0])
     own = (f"--root-dir={_last_flag_value(command, '--kubelet-root-dir') or f'{data}/kubelet'}", f"--config={config}")
     return Launch((*own, *_last_flag_value(command, "--kubelet-extra-args").split()))
 

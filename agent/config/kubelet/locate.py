@@ -11,7 +11,7 @@ from pathlib import Path
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.kubelet.merged import CONFIGZ, KubeletConfig, decode_configz, read_kubelet_config
 from agent.config.kubelet.start import KubeletStart, installed_kubelet, kubelet_start
-from agent.config.kubelet.units import reachable
+from agent.config.kubelet.units import path_exists
 from agent.config.schema import Config
 from agent.config.yaml_file import ConfigError
 
@@ -43,7 +43,7 @@ class Kubelet:
     @property
     def is_present(self) -> bool:
         """Whether a kubelet's process, unit, settings or state file was found."""
-        return self.start is not None or self.settings is not None or reachable(self.directory / _STATE_FILE)
+        return self.start is not None or self.settings is not None or path_exists(self.directory / _STATE_FILE)
 
     @property
     def settings(self) -> KubeletConfig | None:
@@ -98,7 +98,7 @@ def _incomplete_reason(start: KubeletStart) -> str:
     """Return why the kubelet's flags or drop-ins may be incomplete, or "" if they are complete."""
     if start.gap or start.flags is None:
         return start.gap or f"the command line of {start.origin} cannot be read"
-    if start.flags.config_dir and not reachable(drop_ins := start.path(start.flags.config_dir)):
+    if start.flags.config_dir and not path_exists(drop_ins := start.path(start.flags.config_dir)):
         return f"its --config-dir {drop_ins} cannot be read"
     return ""
 
@@ -108,10 +108,10 @@ def _root_directory(configured: Path, start: KubeletStart | None, *, is_explicit
     if start is None or start.flags is None:
         return configured
     own = start.path(start.root_dir)
-    if reachable(own) and reachable(configured) and own.samefile(configured):
+    if path_exists(own) and path_exists(configured) and own.samefile(configured):
         return configured
-    if not reachable(own) or (
-        is_explicit and (reachable(configured / _STATE_FILE) or not reachable(own / _STATE_FILE))
+    if not path_exists(own) or (
+        is_explicit and (path_exists(configured / _STATE_FILE) or not path_exists(own / _STATE_FILE))
     ):
         return configured
     return own
@@ -123,7 +123,7 @@ def _config_paths(config: Config, directory: Path, start: KubeletStart | None) -
     file, drop_ins = (None if each is None else Path(each) for each in (config.kubeletConfig, config.kubeletConfigDir))
     if start is not None and flags is not None and flags.config:
         named = start.path(flags.config)
-        if reachable(named):
+        if path_exists(named):
             return named, drop_ins
         is_mounted = flags.config == f"{start.root_dir}/config.yaml"  # and so is found in `directory`
         return file or (usual if is_mounted else named), drop_ins
@@ -135,4 +135,4 @@ def _config_paths(config: Config, directory: Path, start: KubeletStart | None) -
 def _find_runtime_socket(root: Path, start: KubeletStart | None) -> str:
     own = () if start is None or start.distribution is None else (start.distribution.runtime,)
     paths = dict.fromkeys((*own, *(each.runtime for each in DISTRIBUTIONS), *_CRI_O))
-    return next((path for path in paths if reachable(root / path.lstrip("/"))), "")
+    return next((path for path in paths if path_exists(root / path.lstrip("/"))), "")

@@ -13,7 +13,7 @@ from typing import Any
 from agent.config.kubelet.flags import KubeletFlags
 from agent.config.kubelet.keys import ALL_KEYS, KUBELET_KEYS, NODE_KEYS
 from agent.config.kubelet.start import KubeletStart
-from agent.config.kubelet.units import reachable
+from agent.config.kubelet.units import path_exists
 from agent.config.yaml_file import ConfigError, read_yaml
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
@@ -70,11 +70,11 @@ def read_kubelet_config(file: Path | None, directory: Path | None, start: Kubele
 
     Raises ConfigError if a file is unreadable or invalid.
     """
-    if file is not None and directory is None and reachable(file) and file.is_dir():
+    if file is not None and directory is None and path_exists(file) and file.is_dir():
         file, directory = None, file
     directory = directory or _config_dir(start)
     document, origins = _read_base(file)
-    for drop_in in _drop_ins(directory, _originals(start)) if directory is not None else ():
+    for drop_in in _drop_ins(directory, _original_paths(start)) if directory is not None else ():
         document, origins = _with_drop_in(document, origins, drop_in)
     warnings = list(_misspelt_keys(document, origins, file or directory))
     if start is not None and start.flags is not None:
@@ -88,10 +88,10 @@ def _config_dir(start: KubeletStart | None) -> Path | None:
     if start is None or start.flags is None or not start.flags.config_dir:
         return None
     named = start.path(start.flags.config_dir)
-    return named if reachable(named) and named.is_dir() else None
+    return named if path_exists(named) and named.is_dir() else None
 
 
-def _originals(start: KubeletStart | None) -> Mapping[str, Path]:
+def _original_paths(start: KubeletStart | None) -> Mapping[str, Path]:
     return {} if start is None else {name: start.path(text) for name, text in start.originals.items()}
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from agent.config.kubelet.distributions import DEFAULT_ROOT, DISTRIBUTIONS, Distribution, Launcher
 from agent.config.kubelet.flags import KubeletFlags, parse_kubelet_flags
 from agent.config.kubelet.launchers import launch_of
-from agent.config.kubelet.units import find_units, is_enabled, reachable, read_text
+from agent.config.kubelet.units import find_units, is_enabled, path_exists, read_text
 from agent.config.yaml_file import ConfigError
 
 _KUBELET = "kubelet"
@@ -115,7 +115,7 @@ def _is_same_file(one: Path, other: Path) -> bool | None:
 def _start_from_process(process: Path, name: str) -> KubeletStart:
     proc, command = process.parent, read_text(process / "cmdline").split("\0")
     # These links need CAP_SYS_PTRACE, which pinfold's unit lacks. Unlike them, the alternatives outlive the process.
-    root, cwd = (each if reachable(each) else proc.parent for each in (process / "root", process / "cwd"))
+    root, cwd = (each if path_exists(each) else proc.parent for each in (process / "root", process / "cwd"))
     root = next((each for each in (proc.parent, proc / "1/root") if _is_same_file(each, root)), root)
     start = KubeletStart(f"process {process.name}", root, cwd, True)
     if name == _KUBELET:

@@ -29,7 +29,7 @@ class Unit:
     environment: Mapping[str, str]
 
 
-def reachable(path: Path) -> bool:
+def path_exists(path: Path) -> bool:
     """Return whether a path exists and is accessible. Unlike `Path.exists`, this never raises PermissionError."""
     return os.path.exists(path)  # noqa: PTH110
 
@@ -76,7 +76,7 @@ def read_unit(root: Path, unit: str) -> Unit | None:
 def _unit_files(root: Path, unit: str) -> Iterator[Path]:
     """Yield the unit file and its drop-ins, in the order in which systemd applies them."""
     unit_dirs = [root / unit_dir for unit_dir in _UNIT_DIRECTORIES]
-    main = next((path for unit_dir in unit_dirs if reachable(path := unit_dir / unit)), None)
+    main = next((path for unit_dir in unit_dirs if path_exists(path := unit_dir / unit)), None)
     if main is None:
         return
     yield main

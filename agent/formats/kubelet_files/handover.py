@@ -121,7 +121,7 @@ def export(state: State, forms: Forms) -> Export:
     return Export(files, tuple(_lost_information(state, forms)), tuple(_startup_failures(state, cpu)))
 
 
-def sharing_isolated(state: State) -> State:
+def with_isolated_cpus_shared(state: State) -> State:
     """Return the state with the free `isolcpus=` CPUs in the shared pool: a kubelet rejects a file that omits them.
 
     In a saved state, these are the CPUs that are neither in the shared pool nor allocated to a pod.
@@ -183,7 +183,7 @@ def _lost_information(state: State, forms: Forms) -> Iterator[str]:
         yield "the UIDs generated for manifests: the kubelet generates its own and treats those pods as new"
 
 
-def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
+def pods_failing_smt_alignment(state: State, topology: CPUTopology) -> Iterator[str]:
     """Yield the running pods that a kubelet with `full-pcpus-only` terminates at startup with SMTAlignmentError.
 
     The kubelet (observed with 1.34) admits each pod as if it were new: the request must be a whole number of cores, and
@@ -330,7 +330,7 @@ def _pair_notes(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator
                 yield f"pod {uid}, container {name}: is allocated CPUs but no memory (normal for a completed init container)"
 
 
-def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:
+def disabled_policy_checkpoints(files: Mapping[str, bytes]) -> dict[str, bytes]:
     """Return the checkpoints that the same kubelet version writes with the CPU and memory manager policies set to none.
 
     The kubelet accepts them only with those policies. A kubelet that has not been reconfigured yet therefore fails to

@@ -45,7 +45,7 @@ class APIServerSource:
         self._publish()
 
     def _record_contact(self) -> None:
-        self.feed.heard()
+        self.feed.record_contact()
 
     def _publish(self) -> None:
         self.feed.publish(self._pods.view(time.monotonic()))

@@ -38,7 +38,7 @@ class KubeletSource:
         body = self._server.get("/pods", limit=MAX_BYTES)
         digest = _digest(body)
         if digest == self._seen:  # the common case: nothing has changed, so skip parsing
-            self.feed.heard()
+            self.feed.record_contact()
             return self._period
         items = pod_list_items(decode_json(body, self._where), self._where)
         self._check_node(items)

@@ -76,9 +76,9 @@ class Feed:
         if _needs_decision(before, view):
             self._changed()
 
-    def heard(self) -> None:
+    def record_contact(self) -> None:
         """Record a successful contact with the server that changed no pod."""
-        self._follower.answered()
+        self._follower.record_response()
         self.publish(replace(self._view, fault="", heard=time.monotonic()))
 
     @contextmanager

@@ -12,7 +12,7 @@ from pathlib import PurePosixPath
 from typing import Protocol
 
 from agent.errors import AgentError
-from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupLateError, PartitionError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, PartitionError
 from agent.policy.cgroups.drift import Drift, drift, isolation_gap
 from agent.policy.cgroups.names import CgroupKey, QOSCgroup
 from agent.policy.cgroups.pins import Pin, PinPlan
@@ -27,7 +27,7 @@ def _all_settings(key: CgroupKey) -> Settings:
 
 
 @dataclass(frozen=True, slots=True)
-class CgroupsNow:
+class CgroupSnapshot:
     """A snapshot of the cgroups' actual settings.
 
     groups: the current settings of each cgroup.
@@ -43,7 +43,7 @@ class CgroupsNow:
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class ApplyResult:
     """The result of applying a plan.
 
     written: the number of successful writes.
@@ -66,7 +66,7 @@ class Enforcer(Protocol):
     @property
     def name(self) -> str: ...
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupsNow:
+    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupSnapshot:
         """Read the cgroups of all containers, or those of one pod.
 
         wanted: returns the desired settings of a cgroup. Other settings are not read, which saves most of an idle
@@ -75,10 +75,10 @@ class Enforcer(Protocol):
         Raises CgroupError if the hierarchy cannot be read.
         """
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupsNow:
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupSnapshot:
         """Re-read some of the cgroups that the last `observe` found."""
 
-    def apply(self, plan: PinPlan) -> Applied:
+    def apply(self, plan: PinPlan) -> ApplyResult:
         """Apply the plan's writes in order. A failed write does not stop the others."""
 
     def memory_usage(self, keys: Iterable[CgroupKey]) -> Mapping[CgroupKey, int]:
@@ -93,14 +93,14 @@ class ObserveOnly:
 
     name = "none"
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupsNow:
-        return CgroupsNow()
+    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupSnapshot:
+        return CgroupSnapshot()
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupsNow:
-        return CgroupsNow()
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupSnapshot:
+        return CgroupSnapshot()
 
-    def apply(self, plan: PinPlan) -> Applied:
-        return Applied()
+    def apply(self, plan: PinPlan) -> ApplyResult:
+        return ApplyResult()
 
     def memory_usage(self, keys: Iterable[CgroupKey]) -> Mapping[CgroupKey, int]:
         return {}
@@ -109,7 +109,7 @@ class ObserveOnly:
         return
 
 
-class Groups(Protocol):
+class CgroupOperations(Protocol):
     """The cgroup operations that the enforcer needs. `runtime.RuntimeWriter` implements them through the CRI."""
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed: ...
@@ -129,7 +129,7 @@ class CgroupEnforcer:
 
     def __init__(
         self,
-        hierarchy: Groups,
+        hierarchy: CgroupOperations,
         find: Find,
         clock: Callable[[], float],
         name: str = "cgroup",
@@ -143,7 +143,7 @@ class CgroupEnforcer:
         self._groups: Mapping[CgroupKey, PurePosixPath] = {}
         self._written: dict[CgroupKey, Settings] = {}
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupsNow:
+    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupSnapshot:
         found = self._find()
         groups = found
         if pod is not None:  # `find` may have skipped the others
@@ -157,10 +157,10 @@ class CgroupEnforcer:
         self._groups = groups
         return self._read(found, wanted)
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupsNow:
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupSnapshot:
         return self._read({key: self._groups[key] for key in keys if key in self._groups}, wanted)
 
-    def _read(self, found: Mapping[CgroupKey, PurePosixPath], wanted: Wanted) -> CgroupsNow:
+    def _read(self, found: Mapping[CgroupKey, PurePosixPath], wanted: Wanted) -> CgroupSnapshot:
         seen: dict[CgroupKey, Observed] = {}
         unreadable: dict[CgroupKey, AgentError] = {}
         written: dict[CgroupKey, Settings] = {}
@@ -176,9 +176,9 @@ class CgroupEnforcer:
                 continue
             except AgentError as error:
                 unreadable[key] = error
-        return CgroupsNow(seen, drift(written, seen), unreadable, found)
+        return CgroupSnapshot(seen, drift(written, seen), unreadable, found)
 
-    def apply(self, plan: PinPlan) -> Applied:
+    def apply(self, plan: PinPlan) -> ApplyResult:
         started = last = self._clock()
         timeline: list[tuple[Pin, float | None]] = []
         gone: dict[CgroupKey, None] = {}
@@ -192,7 +192,7 @@ class CgroupEnforcer:
                 group = None
             except CgroupError as error:
                 failed[pin.key] = error
-                if isinstance(error, CgroupLateError | PartitionError):
+                if isinstance(error, CgroupTimeoutError | PartitionError):
                     self._written.pop(pin.key, None)  # the write may still take effect, which is not drift
                 timeline.append((pin, None))
                 continue
@@ -204,7 +204,9 @@ class CgroupEnforcer:
             # Used only to distinguish drift from a new intent. Writes are planned from the kernel's files alone.
             self._written[pin.key] = self._written.get(pin.key, Settings()).overlaid(pin.settings)
         written = sum(time is not None for _, time in timeline)
-        return Applied(written, tuple(gone), failed, last - started, isolation_gap(plan.exclusive, timeline, started))
+        return ApplyResult(
+            written, tuple(gone), failed, last - started, isolation_gap(plan.exclusive, timeline, started)
+        )
 
     def memory_usage(self, keys: Iterable[CgroupKey]) -> Mapping[CgroupKey, int]:
         used: dict[CgroupKey, int] = {}

@@ -92,7 +92,7 @@ class CgroupLimitError(CgroupError):
     hint = "raise cgroup.max.descendants and cgroup.max.depth of the parents, or remove cgroups that are no longer used"
 
 
-class CgroupLateError(CgroupError):
+class CgroupTimeoutError(CgroupError):
     """A cgroup write timed out, but may still take effect."""
 
     hint = "migrating or reclaiming memory can be slow; if this persists, check the kernel log (dmesg) for hung tasks"
@@ -126,7 +126,7 @@ _MEANINGS: dict[tuple[int, Action | None, int], _Meaning] = {
     (0, None, errno.EPERM): (CgroupPermissionError, "not permitted", None),
     (0, None, errno.EACCES): (CgroupPermissionError, "not permitted", None),
     (0, None, errno.EROFS): (CgroupPermissionError, "the cgroup file system is mounted read-only", None),
-    (0, None, errno.ETIMEDOUT): (CgroupLateError, "timed out waiting for the kernel", None),
+    (0, None, errno.ETIMEDOUT): (CgroupTimeoutError, "timed out waiting for the kernel", None),
     (1, Action.CPUS, errno.EACCES): (OutsideParentError, "not a subset of the parent cgroup's cpuset", None),
     (1, Action.MEMS, errno.EACCES): (OutsideParentError, "not a subset of the parent cgroup's cpuset", None),
     (1, Action.CPUS, errno.EBUSY): (

@@ -132,7 +132,7 @@ class ExecCgroups:
                 if shares_differ(writer.observe(parent, wanted), wanted.shares):
                     writer.write(parent, wanted)
 
-    def too_narrow(self, cpus: CPUSet) -> CgroupError | None:
+    def parent_cpuset_error(self, cpus: CPUSet) -> CgroupError | None:
         """Return an error if the parent cgroup lacks some of these CPUs; None if it has them all or does not exist."""
         parent = self._parent if self._units is None or self._slice is None else self._slice
         try:

@@ -16,7 +16,7 @@ import grpc
 
 from agent.bounded_calls import BoundedCalls
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.enforcer import Groups
+from agent.node.cgroups.enforcer import CgroupOperations
 from agent.node.cgroups.errors import (
     CgroupError,
     CgroupGoneError,
@@ -91,7 +91,7 @@ class CRIClient:
                 found[each.id] = ContainerCgroup(uid, name)
         return found
 
-    def remembered_cpus(self, container_id: str) -> CPUSet:
+    def stored_cpus(self, container_id: str) -> CPUSet:
         """Return the cpuset that the runtime has stored for the container; empty if none. Raises the same errors as `update`."""
         response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
         return CPUSet.parse(response.status.resources.linux.cpuset_cpus)
@@ -143,7 +143,7 @@ class RuntimeWriter:
         self,
         hierarchy: Hierarchy,
         client: CRIClient,
-        around: Groups | None = None,
+        around: CgroupOperations | None = None,
         is_migrating: Callable[[], bool] = lambda: False,
     ) -> None:
         self._hierarchy = hierarchy
@@ -225,7 +225,7 @@ class RuntimeWriter:
             )
 
 
-class RememberedSets:
+class StoredCpusets:
     """Keeps the cpusets stored in the runtime up to date, for backend `cgroup` on cgroup v1.
 
     The runtime stores the CPUs that a kubelet with the static policy, or backend `cri`, set for each container. It
@@ -250,13 +250,13 @@ class RememberedSets:
 
     def replace(self, container_id: str, cpus: CPUSet) -> None:
         """Replace the container's stored cpuset with `cpus`, if it has one. Raises CgroupError."""
-        if self._client.remembered_cpus(container_id) not in (CPUSet(), cpus):
+        if self._client.stored_cpus(container_id) not in (CPUSet(), cpus):
             self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(cpus)))
 
     def _sync_stored_cpus(self, container_id: str, cpus: CPUSet) -> CPUSet:
         known = self._stored.get(container_id)
         if known is None:
-            known = self._client.remembered_cpus(container_id)
+            known = self._client.stored_cpus(container_id)
         if known <= cpus:
             return known
         self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(cpus)))

@@ -21,8 +21,8 @@ from agent.node.cgroups.systemd import SystemdBus, wait_for_unit
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Observed
-from agent.policy.cgroups.systemd_units import Property, properties_of, unset_sets
-from agent.policy.cgroups.tasks import Place, Tasks
+from agent.policy.cgroups.systemd_units import Property, cleared_cpuset_properties, properties_of
+from agent.policy.cgroups.tasks import TaskLocation, Tasks
 from agent.policy.cgroups.verification import outside_slice, restricted_in_slice
 from agent.policy.pods.host_workloads import (
     CONTAINER,
@@ -89,7 +89,7 @@ class WorkloadSlices:
             key, group = ContainerCgroup(uid, CONTAINER), self.group(uid)
             settings = intents.of(key).settings
             # A cpuset from an earlier policy would otherwise persist forever.
-            unset = unset_sets(settings, keep_cpus=bool(intents.exclusive))
+            unset = cleared_cpuset_properties(settings, keep_cpus=bool(intents.exclusive))
             is_new = not self._hierarchy.exists(group)
             try:
                 # A cgroup does not prove that its slice is active: setting a property creates it too.
@@ -124,7 +124,7 @@ class WorkloadSlices:
                     if tasks := self._tasks(self.group(uid), service):
                         found[key] = tasks
             except CgroupError as error:
-                found[key] = Tasks(Place.UNREADABLE, error=str(error))
+                found[key] = Tasks(TaskLocation.UNREADABLE, error=str(error))
         return found
 
     def _remove(self, group: PurePosixPath) -> None:
@@ -151,29 +151,31 @@ class WorkloadSlices:
         if not members:
             return None
         if (own := self._observe(group)) is None:
-            return Tasks(Place.OWN)  # verification reports that the slice has no cpuset
+            return Tasks(TaskLocation.OWN)  # verification reports that the slice has no cpuset
         for name in members:
             member = group / name
             affinity = _affinity(self._processes(member), own.effective)
             if problem := restricted_in_slice(name, own, self._observe(member), affinity):
-                return Tasks(Place.OWN, problem=problem)
-        return Tasks(Place.OWN)
+                return Tasks(TaskLocation.OWN, problem=problem)
+        return Tasks(TaskLocation.OWN)
 
     def _tasks_outside_slice(self, group: PurePosixPath, service: str) -> Tasks | None:
         """Return the tasks of a service that has none in its slice; None if it is not running."""
         if self._bus is None:
-            return Tasks(Place.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried")
+            return Tasks(
+                TaskLocation.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried"
+            )
         path = self._bus.unit_property(service, "Service", "ControlGroup").lstrip("/")
         if not path:
             return None
         has_tasks, is_inside = bool(self._processes(PurePosixPath(path))), PurePosixPath(path).parent == group
         if has_tasks and is_inside:
-            return Tasks(Place.OWN)  # it has just started
+            return Tasks(TaskLocation.OWN)  # it has just started
         if not has_tasks and not self._bus.unit_property(service, "Service", "MainPID"):
             return None
         configured, kill_mode = (self._bus.unit_property(service, "Service", name) for name in ("Slice", "KillMode"))
         problem = outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
-        return Tasks(Place.ELSEWHERE, path, problem=problem)
+        return Tasks(TaskLocation.ELSEWHERE, path, problem=problem)
 
     def _uids(self, units: Iterable[str]) -> Iterator[str]:
         return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.group(uid).name == unit)

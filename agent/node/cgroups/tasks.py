@@ -14,9 +14,9 @@ from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import outside_kubepods
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
-from agent.policy.cgroups.tasks import Place, Tasks
+from agent.policy.cgroups.tasks import TaskLocation, Tasks
 
-_OWN, _NOWHERE = Tasks(Place.OWN), Tasks(Place.NOWHERE)
+_OWN, _NOWHERE = Tasks(TaskLocation.OWN), Tasks(TaskLocation.NOWHERE)
 _LONG_ID = re.compile(r"([0-9a-f]{12})[0-9a-f]{52}")
 _MONITOR = "conmon-"  # CRI-O's monitor has the container's id in its cgroup's name too
 
@@ -46,7 +46,7 @@ class TaskFinder:
                     if tasks := self._tasks_inside(key, group, groups):
                         found[container] = tasks
                 except CgroupError as error:
-                    found[container] = Tasks(Place.UNREADABLE, error=str(error))
+                    found[container] = Tasks(TaskLocation.UNREADABLE, error=str(error))
         missing = [key for key in running if key not in found]
         if ids := {key.instance for key in missing if key not in groups} - {""}:
             self._search(ids)
@@ -55,7 +55,7 @@ class TaskFinder:
             try:
                 found[key] = self._tasks_outside(key, groups.get(PodCgroup(key.pod)), known)
             except CgroupError as error:
-                found[key] = Tasks(Place.UNREADABLE, error=str(error))
+                found[key] = Tasks(TaskLocation.UNREADABLE, error=str(error))
         return found
 
     def _tasks_inside(
@@ -69,7 +69,7 @@ class TaskFinder:
             children = self._hierarchy.children(group)
             if key.inner or len(children) != 1 or replace(key, inner=True) in groups:
                 return _OWN
-            return Tasks(Place.SUBGROUP, str(group / children[0]), self._observe(group / children[0]))
+            return Tasks(TaskLocation.SUBGROUP, str(group / children[0]), self._observe(group / children[0]))
         return None
 
     def _search(self, ids: set[str]) -> None:
@@ -82,7 +82,7 @@ class TaskFinder:
     def _tasks_outside(self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]) -> Tasks:
         with suppress(CgroupGoneError):
             if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.processes(group):
-                return Tasks(Place.ELSEWHERE, str(group), self._observe(group))
+                return Tasks(TaskLocation.ELSEWHERE, str(group), self._observe(group))
         with suppress(CgroupGoneError):
             if pod is not None:
                 return self._sandbox(pod, known)
@@ -103,7 +103,7 @@ class TaskFinder:
         merged = (
             replace(seen[0], effective=union(each.effective for each in seen)) if len(seen) == len(holders) else None
         )
-        return Tasks(Place.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged)
+        return Tasks(TaskLocation.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged)
 
     def _observe(self, group: PurePosixPath) -> Observed | None:
         """Read a cgroup's settings; None if its cpuset controller is disabled, so that the parent's settings apply."""

@@ -64,7 +64,7 @@ class Irqbalance:
                 response += part
         except TimeoutError as error:
             self._queries[pid] = peer
-            raise self._busy(pid) from error
+            raise self._busy_error(pid) from error
         except OSError as error:
             peer.close()
             raise HostSettingError(f"{self._path(pid)}: {error.strerror}") from error
@@ -95,7 +95,7 @@ class Irqbalance:
         except OSError as error:
             peer.close()
             if isinstance(error, BlockingIOError):
-                raise self._busy(pid) from error
+                raise self._busy_error(pid) from error
             hint = mounts_hint() if isinstance(error, FileNotFoundError) else None
             raise HostSettingError(f"{self._path(pid)}: {error.strerror or error}", hint=hint) from error
         return peer
@@ -103,5 +103,5 @@ class Irqbalance:
     def _path(self, pid: int) -> Path:
         return self._directory / f"irqbalance{pid}.sock"
 
-    def _busy(self, pid: int) -> IrqbalanceBusyError:
+    def _busy_error(self, pid: int) -> IrqbalanceBusyError:
         return IrqbalanceBusyError(f"{self._path(pid)}: irqbalance is busy")

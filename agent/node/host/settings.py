@@ -17,7 +17,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUListError, CPUSet
 from agent.node.cgroups.files import CgroupFiles, KernelFiles
 from agent.node.machine.sysfs import parse_mask
-from agent.own_pod import advice
+from agent.own_pod import hint_for_deployment
 from agent.policy.host_isolation import DEFAULT_IRQ, Key, Part, Setting, contains_any, is_workload
 
 # The unit and the chart mount the host's directories here, because the usual paths are read-only for the agent.
@@ -244,7 +244,7 @@ def _to_setting_error(path: Path, error: OSError) -> HostSettingError:
 
 def mounts_hint() -> str:
     """Return the hint for host files that this process cannot access."""
-    return advice(
+    return hint_for_deployment(
         on_host="install the current pinfold.service, which has BindPaths= for these files, and restart it",
         in_pod="set the chart's config.enforcement.hostIsolation to true or false, which mounts these files, or reboot",
     )

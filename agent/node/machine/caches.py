@@ -22,7 +22,7 @@ _KIB = {"K": 1, "M": 1 << 10, "G": 1 << 20}
 
 
 @dataclass(frozen=True, slots=True)
-class _Index:
+class _CacheEntry:
     """One Data or Unified cache of one CPU."""
 
     directory: str
@@ -43,7 +43,7 @@ def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[
     for level in levels:
         for name in SHARED_SETS:
             indexes = {cpu: shown[cpu][level] for cpu in rest if level in shown[cpu]}
-            groups, left = _sharing(sysfs, name, indexes, rest, online)
+            groups, left = _shared_cpu_groups(sysfs, name, indexes, rest, online)
             found += [_cache(sysfs, group, indexes) for group in groups]
             rest = left
     if found and rest:
@@ -52,10 +52,10 @@ def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[
     return tuple(sorted(found, key=lambda cache: cache.key))
 
 
-def _caches(sysfs: Sysfs, cpu: int) -> dict[int, _Index]:
+def _caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
     """Return the CPU's Data or Unified cache at each level."""
     directory = f"{CPU_DIR}/cpu{cpu}/cache"
-    caches: dict[int, _Index] = {}
+    caches: dict[int, _CacheEntry] = {}
     for index in sysfs.numbered(directory, "index"):
         level = sysfs.number(f"{directory}/index{index}/level")
         if level is None or level < 1:
@@ -63,12 +63,12 @@ def _caches(sysfs: Sysfs, cpu: int) -> dict[int, _Index]:
         kind = sysfs.read(f"{directory}/index{index}/type")
         # Without a type, assume that an outer cache is unified. A level 1 cache might be an instruction cache.
         if kind in ("Data", "Unified") or (not kind and level > 1):
-            caches[level] = _Index(f"{directory}/index{index}", level, kind or None)
+            caches[level] = _CacheEntry(f"{directory}/index{index}", level, kind or None)
     return caches
 
 
-def _sharing(
-    sysfs: Sysfs, name: str, indexes: Mapping[int, _Index], rest: CPUSet, online: CPUSet
+def _shared_cpu_groups(
+    sysfs: Sysfs, name: str, indexes: Mapping[int, _CacheEntry], rest: CPUSet, online: CPUSet
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Return the CPU groups described by the file `name` of these caches, and the CPUs that are in no group."""
     sets = {cpu: sysfs.cpu_set(f"{index.directory}/{name}") for cpu, index in indexes.items()}
@@ -80,7 +80,7 @@ def _sharing(
     return groups, left
 
 
-def _cache(sysfs: Sysfs, cpus: CPUSet, indexes: Mapping[int, _Index]) -> Cache:
+def _cache(sysfs: Sysfs, cpus: CPUSet, indexes: Mapping[int, _CacheEntry]) -> Cache:
     found = next(indexes[cpu] for cpu in cpus if cpu in indexes)
     return Cache(
         key=min(cpus),

@@ -4,8 +4,8 @@ Files in the state directory:
     pinfold_state                         the current state
     pinfold_state.previous                the previous generation (a hard link), used as a fallback
     pinfold_state.damaged-<time>[-<n>]    corrupt files, preserved for troubleshooting; never deleted
-    pinfold_state.pid                     the PID of the lock holder
-    .pinfold_state.new                    a save in progress, or the remains of an interrupted one
+    pinfold_state.pid                     the PID of the lock holder .pinfold_state.new                    a save in
+    progress, or the remains of an interrupted one
 
 A save writes and fsyncs the new file, links the old one as `previous`, renames the new one, and fsyncs the directory.
 A crash between any two system calls leaves either the old state or the new one.
@@ -51,7 +51,7 @@ _ADVICE = {
 }
 
 
-def _advice(error: OSError) -> str:
+def _error_hint(error: OSError) -> str:
     return _ADVICE.get(error.errno or 0, "fix the error above; the agent retries automatically")
 
 
@@ -64,7 +64,7 @@ class StateWriteError(AgentError):
 
     def __init__(self, path: Path, doing: str, error: OSError) -> None:
         name = errno.errorcode.get(error.errno or 0, "unknown error")
-        super().__init__(f"{path}: cannot {doing}: {error.strerror} ({name})", hint=_advice(error))
+        super().__init__(f"{path}: cannot {doing}: {error.strerror} ({name})", hint=_error_hint(error))
         self.path = path
         self.errno = error.errno
         self.undone = True
@@ -74,7 +74,7 @@ class StateReadError(AgentError):
     """The state file exists but cannot be read."""
 
     def __init__(self, path: Path, error: OSError) -> None:
-        super().__init__(f"{path}: cannot read: {error.strerror}", hint=_advice(error))
+        super().__init__(f"{path}: cannot read: {error.strerror}", hint=_error_hint(error))
         self.path = path
         self.errno = error.errno
 
@@ -102,7 +102,7 @@ class NewerStateFileError(AgentError):
 
 
 @contextlib.contextmanager
-def step(path: Path, doing: str) -> Iterator[None]:
+def write_step(path: Path, doing: str) -> Iterator[None]:
     """Convert an OSError in the block into a StateWriteError. `doing` describes the step in the error message."""
     try:
         yield
@@ -290,7 +290,7 @@ class StateStore:
             self._saving = False
 
     def _save(self, data: bytes) -> None:
-        with step(self._directory, "open the state directory"):
+        with write_step(self._directory, "open the state directory"):
             directory = self._files.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             self._relock_if_recreated(directory)
@@ -325,7 +325,7 @@ class StateStore:
         if self._lock is not None and os.path.samestat(os.fstat(self._lock), os.fstat(directory)):
             return
         self._unlock()
-        with step(self._directory, "lock the state directory"):
+        with write_step(self._directory, "lock the state directory"):
             self._lock = self._acquire_lock()
 
     def _set_aside(self, path: Path, why: str, now: datetime) -> DamagedFile:
@@ -347,7 +347,7 @@ class StateStore:
 
     def _write_new(self, data: bytes) -> None:
         new = self._new_path
-        with step(new, "write the new state"):
+        with write_step(new, "write the new state"):
             with contextlib.suppress(FileNotFoundError):
                 self._files.unlink(new)  # left over from an interrupted save; may be any kind of file
             fd = self._files.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW)
@@ -359,15 +359,15 @@ class StateStore:
 
     def _replace(self, directory: int) -> None:
         for path, time in list(self._damaged.items()):
-            with step(path, "move the damaged state aside"), contextlib.suppress(FileNotFoundError):
+            with write_step(path, "move the damaged state aside"), contextlib.suppress(FileNotFoundError):
                 self._move_aside(path, time)
             del self._damaged[path]
-        with step(self.previous_path, "keep the previous state"):
+        with write_step(self.previous_path, "keep the previous state"):
             had_current = self._keep_previous()
         try:
-            with step(self.path, "put the new state in place"):
+            with write_step(self.path, "put the new state in place"):
                 self._files.rename(self._new_path, self.path)
-            with step(self._directory, "flush the state directory"):
+            with write_step(self._directory, "flush the state directory"):
                 self._files.fsync(directory)
         except StateWriteError as error:
             error.undone = self._undo(had_current)
@@ -405,7 +405,7 @@ class StateStore:
         return True
 
 
-def holding_pid(directory: Path) -> int | None:
+def lock_holder_pid(directory: Path) -> int | None:
     """Return the PID of the agent that last locked this state directory; None if unknown."""
     return _read_pid(directory / f"{NAME}.pid")
 

@@ -21,8 +21,8 @@ from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, PodAmou
 from agent.policy.admission.pod_level import admit_pod_level
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.cpumanager import static as cpu_static
-from agent.policy.cpumanager.isolated import POD, choices, describe_kinds, uniform_choices
-from agent.policy.grants import free_again, hold_back, holds, remove
+from agent.policy.cpumanager.isolated import POD, cpu_kind_choices, describe_kinds, uniform_choices
+from agent.policy.grants import hold_back, holds, remove, undo_hold_back
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
@@ -68,7 +68,7 @@ def admit_pod(
     free = hold_back(state.grants, state.pods.values())
     verdict = admit(managers, free, pod, device_hints(managers.machine.numa_mask, devices))
     if free is not state.grants:
-        verdict = replace(verdict, grants=free_again(state.grants, free, verdict.grants, pod.uid))
+        verdict = replace(verdict, grants=undo_hold_back(state.grants, free, verdict.grants, pod.uid))
     if not verdict.admitted:
         return verdict
     try:
@@ -86,7 +86,7 @@ def admit_pod(
     return verdict
 
 
-def name_ending_pods(
+def name_terminating_pods(
     managers: Managers, node: NodeCapacity | None, state: State, pod: Pod, refused: AdmissionResult
 ) -> AdmissionResult:
     """Return the rejection with a hint that names the terminating pods, if this pod will fit once they are gone."""
@@ -131,7 +131,7 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
             AdmissionDraft(managers, pod, grants.cpu.default, grants.memory.machine), grants, asked, devices
         )
     free, results = manager.free(grants.cpu), []
-    preferred = list(islice(choices(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES))
+    preferred = list(islice(cpu_kind_choices(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES))
     for kinds in (*preferred, *(each for each in uniform_choices(manager, pod, counts) if each not in preferred)):
         draft = AdmissionDraft(managers, pod, free, grants.memory.machine, kinds=kinds)
         results.append(_try_admit(draft, grants, asked, devices))

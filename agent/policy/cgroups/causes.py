@@ -79,7 +79,7 @@ class Activity:
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class MachineSamples:
     """Two snapshots of the machine, with the containers and cgroups of the processes that ran between them."""
 
     before: Activity
@@ -128,7 +128,7 @@ def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tu
             yield thread, (earlier.cpu, thread.cpu) if earlier and earlier.is_runnable else (thread.cpu,), used
 
 
-def find_causes(scene: Scene, victim: Victim) -> tuple[Cause, ...]:
+def find_causes(scene: MachineSamples, victim: Victim) -> tuple[Cause, ...]:
     """Return the sources of interference, starting with those that take CPU time from the victim."""
     return (
         *_task_causes(scene, victim),
@@ -140,7 +140,9 @@ def find_causes(scene: Scene, victim: Victim) -> tuple[Cause, ...]:
     )
 
 
-def _other_cpu_users(scene: Scene, cpus: CPUSet, own: Collection[int]) -> list[tuple[Kind, str, float, CPUSet, str]]:
+def _other_cpu_users(
+    scene: MachineSamples, cpus: CPUSet, own: Collection[int]
+) -> list[tuple[Kind, str, float, CPUSet, str]]:
     """Return the other users of these CPUs, busiest first, as (kind, name, share of one CPU, CPUs, busiest thread)."""
     shares: dict[tuple[Kind, str], dict[Thread, float]] = {}
     places: dict[tuple[Kind, str], CPUSet] = {}
@@ -157,7 +159,7 @@ def _other_cpu_users(scene: Scene, cpus: CPUSet, own: Collection[int]) -> list[t
     return sorted(found, key=lambda each: -each[2])
 
 
-def _identify(scene: Scene, thread: Thread) -> tuple[Kind, str]:
+def _identify(scene: MachineSamples, thread: Thread) -> tuple[Kind, str]:
     if thread.is_kernel:
         return Kind.KERNEL_THREAD, thread.name
     if thread.pid in scene.containers:
@@ -169,7 +171,7 @@ def _identify(scene: Scene, thread: Thread) -> tuple[Kind, str]:
     return (Kind.UNIT, unit) if unit else (Kind.PROCESS, thread.name)
 
 
-def _task_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _task_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     users = _other_cpu_users(scene, victim.cpus, victim.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
@@ -183,13 +185,13 @@ def _task_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
         yield Cause(Kind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`")
 
 
-def _host_isolation_remedy(scene: Scene, part: Part, what: str) -> str:
+def _host_isolation_remedy(scene: MachineSamples, part: Part, what: str) -> str:
     if part in scene.isolated:
         return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that it has not moved"
     return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
 
 
-def _task_remedy(scene: Scene, kind: Kind, name: str) -> str:
+def _task_remedy(scene: MachineSamples, kind: Kind, name: str) -> str:
     if kind is Kind.CONTAINER:
         return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
     if kind is Kind.KERNEL_THREAD:
@@ -207,7 +209,7 @@ def _task_remedy(scene: Scene, kind: Kind, name: str) -> str:
     return _host_isolation_remedy(scene, Part.SERVICES, "host services")
 
 
-def _interrupt_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _interrupt_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     fired: dict[int, dict[int, int]] = {}
     for number, now in scene.after.interrupts.items():
         if (earlier := scene.before.interrupts.get(number)) is not None:
@@ -229,7 +231,7 @@ def _interrupt_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
             yield Cause(Kind.INTERRUPT, what, message, remedy)
 
 
-def _busy_and_steal(scene: Scene, cpu: int) -> tuple[float, float]:
+def _busy_and_steal(scene: MachineSamples, cpu: int) -> tuple[float, float]:
     """Return a CPU's busy and steal time fractions between the snapshots; zeros if the CPU is not listed."""
     before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
     if before is None or after is None:
@@ -238,14 +240,14 @@ def _busy_and_steal(scene: Scene, cpu: int) -> tuple[float, float]:
     return min(1 - (after.idle - before.idle) / scene.seconds - steal, 1.0), steal
 
 
-def _steal_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _steal_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     share = sum(_busy_and_steal(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
     if share >= _MIN_CPU_SHARE:
         remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
         yield Cause(Kind.STEAL, "", f"the hypervisor took {share:.0%} of its CPU time", remedy)
 
 
-def _sibling_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _sibling_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     remedy = "request whole cores, and set full-pcpus-only in cpuManagerPolicyOptions"
     for cpu in victim.siblings:
         if (share := _busy_and_steal(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
@@ -270,7 +272,7 @@ def _remote_memory(victim: Victim) -> Iterator[Cause]:
         yield Cause(Kind.REMOTE_MEMORY, nodes, message, remedy)
 
 
-def _own_thread_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _own_thread_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     earlier = scene.before.threads
     busy = sum(
         thread.pid in victim.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable

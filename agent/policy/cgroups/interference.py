@@ -85,7 +85,7 @@ class Sample(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class MeasurementTarget:
     """The CPUs and the cgroup to measure for one container or pod."""
 
     cpus: CPUSet
@@ -118,10 +118,10 @@ class Reading:
         return Level.UNKNOWN if self.shares.others is None else Level.QUIET
 
 
-class Track(NamedTuple):
+class MeasurementHistory(NamedTuple):
     """The measurement history of one container or pod since its cgroup or its CPUs last changed."""
 
-    subject: Subject
+    subject: MeasurementTarget
     last: Sample | None = None
     intervals: tuple[tuple[float, Amounts], ...] = ()  # (length, amounts) in seconds, oldest first
     totals: tuple[float, float, float] = (0.0, 0.0, 0.0)
@@ -157,11 +157,11 @@ def sum_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
     return CPUTimes(idle, steal if has_steal else None)
 
 
-def advance(track: Track, sample: Sample) -> Track:
+def advance(track: MeasurementHistory, sample: Sample) -> MeasurementHistory:
     """Add the interval that ends with `sample`. After a reset of the counters, the history starts again."""
     last = track.last
     if last is None:
-        return Track(track.subject, sample)
+        return MeasurementHistory(track.subject, sample)
     length = sample.seconds - last.seconds
     usage = _increase(last.cgroup.usage_seconds, sample.cgroup.usage_seconds)
     lost = _increase(last.cgroup.full_seconds, sample.cgroup.full_seconds)
@@ -169,7 +169,7 @@ def advance(track: Track, sample: Sample) -> Track:
     if last.cpus is not None and sample.cpus is not None:
         idle, steal = sample.cpus.idle - last.cpus.idle, _increase(last.cpus.steal, sample.cpus.steal)
     if length <= 0 or sample.cgroup.inode != last.cgroup.inode or min(usage or 0, lost or 0, idle or 0, steal or 0) < 0:
-        return Track(track.subject, sample, reason=_RESET)
+        return MeasurementHistory(track.subject, sample, reason=_RESET)
     reasons, lag, count = [], 0.0, len(track.subject.cpus)
     if lost is None:
         reasons.append(_NO_PSI)
@@ -190,7 +190,7 @@ def advance(track: Track, sample: Sample) -> Track:
     intervals = (*track.intervals, (length, Amounts(lost, others, steal)))
     while sum([each[0] for each in intervals[1:]]) >= WINDOW_SECONDS:
         intervals = intervals[1:]
-    return Track(track.subject, sample, intervals, totals, lag, "; ".join(reasons))
+    return MeasurementHistory(track.subject, sample, intervals, totals, lag, "; ".join(reasons))
 
 
 def _increase(before: float | None, after: float | None) -> float | None:
@@ -212,7 +212,7 @@ def find_subjects(
     observed: Mapping[CgroupKey, Observed],
     tasks: Mapping[ContainerCgroup, Tasks],
     verdicts: Mapping[ContainerCgroup, Verdict],
-) -> Mapping[Owner, Subject | str]:
+) -> Mapping[Owner, MeasurementTarget | str]:
     """Return what to measure for each running owner of exclusive CPUs, or why it cannot be measured.
 
     observed: the cgroups before the last writes.
@@ -223,7 +223,7 @@ def find_subjects(
         if key.pod in cpu.entries and key.pod in state.pods:
             running.setdefault(key.pod, []).append(key)
 
-    def subject(name: str, cpus: CPUSet, pod: PodCgroup, members: list[ContainerCgroup]) -> Subject | str:
+    def subject(name: str, cpus: CPUSet, pod: PodCgroup, members: list[ContainerCgroup]) -> MeasurementTarget | str:
         if not cpus:
             return "its CPUs are offline"
         if any(verdicts[each].outcome is Outcome.NOT_APPLIED for each in members):
@@ -238,7 +238,7 @@ def find_subjects(
             return "its cpuset has just changed"
         others = (each for each in (pod, *groups) if each != own and each in observed)
         limited = tuple(paths[each] for each in others if observed[each].quota_us not in (None, NO_LIMIT))
-        return Subject(cpus, paths[own], limited)
+        return MeasurementTarget(cpus, paths[own], limited)
 
     return {
         (uid, name): subject(name, cpus & online, PodCgroup(uid), members)
@@ -255,7 +255,7 @@ class Interference:
     tracks: for each owner of exclusive CPUs, its history or the reason why it is not measured.
     """
 
-    tracks: Mapping[Owner, Track | str] = field(default_factory=dict)
+    tracks: Mapping[Owner, MeasurementHistory | str] = field(default_factory=dict)
 
     def readings(self, state: State, verification: Verification) -> Iterator[tuple[Pod, str, Reading]]:
         """Yield the pod, the name and the reading of every running owner of exclusive CPUs."""

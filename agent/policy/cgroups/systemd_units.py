@@ -55,7 +55,7 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
     return tuple(found)
 
 
-def unset_sets(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
+def cleared_cpuset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
     """Return the properties that clear each cpuset (CPUs, memory nodes) that `settings` leaves unset.
 
     keep_cpus: never clear the CPUs.

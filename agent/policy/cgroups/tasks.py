@@ -12,7 +12,7 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
 
 
-class Place(Enum):
+class TaskLocation(Enum):
     """The kind of cgroup that contains a container's tasks."""
 
     OWN = auto()
@@ -33,7 +33,7 @@ class Place(Enum):
 class Tasks:
     """The location of a container's tasks. `path` and `seen` are set only for cgroups that pinfold does not write."""
 
-    place: Place
+    place: TaskLocation
     path: str = ""
     seen: Observed | None = None  # None if it has no cpuset of its own
     error: str = ""  # with UNREADABLE
@@ -42,10 +42,10 @@ class Tasks:
     @property
     def is_managed(self) -> bool:
         """Whether the settings of the container's cgroup apply to the tasks."""
-        return self.place in (Place.OWN, Place.SUBGROUP)
+        return self.place in (TaskLocation.OWN, TaskLocation.SUBGROUP)
 
 
-def adjusted(
+def adjust_intents(
     intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
 ) -> Intents:
     """Return the intents, adjusted so that they are safe to write to these cgroups.

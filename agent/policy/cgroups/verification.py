@@ -17,7 +17,7 @@ from agent.model.state import State
 from agent.policy.cgroups.intents import Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
-from agent.policy.cgroups.tasks import Place, Tasks
+from agent.policy.cgroups.tasks import TaskLocation, Tasks
 
 
 class Outcome(StrEnum):
@@ -109,7 +109,7 @@ def verify(
         return Verdict(Outcome.NOT_APPLIED, tasks.problem)
     if tasks.is_managed:
         return _verify_managed(key, tasks, intents, observed, errors)
-    if tasks.place is Place.UNREADABLE:
+    if tasks.place is TaskLocation.UNREADABLE:
         return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {tasks.error}")
     if not wanted.settings:  # the policies are none
         return Verdict(Outcome.UNKNOWN, "it has no allocation to enforce, and its own cgroup contains no tasks")
@@ -190,7 +190,7 @@ def outside_slice(service: str, path: str, configured: str, wanted: str, kill_mo
 
 def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict:
     match tasks.place:
-        case Place.ELSEWHERE:
+        case TaskLocation.ELSEWHERE:
             found = list(_differences(wanted, tasks.seen)) if tasks.seen is not None else ["it has no cpuset"]
             remedy = (
                 "configure the kubelet and the runtime with the same cgroup driver"
@@ -199,7 +199,7 @@ def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict
             )
             where = f"its tasks are in {tasks.path}, which pinfold does not manage"
             return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}; {remedy}") if found else APPLIED
-        case Place.SANDBOX:
+        case TaskLocation.SANDBOX:
             sets = Intent(Settings(wanted.settings.cpus, wanted.settings.mems), wanted.own)
             where = f"it has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
             if tasks.seen is not None and (found := list(_differences(sets, tasks.seen))):
@@ -250,7 +250,7 @@ def on_released_node(
     return {key: _RELEASED if each is APPLIED and holds(key) else each for key, each in verdicts.items()}
 
 
-def after_grace(
+def apply_grace_period(
     verdicts: Mapping[ContainerCgroup, Verdict],
     missing_since: Mapping[ContainerCgroup, float],
     now: float,

@@ -65,7 +65,7 @@ def take_cpus(
 
 def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptions) -> int:
     """Select `need` CPUs from `free`, which must have enough: whole elements from large to small, then single CPUs."""
-    stages = [_whole_outer, _whole_inner]
+    stages = [_take_whole_outer_groups, _take_whole_inner_groups]
     stages += [_by_uncore_cache] if options.prefer_uncore and not options.distribute_across_numa else []
     spread = _threads_across_cores if options.spread_by_topology else _threads_by_socket
     stages += [spread] if options.distribute_across_cores else [_whole_cores, _threads_by_core]
@@ -84,11 +84,11 @@ def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptio
 # selection.
 
 
-def _whole_outer(topology: CPUTopology, free: int, need: int) -> int:
+def _take_whole_outer_groups(topology: CPUTopology, free: int, need: int) -> int:
     return _take_whole(_outer_order(topology, free), free, need)
 
 
-def _whole_inner(topology: CPUTopology, free: int, need: int) -> int:
+def _take_whole_inner_groups(topology: CPUTopology, free: int, need: int) -> int:
     return _take_whole(_inner_order(topology, free), free, need)
 
 

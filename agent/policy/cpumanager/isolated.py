@@ -29,7 +29,7 @@ class _Request:
     kinds: tuple[CPUSet, ...]  # the kinds that it accepts, the preferred one first
 
 
-def asks_for_isolated(pod: Pod, container: str) -> bool | None:
+def requests_isolated_cpus(pod: Pod, container: str) -> bool | None:
     """Return whether the annotations request or decline isolated CPUs; None if they do neither.
 
     The most specific annotation of nri-plugins wins, then CRI-O's. Other values are ignored.
@@ -42,7 +42,7 @@ def asks_for_isolated(pod: Pod, container: str) -> bool | None:
     return True if balancing == "disable" else None
 
 
-def choices(
+def cpu_kind_choices(
     manager: CPUManager, pod: Pod, counts: Mapping[str, int], free: CPUSet, min_shared: int
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield the possible choices of ordinary or isolated CPUs per container, preferred first. Yields at least one.
@@ -97,14 +97,14 @@ def _requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[
         return (isolated, ordinary) if wish or by_default else (ordinary, isolated)
 
     if POD in counts:
-        wishes = {asks_for_isolated(pod, each.name) for each in pod.containers} - {None}
+        wishes = {requests_isolated_cpus(pod, each.name) for each in pod.containers} - {None}
         return [_Request(POD, counts[POD], True, kinds(all(wishes) if wishes else None, counts[POD] == 1))]
     requests: list[_Request] = []
     for container in reversed(pod.containers):
         if count := counts.get(container.name):
             is_lasting = container.kind is not ContainerKind.INIT
             by_default = count == 1 and (is_lasting or any(each.kinds[0] == isolated for each in requests))
-            accepted = kinds(asks_for_isolated(pod, container.name), by_default)
+            accepted = kinds(requests_isolated_cpus(pod, container.name), by_default)
             requests.insert(0, _Request(container.name, count, is_lasting, accepted))
     return requests
 

@@ -47,7 +47,7 @@ def largest(one: Pod | None, other: Pod) -> Pod:
         return other
     sizes = {container.name: container.resources for container in one.containers}
     containers = tuple(
-        replace(each, resources=_largest(sizes.get(each.name, each.resources), each.resources))
+        replace(each, resources=_max_requirements(sizes.get(each.name, each.resources), each.resources))
         for each in other.containers
     )
     return replace(other, containers=containers, resources=_largest_pod_level(one, other))
@@ -57,12 +57,12 @@ def _largest_pod_level(one: Pod, other: Pod) -> ResourceRequirements | None:
     """Return the larger pod-level resources. If a resize adds them, the earlier size counts as the sum of its containers."""
     if other.resources is None:
         return None
-    own = _largest(one.resources or other.resources, other.resources)
+    own = _max_requirements(one.resources or other.resources, other.resources)
     totals = maximum(own.requests, pod_requests(one, _WITHOUT_OVERHEAD), pod_requests(other, _WITHOUT_OVERHEAD))
     return replace(own, requests={name: totals[name] for name in own.requests})
 
 
-def _largest(one: ResourceRequirements, other: ResourceRequirements) -> ResourceRequirements:
+def _max_requirements(one: ResourceRequirements, other: ResourceRequirements) -> ResourceRequirements:
     limits = maximum(one.limits, other.limits)
     return ResourceRequirements(
         maximum(one.requests, other.requests),

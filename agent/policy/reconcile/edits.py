@@ -40,7 +40,7 @@ def keep_running(
         ):
             kept.append(each)
             continue
-        if mistakes := edit_mistakes(each):
+        if mistakes := describe_misspelled_fields(each):
             kept.append(_running_version(each, record))
             refused.append(_rejection_message(name, mistakes))
             continue
@@ -58,7 +58,7 @@ def keep_running(
     return kept, tuple(refused)
 
 
-def edit_mistakes(edited: DesiredPod) -> str:
+def describe_misspelled_fields(edited: DesiredPod) -> str:
     """Describe the misspelled fields that prevent a manifest from replacing a running pod; "" if there are none."""
     return "; ".join(f"{each.path}: {each.advice}" for each in edited.findings if each.severity is LintSeverity.ERROR)
 

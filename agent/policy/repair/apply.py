@@ -53,21 +53,21 @@ _WAITING_MARKS = frozenset({"CPUsOffline", "CPUsShared", "CPUsReserved", "NUMANo
 
 def with_safe_steps(state: State, plan: RepairPlan, change: Change) -> State:
     """Apply the safe steps, and mark the pods with pending steps as degraded. Return the same object if nothing changes."""
-    pods = _with_marks(state.pods, plan.marks)
+    pods = _with_repair_marks(state.pods, plan.marks)
     after = replace(state, grants=plan.safe, pods=pods, policy=plan.policy_until_applied(change))
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
 def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
     """Apply all repair steps. Replacements in a pod's allocation are also made in its recorded initial allocation."""
-    pods = dict(_with_marks(state.pods, plan.marks_after))
+    pods = dict(_with_repair_marks(state.pods, plan.marks_after))
     for uid in {uid for step in plan.waiting for uid in step.pods if uid in pods}:
         pods[uid] = replace(pods[uid], first=_repaired_first_grant(pods[uid].first, uid, plan.safe, plan.whole))
     after = replace(state, grants=plan.whole, pods=pods, policy=change.now)
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
-def _with_marks(records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]) -> Mapping[str, PodRecord]:
+def _with_repair_marks(records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]) -> Mapping[str, PodRecord]:
     """Return the records with their pending-repair marks replaced by `marks`. Unchanged records keep their identity."""
     changed = dict(records)
     for uid, record in records.items():

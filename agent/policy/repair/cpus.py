@@ -179,22 +179,17 @@ def _find_lost_cpus(
             (cpus & manager.reserved) - before,
         )
         before |= cpus
-        for rule, part, reason, text in (
-            (RepairRule.CPUS_LOST, offline, "CPUsOffline", f"CPUs {offline} of pod {name} are offline"),
-            (
-                RepairRule.TWO_OWNERS,
-                twice,
-                "CPUsShared",
-                f"CPUs {twice} of pod {name} are also allocated to an earlier pod",
-            ),
-            (RepairRule.RESERVED_HELD, reserved, "CPUsReserved", f"CPUs {reserved} of pod {name} are now reserved"),
+        for rule, part, reason, condition in (
+            (RepairRule.CPUS_LOST, offline, "CPUsOffline", "offline"),
+            (RepairRule.TWO_OWNERS, twice, "CPUsShared", "also allocated to an earlier pod"),
+            (RepairRule.RESERVED_HELD, reserved, "CPUsReserved", "now reserved"),
         ):
             if part:
+                noun, verb, them = ("CPU", "is", "it") if len(part) == 1 else ("CPUs", "are", "them")
+                text = f"{noun} {part} of pod {name} {verb} {condition}"
                 lost[uid] = lost.get(uid, CPUSet()) | part
                 marks.setdefault(uid, PodProblem(reason, text))
-                steps.append(
-                    RepairStep(rule, False, f"{text}; it keeps them until a repair replaces them", (uid,), part)
-                )
+                steps.append(RepairStep(rule, False, f"{text}; the pod keeps {them} until a repair", (uid,), part))
     return lost, marks, steps
 
 

@@ -85,7 +85,8 @@ class RepairPlan:
             return step
         held = self.whole.cpu.held_by(step.pods[0])
         return replace(
-            step, text=f"{step.text.partition(';')[0]}; it now has {f'CPUs {held}' if held else 'no exclusive CPUs'}"
+            step,
+            text=f"{step.text.partition(';')[0]}; the pod now has {f'CPUs {held}' if held else 'no exclusive CPUs'}",
         )
 
     @property

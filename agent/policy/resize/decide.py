@@ -16,7 +16,14 @@ from agent.model.cpuset import node_ids
 from agent.model.pod import ContainerKind, Pod, QOSClass, ResourceRequirements
 from agent.model.quantity import ZERO
 from agent.model.state import Affinity, Grants, PodRecord, ResizeState, Shortfall
-from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, PodAmounts, amount, check_node_fit, in_words
+from agent.policy.admission.node_fit import (
+    NodeCapacity,
+    OutOfResource,
+    PodAmounts,
+    amount,
+    check_node_fit,
+    format_amount,
+)
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.pods.host_workloads import is_host_workload
@@ -157,7 +164,7 @@ def describe(lacks: Iterable[Shortfall]) -> str:
 
 
 def _describe(lack: Shortfall) -> str:
-    what = in_words(lack.resource, lack.amount / 1000 if lack.resource == "cpu" else lack.amount)
+    what = format_amount(lack.resource, lack.amount / 1000 if lack.resource == "cpu" else lack.amount)
     if not lack.nodes:
         return what
     nodes = node_ids(lack.nodes)

@@ -80,9 +80,9 @@ class Packing:
         self.nodes, self.slacks, self.budget = nodes, slacks, budget
         self.ids = node_ids(nodes)
         self.room: Room = tuple(limit for slack in slacks for limit in slack.limits)
-        self._spans = _spans(slacks)
+        self._requirement_slices = _requirement_slices(slacks)
         self._identical_families = [
-            [span for span, other in zip(self._spans, slacks, strict=True) if other is slack]
+            [span for span, other in zip(self._requirement_slices, slacks, strict=True) if other is slack]
             for rank, slack in enumerate(slacks)
             if slack in slacks[rank + 1 :] and slack not in slacks[:rank]
         ]
@@ -96,7 +96,7 @@ class Packing:
     def _ways_to_charge(self, node: int) -> list[Room]:
         """Return the slack used by each family that can exclude the node; only one entry if a family can do so for free."""
         ways = []
-        for slack, span in zip(self.slacks, self._spans, strict=True):
+        for slack, span in zip(self.slacks, self._requirement_slices, strict=True):
             if node in slack.costs:
                 way = [0] * len(self.room)
                 way[span] = slack.costs[node]
@@ -189,7 +189,7 @@ class Packing:
     def _running_sums(self) -> list[tuple[list[Room], list[int]]]:
         """For each family, prefix sums over the nodes: the slack used, and the number of nodes that it cannot exclude."""
         result = []
-        for slack, span in zip(self.slacks, self._spans, strict=True):
+        for slack, span in zip(self.slacks, self._requirement_slices, strict=True):
             total = [0] * len(self.room)
             sums, stuck = [tuple(total)], [0]
             for node, ways in zip(self.ids, self._charges, strict=True):
@@ -237,9 +237,9 @@ class Packing:
         slacks equally.
         """
         result = []
-        for chosen in list(product(*(range(span.start, span.stop) for span in self._spans if span.start < span.stop)))[
-            :8
-        ]:
+        for chosen in list(
+            product(*(range(span.start, span.stop) for span in self._requirement_slices if span.start < span.stop))
+        )[:8]:
             weights = tuple(
                 _WEIGHT_SCALE // max(limit, 1) if need in chosen else 0 for need, limit in enumerate(self.room)
             )
@@ -254,7 +254,7 @@ class Packing:
         return result
 
 
-def _spans(slacks: Sequence[Slack]) -> list[slice]:
+def _requirement_slices(slacks: Sequence[Slack]) -> list[slice]:
     """Return the slice of a `Room` that belongs to each family's requirements."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
@@ -313,7 +313,7 @@ class _ClosestSearch:
         """Run the search, improving `best` until no better mask can exist."""
         index, rooms = len(self._ids), Rooms([self._packing.room])
         cross = [0] * index
-        near = self._nearest_below(index)
+        near = self._nearest_distance_sums(index)
         promising = sorted(range(index), key=lambda seed: (self._own[seed] + near[seed][self._size - 1], seed))
         for seed in promising:
             if not self._can_improve(index, 0, 0, cross, self._size):
@@ -361,22 +361,22 @@ class _ClosestSearch:
         if self._kinds is not None:
             least = self._kinds.least_total(index, kept)
         else:
-            least = inside + self._least_added(index, cross, wanted)
+            least = inside + self._added_distance_bound(index, cross, wanted)
         if least != total:
             return least < total
         return kept | sum(1 << node for node in self._ids[:wanted]) < mask
 
-    def _least_added(self, index: int, cross: list[int], wanted: int) -> int:
+    def _added_distance_bound(self, index: int, cross: list[int], wanted: int) -> int:
         """Return a lower bound for the distance added by `wanted` nodes below `index`, from each one's nearest neighbours."""
         if wanted == 0:
             return 0
-        near = self._nearest_below(index)
+        near = self._nearest_distance_sums(index)
         each = [
             own + so_far + sums[wanted - 1] for own, so_far, sums in zip(self._own[:index], cross, near, strict=False)
         ]
         return sum(sorted(each)[:wanted])
 
-    def _nearest_below(self, index: int) -> Sequence[Sequence[int]]:
+    def _nearest_distance_sums(self, index: int) -> Sequence[Sequence[int]]:
         """Return, for each node below `index`, the sums of its distances to its 0, 1, 2, ... nearest nodes below `index`."""
         if index not in self._near:
             self._packing.budget.spend(4 * index)

@@ -219,7 +219,7 @@ class _IntersectionSearch:
     def run(self) -> SearchResult:
         target = max(map(self._narrowest_size, self._offers))
         parts = self._parts()
-        best = self._of_size(parts, target)
+        best = self._best_of_size(parts, target)
         if best is None and not self._exact:
             best = self._by_one_family(parts, target)
         if best is None:
@@ -260,7 +260,7 @@ class _IntersectionSearch:
             for nodes, chosen in ways
         ]
 
-    def _of_size(self, parts: Sequence[_SearchPart], size: int) -> NodeMask | None:
+    def _best_of_size(self, parts: Sequence[_SearchPart], size: int) -> NodeMask | None:
         if size < 1:
             return None
         best = fittest((part.nodes for part in parts if part.size == size), size, self._distances)
@@ -292,7 +292,7 @@ class _IntersectionSearch:
         if smaller:
             return fittest(smaller, target, self._distances)
         for size in range(target + 1, max((part.size for part in parts), default=0) + 1):
-            best = self._of_size(parts, size)
+            best = self._best_of_size(parts, size)
             if best is not None:
                 return best
         return None
@@ -316,19 +316,19 @@ class _PreferredSearch:
         self._preferred = [_preferred_masks(offer.hints) for offer in offers]
 
     def run(self) -> SearchResult:
-        listed = {mask for offer in self._offers for mask in offer.listed if self._all_prefer(mask)}
-        best = self._fittest([mask & self._default for mask in listed if mask & self._default])
+        listed = {mask for offer in self._offers for mask in offer.listed if self._preferred_by_all(mask)}
+        best = self._best_mask([mask & self._default for mask in listed if mask & self._default])
         # an offer that also accepts any node does not restrict the others
         strict = [offer.hints for offer in self._offers if not offer.anywhere_preferred]
         families = [hints for hints in strict if isinstance(hints, CapacityHints)]
         if families and len(families) == len(strict):
             try:
-                best = self._by_rules(families, best)
+                best = self._search_by_rules(families, best)
             except BudgetExhaustedError:
                 self._exact = False
         return SearchResult(best, self._exact)
 
-    def _all_prefer(self, mask: NodeMask) -> bool:
+    def _preferred_by_all(self, mask: NodeMask) -> bool:
         named = False
         for offer, preferred in zip(self._offers, self._preferred, strict=True):
             if isinstance(offer.hints, CapacityHints):
@@ -340,10 +340,10 @@ class _PreferredSearch:
             named |= prefers
         return named
 
-    def _fittest(self, masks: Iterable[NodeMask]) -> NodeMask | None:
+    def _best_mask(self, masks: Iterable[NodeMask]) -> NodeMask | None:
         return fittest(masks, 1, self._distances)
 
-    def _by_rules(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
+    def _search_by_rules(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
         nodes = self._default
         for family in families:
             nodes &= family.nodes
@@ -353,12 +353,12 @@ class _PreferredSearch:
         least = max(map(least_size, families))
         most = nodes.bit_count() if best is None else best.bit_count()
         for size in fixed or range(max(least, 1), most + 1):
-            found = self._of_size(families, nodes, size)
+            found = self._best_of_size(families, nodes, size)
             if found is not None:
-                return found if best is None else self._fittest([found, best])
+                return found if best is None else self._best_mask([found, best])
         return best
 
-    def _of_size(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
+    def _best_of_size(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
         by_socket = [family for family in families if family.sockets and family.preferred_size != size]
         found = []
         for part, touching in _socket_choices(by_socket, nodes):
@@ -367,7 +367,7 @@ class _PreferredSearch:
             if slack is not None and size <= part.bit_count():
                 found.append(best_of_size(Packing(part, (slack,), self._budget), size, self._distances))
         self._exact &= all(result.exact for result in found)
-        return self._fittest(result.mask for result in found if result.mask is not None)
+        return self._best_mask(result.mask for result in found if result.mask is not None)
 
 
 def _preferred_masks(hints: CapacityHints | tuple[Hint, ...]) -> frozenset[NodeMask | None]:

@@ -177,7 +177,7 @@ class TableSearch:
         for offer, table in zip(self._offers, preferred, strict=True):
             if not offer.anywhere_preferred:
                 common &= table
-        return SearchResult(self._fittest(common, 1))
+        return SearchResult(self._best_mask(common, 1))
 
     def best_intersection(self) -> SearchResult:
         """Return the best intersection of one mask per resource, sized for the resource that needs the most nodes."""
@@ -190,7 +190,7 @@ class TableSearch:
                 table |= 1 << 8 * (self._universe.size - 1)
             tables.append(table)
         common = reduce(lambda one, other: intersections(one, other, self._universe), tables)
-        return SearchResult(self._fittest(common, target))
+        return SearchResult(self._best_mask(common, target))
 
     def _table_for(self, offer: MergeHints) -> Table:
         key = id(offer.hints)  # memory and hugepages share their hints
@@ -198,7 +198,7 @@ class TableSearch:
             self._tables[key] = hint_table(offer.hints, self._universe)
         return self._tables[key]
 
-    def _fittest(self, table: Table, target: int) -> NodeMask | None:
+    def _best_mask(self, table: Table, target: int) -> NodeMask | None:
         universe = self._universe
         if self._default.bit_count() < len(universe.nodes):
             masks = {universe.mask(number) & self._default for number in numbers(table, universe)}

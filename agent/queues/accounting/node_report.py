@@ -100,13 +100,13 @@ def report_of_occupancy(occupancy: Occupancy) -> NodeReport:
     return NodeReport(
         occupancy.node,
         occupancy.stamp,
-        pods={uid: _reported(pod) for uid, pod in occupancy.pods.items() if pod.phase is not PodPhase.TERMINAL},
+        pods={uid: _reported_pod(pod) for uid, pod in occupancy.pods.items() if pod.phase is not PodPhase.TERMINAL},
         allocatable=occupancy.allocatable,
         boot_id=occupancy.boot_id,
     )
 
 
-def _reported(pod: PodOccupancy) -> ReportedPod:
+def _reported_pod(pod: PodOccupancy) -> ReportedPod:
     return ReportedPod(
         pod.namespace,
         pod.name,

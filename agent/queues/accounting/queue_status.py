@@ -43,8 +43,8 @@ class StatusWatch:
             return ours
         theirs = status_charge(queue)
         return QueueCharge(
-            _larger(ours.allocated, theirs.allocated),
-            _larger(ours.allocated_non_preemptible, theirs.allocated_non_preemptible),
+            _max_amounts(ours.allocated, theirs.allocated),
+            _max_amounts(ours.allocated_non_preemptible, theirs.allocated_non_preemptible),
         )
 
 
@@ -66,5 +66,5 @@ def _has_status(queue: Queue) -> bool:
     return bool(queue.status.allocated or queue.status.allocated_non_preemptible or queue.status.requested)
 
 
-def _larger(a: CPUMemory, b: CPUMemory) -> CPUMemory:
+def _max_amounts(a: CPUMemory, b: CPUMemory) -> CPUMemory:
     return CPUMemory(max(a.cpu_millis, b.cpu_millis), max(a.memory_bytes, b.memory_bytes))

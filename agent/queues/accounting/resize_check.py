@@ -54,7 +54,7 @@ def decide(
     responding.
     """
     reserve = reserve and not _is_superseded(accountant, old, new)
-    old = _as_reported(accountant, old)
+    old = _without_outdated_status(accountant, old)
     group = pod_group_of(old, accountant.directory)
     queue = "" if group is None else group.queue
     path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
@@ -65,7 +65,7 @@ def decide(
     else:
         args = (directory, options.resize, options.ledger, charges, _charged_size(accountant, old), now)
         answer, ledger = admit(accountant.ledger, old, new, *args)
-    unready = _unready(accountant, queue, now) if _depends_on_charges(accountant, answer) else None
+    unready = _unready_reason(accountant, queue, now) if _depends_on_charges(accountant, answer) else None
     return answer, unready, ledger if reserve else accountant.ledger
 
 
@@ -87,7 +87,7 @@ def _with_own_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) 
     return replace(directory, pod_groups={**directory.pod_groups, key: replace(group, preemptibility=own)})
 
 
-def _as_reported(accountant: Accountant, old: Pod) -> Pod:
+def _without_outdated_status(accountant: Accountant, old: Pod) -> Pod:
     """Return the pod without the sizes in its status if its node has since reported a smaller size.
 
     In that case a downsize has completed, and the freed quota may already be in use.
@@ -177,7 +177,7 @@ def _charges(
     }
 
 
-def _unready(accountant: Accountant, queue: str, now: float) -> Unready | None:
+def _unready_reason(accountant: Accountant, queue: str, now: float) -> Unready | None:
     """Return why growth in this queue cannot be checked yet, or None if it can."""
     if not accountant.has_objects:
         return Unready.NO_OBJECTS

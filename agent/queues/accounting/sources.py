@@ -165,7 +165,7 @@ class Accounting:
         state = self._nodes.get(node)
         if state is not None and node not in self._stale_since:
             self._stale_since[node] = since
-            for charge in self._counted_of(state):
+            for charge in self._counted_claims(state):
                 self._stale.add(charge)
             self._recount_differing(state)
 
@@ -176,7 +176,7 @@ class Accounting:
 
     def _clear_stale(self, state: _Node) -> None:
         if self._stale_since.pop(state.name, None) is not None:
-            for charge in self._counted_of(state):
+            for charge in self._counted_claims(state):
                 self._stale.remove(charge)
             self._recount_differing(state)
 
@@ -185,7 +185,7 @@ class Accounting:
         if self.watched and state.differs:
             self._recount(state.name, list(state.differs), max(state.differs.values()))
 
-    def _counted_of(self, state: _Node) -> Iterator[PodCharge]:
+    def _counted_claims(self, state: _Node) -> Iterator[PodCharge]:
         """Yield the node's claims that are charged."""
         for uid in state.claims:
             yield from (charge for node, charge in self._charged(uid) if node == state.name)
@@ -318,7 +318,7 @@ class Accounting:
         if not state.trimmed and (capacity is None or not reports_more):
             return views
         views |= {uid: self._merged_charge(state, uid, now) for uid in state.claims if uid not in views}
-        trimmed = {} if capacity is None else _trimmed(views, state.api or {}, capacity)
+        trimmed = {} if capacity is None else _capped_to_capacity(views, state.api or {}, capacity)
         state.trimmed = bool(trimmed)
         return views | trimmed
 
@@ -326,7 +326,7 @@ class Accounting:
         """Update the totals after a change of the claims on a pod."""
         if old := self._charged(uid):
             for node, charge in old:
-                self._update_unpaid(node, charge, -1)
+                self._update_unqueued_total(node, charge, -1)
                 self.totals.remove(charge)
                 if node in self._stale_since:
                     self._stale.remove(charge)
@@ -335,7 +335,7 @@ class Accounting:
             self._conflicts.pop(uid, None)
         if new := _charged_claims([(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]):
             for node, charge in new:
-                self._update_unpaid(node, charge, 1)
+                self._update_unqueued_total(node, charge, 1)
                 self.totals.add(charge)
                 if node in self._stale_since:
                     self._stale.add(charge)
@@ -345,7 +345,7 @@ class Accounting:
             if new[1:]:
                 self._conflicts[uid] = new[1:]
 
-    def _update_unpaid(self, node: str, charge: PodCharge, sign: int) -> None:
+    def _update_unqueued_total(self, node: str, charge: PodCharge, sign: int) -> None:
         """Update the node's sum of pods that belong to no queue. KAI's utility pods are excluded."""
         if charge.queue or charge.allocated == NO_AMOUNTS or charge.pod.startswith(UTILITY_NAMESPACES):
             return
@@ -393,7 +393,9 @@ def _covers(charge: PodCharge, other: PodCharge) -> bool:
     )
 
 
-def _trimmed(views: Mapping[str, PodCharge | None], api: PodCharges, capacity: QueueAmounts) -> dict[str, PodCharge]:
+def _capped_to_capacity(
+    views: Mapping[str, PodCharge | None], api: PodCharges, capacity: QueueAmounts
+) -> dict[str, PodCharge]:
     """Return reduced charges for the pods of one node, if its report raises their sum above the node's capacity.
 
     Only the part above the API server's size is reduced, by the same factor for all pods.

@@ -38,7 +38,7 @@ class WatchedPods:
             self._clear()
         self._reads += 1
         with suppress(AttributeError, KeyError, TypeError):  # malformed pod: the reader reports the error
-            document = self._reduced(document)
+            document = self._without_unused_fields(document)
         pod = self._reader.read(document)
         if (known := self._templates.get(id(pod.containers))) is None or known[0].status is not pod.status:
             known = self._templates[id(pod.containers)] = pod, slim(pod, self._shared, *self._labels)
@@ -56,7 +56,7 @@ class WatchedPods:
             unchecked_constraints=pod.unchecked_constraints,
         )
 
-    def _reduced(self, document: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _without_unused_fields(self, document: Mapping[str, Any]) -> Mapping[str, Any]:
         """Remove the fields that queue accounting ignores and that differ among the pods of one template."""
         metadata, spec = document["metadata"], document["spec"]
         labels = queue_labels(metadata.get("labels") or {}, self._labels)

@@ -148,7 +148,9 @@ def _queues(view: AccountantView) -> str:
     if not view.shares:
         return "<section><h2>Queues</h2><p>No queues found.</p></section>"
     shown = [
-        position for position in range(len(RESOURCES)) if any(_used(each, position) for each in view.shares.values())
+        position
+        for position in range(len(RESOURCES))
+        if any(_is_resource_used(each, position) for each in view.shares.values())
     ]
     shown = shown or [0]
     head = "".join(f"<span>{RESOURCES[position]}{_UNITS[position]}</span>" for position in shown)
@@ -158,20 +160,20 @@ def _queues(view: AccountantView) -> str:
         '<li><i class="key quota"></i>quota</li><li><i class="key fair"></i>fair share</li>'
         '<li><i class="key limit"></i>limit</li></ul>'
     )
-    rows = "".join(_branches(view, shown))
+    rows = "".join(_tree_rows(view, shown))
     return (
         f'<section style="--columns:{len(shown)}"><h2>Queues</h2>{legend}<div class="tree">'
         f'<div class="row head"><span>queue, priority</span>{head}</div>{rows}</div></section>'
     )
 
 
-def _used(share: QueueShare, position: int) -> bool:
+def _is_resource_used(share: QueueShare, position: int) -> bool:
     queue = share.queue
     amounts = (share.allocated, share.request, share.fair_share, queue.deserved, queue.limit)
     return any(amount[position] > 0 for amount in amounts)
 
 
-def _branches(view: AccountantView, shown: list[int]) -> Iterator[str]:
+def _tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
     """Yield the collapsible rows of the queue tree. Uses a stack instead of recursion, because a tree can be deep."""
     tree = view.tree
     stack: list[tuple[str, int] | None] = [(name, 0) for name in reversed(tree.children.get("", ()))]

@@ -81,7 +81,7 @@ def divide_cluster(
             continue
         amounts = result[parent] if parent else total
         group = [replace(shares[name], usage=usage[name]) if usage else shares[name] for name in names]
-        levels = _levels(group)
+        levels = _priority_levels(group)
         cpu, memory, gpu = (
             _divide(resource, position, amount, names, group, levels, options)
             for position, (resource, amount) in enumerate(zip(RESOURCES, amounts, strict=True))
@@ -119,7 +119,7 @@ def _parents_to_divide(
     return due
 
 
-def _levels(group: Sequence[QueueShare]) -> list[list[int]]:
+def _priority_levels(group: Sequence[QueueShare]) -> list[list[int]]:
     """Group the positions of the queues by priority, highest priority first."""
     by_priority: dict[int, list[int]] = {}
     for position, share in enumerate(group):
@@ -158,13 +158,13 @@ def _divide(
         for level in levels:
             remainder, fractions = _over_quota(remainder, level, most, weights, usage, fair, options.k_value)
             if options.profile is Profile.MAIN:
-                remainder = _left_over(remainder, fractions, group, fair, left_over)
+                remainder = _distribute_remainder(remainder, fractions, group, fair, left_over)
             else:
                 owed.append(fractions)
             if remainder <= 0:
                 break
         for fractions in owed:
-            remainder = _left_over(remainder, fractions, group, fair, left_over)
+            remainder = _distribute_remainder(remainder, fractions, group, fair, left_over)
     return Division(resource, amount, names, deserved, left_over, fair, remainder, reduced, usage)
 
 
@@ -236,7 +236,7 @@ def _over_quota(
     return remainder, fractions
 
 
-def _left_over(
+def _distribute_remainder(
     remainder: float,
     fractions: Mapping[int, float],
     group: Sequence[QueueShare],

@@ -110,15 +110,15 @@ def compare(left: Contender, right: Contender, total: ResourceQuantities, option
 
 def _compare(left: Standing, right: Standing, options: QueueOptions) -> Order:
     if options.queue_priority_in_quota_reclaim and _differ_in_quota(left, right):
-        return _decided(OrderRule.IN_QUOTA_PRIORITY, left.values[2], right.values[2])
+        return _order_by_rule(OrderRule.IN_QUOTA_PRIORITY, left.values[2], right.values[2])
     for rule, ours, theirs in zip(_BY_QUEUE, left.values, right.values, strict=True):
         if ours != theirs:
-            return _decided(rule, ours, theirs)
+            return _order_by_rule(rule, ours, theirs)
     left_larger = not fits(left.share, right.share, options.profile.tolerance)
     right_larger = not fits(right.share, left.share, options.profile.tolerance)
     if left_larger != right_larger:
-        return _decided(OrderRule.ALLOCATABLE_SHARE, left_larger, right_larger)
-    return _decided(OrderRule.CREATION_TIME, left.created, right.created)
+        return _order_by_rule(OrderRule.ALLOCATABLE_SHARE, left_larger, right_larger)
+    return _order_by_rule(OrderRule.CREATION_TIME, left.created, right.created)
 
 
 def _differ_in_quota(left: Standing, right: Standing) -> bool:
@@ -126,7 +126,7 @@ def _differ_in_quota(left: Standing, right: Standing) -> bool:
     return not left.values[1] and not right.values[1] and left.values[2] != right.values[2]
 
 
-def _decided(rule: OrderRule, left: float, right: float) -> Order:
+def _order_by_rule(rule: OrderRule, left: float, right: float) -> Order:
     return Order(left < right, rule, left, right)
 
 

@@ -92,23 +92,25 @@ def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
     theirs = taken.level.victim_side
     match taken.strategy:
         case Strategy.MAINTAIN_FAIR_SHARE | Strategy.STEADY_FAIR_SHARE:
-            return _over_step(
+            return _exceeds_bound_step(
                 QueueRule.MAINTAIN_FAIR_SHARE, theirs, taken.remaining, allocatable_share(theirs), options
             )
         case Strategy.GUARANTEE_DESERVED_QUOTA:
-            return _over_step(QueueRule.GUARANTEE_QUOTA, theirs, taken.remaining, theirs.queue.deserved, options)
+            return _exceeds_bound_step(
+                QueueRule.GUARANTEE_QUOTA, theirs, taken.remaining, theirs.queue.deserved, options
+            )
         case Strategy.IN_QUOTA_QUEUE_PRIORITY:
             return _priority_step(taken.level, holds=True)
 
 
-def _fit_step(
+def _within_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Return a step that passes if every resource fits its bound, and otherwise names the first that does not."""
     return _bound_step(rule, share, held, bounds, options, holds_within=True, label="would be")
 
 
-def _over_step(
+def _exceeds_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Return a step that passes if some resource exceeds its bound, and names that resource."""
@@ -194,7 +196,7 @@ class ReclaimScenario:
                     return found
                 strategy = found
             self.taken.append(AllowedVictim(group.queue, strategy, level, held))
-            gives = _mask(resources)
+            gives = _resource_mask(resources)
             for share in path:
                 name = share.queue.name
                 remaining[name] = minus(remaining.get(name, share.allocated), resources)
@@ -217,7 +219,7 @@ class ReclaimScenario:
         under_quota = self._reclaimer_under_quota(level.reclaimer_side)
         if not under_quota.holds:
             return under_quota
-        over_quota = _over_step(QueueRule.GUARANTEE_QUOTA, theirs, held, theirs.queue.deserved, self._options)
+        over_quota = _exceeds_bound_step(QueueRule.GUARANTEE_QUOTA, theirs, held, theirs.queue.deserved, self._options)
         if over_quota.holds:
             return Strategy.GUARANTEE_DESERVED_QUOTA
         if not self._options.queue_priority_in_quota_reclaim:
@@ -230,13 +232,15 @@ class ReclaimScenario:
         name = side.queue.name
         if name not in self._under_quota:
             held = plus(side.allocated, self._reclaimer.resources)
-            self._under_quota[name] = _fit_step(QueueRule.UNDER_QUOTA, side, held, side.queue.deserved, self._options)
+            self._under_quota[name] = _within_bound_step(
+                QueueRule.UNDER_QUOTA, side, held, side.queue.deserved, self._options
+            )
         return self._under_quota[name]
 
     def out_of_bounds(self) -> QueueStep | None:
         """Check saturation and non-preemptible quota from the reclaimer's queue up. Return the failing step, or None."""
         request = self._reclaimer.resources
-        wanted = _mask(request)
+        wanted = _resource_mask(request)
         losers: dict[str, list[QueueShare]] = {}
         for name in self._remaining:
             share = self._shares[name]
@@ -252,7 +256,7 @@ class ReclaimScenario:
                     return refusal
             if not self._reclaimer.preemptible:
                 non_preemptible = plus(ours.allocated_non_preemptible, request)
-                step = _fit_step(
+                step = _within_bound_step(
                     QueueRule.NON_PREEMPTIBLE_QUOTA, ours, non_preemptible, ours.queue.deserved, self._options
                 )
                 if not step.holds:
@@ -286,7 +290,7 @@ class ReclaimScenario:
         return None
 
 
-def _mask(amounts: ResourceQuantities) -> int:
+def _resource_mask(amounts: ResourceQuantities) -> int:
     """Return a bit mask of the resources with a positive amount; bit n is resource n."""
     return (amounts[0] > 0) | (amounts[1] > 0) << 1 | (amounts[2] > 0) << 2
 
@@ -305,7 +309,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
     """
     share = _reclaimer_share(shares, reclaimer.queue)
     steps = [
-        _fit_step(
+        _within_bound_step(
             QueueRule.CAN_RECLAIM_FAIR_SHARE,
             share,
             plus(share.allocated, reclaimer.resources),
@@ -315,7 +319,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
     ]
     if steps[0].holds and not reclaimer.preemptible:
         held = plus(share.allocated_non_preemptible, reclaimer.resources)
-        steps.append(_fit_step(QueueRule.CAN_RECLAIM_QUOTA, share, held, share.queue.deserved, options))
+        steps.append(_within_bound_step(QueueRule.CAN_RECLAIM_QUOTA, share, held, share.queue.deserved, options))
     return ReclaimResult(steps[-1].holds, tuple(steps))
 
 
@@ -325,11 +329,13 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
     if level is None:
         return ReclaimResult(True, ())
     ours, theirs = level.reclaimer_side, level.victim_side
-    under_quota = _fit_step(
+    under_quota = _within_bound_step(
         QueueRule.UNDER_QUOTA, ours, plus(ours.allocated, reclaimer.resources), ours.queue.deserved, options
     )
     if not under_quota.holds:
-        over = _over_step(QueueRule.MAINTAIN_FAIR_SHARE, theirs, theirs.allocated, allocatable_share(theirs), options)
+        over = _exceeds_bound_step(
+            QueueRule.MAINTAIN_FAIR_SHARE, theirs, theirs.allocated, allocatable_share(theirs), options
+        )
         return ReclaimResult(over.holds, (under_quota, over))
     if options.queue_priority_in_quota_reclaim and ours.queue.priority > theirs.queue.priority:
         return ReclaimResult(True, (under_quota, _priority_step(level, holds=True)))

@@ -91,7 +91,7 @@ def take_backs(
             answer = reclaimable(after, back, gain, options)
             if answer.allowed:
                 by = answer.by_strategy(reclaimer.queue)
-                yield TakeBack(_kind(strategies, by, mixed=mixed), group.queue, resources, strategies, by)
+                yield TakeBack(_take_back_kind(strategies, by, mixed=mixed), group.queue, resources, strategies, by)
 
 
 def _attempts(
@@ -104,7 +104,7 @@ def _attempts(
         yield summed(group.resources), released
 
 
-def _kind(released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool) -> TakeBackKind:
+def _take_back_kind(released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool) -> TakeBackKind:
     if all(strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for strategy in released):
         return TakeBackKind.LIMIT_BELOW_QUOTA
     if mixed:

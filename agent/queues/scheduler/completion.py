@@ -23,7 +23,7 @@ from agent.queues.scheduler.jobs import Job, workload_of
 from agent.queues.scheduler.pod_grouper import DEFAULT_CLASS, DEFAULT_QUEUE, PodGrouper, as_owner, spark_application
 from agent.queues.scheduler.shards import Part
 
-__all__ = ["DEFAULT_QUEUE", "completed", "idle_job"]
+__all__ = ["DEFAULT_QUEUE", "completed", "job_without_pods"]
 
 _OTHER_SCHEDULER = "default-scheduler"  # the API server's default for a pod without schedulerName
 _KAI_CLASSES = {DEFAULT_CLASS: 50, "build-preemptible": 75, "build": 100, "inference": 125}
@@ -62,15 +62,15 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
         gaps.append(no_defaults)
     if own := (used & assumed.keys()) - {DEFAULT_CLASS}:
         notes.append(
-            f"PriorityClass {_abbreviated(own)} not in the input: assuming the value that KAI-Scheduler installs"
+            f"PriorityClass {_shorten_list(own)} not in the input: assuming the value that KAI-Scheduler installs"
         )
     advice = "" if exported else "; add `priorityclasses` to kubectl get"
     if unknown := used - existing - {"", DEFAULT_CLASS}:
         gaps.append(
-            f"PriorityClass {_abbreviated(unknown)} not in the input: its pod groups are treated as preemptible{advice}"
+            f"PriorityClass {_shorten_list(unknown)} not in the input: its pod groups are treated as preemptible{advice}"
         )
     if unknown := grouping.requested_classes - existing - used - {""}:
-        text = f"PriorityClass {_abbreviated(unknown)} not in the input: its workloads use their kind's default class{advice}"
+        text = f"PriorityClass {_shorten_list(unknown)} not in the input: its workloads use their kind's default class{advice}"
         (notes if exported else gaps).append(text)
     added = {**{name: value for name, value in assumed.items() if name in used}, **carried}
     return replace(
@@ -84,7 +84,7 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
     )
 
 
-def idle_job(objects: QueueObjects, name: str) -> Job | None:
+def job_without_pods(objects: QueueObjects, name: str) -> Job | None:
     """Return an empty job for the workload "namespace/name" if its manifest creates no pods, such as a suspended Job."""
     found = next((each for each in objects.workloads if each.idle and f"{each.namespace}/{each.name}" == name), None)
     return None if found is None else Job(name, "", True, hindrance=f"the {found.kind} creates no pods: {found.idle}")
@@ -105,7 +105,7 @@ class _Grouping:
         self._taken |= {(pod.namespace, _group_name(pod)) for pod in self._listed}
         self._pod_names = {pod.namespaced_name for pod in self._listed}
         self._serial = count(1)
-        times = (*(group.created for group in objects.pod_groups), *map(_created, self._listed))
+        times = (*(group.created for group in objects.pod_groups), *map(_creation_time, self._listed))
         latest = max(times, default=0) if planned or not all(map(_group_name, self._listed)) else 0
         self._newest = latest + 1 if latest else 0  # manifests count as newer than every object in the cluster
         self._remarks: list[str] = []
@@ -127,15 +127,15 @@ class _Grouping:
     def notes(self) -> Iterator[str]:
         """Yield notes about the assumptions that were made."""
         if made := [f"{each.namespace}/{each.name}" for each in self._reported if each.queue]:
-            yield f"PodGroup {_abbreviated(made)} not in the input: derived from its pods, as KAI-Scheduler does"
+            yield f"PodGroup {_shorten_list(made)} not in the input: derived from its pods, as KAI-Scheduler does"
         yield from dict.fromkeys(self._remarks)
 
     def gaps(self) -> Iterator[str]:
         """Yield messages about missing input."""
         if lost := [f"{each.namespace}/{each.name}" for each in self._reported if not each.queue]:
-            yield f"PodGroup {_abbreviated(lost)} not in the input, and its pods name no queue: no queue is charged for them"
+            yield f"PodGroup {_shorten_list(lost)} not in the input, and its pods name no queue: no queue is charged for them"
         if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
-            yield f"PodGroup {_abbreviated(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: add it"
+            yield f"PodGroup {_shorten_list(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: add it"
 
     def _of_workload(self, workload: Workload) -> Iterator[Pod]:
         subject, name = f"{workload.kind} {visible(workload.namespace)}/{visible(workload.name)}", ""
@@ -148,7 +148,7 @@ class _Grouping:
                 yield _in_group(pod, "")
             else:
                 if (separate := self._grouper.groups_each_pod(workload)) or not name:
-                    name = self._free_name(pod.namespace, pod.name if separate else workload.name)
+                    name = self._unique_group_name(pod.namespace, pod.name if separate else workload.name)
                     self._reported.append(self._add(name, workload, pod))
                     self._remarks += (f"{subject}: {each}" for each in self._grouper.ignored_annotations(workload, pod))
                 yield _in_group(pod, name)
@@ -167,7 +167,7 @@ class _Grouping:
         owner = as_owner(pod)
         if pod.scheduler_name not in self._ours or not self._grouper.queue(owner, pod):
             return pod
-        name = spark_application(pod) or self._free_name(pod.namespace, pod.name)
+        name = spark_application(pod) or self._unique_group_name(pod.namespace, pod.name)
         if (pod.namespace, name) not in self._known:
             self._add(name, owner, pod)
         return _in_group(pod, name)
@@ -183,7 +183,7 @@ class _Grouping:
         self._reported.append(group)
 
     def _add(self, name: str, owner: Workload, pod: Pod) -> PodGroup:
-        created = _created(pod)
+        created = _creation_time(pod)
         unknown = 0 if pod.node_name or pod.uid else self._newest
         group = self._grouper.group(name, owner, pod, created or unknown, created or self._now)
         self.groups.append(group)
@@ -192,7 +192,7 @@ class _Grouping:
         self._taken.add((pod.namespace, name))
         return group
 
-    def _free_name(self, namespace: str, name: str) -> str:
+    def _unique_group_name(self, namespace: str, name: str) -> str:
         """Return the owner's name or, if another group has it, a name of KAI's form pg-NAME-UID."""
         if (namespace, name) not in self._taken:
             return name
@@ -214,7 +214,7 @@ def _is_external(pod: Pod) -> bool:
     return pod.annotations.get(SKIP_GROUPER_ANNOTATION) == "true"
 
 
-def _created(pod: Pod) -> int:
+def _creation_time(pod: Pod) -> int:
     return int(unix_time(pod.creation_timestamp) or 0)
 
 
@@ -241,7 +241,7 @@ def _kind_defaults(objects: QueueObjects, part: Part) -> tuple[Mapping[str, Kind
         return {}, f"{subject} is ignored: {error}"
 
 
-def _abbreviated(names: Iterable[str]) -> str:
+def _shorten_list(names: Iterable[str]) -> str:
     ordered = sorted(names)
     more = f" and {len(ordered) - 3} more" if len(ordered) > 3 else ""
     return f"{', '.join(ordered[:3])}{more}"

@@ -141,7 +141,7 @@ class Cycle:
         self._room.spread = options.spread
         self.shortened = False  # a search for victims was less thorough than KAI's
         self._effort = options.search_effort
-        self._uncharge_leaving()
+        self._uncharge_terminating()
         self._schedulable = {name for name, work in self.works.items() if not hindrance(work.job, tree)}
         self._pending = {name: work for name, work in self.works.items() if work.waiting and name in self._schedulable}
         self._of_queue: dict[str, list[Work]] = {}
@@ -218,7 +218,7 @@ class Cycle:
         found = ((name, places(work.held), places(work.job.held)) for name, work in self._moved.items())
         return frozenset((name, now) for name, now, before in found if now != before)
 
-    def _turns(self, kind: EventKind) -> Turns:
+    def _ordered_jobs(self, kind: EventKind) -> Turns:
         """Return the jobs that an action considers, in scheduling order."""
         works = [
             work
@@ -232,7 +232,7 @@ class Cycle:
         return Turns(works, self.shares, self._total, self._options, enters=enters)
 
     def _allocate(self, number: int) -> Iterator[SimulatedEvent]:
-        turns, started = self._turns(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
+        turns, started = self._ordered_jobs(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
             if (refusal := self._start_on_free_capacity(work, started)) is not None:
@@ -260,7 +260,7 @@ class Cycle:
         started.setdefault(job.name, []).extend((pod.name, node) for pod, node in zip(pods, nodes, strict=True))
         return None
 
-    def _uncharge_leaving(self) -> None:
+    def _uncharge_terminating(self) -> None:
         """Remove terminating pods from their queues' allocations and requests, and recompute the fair shares."""
         leaving = [work.job for work in self.works.values() if any(pod.leaving for pod in work.job.pods)]
         for job in leaving:
@@ -286,14 +286,14 @@ class Cycle:
 
     def _run_evicting_action(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
         """Run a consolidation, reclaim or preempt action, trying each pending job once."""
-        turns = self._waiting = self._turns(kind)
+        turns = self._waiting = self._ordered_jobs(kind)
         search = VictimSearch(self._session(), self._now, self._effort)
         failures = Failures(by_queue=kind is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
             self._open.discard(work.job.name)
             event = self._try_job(work, kind, search, failures, number) if work.next_pods() else None
             if event is None and kind is EventKind.RECLAIMED and work.next_pods():
-                event = self._reclaim_steadily(work, number)
+                event = self._reclaim_steady_fair_share(work, number)
             turns.done()
             if event is not None:
                 yield event
@@ -350,7 +350,7 @@ class Cycle:
             attempts.refused[kind] = why or why_no_scenario(found, precedent)
             attempts.surprise = attempts.surprise if why else attempts.refused[kind]
 
-    def _reclaim_steadily(self, work: Work, number: int) -> SimulatedEvent | None:
+    def _reclaim_steady_fair_share(self, work: Work, number: int) -> SimulatedEvent | None:
         if self._steady is None:
             return None
         steady, shares = self._steady, self.shares

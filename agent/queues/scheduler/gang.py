@@ -50,7 +50,7 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
     """Build the gang of a pod group."""
     topology = levels(group.topology, group.topology_level), levels(group.topology, group.preferred_level)
     if not group.subgroups:
-        return _with_core("", group.min_member, (), group.min_non_preemptible, topology)
+        return _gang_with_core_size("", group.min_member, (), group.min_non_preemptible, topology)
     below: dict[str, list[Subgroup]] = {}
     for each in group.subgroups:
         below.setdefault(each.parent, []).append(each)
@@ -62,14 +62,14 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
             least = len(parts) if each.min_subgroups is None else each.min_subgroups
         named = each.topology or group.topology
         own = levels(named, each.topology_level), levels(named, each.preferred_level)
-        return _with_core(each.name, least, parts, each.min_non_preemptible, own)
+        return _gang_with_core_size(each.name, least, parts, each.min_non_preemptible, own)
 
     parts = tuple(part(each, 1) for each in below.get("", ()))
     least = len(parts) if group.min_subgroups is None else group.min_subgroups
-    return _with_core("", least, parts, group.min_non_preemptible, topology)
+    return _gang_with_core_size("", least, parts, group.min_non_preemptible, topology)
 
 
-def _with_core(
+def _gang_with_core_size(
     name: str, least: int, parts: tuple[Gang, ...], core: int | None, levels: Sequence[tuple[str, ...]]
 ) -> Gang:
     return Gang(name, least, parts, least if core is None else max(core, least), *levels)
@@ -93,7 +93,7 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
     if not gang.parts:
         wanted = max(gang.least - len(held), 1)
         return waiting[:wanted] if len(waiting) >= wanted else ()
-    parts = [(part, _pods_of(part, held), _pods_of(part, waiting)) for part in _in_order(gang, held)]
+    parts = [(part, _pods_of(part, held), _pods_of(part, waiting)) for part in _ordered_subgroups(gang, held)]
     missing = gang.least - sum(is_met(part, runs) for part, runs, _ in parts)
     if missing <= 0:
         return next((found for part in parts if (found := next_to_start(*part))), ())
@@ -113,7 +113,7 @@ def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
     """Return the next pod or subgroup to evict without going below the minimum, or nothing if there is no surplus."""
     if not gang.parts:
         return (held[-1],) if len(held) > gang.least else ()
-    parts = [(part, _pods_of(part, held)) for part in reversed(_in_order(gang, held))]
+    parts = [(part, _pods_of(part, held)) for part in reversed(_ordered_subgroups(gang, held))]
     for part, pods in parts:
         if found := next_surplus(part, pods):
             return found
@@ -167,7 +167,7 @@ def _place(
                 return {pod.name: node for pod, node in zip(pods, placed, strict=True)}
             continue
         found: dict[str, str] = {}
-        for part in _in_order(gang, held):
+        for part in _ordered_subgroups(gang, held):
             inside = _place(part, room, _pods_of(part, pods), _pods_of(part, held), nodes)
             if inside is None:
                 for pod in pods:
@@ -185,7 +185,7 @@ def _core_gang(gang: Gang) -> Gang:
     return replace(gang, least=gang.core, parts=tuple(map(_core_gang, gang.parts)))
 
 
-def _in_order(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
+def _ordered_subgroups(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
     """Return the subgroups in scheduling order: first those below their minimum, then those least above it."""
 
     def rank(part: Gang) -> tuple[bool, bool, float, str]:

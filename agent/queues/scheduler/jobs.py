@@ -183,7 +183,7 @@ def _job(
     idle = f"its pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
     gang = _SINGLE if group is None else gang_of(group, directory.levels)
     least = gang.least if not gang.parts else sum(leaf.least for leaf in gang.leaves())
-    why = _hindrance(pods, gang, members, len(gated), gates, group, directory, options)
+    why = _unschedulable_reason(pods, gang, members, len(gated), gates, group, directory, options)
     pending, running, priority = _pending(pods), _running(pods, least), _priority(members, group, directory)
     if group is None:
         return Job(name, first.queue, first.preemptible, pending, running, pods, 1, priority, 0, why, idle, gang=gang)
@@ -218,7 +218,7 @@ def _is_gated(member: Member) -> bool:
     return member.pod is not None and bool(member.pod.scheduling_gates) and member.charge.allocated == NO_AMOUNTS
 
 
-def _hindrance(
+def _unschedulable_reason(
     pods: Sequence[JobPod],
     gang: Gang,
     members: Sequence[Member],

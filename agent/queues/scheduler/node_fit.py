@@ -41,7 +41,7 @@ class NodeFacts:
     @classmethod
     def of(cls, node: ClusterNode) -> NodeFacts:
         """Extract the scheduling properties of a Node object."""
-        extras = {name: float(amount.number) for name, amount in node.allocatable.items() if _is_extra(name)}
+        extras = {name: float(amount.number) for name, amount in node.allocatable.items() if _is_other_resource(name)}
         return cls(node.labels, node.taints, node.not_ready, node.gpu_memory_mib is not None, extras)
 
 
@@ -51,9 +51,9 @@ NO_NEEDS = NodeNeeds()
 def needs_of(pod: Pod) -> NodeNeeds:
     """Return a pod's requirements for its node."""
     extras: list[tuple[str, float]] = []
-    if any(_is_extra(name) for each in pod.containers for name in each.resources.requests):
+    if any(_is_other_resource(name) for each in pod.containers for name in each.resources.requests):
         requests = pod_requests(pod, SizingOptions())
-        extras = sorted((name, float(amount.number)) for name, amount in requests.items() if _is_extra(name))
+        extras = sorted((name, float(amount.number)) for name, amount in requests.items() if _is_other_resource(name))
     memory = MEMORY_MIB in pod.annotations
     if not (pod.node_affinity or pod.tolerations or extras or memory):
         return NO_NEEDS
@@ -63,7 +63,7 @@ def needs_of(pod: Pod) -> NodeNeeds:
 _needs = lru_cache(10_000)(NodeNeeds)  # interns equal values
 
 
-def _is_extra(name: str) -> bool:
+def _is_other_resource(name: str) -> bool:
     return name not in (CPU, MEMORY) and not is_gpu(name)
 
 

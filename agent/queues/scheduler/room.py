@@ -117,7 +117,7 @@ class Room:
         """Allocate the pod's resources on the node."""
         if (node := self.home(node)) in self.free:
             self._set(node, minus(self.free[node], pod.amounts))
-            self._use_extras(node, pod, -1.0)
+            self._use_other_resources(node, pod, -1.0)
             if pod.shares and node != WHOLE:
                 known = pod.devices if pod.node == node else ()
                 found = shared_gpus.take(pod.amounts.gpu, pod.shares, self._parts.get(node, {}), known)
@@ -127,11 +127,11 @@ class Room:
         """Release the pod's resources on its node."""
         if pod.node is not None and self.home(pod.node) in self.free:
             self._add_free(self.home(pod.node), pod.amounts)
-            self._use_extras(pod.node, pod, 1.0)
+            self._use_other_resources(pod.node, pod, 1.0)
             if devices := self._has_parts.pop((pod.node, pod.name), None):
                 self._parts[pod.node] = shared_gpus.give_back(pod.amounts.gpu, self._parts[pod.node], devices)
 
-    def _use_extras(self, node: str, pod: JobPod, sign: float) -> None:
+    def _use_other_resources(self, node: str, pod: JobPod, sign: float) -> None:
         if extras := self._extras.get(node):
             used = {name: extras[name] + sign * amount for name, amount in pod.needs.extras if name in extras}
             self._extras[node] = {**extras, **used}
@@ -197,18 +197,18 @@ class Room:
     def node_for(self, pod: JobPod, among: Among | None = None) -> str | None:
         """Return the node that the pod would be placed on, or None if it fits none."""
         if among is not None:
-            ranked = [(rank, self._preference(pod, node)) for node, rank in among.items() if self.fits(pod, node)]
+            ranked = [(rank, self._node_sort_key(pod, node)) for node, rank in among.items() if self.fits(pod, node)]
             return min(ranked)[1][-1] if ranked else None
         is_packed = not self.spread and not (self._parts and (pod.shares or pod.amounts.gpu))
         if not is_packed:
-            return min(self._fitting(pod), key=lambda node: self._preference(pod, node), default=None)
-        nodes = self._fitting(pod)
+            return min(self._fitting_nodes(pod), key=lambda node: self._node_sort_key(pod, node), default=None)
+        nodes = self._fitting_nodes(pod)
         first = next(nodes, None)
         if first is None or self.idle is None or self.idle.fits(pod, first) or self.idle.node_for(pod) is None:
             return first
         return next((node for node in nodes if self.idle.fits(pod, node)), first)
 
-    def _fitting(self, pod: JobPod) -> Iterator[str]:
+    def _fitting_nodes(self, pod: JobPod) -> Iterator[str]:
         """Yield the nodes that fit a pod, in bin-packing order."""
         size, found = (pod.amounts, pod.selector, pod.shares, pod.needs), False
         grown = None if (known := self._too_large.get(size)) is None else set(self._grown[known:])
@@ -226,7 +226,7 @@ class Room:
         if not found:
             self._too_large[size] = len(self._grown)
 
-    def _preference(self, pod: JobPod, node: str) -> tuple[bool, bool, bool, float, str]:
+    def _node_sort_key(self, pod: JobPod, node: str) -> tuple[bool, bool, bool, float, str]:
         """Return the sort key of a node for a pod; the smallest key is preferred."""
         free, capacity, parts = self.free[node], self._capacity[node], self._parts.get(node, {})
         if pod.amounts.gpu:
@@ -244,7 +244,7 @@ class Room:
         if not self.has_in_all(pods):
             return False
         for pod, count in Counter(pod._replace(name="", part="") for pod in pods).items():
-            for node in self._fitting(pod):
+            for node in self._fitting_nodes(pod):
                 times = (free / want for want, free in zip(pod.amounts, self.free[node], strict=True) if want > 0)
                 count -= floor(min(times, default=count) + shared_gpus.NOISE)
                 if count <= 0:
@@ -296,9 +296,9 @@ class Room:
         if WHOLE in self.free:
             return _missing(summed(pod.amounts for pod in pods), self.free[WHOLE])
         position, tried = self.first_without_place(pods)
-        return tried._least_missing(pods[position])
+        return tried._smallest_shortfall(pods[position])
 
-    def _least_missing(self, pod: JobPod) -> ResourceQuantities:
+    def _smallest_shortfall(self, pod: JobPod) -> ResourceQuantities:
         size = pod.amounts, pod.selector, pod.shares, pod.needs
         seen, least = self._lacked.get(size, (0, pod.amounts))
         nodes: Iterable[str] = set(self._grown[seen:]) if size in self._lacked else self.free

@@ -57,14 +57,14 @@ class Outcome:
 
     def displaced(self) -> list[VictimPiece]:
         """Return the victims that are moved or evicted."""
-        return list(_without(self.victims, self.stayed))
+        return list(_without_victims(self.victims, self.stayed))
 
     def evicted(self) -> list[VictimPiece]:
         """Return the victims that could not be placed again."""
-        return list(_without(self.victims, self.stayed | {each.pod.name for each in self.placed}))
+        return list(_without_victims(self.victims, self.stayed | {each.pod.name for each in self.placed}))
 
 
-def _without(pieces: Iterable[VictimPiece], names: set[str]) -> Iterator[VictimPiece]:
+def _without_victims(pieces: Iterable[VictimPiece], names: set[str]) -> Iterator[VictimPiece]:
     for piece in pieces:
         if pods := tuple(pod for pod in piece.pods if pod.name not in names):
             yield VictimPiece.of(piece.job, pods)

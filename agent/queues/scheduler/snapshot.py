@@ -111,7 +111,7 @@ def take_snapshot(
         (*objects.problems, *refused),
         from_status,
         room,
-        (*_remarks(objects, tree), *part.remarks(options.profile), *part.usage_remarks(options)),
+        (*_input_notes(objects, tree), *part.remarks(options.profile), *part.usage_remarks(options)),
         frozenset(protected),
         part,
     )
@@ -148,7 +148,7 @@ def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> R
     return total
 
 
-def _remarks(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
+def _input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
     """Yield notes about missing input and about contradictory limits and quotas."""
     yield from map(str, objects.unknown_keys)
     yield from objects.others

@@ -43,7 +43,7 @@ class Solver:
 
     def solve(self, work: Work) -> Outcome | None:
         """Return an outcome in which the job's next pods start, or None if no scenario was found."""
-        return self._solve_incrementally(work, _node_by_node) or self._solve_incrementally(work, _several_nodes)
+        return self._solve_incrementally(work, _node_by_node) or self._solve_incrementally(work, _multi_node_scenarios)
 
     def _solve_incrementally(self, work: Work, scenarios: _Pass) -> Outcome | None:
         """Solve for a doubling number of pods, bisect after a failure, and finish with all pods."""
@@ -62,17 +62,17 @@ class Solver:
         pods, room = work.next_pods(), self._session.room.copy()
         gone = {pod.name for piece in kept for pod in piece.pods}
         for piece in kept:
-            _vacate(room, piece)
+            _remove_from_nodes(room, piece)
         candidates = (each for each in copy(self._candidates) if gone.isdisjoint(pod.name for pod in each.pods))
         for tried, more in enumerate(chain([[]], scenarios(room, pods, candidates))):
             if tried > self._max_scenarios:
                 self.gave_up = True
                 break
-            if (victims := kept + more) and (outcome := self._try(work, victims)) is not None:
+            if (victims := kept + more) and (outcome := self._try_scenario(work, victims)) is not None:
                 return outcome
         return None
 
-    def _try(self, work: Work, victims: _Victims) -> Outcome | None:
+    def _try_scenario(self, work: Work, victims: _Victims) -> Outcome | None:
         key = len(work.next_pods()), frozenset(pod.name for piece in victims for pod in piece.pods)
         if key not in self._known:
             self.effort += len(victims)
@@ -83,7 +83,7 @@ class Solver:
         return self._known[key]
 
 
-def _vacate(room: Room, piece: VictimPiece) -> None:
+def _remove_from_nodes(room: Room, piece: VictimPiece) -> None:
     for pod in piece.pods:
         room.give_back(pod)
 
@@ -102,7 +102,7 @@ def _node_by_node(room: Room, pods: Sequence[JobPod], candidates: Iterator[Victi
     for piece in candidates:
         job = piece.job
         joined[job.name] = VictimPiece.of(job, joined[job.name].pods + piece.pods) if job.name in joined else piece
-        _vacate(room, piece)
+        _remove_from_nodes(room, piece)
         for node in _nodes(room, piece.pods):
             jobs_on.setdefault(node, {})[job.name] = None
             if any(room.fits(pod, node) for pod in sizes):
@@ -118,7 +118,7 @@ def _node_by_node(room: Room, pods: Sequence[JobPod], candidates: Iterator[Victi
                 yield victims
 
 
-def _several_nodes(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
+def _multi_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
     """Yield multi-node scenarios after each new candidate.
 
     The first uses the fewest nodes that provide the GPUs, smallest nodes first. Later ones add 1, 2, 4, ... more nodes.
@@ -138,16 +138,16 @@ def _several_nodes(room: Room, pods: Sequence[JobPod], candidates: Iterator[Vict
             lacking += 0.0 if node in on_node else gpus(node)
             on_node.setdefault(node, []).append(len(joined))
         joined.append(piece)
-        _vacate(room, piece)
+        _remove_from_nodes(room, piece)
         if (lacking == before and max(map(gpus, touched)) < smallest) or not room.may_hold(pods):
             continue
         nodes = sorted((node for node in on_node if gpus(node) >= smallest), key=gpus)
         fewest = sum(found < lacking for found in accumulate(map(gpus, nodes), initial=0.0))
-        for count in _widening(fewest, len(nodes)):
+        for count in _doubling_steps(fewest, len(nodes)):
             yield [joined[place] for place in sorted({place for node in nodes[:count] for place in on_node[node]})]
 
 
-def _widening(first: int, last: int) -> Iterator[int]:
+def _doubling_steps(first: int, last: int) -> Iterator[int]:
     """Yield numbers from `first` to `last` in steps of 1, 2, 4, ..."""
     count, step = first, 1
     while count < last:

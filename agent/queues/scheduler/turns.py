@@ -110,23 +110,23 @@ class Work:
         return -job.priority, beyond_minimum(job.gang, self.held), job.created, job.name
 
 
-class _JobTurn:
+class _JobHeapEntry:
     __slots__ = ("last_first", "rank", "version", "work")
 
     def __init__(self, work: Work, version: int, *, last_first: bool) -> None:
         self.work, self.rank, self.version, self.last_first = work, work.rank(), version, last_first
 
-    def __lt__(self, other: _JobTurn) -> bool:
+    def __lt__(self, other: _JobHeapEntry) -> bool:
         return other.rank < self.rank if self.last_first else self.rank < other.rank
 
 
-class _QueueTurn:
+class _QueueHeapEntry:
     __slots__ = ("name", "standing", "turns", "version")
 
     def __init__(self, name: str, standing: Standing, version: int, turns: Turns) -> None:
         self.name, self.standing, self.version, self.turns = name, standing, version, turns
 
-    def __lt__(self, other: _QueueTurn) -> bool:
+    def __lt__(self, other: _QueueHeapEntry) -> bool:
         return self.turns.precedes(self.standing, other.standing)
 
 
@@ -154,8 +154,8 @@ class Turns:
         self._shares, self._total, self._options, self._last_first = shares, total, options, last_first
         self._enters = enters
         self._base: Turns | None = None
-        self._jobs: dict[str, list[_JobTurn]] = {}  # by queue
-        self._queues: dict[str, list[_QueueTurn]] = {}  # by parent
+        self._jobs: dict[str, list[_JobHeapEntry]] = {}  # by queue
+        self._queues: dict[str, list[_QueueHeapEntry]] = {}  # by parent
         self._versions: dict[tuple[str, str], int] = {}  # by queue and by job
         self._taken: dict[str, ResourceQuantities] = {}  # the resources of the victims so far, by queue
         self._counts: Callable[[str], bool] | None = None
@@ -163,14 +163,16 @@ class Turns:
         self._path: list[str] = []  # the queues of the most recently returned job, from leaf to root
         for work in works:
             if work.job.queue in shares:
-                self._jobs.setdefault(work.job.queue, []).append(_JobTurn(work, 0, last_first=last_first))
+                self._jobs.setdefault(work.job.queue, []).append(_JobHeapEntry(work, 0, last_first=last_first))
         for jobs in self._jobs.values():
             heapify(jobs)
         paths = [[share.queue.name for share in ancestry(shares, name)] for name in self._jobs]
         depth = {name: len(path) - place for path in paths for place, name in enumerate(path)}
         for name in sorted(depth, key=lambda each: -depth[each]):  # children before parents
             heapify(self._queues.get(name, []))
-            self._queues.setdefault(shares[name].parent, []).append(_QueueTurn(name, self._standing(name), 0, self))
+            self._queues.setdefault(shares[name].parent, []).append(
+                _QueueHeapEntry(name, self._queue_standing(name), 0, self)
+            )
         heapify(self._queues.get("", []))
 
     def fork(self, counts: Callable[[str], bool] | None = None, beside: str = "") -> Turns:
@@ -182,11 +184,11 @@ class Turns:
         fork = Turns((), self._shares, self._total, self._options, last_first=self._last_first)
         fork._base, fork._counts = self, counts or self._counts
         if self._base is None and self._outdated > len(self._versions) / 4:
-            self._clean()
+            self._drop_outdated()
         fork._reposition([share.queue.name for share in ancestry(self._shares, beside)])
         return fork
 
-    def _clean(self) -> None:
+    def _drop_outdated(self) -> None:
         """Drop the outdated queue entries, which every fork would otherwise have to skip."""
         self._outdated = 0
         for turns in self._queues.values():
@@ -230,7 +232,7 @@ class Turns:
         if taken is not None:
             self._taken[self._path[0]] = plus(self._taken.get(self._path[0], ZERO), taken)
         if again is not None:
-            self._put(again)
+            self._push_job(again)
         self._reposition(self._path)
 
     def changed(self, work: Work, *, belongs: bool) -> None:
@@ -241,13 +243,13 @@ class Turns:
         if work.job.queue in self._shares:
             self._bump_version("job", work.job.name)
             if belongs:
-                self._put(work)
+                self._push_job(work)
             self._reposition([share.queue.name for share in ancestry(self._shares, work.job.queue)])
 
-    def _put(self, work: Work) -> None:
+    def _push_job(self, work: Work) -> None:
         version = self._version("job", work.job.name)
         jobs = self._jobs_of(work.job.queue)
-        heappush(jobs, _JobTurn(work, version, last_first=self._last_first))
+        heappush(jobs, _JobHeapEntry(work, version, last_first=self._last_first))
 
     def _reposition(self, path: Sequence[str]) -> None:
         """Reinsert the queues on a leaf-to-root path at their current positions."""
@@ -255,7 +257,7 @@ class Turns:
             version = self._bump_version("queue", name)
             self._outdated += 1
             if self._jobs_of(name) or self._has_valid_entry(self._queues_of(name)):
-                turn = _QueueTurn(name, self._standing(name), version, self)
+                turn = _QueueHeapEntry(name, self._queue_standing(name), version, self)
                 heappush(self._queues_of(self._shares[name].parent), turn)
 
     def _version(self, kind: str, name: str) -> int:
@@ -268,7 +270,7 @@ class Turns:
         version = self._versions[kind, name] = self._version(kind, name) + 1
         return version
 
-    def _jobs_of(self, queue: str) -> list[_JobTurn]:
+    def _jobs_of(self, queue: str) -> list[_JobHeapEntry]:
         """Return the job heap of a queue, after dropping outdated entries from its top."""
         jobs = self._jobs.get(queue)
         if jobs is None:
@@ -277,13 +279,13 @@ class Turns:
             heappop(jobs)
         return jobs
 
-    def _queues_of(self, parent: str) -> list[_QueueTurn]:
+    def _queues_of(self, parent: str) -> list[_QueueHeapEntry]:
         turns = self._queues.get(parent)
         if turns is None:
             turns = self._queues[parent] = [] if self._base is None else list(self._base._queues_of(parent))
         return turns
 
-    def _has_valid_entry(self, turns: list[_QueueTurn]) -> bool:
+    def _has_valid_entry(self, turns: list[_QueueHeapEntry]) -> bool:
         """Drop outdated and excluded entries from the top of a queue heap, and return whether any entry remains."""
         while turns and (
             turns[0].version != self._version("queue", turns[0].name)
@@ -292,7 +294,7 @@ class Turns:
             heappop(turns)
         return bool(turns)
 
-    def _standing(self, name: str) -> Standing:
+    def _queue_standing(self, name: str) -> Standing:
         share, leaf = self._shares[name], name
         while not self._jobs_of(leaf):
             if not self._has_valid_entry(below := self._queues_of(leaf)):

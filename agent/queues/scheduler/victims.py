@@ -86,7 +86,9 @@ class VictimSearch:
         def decide(outcome: Outcome) -> ReclaimDecision:
             lost = outcome.evicted() if options.consolidating_reclaim else outcome.victims
             part = Reclaimer(reclaimer.queue, summed(pod.amounts for pod in outcome.started), reclaimer.preemptible)
-            return decide_reclaim(shares, part, grouped(_losses(outcome.victims, lost)), options, whole=reclaimer)
+            return decide_reclaim(
+                shares, part, grouped(_group_evictions(outcome.victims, lost)), options, whole=reclaimer
+            )
 
         def allows(outcome: Outcome) -> bool:
             if not (decision := decide(outcome)).allowed:
@@ -94,7 +96,7 @@ class VictimSearch:
             return decision.allowed
 
         def piece_of(victim: Work) -> tuple[JobPod, ...]:
-            return self._piece(victim, work) if givers.includes(victim.job.queue) else ()
+            return self._next_victim_pods(victim, work) if givers.includes(victim.job.queue) else ()
 
         found = self._search(work, order.fork(givers.may_give, reclaimer.queue), piece_of, allows)
         if (outcome := found.outcome) is None:
@@ -108,11 +110,11 @@ class VictimSearch:
 
         def piece_of(victim: Work) -> tuple[JobPod, ...]:
             is_lower = victim.job.queue == work.job.queue and victim.job.priority < work.job.priority
-            return self._piece(victim, work) if is_lower else ()
+            return self._next_victim_pods(victim, work) if is_lower else ()
 
         return self._search(work, lower, piece_of, lambda _: True)
 
-    def _piece(self, victim: Work, taker: Work) -> tuple[JobPod, ...]:
+    def _next_victim_pods(self, victim: Work, taker: Work) -> tuple[JobPod, ...]:
         shares, options = self._session.shares, self._session.options
         return victim.next_piece(whole=may_stop(victim.job, taker.job.queue, shares, self._now, options))
 
@@ -127,7 +129,7 @@ class VictimSearch:
         if not self._capacity_without_victims.may_hold(pods):
             return Finding()
         if self.effort > 0:
-            solver = Solver(self._session, self._in_order(order.fork(), piece_of), allows, _MAX_SCENARIOS)
+            solver = Solver(self._session, self._ordered_candidates(order.fork(), piece_of), allows, _MAX_SCENARIOS)
             outcome = solver.solve(work)
             shortened = solver.gave_up or self.effort <= 0
             self.effort -= solver.effort
@@ -136,7 +138,9 @@ class VictimSearch:
         solver = Solver(self._session, self._by_node(order, piece_of, pods), allows, _MAX_SCENARIOS_SHORTENED)
         return Finding(solver.solve(work), solver.ahead, shortened=solver.effort > 0 or order.next() is not None)
 
-    def _in_order(self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]]) -> Iterator[VictimPiece]:
+    def _ordered_candidates(
+        self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]]
+    ) -> Iterator[VictimPiece]:
         """Yield the candidate victims in the order that KAI uses."""
         while self.effort > 0 and (victim := order.next()) is not None:
             self.effort -= 1
@@ -189,7 +193,7 @@ class VictimSearch:
         return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
 
 
-def _losses(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
+def _group_evictions(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
     """Group the evicted pods as the reclaim rules count them: a job's surplus pods one by one, then its minimum as one."""
     names = {pod.name for piece in lost for pod in piece.pods}
     of_job: dict[str, list[VictimPiece]] = {}
@@ -221,14 +225,16 @@ class Failures:
     def precedent(self, work: Work) -> str:
         """Return the name of the failed job that causes this one to be skipped, or "" if it is not skipped."""
         failed = self._smallest.get(self._signature(work))
-        if failed is None or any(ours != theirs and _within(ours, theirs) for ours, theirs in _sizes(work, failed)):
+        if failed is None or any(
+            ours != theirs and _within_bounds(ours, theirs) for ours, theirs in _sizes(work, failed)
+        ):
             return ""
         return failed.job.name
 
     def add(self, work: Work) -> None:
         """Record that the action found no victims for a job."""
         failed = self._smallest.setdefault(self._signature(work), work)
-        if all(_within(ours, theirs) for ours, theirs in _sizes(work, failed)):
+        if all(_within_bounds(ours, theirs) for ours, theirs in _sizes(work, failed)):
             self._smallest[self._signature(work)] = work
 
     def _signature(self, work: Work) -> object:
@@ -242,5 +248,5 @@ def _sizes(work: Work, other: Work) -> Iterator[tuple[Sequence[float], Sequence[
     return zip(sorted(pod.amounts for pod in work.waiting), sorted(pod.amounts for pod in other.waiting), strict=False)
 
 
-def _within(amounts: Sequence[float], bounds: Sequence[float]) -> bool:
+def _within_bounds(amounts: Sequence[float], bounds: Sequence[float]) -> bool:
     return all(amount <= bound for amount, bound in zip(amounts, bounds, strict=True))

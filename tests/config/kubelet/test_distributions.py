@@ -10,13 +10,13 @@ import yaml
 from click.testing import CliRunner
 
 from agent.commands import config as config_command
-from agent.commands.doctor import examine
+from agent.commands.doctor import run_checks
 from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError, load
 from agent.daemon.kubelet_policy import kubelet_policy
-from agent.daemon.node_kubelet import load_on_node
+from agent.daemon.node_kubelet import load_with_kubelet_defaults
 from agent.errors import BadInputError
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document
@@ -46,13 +46,13 @@ def taken_over(host):
 
 
 def findings(host):
-    return [(each.level, each.text) for each in examine(load(host.file()).config) if each.check == "kubelet"]
+    return [(each.level, each.text) for each in run_checks(load(host.file()).config) if each.check == "kubelet"]
 
 
 @pytest.mark.parametrize("layout", [*WITH_UNIT, *WITHOUT_UNIT])
 def test_running_kubelet_is_found_with_its_directory_and_settings(host, layout):
     layout(host)
-    loaded = load_on_node(host.file())
+    loaded = load_with_kubelet_defaults(host.file())
     kubelet = locate_kubelet(loaded.config)
     assert kubelet.directory == host.state.parent
     assert [each.key for each in kubelet_policy(kubelet).conflicts()] == ["cpuManagerPolicy"]
@@ -151,7 +151,7 @@ def test_kubelet_in_another_pid_namespace_belongs_to_another_node(host):
 def test_k3s_without_a_unit_has_unknown_settings(host):
     layouts.k3s_config(host)
     (host.root / "etc/systemd/system/k3s.service").unlink()
-    assert any("k3s hides its command line" in each for each in load_on_node(host.file()).warnings)
+    assert any("k3s hides its command line" in each for each in load_with_kubelet_defaults(host.file()).warnings)
 
 
 def test_configz_is_preferred_to_the_files(host):
@@ -160,7 +160,7 @@ def test_configz_is_preferred_to_the_files(host):
     live = {"cpuManagerPolicy": "static", "maxPods": 30, "cpuCFSQuota": True, "cpuCFSQuotaPeriod": "5ms"}
     with served(lambda asked, to: to.json({"kubeletconfig": live})) as server:
         host.config["sources"] = {"kubelet": {"url": server.url}}
-        loaded = load_on_node(host.file())
+        loaded = load_with_kubelet_defaults(host.file())
         assert ("failure", "the kubelet's /configz: the kubelet runs with cpuManagerPolicy static") in findings(host)
     assert (loaded.config.cpuCFSQuota, loaded.config.node.maxPods) == (True, 30)
     assert ["cpuCFSQuotaPeriod: 5ms" in each for each in loaded.warnings] == [True]
@@ -169,7 +169,7 @@ def test_configz_is_preferred_to_the_files(host):
 def test_pinfold_settings_override_kubelet_settings(host):
     layouts.kubeadm(host)
     host.config |= {"cpuCFSQuota": True, "node": {**host.config["node"], "maxPods": 110}}
-    config = load_on_node(host.file()).config
+    config = load_with_kubelet_defaults(host.file()).config
     assert (config.cpuCFSQuota, config.node.maxPods) == (True, 110)
 
 
@@ -212,7 +212,7 @@ def test_empty_argument_is_parsed_as_a_flag_value(host):
 def test_doctor_reports_incompatible_kubelet_settings(host):
     host.run("kubelet", "kubelet", "--cgroups-per-qos=false", "--address=192.0.2.7")
     host.config["sources"] = {"kubelet": {"url": f"http://127.0.0.1:{free_port()}"}}
-    found = list(examine(load(host.file()).config))
+    found = list(run_checks(load(host.file()).config))
     assert [each.level for each in found if "cgroupsPerQOS: false" in each.text] == ["warning"]
     assert [each.level for each in found if "listens on 192.0.2.7 only" in each.hint] == ["failure"]
 
@@ -222,4 +222,4 @@ def test_doctor_does_not_report_containers_as_ok_without_an_agent(host, has_stat
     if has_state:
         (host.folder / "state").mkdir()
         (host.folder / "state/pinfold_state").touch()
-    assert [each.level for each in examine(load(host.file()).config) if each.check == "containers"] == levels
+    assert [each.level for each in run_checks(load(host.file()).config) if each.check == "containers"] == levels

@@ -11,9 +11,9 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.commands.hand_back import keep_quotas_lifted
+from agent.commands.hand_back import persist_unlimited_quotas
 from agent.config.schema import Config
-from agent.daemon.backends import assemble
+from agent.daemon.backends import build_backend
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Epoch, Grants, State
 from agent.node.cgroups.enforcer import Enforcer
@@ -61,7 +61,7 @@ class Node:
             **enforcement,
         }
         config = Config.model_validate({"sources": {"kubelet": {}}, "enforcement": section})
-        return assemble(config, self.held).open().enforcer
+        return build_backend(config, self.held).open().enforcer
 
     def pod(self, uid: str, qos: str = "") -> tuple[str, Message]:
         return self.runtime.pod(uid, f"/{self.parent}/kubepods{qos}/pod{uid}")
@@ -259,6 +259,6 @@ def test_kubelet_update_after_hand_back_does_not_restore_quota_on_exclusive_cpus
     node.hierarchy.write(db, Settings(cpus=own, quota_us=NO_LIMIT))
     state = State(Epoch(0, "0" * 16), grants=Grants(CPUState(CPUSet.parse("0"), {"db": {"main": own}})))
     config = Config.model_validate({"enforcement": {"kubeletCgroupRoot": f"/{node.parent}"}})
-    keep_quotas_lifted(config, state, node.runtime.socket)
+    persist_unlimited_quotas(config, state, node.runtime.socket)
     node.writer.write(db, Settings(cpus=own))
     assert [node.hierarchy.observe(group).quota_us for group in (db, web)] == [NO_LIMIT, 100_000]

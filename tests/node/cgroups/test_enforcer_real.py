@@ -13,7 +13,7 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.model.state import CPUState, Grants
-from agent.node.cgroups.enforcer import Applied, CgroupEnforcer
+from agent.node.cgroups.enforcer import ApplyResult, CgroupEnforcer
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
@@ -53,7 +53,7 @@ class Subtree:
     def granted(self) -> Grants:
         return Grants(CPUState(self.rest, {"e": {"db": self.last}}))
 
-    def apply(self, grants: Grants) -> Applied:
+    def apply(self, grants: Grants) -> ApplyResult:
         return self.enforcer.apply(pins(grants, {}, self.enforcer.observe().groups, CgroupOptions()))
 
     @contextlib.contextmanager
@@ -89,7 +89,7 @@ def test_shared_processes_are_moved_off_exclusive_cpus_and_back(subtree: Subtree
         assert allowed(web, job) == [rest, rest]
         with subtree.running(DB, subtree.granted) as db:
             assert allowed(web, job, db) == [rest, rest, last]
-            assert subtree.apply(subtree.granted) == Applied()
+            assert subtree.apply(subtree.granted) == ApplyResult()
         subtree.apply(subtree.shared)
         assert allowed(web, job) == [every, every]
 

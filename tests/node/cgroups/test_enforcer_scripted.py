@@ -12,7 +12,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Grants
-from agent.node.cgroups.enforcer import Applied, CgroupEnforcer, CgroupsNow, Enforcer, ObserveOnly
+from agent.node.cgroups.enforcer import ApplyResult, CgroupEnforcer, CgroupSnapshot, Enforcer, ObserveOnly
 from agent.node.cgroups.errors import NotEffectiveError, OutOfRangeError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy, detect
@@ -56,7 +56,7 @@ def prepare(groups: ExecCgroups, key: ContainerCgroup, grants: Grants) -> tuple[
     return groups.prepare(key, pod, container)
 
 
-def change(enforcer: Enforcer, grants: Grants) -> tuple[PinPlan, Applied]:
+def change(enforcer: Enforcer, grants: Grants) -> tuple[PinPlan, ApplyResult]:
     plan = pins(grants, {}, enforcer.observe().groups, CgroupOptions())
     return plan, enforcer.apply(plan)
 
@@ -77,14 +77,14 @@ def test_change_is_applied_in_order_and_a_second_pass_writes_nothing(
         "pinfold/s/cpuset.cpus",
         "pinfold/e/db/cpuset.cpus",
     ]
-    assert applied == Applied(written=len(plan.pins), seconds=3.0, gap_seconds=2.0)
+    assert applied == ApplyResult(written=len(plan.pins), seconds=3.0, gap_seconds=2.0)
     assert effective(enforcer) == {
         PodCgroup("e"): "0-7",
         DB: "1-2",
         PodCgroup("s"): "0,3-7",
         WEB: "0,3-7",
     }
-    assert change(enforcer, GRANTED) == (PinPlan((), CPUSet.parse("1-2")), Applied())
+    assert change(enforcer, GRANTED) == (PinPlan((), CPUSet.parse("1-2")), ApplyResult())
     change(enforcer, SHARED)
     assert set(effective(enforcer).values()) == {"0-7"}
 
@@ -179,8 +179,8 @@ def test_an_unreadable_group_does_not_hide_the_others(
 
 def test_backend_none_reads_and_writes_nothing() -> None:
     enforcer: Enforcer = ObserveOnly()
-    assert enforcer.observe() == CgroupsNow()
-    assert enforcer.apply(PinPlan()) == Applied()
+    assert enforcer.observe() == CgroupSnapshot()
+    assert enforcer.apply(PinPlan()) == ApplyResult()
 
 
 def test_exec_cgroups_are_alive_while_they_have_processes(

@@ -11,7 +11,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
 from agent.node.cgroups.hierarchy import detect
-from agent.node.cgroups.runtime import CRIClient, RememberedSets, RuntimeWriter
+from agent.node.cgroups.runtime import CRIClient, RuntimeWriter, StoredCpusets
 from agent.policy.cgroups.names import Driver, pod_cgroup
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -82,7 +82,7 @@ class StoringRuntime:
         self.cpus = {name * 64: CPUSet.parse(text) for name, text in cpus.items()}
         self.asked, self.updates, self.silent = [], [], False
 
-    def remembered_cpus(self, container_id):
+    def stored_cpus(self, container_id):
         if self.silent:
             raise RuntimeCallError("cri.sock", "UNAVAILABLE: no answer")
         self.asked.append(container_id[0])
@@ -102,7 +102,7 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
             | {pod / (name * 64): Settings(cpus=CPUSet.parse(cpus)) for name in "abc"}
         )
 
-    sets = RememberedSets(runtime)
+    sets = StoredCpusets(runtime)
     runtime.silent = True
     hold("0-1")
     runtime.silent = False
@@ -118,5 +118,5 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
 def test_hand_back_replaces_the_cpuset_stored_in_the_runtime():
     runtime: Any = StoringRuntime(a="0", b="0-3", c="")
     for name in "abc":
-        RememberedSets(runtime).replace(name * 64, CPUSet.parse("0-3"))
+        StoredCpusets(runtime).replace(name * 64, CPUSet.parse("0-3"))
     assert runtime.updates == [("a", "0-3")]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.config.schema import Config
-from agent.daemon.settings import free_hugepages_now
+from agent.daemon.settings import read_free_hugepages
 from agent.node.machine.numa import read_hugepages
 from agent.node.machine.sysfs import Sysfs
 from agent.policy.discovery import free_hugepages
@@ -37,6 +37,6 @@ def test_page_size_without_a_count_is_omitted(tmp_path: Path) -> None:
 
 def test_configuration_controls_whether_free_pages_are_read(tmp_path: Path) -> None:
     root = str(write_tree(tmp_path, regular(2, 1, 2, 2, 2, hugepages={2048: (512, 500)})))
-    warned = free_hugepages_now(Config.model_validate({"node": {"root": root}}))
+    warned = read_free_hugepages(Config.model_validate({"node": {"root": root}}))
     assert warned == FreeHugepages(FreeHugepagesRule.WARN, {node: {"hugepages-2Mi": 1000 * MIB} for node in (0, 1)})
-    assert free_hugepages_now(Config.model_validate({"node": {"root": root, "freeHugepages": "ignore"}})) is None
+    assert read_free_hugepages(Config.model_validate({"node": {"root": root, "freeHugepages": "ignore"}})) is None

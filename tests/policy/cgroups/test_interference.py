@@ -10,12 +10,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet
-from agent.policy.cgroups.interference import Amounts, CgroupTimes, CPUTimes, Reading, Sample, Subject, Track, advance
+from agent.policy.cgroups.interference import (
+    Amounts,
+    CgroupTimes,
+    CPUTimes,
+    MeasurementHistory,
+    MeasurementTarget,
+    Reading,
+    Sample,
+    advance,
+)
 
-START = Track(Subject(CPUSet.parse("2"), PurePosixPath("db")))
+START = MeasurementHistory(MeasurementTarget(CPUSet.parse("2"), PurePosixPath("db")))
 
 
-def busy_cpu(*usages: float) -> Track:
+def busy_cpu(*usages: float) -> MeasurementHistory:
     """Sample a never-idle CPU every ten seconds, with these cumulative usage values for its owner."""
     samples = (Sample(10.0 * turn, CgroupTimes(1, usage), CPUTimes(0.0, 0.0)) for turn, usage in enumerate(usages))
     return reduce(advance, samples, START)

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from typing import TextIO
 
 from agent.formats.safe_text import visible
-from agent.formats.table import Tone, colorize
+from agent.formats.table import Tone, toned
 
 ERROR_PREFIX = "<3>"  # sd-daemon(3): the priority of a line, for the journal
 _DROPPED = "log lines dropped: their reader had stopped"
@@ -57,7 +57,7 @@ class PlainFormatter(logging.Formatter):
             text = f"{text}\n{self.formatException(record.exc_info)}"
         if not self._journal:
             tone = _TONES.get(record.levelno, Tone.PLAIN) if self._coloured else Tone.PLAIN
-            level = colorize(f"{record.levelname.lower():7}", tone)
+            level = toned(f"{record.levelname.lower():7}", tone)
             return f"{datetime.now(UTC).astimezone():%H:%M:%S} {level} {text}"
         prefix = f"<{_PRIORITIES.get(record.levelno, 6)}>"
         return "\n".join(prefix + line for line in text.splitlines())

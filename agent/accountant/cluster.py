@@ -7,7 +7,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from agent.accountant.kind_watch import KINDS, LIST_BOUNDS, WatchedKind
-from agent.formats.queue_objects import QueueObjects, decode_objects, merge_objects
+from agent.formats.queue_objects import QueueObjects, decode_objects, joined
 from agent.kube.access import Access
 from agent.kube.client import Server, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
@@ -21,7 +21,7 @@ def read_cluster(kubeconfig: Path) -> QueueObjects:
     Raises AccessError if the Queues cannot be listed.
     """
     access = read_kubeconfig(kubeconfig)
-    return merge_objects([_read(access, kind) for kind in KINDS])
+    return joined([_read(access, kind) for kind in KINDS])
 
 
 def _read(access: Access, kind: WatchedKind) -> QueueObjects:

@@ -20,7 +20,7 @@ from agent.formats.queue_objects import (
     QUEUE_API,
     QueueObjects,
     decode_objects,
-    merge_objects,
+    joined,
 )
 from agent.kube.access import Access, AccessError
 from agent.kube.client import Server, StatusError
@@ -139,7 +139,7 @@ class KindWatch:
                 return self._joined[1]
             parts = [self._objects[uid] for uid in self._invalid] if self.kind is POD else [*self._objects.values()]
         groups = QueueObjects(pod_groups=tuple([each for each in parts if isinstance(each, PodGroup)]))
-        self._joined = changes, merge_objects([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
+        self._joined = changes, joined([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
         return self._joined[1]
 
     def uids(self) -> Sequence[str]:

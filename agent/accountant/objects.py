@@ -16,7 +16,7 @@ from agent.formats.queue_objects import (
     QueueObjects,
     decode_objects,
     from_file,
-    merge_objects,
+    joined,
 )
 from agent.kube.access import Access
 from agent.log import say
@@ -89,7 +89,7 @@ class ClusterObjects:
         if self._pods is not None and (of_pods := self._pods.objects()).problems:
             parts.append(of_pods)
         if [*map(id, parts)] != [*map(id, self._read[0])]:
-            self._read = parts, merge_objects(parts)
+            self._read = parts, joined(parts)
         objects = self._read[1]
         if more := _labels_of(objects) - self._labels:
             self._keep_labels(more)
@@ -206,7 +206,7 @@ class QueueIntake:
                 self._apply(None)
                 return
             parts = objects, of_cluster
-            self._apply(objects := merge_objects(parts))
+            self._apply(objects := joined(parts))
             self._applied = parts
         elif changed:
             self._apply(objects)
@@ -231,9 +231,7 @@ class QueueIntake:
         if not self._files.changed():
             return False
         try:
-            objects = merge_objects(
-                [from_file(each, str(path)) for path, each in self._files.read_each(decode_objects)]
-            )
+            objects = joined([from_file(each, str(path)) for path, each in self._files.read_each(decode_objects)])
             self._from_files = (
                 objects
                 if self._cluster is not None

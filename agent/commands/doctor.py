@@ -26,7 +26,7 @@ from agent.daemon.source_settings import probe_sources
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_ids
 from agent.formats.safe_text import visible
-from agent.formats.table import Tone, colorize
+from agent.formats.table import Tone, toned
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.node import doctor as doctor_checks
@@ -72,7 +72,7 @@ def all_passed(findings: Sequence[CheckResult]) -> bool:
 def render(findings: Sequence[CheckResult]) -> Iterator[str]:
     """Format the check results as lines of text."""
     for each in findings:
-        yield f"{colorize(f'{each.level:<8}', _TONES[each.level])} {each.check:<12} {visible(each.text)}"
+        yield f"{toned(f'{each.level:<8}', _TONES[each.level])} {each.check:<12} {visible(each.text)}"
         if each.hint and each.level is not Severity.OK:
             yield f"{'':<21} -> {visible(each.hint)}"
     failures = sum(each.level is Severity.FAILURE for each in findings)

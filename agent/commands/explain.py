@@ -24,7 +24,7 @@ from agent.formats.documents import MAX_BYTES
 from agent.formats.explanation import explain_each
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import NoPodError, PodTemplate, Templates, decode_templates, describe_skipped
-from agent.formats.table import Tone, colorize
+from agent.formats.table import Tone, toned
 from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
@@ -125,7 +125,7 @@ def _colour_verdict(text: str) -> str:
     """Return an explanation with its verdict, which ends the first line, in colour."""
     first, end, rest = text.partition("\n")
     subject, comma, verdict = first.rpartition(", ")
-    return subject + comma + colorize(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD) + end + rest
+    return subject + comma + toned(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD) + end + rest
 
 
 def _read_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
@@ -239,7 +239,7 @@ def _lint_lines(place: str, template: PodTemplate, findings: tuple[LintFinding, 
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")
-        yield f"  {colorize(severity, tone)}{colon}{text}"
+        yield f"  {toned(severity, tone)}{colon}{text}"
         yield f"    {finding.advice}"
 
 

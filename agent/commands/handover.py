@@ -38,9 +38,9 @@ from agent.formats.kubelet_files.handover import (
     CPU_FILE,
     MEMORY_FILE,
     Imported,
-    disabled_policy_checkpoints,
     read_files,
     record_pods,
+    switched_off,
 )
 from agent.formats.kubelet_files.show import guess_manager, view
 from agent.formats.node_pods import decode_node_pod
@@ -305,7 +305,7 @@ def _finish_take_over(
     kept = Path(config.state.directory) / BACKUP_DIRECTORY
     if apply_:
         replace_kubelet_checkpoints(Path(config.state.directory), directory, files)
-    for name in disabled_policy_checkpoints(files):
+    for name in switched_off(files):
         click.echo(
             f"{'replaced' if apply_ else 'to replace'}: {directory / name}, with a checkpoint for policy none; backup in {kept}"
         )
@@ -319,7 +319,7 @@ def replace_kubelet_checkpoints(own: Path, directory: Path, files: Mapping[str, 
 
     own: pinfold's state directory, which receives the backups.
     """
-    off = disabled_policy_checkpoints(files)
+    off = switched_off(files)
     for name in off:
         (own / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
         write_file(own / BACKUP_DIRECTORY / name, files[name])

@@ -26,9 +26,9 @@ from agent.daemon.rules import read_machine
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
+    ended_by_whole_cores,
     export,
     forms_for,
-    pods_failing_smt_alignment,
     with_isolated_cpus_shared,
 )
 from agent.formats.safe_text import visible
@@ -187,7 +187,7 @@ def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
 
 def _without_unsafe_options(config: Config, state: State) -> Config:
     """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
-    if not (ended := list(pods_failing_smt_alignment(with_isolated_cpus_shared(state), read_machine(config).topology))):
+    if not (ended := list(ended_by_whole_cores(with_isolated_cpus_shared(state), read_machine(config).topology))):
         return config
     click.echo(
         f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} readmits running pods, and would terminate "

@@ -21,7 +21,7 @@ from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
 from agent.node import host_services as drop_in_files
 from agent.node.cgroups.hierarchy import detect
-from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, all_drop_in_paths, drop_ins, host_unit_of
+from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, drop_ins, every_path, host_unit_of
 from agent.node.machine.topology import read_topology
 from agent.own_pod import hint_for_deployment, own_pod
 from agent.policy.discovery import policy_machine
@@ -80,7 +80,7 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
         _require_pods_outside_host_units(loaded)
         cpus, notes = host_cpus(loaded, shared=shared)
         wanted = drop_ins(cpus, detect(Path(loaded.enforcement.cgroupRoot)).version)
-    changes = drop_in_files.plan(directory, wanted, all_drop_in_paths(), MARK)
+    changes = drop_in_files.plan(directory, wanted, every_path(), MARK)
     done = mode != "plan"
     if done:
         drop_in_files.apply(changes)

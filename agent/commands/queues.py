@@ -23,7 +23,7 @@ from agent.commands.output import output_option, show, structured
 from agent.errors import BadInputError
 from agent.formats.fields import FieldError
 from agent.formats.pods import encode_pod
-from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_objects, merge_objects
+from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_objects, joined
 from agent.formats.queue_usage import USAGE_HINT, decode_usage
 from agent.formats.safe_text import visible
 from agent.model.pod import Pod
@@ -179,7 +179,7 @@ class QueueContext:
             parts.append(importlib.import_module("agent.accountant.cluster").read_cluster(self.kubeconfig))
         elif not self.files:
             raise click.UsageError("specify object files, --kubeconfig or --server")
-        objects = merge_objects(parts)
+        objects = joined(parts)
         if self.usage is None:
             return objects
         return replace(objects, usage={**objects.usage, **_read_usage(self.usage, objects)})

@@ -16,7 +16,7 @@ from agent.errors import BadInputError
 from agent.formats.interference import MEASURES, is_disturbed, percent, summary, with_readings
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.safe_text import visible
-from agent.formats.table import POD_MARKS, Cell, Tone, colorize, cpu_names, format_age, table_lines
+from agent.formats.table import POD_MARKS, Cell, Tone, cpu_names, format_age, table_lines, toned
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.isolation import Isolation
@@ -153,7 +153,7 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
 
     now: the current Unix time, used to compute ages; None omits them.
     """
-    ready = colorize("ready", Tone.GOOD) if status["ready"] else colorize("NOT READY", Tone.BAD)
+    ready = toned("ready", Tone.GOOD) if status["ready"] else toned("NOT READY", Tone.BAD)
     policy = status["policy"]
     yield (
         f"{ready}  CPU policy {policy['cpuManagerPolicy']}, memory policy {policy['memoryManagerPolicy']}, "
@@ -166,20 +166,20 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
     isolated = f", {cpu_names(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
     yield f"{names['online']} online, {names['reserved']} reserved, {names['shared']} shared{isolated}"
     if policy["cpuManagerPolicy"] == "none":
-        yield colorize("no container gets exclusive CPUs", Tone.WARNING) + ": cpuManagerPolicy is none"
+        yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": cpuManagerPolicy is none"
     elif cpus["online"] == cpus["reserved"]:
-        yield colorize("no container gets exclusive CPUs", Tone.WARNING) + ": all CPUs are reserved"
+        yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": all CPUs are reserved"
     if status.get("notEnforced"):
-        yield f"{colorize('not enforced', Tone.WARNING)}: {visible(status['notEnforced'])}"
+        yield f"{toned('not enforced', Tone.WARNING)}: {visible(status['notEnforced'])}"
     elif status["paused"]:  # older agents do not send notEnforced
-        yield colorize("paused", Tone.WARNING) + ": no new exclusive CPUs (pinfold pause --off)"
+        yield toned("paused", Tone.WARNING) + ": no new exclusive CPUs (pinfold pause --off)"
     if count := status.get("enforcement", {}).get("not applied"):
         containers = f"{count} running container{'s' * (count != 1)}"
-        yield f"{colorize('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
+        yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
     if isolation := status.get("hostIsolation"):
         yield _host_isolation_line(isolation)
     for problem in status["problems"]:
-        yield f"{colorize('problem', Tone.WARNING)}  {visible(problem)}"
+        yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
     yield ""
     yield from numa_table(status["numa"], wide=wide)
     listed = set(map(_name, status["pods"]))
@@ -209,7 +209,7 @@ def _agent_line(agent: Mapping[str, Any], now: float) -> str:
 def _host_isolation_line(isolation: Mapping[str, Any]) -> str:
     parts = []
     for name, part in isolation["parts"].items():
-        state = colorize(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
+        state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
         first, more = ", ".join(part["exempt"][:2]), len(part["exempt"]) - 2
         exempt = f" except {visible(first)}" + (f" and {more} more" if more > 0 else "") if first else ""
         parts.append(f"{name} {state}{exempt}")
@@ -271,16 +271,16 @@ def pod_lines(
     for pod in status["pods"]:
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
-                yield f"{_name(pod)} {colorize(word, Tone.WARNING)}: {visible(pod[mark])}"
+                yield f"{_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
         if pod.get("resizeHint"):
             yield f"  hint: {visible(pod['resizeHint'])}"
         for reason in _sharing_reasons(pod, every=wide or all_reasons):
             yield f"{_name(pod)} shares CPUs: {visible(reason)}"
         if is_disturbed(pod):
             name = visible(_name(pod))
-            yield f"{name} {colorize('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
+            yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        yield f"{visible(_name(pod))} {colorize('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
+        yield f"{visible(_name(pod))} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
         if pod["hint"]:
             yield f"  hint: {visible(pod['hint'])}"
     if status["refused"]:

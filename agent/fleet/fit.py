@@ -28,7 +28,7 @@ from agent.policy.admission.sharing import main_reason, why_shared
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.reconcile.devices import requests_pinning
+from agent.policy.reconcile.devices import asks_for_a_place
 from agent.queues.scheduler.node_fit import NodeFacts, NodeNeeds, why_not
 
 _EPOCH = Epoch(0, "0" * 16)  # a placeholder: State requires an epoch, but admission ignores it
@@ -98,7 +98,7 @@ def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> 
     managers = inputs.managers
     template = workload.pod(managers.gates)
     scoped_requests = requests_in_scope(managers, template)
-    if not requests_pinning(managers, template) or (
+    if not asks_for_a_place(managers, template) or (
         (scoped_requests.cpus or scoped_requests.pod_cpus) and why_nothing_is_pinned(managers)
     ):
         why = main_reason(template, why_shared(template, managers))

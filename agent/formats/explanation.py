@@ -19,11 +19,11 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
-from agent.policy.admission.advice import with_verified_hint
+from agent.policy.admission.advice import advised
 from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, format_amount
+from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
@@ -204,7 +204,7 @@ def _explain_new(
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     held_devices, amounts = devices.of(pod.uid), PodAmounts()
     verdict = admit_pod(managers, capacity, state, pod, hugepages, held_devices, amounts)
-    verdict = with_verified_hint(managers, capacity, state, pod, verdict, held_devices, amounts)
+    verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
     if node.is_paused:
         verdict = _reject_if_exclusive(verdict, pod)
     derivation = _derive_result(
@@ -488,7 +488,7 @@ def _encode_node(node: NUMAReport) -> dict[str, Any]:
 
 
 def _format_amount(resource: str, amount: int) -> str:
-    return format_amount("cpu", amount) if resource == "cpu" else format_bytes(amount)
+    return in_words("cpu", amount) if resource == "cpu" else format_bytes(amount)
 
 
 def _manifest_amount(resource: str, amount: int) -> str:

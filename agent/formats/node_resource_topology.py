@@ -54,7 +54,7 @@ class ManyNUMANodesError(SparseNUMAIdsError):
     """The machine has so many NUMA nodes that a scheduler would stall trying every combination."""
 
 
-def check_safe_for_schedulers(report: Occupancy) -> None:
+def check_schedulers(report: Occupancy) -> None:
     """Raise SparseNUMAIdsError if the object would crash or stall a scheduler's NodeResourceTopologyMatch plugin.
 
     With scoringStrategy LeastNUMANodes, the plugin tries all 2^n sets of NUMA nodes for a pod that does not fit
@@ -101,7 +101,7 @@ def encode_node_resource_topology(
     pods_fingerprint: include the pod fingerprint, which schedulers with a reservation cache require.
     running_pods_only: fingerprint only Running pods, for schedulers with informerMode: Shared.
     settled: an opaque annotation value; changing it makes schedulers retry pending pods.
-    renewed: toggling it makes a caching scheduler reread the object; see `has_less_available` and `lost_last_counted_pod`.
+    renewed: toggling it makes a caching scheduler reread the object; see `offers_less` and `is_emptied`.
     fingerprints: a cache shared between calls, so that only new pods are hashed.
     """
     metadata: dict[str, Any] = {"name": report.node}
@@ -128,7 +128,7 @@ def encode_node_resource_topology(
     }
 
 
-def has_less_available(before: Occupancy, after: Occupancy) -> bool:
+def offers_less(before: Occupancy, after: Occupancy) -> bool:
     """Return whether a NUMA node's available resources shrank while the set of pods stayed the same.
 
     This happens after a pause or a resize. A caching scheduler rereads an object only if pods did not fit on the node
@@ -148,7 +148,7 @@ def has_less_available(before: Occupancy, after: Occupancy) -> bool:
     return any(size < had.get(key, size) for key, size in amounts(after).items()) and pods(before) == pods(after)
 
 
-def lost_last_counted_pod(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
+def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
     """Return whether a pod was removed and no pod that the scheduler counts remains.
 
     The scheduler's cache does not compare the fingerprint of such a node (overreserve.go), so it considers the node

@@ -88,7 +88,7 @@ class MessageReader:
         self._streams = {each: bytearray() for each in MuxConnection}
 
     @property
-    def has_partial_message(self) -> bool:
+    def amid_message(self) -> bool:
         """Whether a message has been partially received."""
         return bool(self._header or self._frame_left or any(self._streams.values()))
 
@@ -166,7 +166,7 @@ def read_call(message: WireMessage) -> Call:
     return Call(message.stream, request.method, request.payload)
 
 
-def check_response(message: WireMessage) -> None:
+def check_answer(message: WireMessage) -> None:
     """Raise NRIError, with the runtime's message, if the response reports an error."""
     status = _parse_protobuf(ttrpc.Response(), message.data).status
     if status.code != _OK:
@@ -421,7 +421,7 @@ def created(settings: Settings) -> nri.CreateContainerResponse:
     return response
 
 
-def encode_update_response(container_id: str, settings: Settings) -> nri.UpdateContainerResponse:
+def updated(container_id: str, settings: Settings) -> nri.UpdateContainerResponse:
     """Return the response that preserves these CPUs and memory nodes during an update of the container's resources."""
     response = nri.UpdateContainerResponse()
     if settings:

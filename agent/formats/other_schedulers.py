@@ -32,7 +32,7 @@ _KINDS = {  # kinds that define quotas or gangs
 }
 
 
-def other_scheduler_name(document: Mapping[str, object]) -> str:
+def scheduler_of(document: Mapping[str, object]) -> str:
     """Return the name of the other scheduler that a queue, pod group or job belongs to, or "" if there is none."""
     group = str(document.get("apiVersion", "")).partition("/")[0]
     kind = document.get("kind")

@@ -215,7 +215,7 @@ def _dns_subdomain(field: Field) -> str:
     return _validated_name(field, _SUBDOMAIN, 253)
 
 
-def has_valid_names(uid: str, name: str, namespace: str) -> bool:
+def has_plain_names(uid: str, name: str, namespace: str) -> bool:
     """Return whether `decode_pod` accepts this UID, name and namespace."""
     return (
         len(name) <= 253

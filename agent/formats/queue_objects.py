@@ -19,7 +19,7 @@ from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError, T
 from agent.formats.go_durations import duration
 from agent.formats.kai_settings import KAI_API, SINGLETON, Shard, decode_config, decode_shard
-from agent.formats.other_schedulers import other_scheduler_name
+from agent.formats.other_schedulers import scheduler_of
 from agent.formats.queue_pods import QueuePods
 from agent.formats.queue_usage import USAGE_API, USAGE_KIND, decode_usage
 from agent.formats.resource_lists import decode_resources
@@ -173,7 +173,7 @@ class _ObjectCollector:
         elif (value := _decode(item, self._reader)) is not None:
             self._found.append(value)
             self._unknown_keys.extend(_ignored_keys(item, value))
-        elif scheduler := other_scheduler_name(item):
+        elif scheduler := scheduler_of(item):
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
             self._notes.append(f"{item['kind']} {visible(_display_name(item))} is not applied to manifests")
@@ -225,7 +225,7 @@ def _ignored_keys(item: Mapping[str, object], value: object) -> Iterable[Unknown
     return ()
 
 
-def merge_objects(parts: Sequence[QueueObjects]) -> QueueObjects:
+def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
     """Merge several sets of decoded objects into one."""
     return QueueObjects(
         tuple(each for part in parts for each in part.queues),

@@ -13,7 +13,7 @@ from typing import Any
 from agent.formats.fields import Field, FieldError
 from agent.formats.manifests import apply_defaults
 from agent.formats.pod_constraints import unchecked_constraints
-from agent.formats.pods import MAX_ANNOTATION, PodError, decode_pod, has_valid_names
+from agent.formats.pods import MAX_ANNOTATION, PodError, decode_pod, has_plain_names
 from agent.model.pod import NodeRequirement, Pod, PodCondition, Toleration
 
 _PER_POD_METADATA = ("uid", "name", "namespace", "creationTimestamp", "deletionTimestamp")
@@ -42,7 +42,7 @@ class QueuePods:
             found = None  # fall back to the full decoder, which reports the error
         if found is not None:
             return found
-        pod = _with_placement_rules(with_server_defaults(decode_pod(document)), document)
+        pod = _with_placement_rules(as_stored(decode_pod(document)), document)
         return replace(pod, unchecked_constraints=unchecked_constraints(document))
 
     def _read_cached(self, document: Mapping[str, object]) -> Pod | None:
@@ -60,12 +60,12 @@ class QueuePods:
         if type(generation) is not int or not 0 <= generation < 2**63:
             return None
         uid, name, namespace, made, ends, node = texts
-        if not has_valid_names(uid, name, namespace):
+        if not has_plain_names(uid, name, namespace):
             return None
         common: Any = _template_fields(spec, status, placed=node != "")
         key = marshal.dumps(common, 2)  # marshal version 2 encodes equal values identically
         if (template := self._templates.get(key)) is None:
-            template = self._templates[key] = _with_placement_rules(with_server_defaults(decode_pod(common)), common)
+            template = self._templates[key] = _with_placement_rules(as_stored(decode_pod(common)), common)
         labels, annotations = metadata.get("labels") or {}, metadata.get("annotations") or {}
         kept = {
             key: text for key, text in annotations.items() if key in _ANNOTATIONS or key.startswith("kai.scheduler/")
@@ -160,7 +160,7 @@ def _select_keys(items: object, keys: Iterable[str]) -> list[dict[str, object]]:
     return [{key: each[key] for key in keys if key in each} for each in items]
 
 
-def with_server_defaults(pod: Pod) -> Pod:
+def as_stored(pod: Pod) -> Pod:
     """Return the pod with the defaults that an API server applies. An exported pod already has them."""
     stored = pod
     if not pod.status.phase:

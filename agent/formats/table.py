@@ -45,7 +45,7 @@ class Cell:
     tone: Tone = Tone.PLAIN
 
 
-def colorize(text: str, tone: Tone) -> str:
+def toned(text: str, tone: Tone) -> str:
     """Wrap the text in the ANSI escape codes of its tone."""
     return f"\x1b[{tone}m{text}\x1b[0m" if tone else text
 
@@ -57,7 +57,7 @@ def table_lines(heads: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> I
     widths = [max(len(row[column].text) for row in cells) for column in range(len(heads))]
     for row in cells:
         padded = (
-            colorize(cell.text, cell.tone) + " " * (width - len(cell.text))
+            toned(cell.text, cell.tone) + " " * (width - len(cell.text))
             for cell, width in zip(row, widths, strict=True)
         )
         yield "  ".join(padded).rstrip()

@@ -22,10 +22,10 @@ from agent.formats.node_resource_topology import (
     PLURAL,
     Fingerprints,
     SparseNUMAIdsError,
-    check_safe_for_schedulers,
+    check_schedulers,
     encode_node_resource_topology,
-    has_less_available,
-    lost_last_counted_pod,
+    is_emptied,
+    offers_less,
 )
 from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import NewestReport
@@ -113,7 +113,7 @@ class TopologyObject:
         """Update the object to match a report. Raises AccessError."""
         try:
             if not self._options.sparse_numa_ids:
-                check_safe_for_schedulers(report)
+                check_schedulers(report)
         except SparseNUMAIdsError as reason:
             self._omit(report.node, reason)
             return
@@ -141,8 +141,7 @@ class TopologyObject:
     def _needs_cache_invalidation(self, report: Occupancy) -> bool:
         previous, running_only = self._last_report, self._options.running_pods_only
         return previous is not None and (
-            has_less_available(previous, report)
-            or lost_last_counted_pod(previous, report, running_pods_only=running_only)
+            offers_less(previous, report) or is_emptied(previous, report, running_pods_only=running_only)
         )
 
     def _encode(self, report: Occupancy, *, renewed: bool) -> Mapping[str, Any]:

@@ -156,7 +156,7 @@ class Topology:
         return tuple(sorted({len(core) for core in self.cores}))
 
 
-def is_container_memory_limit(total_bytes: int, on_nodes: int) -> bool:
+def is_container_share(total_bytes: int, on_nodes: int) -> bool:
     """Return whether MemTotal is a system container's limit rather than the machine's memory.
 
     Old kernels report up to 10% less than the NUMA nodes' total, so only a larger difference counts.

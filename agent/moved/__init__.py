@@ -265,6 +265,7 @@ NAMES: Mapping[str, str] = {
     "agent.formats.topology_tree.cache_name": "agent.formats.topology_text._cache_name",
     "agent.model.state.Mark": "agent.model.state.PodProblem",
     "agent.policy.cgroup_intents.Rules": "agent.policy.cgroups.intents.CgroupOptions",
+    "agent.policy.admission.explain.why_not_pinned": "agent.moved.earlier.why_not_pinned",
     "agent.policy.cpu_distributed.pick_distributed": "agent.moved.earlier.pick_distributed",
     "agent.policy.cpu_packed.best_fit": "agent.policy.cpumanager.assignment._best_fit",
     "agent.policy.cpu_packed.numa_order": "agent.policy.cpumanager.assignment._numa_order",
@@ -390,7 +391,6 @@ INSIDE: Mapping[str, Mapping[str, str]] = {
     "agent.queues.accounting.ledger.Reserved": {"plus": "agent.moved.earlier.reserved_plus"},
     "agent.queues.accounting.queue_status.StatusWatch": {"look": "update"},
     "agent.queues.rules.tree.ancestry": {"shares": "queues"},
-    "agent.queues.scheduler.solver.Solver": {"patience": "max_scenarios"},
 }
 
 # classes whose arguments are now keyword-only, but used to be positional

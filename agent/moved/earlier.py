@@ -10,10 +10,12 @@ from agent.formats.fields import Field, T
 from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities
-from agent.model.state import PodProblem, PodRecord, ResizeState
+from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, ResizeState
+from agent.policy.admission.sharing import SharingCause, why_shared
 from agent.policy.cpumanager.assignment import PickOptions, _pick_distributed, _pick_packed
+from agent.policy.managers import Managers
 from agent.policy.pods.requests import SizingOptions
-from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, clear_resize_mark
+from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
 from agent.policy.reconcile.observation import DesiredPod
 from agent.queues.accounting.ledger import Reservation, Reserved
 from agent.queues.rules.charge import ChargeOptions, PodCharge, quantities_of
@@ -127,7 +129,7 @@ class ManifestPod(DesiredPod):
 
 def after_resize(record: PodRecord) -> PodRecord:
     if record.resize.state not in (ResizeState.DEFERRED, ResizeState.INFEASIBLE):
-        return clear_resize_mark(record)
+        return pins_follow(record)
     text = f"the kubelet resized it, its pins stay: {record.resize.message}"
     return replace(record, degraded=PodProblem(RESIZE_SHORT, text))
 
@@ -207,3 +209,11 @@ def propose(
     order = victim_order(works, shares, total, options)
     found = search_reclaim(Work(job), order, shares, Room.whole(free, options.profile.tolerance), options)
     return replace(found, candidates=candidates(works, shares, found.reclaimer, options))
+
+
+def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str:
+    """Return why a running pod lacks the exclusive CPUs that it would get if it were recreated; "" if it does not."""
+    if record.unplaced is not None or record.degraded is not None or record.phase is PodPhase.TERMINAL:
+        return ""
+    reasons = why_shared(record.pod, managers, (record, grants)).values()
+    return next((str(each) for each in reasons if each.cause is SharingCause.ADMITTED_EARLIER), "")

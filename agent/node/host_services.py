@@ -46,7 +46,7 @@ def drop_ins(cpus: CPUSet, version: int) -> Mapping[PurePosixPath, str]:
     return manager | {_unit_drop_in_path(unit): _text("Service", "CPUAffinity", _EVERY_CPU) for unit in _RUNTIMES}
 
 
-def all_drop_in_paths() -> tuple[PurePosixPath, ...]:
+def every_path() -> tuple[PurePosixPath, ...]:
     """Return every path that `drop_ins` can return, relative to /etc/systemd."""
     one = CPUSet.of([0])
     return tuple(sorted({*drop_ins(one, 1), *drop_ins(one, 2)}))
@@ -99,9 +99,9 @@ class FileChange:
 
 
 def plan(
-    directory: Path, wanted: Mapping[PurePosixPath, str], all_drop_in_paths: Iterable[PurePosixPath], mark: str
+    directory: Path, wanted: Mapping[PurePosixPath, str], every_path: Iterable[PurePosixPath], mark: str
 ) -> tuple[FileChange, ...]:
-    """Return the changes that install the `wanted` files and remove the other files of `all_drop_in_paths`.
+    """Return the changes that install the `wanted` files and remove the other files of `every_path`.
 
     directory: /etc/systemd.
     mark: the first line of files that pinfold may replace or remove.
@@ -109,7 +109,7 @@ def plan(
     Raises DropInError.
     """
     changes: list[FileChange] = []
-    for name in sorted({*all_drop_in_paths, *wanted}):
+    for name in sorted({*every_path, *wanted}):
         path = directory / name
         here, content = _read(path, mark), wanted.get(name)
         if content is None:

@@ -125,7 +125,7 @@ class NRIClient:
             for message in reader.feed(data):
                 if reply := session.reply(message):
                     connection.sendall(reply)
-            connection.settimeout(_TIMEOUT_SECONDS if reader.has_partial_message or not session.listed else None)
+            connection.settimeout(_TIMEOUT_SECONDS if reader.amid_message or not session.listed else None)
         raise NRIError(
             f"{self._path}: the runtime has closed the connection",
             hint="check that the runtime is running, and see its log",
@@ -146,7 +146,7 @@ class _Session:
     def reply(self, message: nri.WireMessage) -> bytes:
         """Return the response to a message; b"" if it needs none. Raises NRIError."""
         if message.connection is MuxConnection.PLUGIN_CALLS and message.kind is MessageKind.ANSWER:
-            nri.check_response(message)  # the response to the registration, the plugin's only request
+            nri.check_answer(message)  # the response to the registration, the plugin's only request
             return b""
         if message.connection is not MuxConnection.RUNTIME_CALLS or message.kind is not MessageKind.REQUEST:
             raise NRIError(f"unexpected {message.kind.name.lower()} on connection {message.connection}")
@@ -185,9 +185,7 @@ class _Session:
             return None
         if event.event is Event.CREATE_CONTAINER:
             return nri.created(settings)
-        return (
-            nri.encode_update_response(event.container.id, settings) if event.event is Event.UPDATE_CONTAINER else None
-        )
+        return nri.updated(event.container.id, settings) if event.event is Event.UPDATE_CONTAINER else None
 
 
 def check_socket(path: Path) -> NRIError | None:

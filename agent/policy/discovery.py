@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 
 from agent.model.cpuset import CPUSet
 from agent.model.machine import CPUTopology, Machine, RawCPU, discover
-from agent.model.topology import HugePages, NUMANode, Topology, is_container_memory_limit
+from agent.model.topology import HugePages, NUMANode, Topology, is_container_share
 
 UNCORE_LEVEL = 3  # cAdvisor and the kubelet call a shared cache "uncore" from this level on
 LOCAL_DISTANCE, REMOTE_DISTANCE = 10, 20  # the kernel's own defaults (include/linux/topology.h)
@@ -125,7 +125,7 @@ def free_hugepages(nodes: Mapping[int, Iterable[HugePages]]) -> dict[int, dict[s
 def _numa_memory(topology: Topology) -> Mapping[int, Mapping[str, int]]:
     found = {node.id: _node_memory(node) for node in topology.numa}
     total, on_nodes = topology.memory_bytes, sum(amounts["memory"] for amounts in found.values())
-    if total is None or not is_container_memory_limit(total, on_nodes):
+    if total is None or not is_container_share(total, on_nodes):
         return found
     return {node: {**amounts, "memory": amounts["memory"] * total // on_nodes} for node, amounts in found.items()}
 

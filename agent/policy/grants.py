@@ -59,7 +59,7 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
     )
 
 
-def release_init_containers(managers: Managers, grants: Grants, pod: Pod, name: str) -> Grants:
+def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: str) -> Grants:
     """Release what only the init containers needed, once container `name` is running.
 
     Schedulers count the larger of the init containers' and the other containers' requests for the pod's whole lifetime
@@ -156,7 +156,7 @@ def container_started(grants: Grants, pod: Pod, name: str) -> Grants:
 def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
     """Return the grants with memory that scaled-down pods may still use marked as reserved (KEP-1287).
 
-    The location of multi-node memory is unknown, so it is reserved on each of its nodes. `undo_hold_back` undoes this.
+    The location of multi-node memory is unknown, so it is reserved on each of its nodes. `free_again` undoes this.
     """
     stuck: dict[int, int] = {}
     for record in pods:
@@ -183,7 +183,7 @@ def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
     return replace(grants, memory=replace(grants.memory, machine=machine))
 
 
-def undo_hold_back(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
+def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
     """Undo `hold_back` after a decision about this pod, so that the memory tables match the allocations again.
 
     before: the original grants.

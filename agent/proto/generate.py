@@ -16,8 +16,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-DIRECTORY = Path(__file__).resolve().parent
-ROOT = DIRECTORY.parent.parent
+FOLDER = Path(__file__).resolve().parent
+ROOT = FOLDER.parent.parent
 PATTERNS = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi")
 
 
@@ -26,7 +26,7 @@ def compile_protos(output: Path) -> None:
 
     Raises CalledProcessError if protoc fails.
     """
-    sources = sorted(DIRECTORY.glob("*.proto"))
+    sources = sorted(FOLDER.glob("*.proto"))
     services = [path for path in sources if "\nservice " in path.read_text(encoding="utf-8")]
     _protoc(sources, f"--python_out={output}", f"--mypy_out=quiet:{output}")
     _protoc(services, f"--grpc_python_out={output}", f"--mypy_grpc_out=quiet:{output}")
@@ -40,9 +40,9 @@ def _protoc(sources: Sequence[Path], *outputs: str) -> None:
     subprocess.run(command, check=True, cwd=ROOT, env={**os.environ, "PATH": path})
 
 
-def generated(directory: Path) -> dict[str, bytes]:
+def generated(folder: Path) -> dict[str, bytes]:
     """Return the contents of the generated files in a directory, by file name."""
-    return {path.name: path.read_bytes() for pattern in PATTERNS for path in directory.glob(pattern)}
+    return {path.name: path.read_bytes() for pattern in PATTERNS for path in folder.glob(pattern)}
 
 
 def main() -> int:
@@ -51,17 +51,17 @@ def main() -> int:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         compile_protos(Path(scratch))
-        wanted = generated(Path(scratch) / DIRECTORY.relative_to(ROOT))
-    present = generated(DIRECTORY)
+        wanted = generated(Path(scratch) / FOLDER.relative_to(ROOT))
+    present = generated(FOLDER)
     if arguments.check:
         differing = sorted(name for name in wanted.keys() | present.keys() if wanted.get(name) != present.get(name))
         for name in differing:
-            print(f"{DIRECTORY.relative_to(ROOT) / name}: is out of date; run python -m agent.proto.generate")
+            print(f"{FOLDER.relative_to(ROOT) / name}: is out of date; run python -m agent.proto.generate")
         return 1 if differing else 0
     for name in present.keys() - wanted.keys():
-        (DIRECTORY / name).unlink()
+        (FOLDER / name).unlink()
     for name, content in wanted.items():
-        (DIRECTORY / name).write_bytes(content)
+        (FOLDER / name).write_bytes(content)
     return 0
 
 

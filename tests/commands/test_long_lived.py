@@ -3,9 +3,9 @@ import sys
 
 PROGRAM = """
 import gc
-from agent.commands.long_lived import LongLived
+from agent.commands.long_lived import GarbageCollectionPolicy
 
-collector, most = LongLived(), 0
+collector, most = GarbageCollectionPolicy(), 0
 for _ in range(40):
     cycles = [[] for _ in range(50_000)]
     for each in cycles:

@@ -274,7 +274,7 @@ def test_nothing_is_allocated_while_the_machine_does_not_fit_the_configuration(n
 def test_kernel_event_makes_the_loop_read_the_machine(node, monkeypatch):
     events = Injected()
     monkeypatch.setattr(run, "KernelEvents", lambda: events)
-    monkeypatch.setattr(run, "act_on", lambda actions: None)  # leave pytest's signal handlers alone
+    monkeypatch.setattr(run, "handle_signals", lambda actions: None)  # leave pytest's signal handlers alone
     with ExitStack() as stack:
         run._connect_inbox(node.inbox, PodSources((), node.health), stack)
         node.hotplug(2, event=False)

@@ -49,7 +49,7 @@ def test_reassembles_recorded_frames_from_any_chunking() -> None:
         reader = MessageReader()
         pieces = [whole[start : start + size] for start in range(0, len(whole), size)]
         assert [message for piece in pieces for message in reader.feed(piece)] == expected
-        assert not reader.has_partial_message
+        assert not reader.amid_message
 
 
 def test_registration_and_responses_match_recorded_plugin_bytes() -> None:
@@ -163,7 +163,7 @@ def test_adjustments_match_recorded_bytes() -> None:
     )
     taken.DiscardUnknownFields()  # an environment variable that the recorded plugin added
     assert nri.created(Settings(cpus=CPUSet.of([1]))) == taken
-    kept = nri.encode_update_response("abc", Settings(cpus=CPUSet.of([2, 3]), mems=1, quota_us=-1))
+    kept = nri.updated("abc", Settings(cpus=CPUSet.of([2, 3]), mems=1, quota_us=-1))
     (update,) = kept.update
     cpu = update.linux.resources.cpu
     assert (update.container_id, cpu.cpus, cpu.mems, cpu.quota.value, cpu.period.value) == (
@@ -174,7 +174,7 @@ def test_adjustments_match_recorded_bytes() -> None:
         100_000,
     )
     assert nri.created(Settings()).SerializeToString() == b""
-    assert nri.encode_update_response("abc", Settings()).SerializeToString() == b""
+    assert nri.updated("abc", Settings()).SerializeToString() == b""
 
 
 def test_subscription_encodes_events_and_rejects_empty_set() -> None:
@@ -187,7 +187,7 @@ def test_rejection_error_includes_runtime_message() -> None:
     refused = ttrpc_pb2.Response(status=ttrpc_pb2.Status(code=2, message="invalid plugin index"))
     message = WireMessage(MuxConnection.PLUGIN_CALLS, 1, MessageKind.ANSWER, refused.SerializeToString())
     with pytest.raises(NRIError, match="invalid plugin index"):
-        nri.check_response(message)
+        nri.check_answer(message)
 
 
 def test_unknown_method_returns_unimplemented() -> None:

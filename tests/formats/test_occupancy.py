@@ -14,7 +14,7 @@ from agent.formats.node_resource_topology import (
     ManyNUMANodesError,
     SparseNUMAIdsError,
     check_numa_ids,
-    check_safe_for_schedulers,
+    check_schedulers,
     encode_node_resource_topology,
     fingerprint,
     xxh64,
@@ -199,7 +199,7 @@ def test_rejects_numa_node_count_that_stalls_schedulers(count: int, policy: str,
     zones = tuple(replace(report.zones[0], node=number) for number in range(count))
     report = replace(report, zones=zones, policies=replace(report.policies, topology=policy))
     with pytest.raises(ManyNUMANodesError) if harmful else nullcontext():
-        check_safe_for_schedulers(report)
+        check_schedulers(report)
 
 
 def test_attributes_and_optional_fingerprint_are_encoded() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from agent.formats.pods import PodError, decode_pod
-from agent.formats.queue_pods import QueuePods, with_server_defaults
+from agent.formats.queue_pods import QueuePods, as_stored
 from agent.model.queue import QUEUE_LABEL
 from agent.queues.rules.workloads import slim
 
@@ -49,9 +49,7 @@ PODS = [
 def test_cached_decoding_matches_individual_decoding() -> None:
     pods = QueuePods()
     for document in PODS * 2:
-        assert slim(pods.read(document), {}) == slim(with_server_defaults(decode_pod(document)), {}), document[
-            "metadata"
-        ]["name"]
+        assert slim(pods.read(document), {}) == slim(as_stored(decode_pod(document)), {}), document["metadata"]["name"]
 
 
 @pytest.mark.parametrize(

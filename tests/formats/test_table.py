@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.formats.table import Cell, Tone, colorize, format_age, table_lines
+from agent.formats.table import Cell, Tone, format_age, table_lines, toned
 
 
 def test_columns_fit_longest_cell_without_trailing_spaces() -> None:
@@ -20,7 +20,7 @@ def test_colour_codes_do_not_affect_column_width() -> None:
     _, first, second = table_lines(("A", "B"), [(Cell("bad", Tone.BAD), "x"), ("fine", "y")])
     assert first == "\x1b[31mbad\x1b[0m   x"
     assert second == "fine  y"
-    assert colorize("plain", Tone.PLAIN) == "plain"
+    assert toned("plain", Tone.PLAIN) == "plain"
 
 
 def test_control_characters_in_cells_are_escaped() -> None:

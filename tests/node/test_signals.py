@@ -6,9 +6,9 @@ import sys
 
 PROGRAM = """
 import signal, threading, time
-from agent.node.signals import act_on
+from agent.node.signals import handle_signals
 came = threading.Event()
-act_on({signal.SIGTERM: came.set})
+handle_signals({signal.SIGTERM: came.set})
 taker = threading.Thread(target=lambda: time.sleep(60), daemon=True)
 taker.start()  # takes the signal: the main thread's wait is not interrupted
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})

@@ -183,7 +183,7 @@ def _lost_information(state: State, forms: Forms) -> Iterator[str]:
         yield "the UIDs generated for manifests: the kubelet generates its own and treats those pods as new"
 
 
-def pods_failing_smt_alignment(state: State, topology: CPUTopology) -> Iterator[str]:
+def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
     """Yield the running pods that a kubelet with `full-pcpus-only` terminates at startup with SMTAlignmentError.
 
     The kubelet (observed with 1.34) admits each pod as if it were new: the request must be a whole number of cores, and
@@ -330,7 +330,7 @@ def _pair_notes(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator
                 yield f"pod {uid}, container {name}: is allocated CPUs but no memory (normal for a completed init container)"
 
 
-def disabled_policy_checkpoints(files: Mapping[str, bytes]) -> dict[str, bytes]:
+def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:
     """Return the checkpoints that the same kubelet version writes with the CPU and memory manager policies set to none.
 
     The kubelet accepts them only with those policies. A kubelet that has not been reconfigured yet therefore fails to

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask, union
-from agent.model.topology import HugePages, NodeKind, NUMANode, is_container_memory_limit
+from agent.model.topology import HugePages, NodeKind, NUMANode, is_container_share
 from agent.node.machine.sysfs import Sysfs
 
 NODE_DIR = "sys/devices/system/node"
@@ -48,7 +48,7 @@ def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
     """
     total = _memory_bytes(sysfs, "proc/meminfo")
     on_nodes = sum(node.memory_bytes or 0 for node in nodes)
-    if total is not None and is_container_memory_limit(total, on_nodes):
+    if total is not None and is_container_share(total, on_nodes):
         sysfs.notes.add(
             f"/proc/meminfo has {total >> 20} MiB, but the NUMA nodes have {on_nodes >> 20} MiB, as in a system container; "
             "using the smaller amount"

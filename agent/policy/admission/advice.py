@@ -9,8 +9,8 @@ from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Resize, ResizeState, State
-from agent.policy.admission.node_fit import HELD_BY, NodeCapacity, PodAmounts, format_amount
-from agent.policy.admission.pod import admit_pod, name_terminating_pods
+from agent.policy.admission.node_fit import HELD_BY, NodeCapacity, PodAmounts, in_words
+from agent.policy.admission.pod import admit_pod, name_ending_pods
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
@@ -27,7 +27,7 @@ _LESS_STRICT = {  # topology policy -> less strict policies
 }
 
 
-def with_verified_hint(
+def advised(
     managers: Managers,
     node: NodeCapacity | None,
     state: State,
@@ -44,14 +44,14 @@ def with_verified_hint(
     """
     if refused.admitted or not _CAPACITY_HINT.search(refused.hint):
         return refused
-    named = name_terminating_pods(managers, node, state, pod, refused)
+    named = name_ending_pods(managers, node, state, pod, refused)
     if named is not refused:
         return named
     amounts = amounts or PodAmounts()
     ways = []
     if refused.reason != "OutOfpods":
         fewer = _largest_admitted_cpu_count(managers, node, state, pod, refused, devices, amounts)
-        ways.append(f"request at most {format_amount('cpu', fewer)}" if fewer else "request less")
+        ways.append(f"request at most {in_words('cpu', fewer)}" if fewer else "request less")
     if (
         HELD_BY in refused.message
         and admit_pod(managers, node, _without_deferred_resizes(state), pod, devices=devices, amounts=amounts).admitted

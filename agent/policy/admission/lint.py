@@ -12,7 +12,7 @@ from enum import StrEnum
 from agent.model.pod import CPU, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
 from agent.model.quantity import ZERO
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import format_amount
+from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
@@ -124,7 +124,7 @@ def _fractional_cpus(pod: Pod) -> Iterator[LintFinding]:
                 f"{path}.resources.requests[{CPU}]",
                 f"{request} is not a whole number, so {_describe_container(container)} gets no exclusive CPUs and runs "
                 "in the shared pool, although the pod is Guaranteed",
-                f"request {format_amount(CPU, request.value())} for an exclusive allocation",
+                f"request {in_words(CPU, request.value())} for an exclusive allocation",
             )
 
 
@@ -295,7 +295,7 @@ def _partly_eligible_containers(pod: Pod) -> Iterator[LintFinding]:
                     LintSeverity.NOTE,
                     f"{path}.resources.requests[{CPU}]",
                     f"{request} is not a whole number: {container.name} gets pinned memory, but no exclusive CPUs",
-                    f"request {format_amount(CPU, request.value())} for an exclusive allocation",
+                    f"request {in_words(CPU, request.value())} for an exclusive allocation",
                 )
         elif _wants_exclusive(container):
             yield LintFinding(
@@ -324,7 +324,7 @@ def _pod_level_allocation(pod: Pod, asked: ExclusiveRequests, when: str) -> Iter
             LintSeverity.WARNING,
             f"spec.resources.requests[{CPU}]",
             f"{when}{request} is not a whole number, so neither the pod nor its containers get exclusive CPUs",
-            f"request {format_amount(CPU, request.value())}",
+            f"request {in_words(CPU, request.value())}",
         )
     else:
         yield from _empty_shared_pool(pod, CPU, asked.cpus, asked.pod_cpus, when)
@@ -359,5 +359,5 @@ def _idle_cpus(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFi
             f"spec.resources.requests[{CPU}]",
             f"{when}{left} of the pod's {asked.pod_cpus} CPUs would be idle: no app container or sidecar uses "
             "them, and other pods cannot",
-            f"request {format_amount(CPU, asked.pod_cpus - left)} for the pod, or increase a container's request",
+            f"request {in_words(CPU, asked.pod_cpus - left)} for the pod, or increase a container's request",
         )

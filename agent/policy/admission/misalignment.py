@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from agent.model.cpuset import CPUSet, format_list
 from agent.model.pod import Container, ContainerKind
-from agent.policy.admission.node_fit import format_amount
+from agent.policy.admission.node_fit import in_words
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import MachineState
 from agent.policy.topologymanager.hints import CapacityHints
@@ -103,7 +103,7 @@ def _hint(managers: Managers, decided: Sequence[Considered], names: Sequence[str
             "large for that node, or set topologyManagerScope: pod"
         )
     lacking = [
-        f"{format_amount(item.resource, free)} {'is' if free == 1 else 'are'} free"
+        f"{in_words(item.resource, free)} {'is' if free == 1 else 'are'} free"
         for item in decided
         if item.resource in now.asked
         and (free := sum(free for _, free, _ in _amounts_by_node(managers, now, item.resource)))
@@ -129,4 +129,4 @@ def _describe_largest_fit(item: Considered) -> str:
     free = max(hints.needs[0].amounts.values(), default=0)
     if free >= hints.needs[0].at_least or any(map(hints.prefers, hints.others)):
         return ""
-    return f"at most {format_amount(item.resource, free)} would fit on one NUMA node now"
+    return f"at most {in_words(item.resource, free)} would fit on one NUMA node now"

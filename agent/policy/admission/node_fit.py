@@ -138,10 +138,10 @@ def amount(resource: str, quantity: Quantity) -> int:
 
 
 def _format_amount(resource: str, whole: int) -> str:
-    return format_amount(resource, whole / 1000 if resource == "cpu" else whole)
+    return in_words(resource, whole / 1000 if resource == "cpu" else whole)
 
 
-def format_amount(resource: str, size: float) -> str:
+def in_words(resource: str, size: float) -> str:
     """Format an amount for display: "1 CPU", "3 GiB of memory", "2 nvidia.com/gpu".
 
     size: CPUs, bytes, or a count.

@@ -22,7 +22,7 @@ from agent.policy.admission.pod_level import admit_pod_level
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.isolated import POD, cpu_kind_choices, describe_kinds, uniform_choices
-from agent.policy.grants import hold_back, holds, remove, undo_hold_back
+from agent.policy.grants import free_again, hold_back, holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
@@ -68,7 +68,7 @@ def admit_pod(
     free = hold_back(state.grants, state.pods.values())
     verdict = admit(managers, free, pod, device_hints(managers.machine.numa_mask, devices))
     if free is not state.grants:
-        verdict = replace(verdict, grants=undo_hold_back(state.grants, free, verdict.grants, pod.uid))
+        verdict = replace(verdict, grants=free_again(state.grants, free, verdict.grants, pod.uid))
     if not verdict.admitted:
         return verdict
     try:
@@ -86,7 +86,7 @@ def admit_pod(
     return verdict
 
 
-def name_terminating_pods(
+def name_ending_pods(
     managers: Managers, node: NodeCapacity | None, state: State, pod: Pod, refused: AdmissionResult
 ) -> AdmissionResult:
     """Return the rejection with a hint that names the terminating pods, if this pod will fit once they are gone."""

@@ -73,7 +73,7 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
     return record if phase is record.phase else replace(record, phase=phase)
 
 
-def sync_sizes_from_status(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
+def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
     """Return the record with the sizes and resize state of the pod's status, for which the kubelet is authoritative."""
     wanted = _with_known_sizes(wanted, record.pod)
     before, reported = record.resize, wanted.resize
@@ -121,7 +121,7 @@ def _keep_if_same_sizes(before: Pod | None, now: Pod | None) -> Pod | None:
     return before if before is not None and now is not None and same_sizes(before, now) else now
 
 
-def mark_resize_not_applied(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
+def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
     """Mark a pod as degraded because its allocation could not follow the kubelet's resize."""
     reason = PINS_KEPT if refusal.reason in _PERMANENT_REASONS else RESIZE_SHORT
     text = f"the kubelet resized the pod, but its allocation is unchanged: {refusal}"
@@ -130,7 +130,7 @@ def mark_resize_not_applied(record: PodRecord, refusal: PinnedResizeRefusal, lac
     return replace(record, degraded=PodProblem(reason, text))
 
 
-def mark_resize_paused(record: PodRecord) -> PodRecord:
+def pins_wait(record: PodRecord) -> PodRecord:
     """Mark a pod as degraded because the kubelet resized it while the agent is paused."""
     return replace(
         record,
@@ -145,7 +145,7 @@ def resized() -> PodProblem:
     return PodProblem("Resized", "the kubelet resized the pod, and it has no exclusive CPUs or pinned memory yet")
 
 
-def clear_resize_mark(record: PodRecord) -> PodRecord:
+def pins_follow(record: PodRecord) -> PodRecord:
     """Clear the degraded mark of a pod whose allocation had not followed a resize."""
     ours = record.degraded is not None and record.degraded.reason in (RESIZE_SHORT, PINS_KEPT)
     return replace(record, degraded=None) if ours else record

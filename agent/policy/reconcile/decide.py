@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from agent.model.state import PodPhase, State
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
-from agent.policy.grants import container_started, release_init_containers
+from agent.policy.grants import container_started, init_containers_ended
 from agent.policy.managers import Managers
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -65,7 +65,7 @@ def start_container(state: State, uid: str, container: str, managers: Managers |
     if managers is None:
         grants = container_started(state.grants, record.pod, container)
     else:
-        grants = release_init_containers(managers, state.grants, record.pod, container)
+        grants = init_containers_ended(managers, state.grants, record.pod, container)
     phase = PodPhase.RUNNING if record.phase is PodPhase.ADMITTED else record.phase
     if grants == state.grants and phase is record.phase:
         return state

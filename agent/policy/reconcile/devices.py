@@ -25,7 +25,7 @@ def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_sec
     """Return the device resources that a pod should wait for before it is placed; () once the wait has timed out."""
     waited = now_seconds - record.admitted_seconds
     late = not 0 <= waited < devices.wait_seconds  # a clock that was set back ends the wait too
-    if late or not devices.answering or not managers.aligned or not requests_pinning(managers, record.pod):
+    if late or not devices.answering or not managers.aligned or not asks_for_a_place(managers, record.pod):
         return ()
     reported = devices.pods.get(record.pod.uid, {})
     missing = {
@@ -57,7 +57,7 @@ def is_awaiting(mark: PodProblem | None) -> bool:
     return mark is not None and mark.reason == DEVICES_AWAITED
 
 
-def requests_pinning(managers: Managers, pod: Pod) -> bool:
+def asks_for_a_place(managers: Managers, pod: Pod) -> bool:
     """Return whether this pod requests exclusive CPUs or pinned memory."""
     asked = requests_in_scope(managers, pod)
     cpus = managers.cpu is not None and bool(asked.cpus or asked.pod_cpus)

@@ -6,7 +6,7 @@ from agent.model.pod import QOSClass
 from agent.model.state import Grants, PodPhase, PodRecord
 from agent.policy.managers import Managers
 from agent.policy.reconcile.beside_kubelet import is_critical, is_static
-from agent.policy.reconcile.devices import requests_pinning
+from agent.policy.reconcile.devices import asks_for_a_place
 from agent.policy.reconcile.observation import DesiredPod
 
 ANNOTATION = "pinfold.dev/unplaced"  # `share` or `wait`; any other value is ignored
@@ -45,7 +45,7 @@ def hold_reason(
     if pod is None or (record is not None and record.unplaced is None):
         return ""
     chosen = pod.annotations.get(ANNOTATION)
-    if (chosen if chosen in (SHARE, WAIT) else default) != WAIT or not requests_pinning(managers, pod):
+    if (chosen if chosen in (SHARE, WAIT) else default) != WAIT or not asks_for_a_place(managers, pod):
         return ""
     has_run = is_restart or (record is not None and record.phase is PodPhase.RUNNING) or bool(listed and listed.running)
     if has_run or is_static(pod) or is_critical(pod) or _OWN_LABEL in pod.labels.items():

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field, replace
 from agent.model.derived import without
 from agent.model.pod import Pod
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
-from agent.policy.admission.advice import with_verified_hint
+from agent.policy.admission.advice import advised
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, held_by_resizes
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.grants import hold_back, holds, release_init_containers, remove, undo_hold_back
+from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.pods.charge import occupied
@@ -26,17 +26,17 @@ from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
     RESIZE_SHORT,
     admitted_by_kubelet,
-    clear_resize_mark,
+    follow_sizes,
     followed,
-    mark_resize_not_applied,
-    mark_resize_paused,
     paused,
+    pins_follow,
+    pins_stay,
+    pins_wait,
     resized,
-    sync_sizes_from_status,
     unplaced,
 )
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
-from agent.policy.reconcile.devices import awaited, awaiting, is_awaiting, requests_pinning
+from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, is_awaiting
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
 from agent.policy.reconcile.resize_events import resize_decisions
 from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
@@ -94,16 +94,16 @@ class Reconciliation:
         self.hold(remove(self.managers, self.state.grants, uid))
         self.released = True
 
-    def grants_for_resize(self, record: PodRecord) -> Grants:
+    def free_for(self, record: PodRecord) -> Grants:
         """Return the grants for resizing this pod, with memory that other pods have not released yet marked as reserved."""
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
-    def set_resized_grants(self, grants: Grants, free: Grants, uid: str) -> None:
+    def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
         """Store the grants after a resize of this pod.
 
-        free: the result of `grants_for_resize` that the resize started from.
+        free: the result of `free_for` that the resize started from.
         """
-        self.hold(undo_hold_back(self.state.grants, free, grants, uid))
+        self.hold(free_again(self.state.grants, free, grants, uid))
 
     def awaited(self, record: PodRecord) -> tuple[str, ...]:
         """Return the device resources that this pod still waits for before it is placed."""
@@ -114,7 +114,7 @@ class Reconciliation:
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.seen.devices.of(pod.uid)
         verdict = admit_pod(self.managers, node, self.state, pod, self.seen.hugepages, devices, self.amounts)
-        verdict = with_verified_hint(self.managers, node, self.state, pod, verdict, devices, self.amounts)
+        verdict = advised(self.managers, node, self.state, pod, verdict, devices, self.amounts)
         given = verdict.admitted and holds(verdict.grants, pod.uid)
         return paused(verdict) if given and self.seen.paused else verdict
 
@@ -186,7 +186,7 @@ def _update_host_workload(run: Reconciliation, record: PodRecord, wanted: Desire
 
 def _release_init_containers(run: Reconciliation, pod: Pod, container: str) -> None:
     """Release the resources that only the init containers needed, now that `container` is running."""
-    grants = release_init_containers(run.managers, run.state.grants, pod, container)
+    grants = init_containers_ended(run.managers, run.state.grants, pod, container)
     if grants is not run.state.grants:
         run.hold(grants)
         run.resized = True
@@ -212,7 +212,7 @@ def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) ->
 
 def _record_kubelet_resize(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> None:
     """Record the sizes in a kubelet's pod status. `try_resizes` then adjusts the allocation."""
-    after = sync_sizes_from_status(record, wanted, run.seen.now_seconds)
+    after = follow_sizes(record, wanted, run.seen.now_seconds)
     if after == record:
         return
     run.put(after)
@@ -283,25 +283,25 @@ def _resize_kubelet_allocations(run: Reconciliation, *, retry: bool) -> None:
         if old is None or record.unplaced is not None or record.phase is PodPhase.TERMINATING:
             continue
         if not holds(run.state.grants, uid):
-            if requests_pinning(run.managers, record.pod):
-                run.put(replace(clear_resize_mark(record), unplaced=resized()))  # `place` comes next
+            if asks_for_a_place(run.managers, record.pod):
+                run.put(replace(pins_follow(record), unplaced=resized()))  # `place` comes next
         elif run.seen.paused:
-            run.put(mark_resize_paused(record))
+            run.put(pins_wait(record))
         else:
             _resize_kubelet_allocation(run, record, old)
 
 
 def _resize_kubelet_allocation(run: Reconciliation, record: PodRecord, old: Pod) -> None:
-    managers, grants = run.managers, run.grants_for_resize(record)
+    managers, grants = run.managers, run.free_for(record)
     try:
         found = resize_pinned(managers, grants, record.first, old, record.pod, keep_first=False)
     except PinnedResizeRefusal as refusal:
-        after = mark_resize_not_applied(record, refusal, pinned_shortfall(managers, grants, record.pod))
+        after = pins_stay(record, refusal, pinned_shortfall(managers, grants, record.pod))
     else:
-        run.set_resized_grants(found.grants, grants, record.pod.uid)
+        run.hold_resized(found.grants, grants, record.pod.uid)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in found.affinities.items()}
         first = record.first.within(found.grants, record.pod.uid)
-        after = replace(clear_resize_mark(record), first=first, affinities={**record.affinities, **affinities})
+        after = replace(pins_follow(record), first=first, affinities={**record.affinities, **affinities})
     if after != record:
         run.put(after)
 
@@ -310,7 +310,7 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     desired, resize = record.resize.desired, record.resize
     assert desired is not None
     running = map(occupied, run.state.pods.values())
-    free = run.grants_for_resize(record)
+    free = run.free_for(record)
     verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
     if verdict.reason == "OutOfmemory":
         others = (each for each in run.state.pods.values() if each is not record)
@@ -319,7 +319,7 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)
     if verdict.state is ResizeState.IN_PROGRESS:
-        run.set_resized_grants(verdict.grants, free, record.pod.uid)
+        run.hold_resized(verdict.grants, free, record.pod.uid)
         if is_host_workload(record.pod.uid):  # it may shrink below its first allocation
             after = replace(after, first=after.first.within(run.state.grants, record.pod.uid))
         run.put(after)

@@ -22,7 +22,7 @@ from agent.policy.admission.node_fit import (
     PodAmounts,
     amount,
     check_node_fit,
-    format_amount,
+    in_words,
 )
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
@@ -164,7 +164,7 @@ def describe(lacks: Iterable[Shortfall]) -> str:
 
 
 def _describe(lack: Shortfall) -> str:
-    what = format_amount(lack.resource, lack.amount / 1000 if lack.resource == "cpu" else lack.amount)
+    what = in_words(lack.resource, lack.amount / 1000 if lack.resource == "cpu" else lack.amount)
     if not lack.nodes:
         return what
     nodes = node_ids(lack.nodes)

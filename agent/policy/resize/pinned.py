@@ -14,7 +14,7 @@ from agent.model.cpuset import CPUSet, node_mask, union, union_of
 from agent.model.pod import Container, ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import format_amount
+from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.pod import check_minimum_shared_pool
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.isolated import describe_kinds
@@ -198,7 +198,7 @@ def _check_cpus(manager: CPUManager, owner: str, target: int, held: CPUSet, firs
         )
     if target < len(first):
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: {owner} cannot shrink to {format_amount('cpu', target)}, below its initial allocation "
+            f"Resize is infeasible: {owner} cannot shrink to {in_words('cpu', target)}, below its initial allocation "
             f"of {len(first)} (CPUs {first})",
             never=True,
             detail="below_first_admission",

@@ -28,16 +28,16 @@ class Solver:
     """The victim search for one job.
 
     allows: returns whether the action accepts an outcome.
-    max_scenarios: the number of scenarios to try per step; KAI uses a time limit instead.
+    patience: the number of scenarios to try per step; KAI uses a time limit instead.
     """
 
     def __init__(
-        self, session: Session, candidates: Iterator[VictimPiece], allows: Callable[[Outcome], bool], max_scenarios: int
+        self, session: Session, candidates: Iterator[VictimPiece], allows: Callable[[Outcome], bool], patience: int
     ) -> None:
         self.effort = 0  # the total number of victims in all scenarios tried
         self.gave_up = False  # a step stopped before it had tried all scenarios
         self.ahead = ""  # a victim that was scheduled before the job and took the resources again
-        self._session, self._allows, self._max_scenarios = session, allows, max_scenarios
+        self._session, self._allows, self._max_scenarios = session, allows, patience
         self._candidates = tee(candidates, 1)[0]  # each copy of this iterator starts at the first candidate
         self._known: dict[tuple[int, frozenset[str]], Outcome | None] = {}
 

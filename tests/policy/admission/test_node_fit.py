@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.model.pod import Pod
-from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit, format_amount
+from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit, in_words
 from tests.nodes import named
 from tests.pods import amounts, app, guaranteed, init, sized
 
@@ -146,4 +146,4 @@ def test_running_pod_counts_with_its_current_size() -> None:
     ],
 )
 def test_amounts_are_formatted_with_units(resource: str, size: float, text: str) -> None:
-    assert format_amount(resource, size) == text
+    assert in_words(resource, size) == text

@@ -193,3 +193,11 @@ def test_unplaced_pod_reports_its_rejection_reason() -> None:
     pod = named("a", guaranteed("2"))
     record = PodRecord(pod, unplaced=PodProblem("UnexpectedAdmissionError", "not enough cpus"))
     assert str(why_shared(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"
+
+
+def test_deprecated_why_not_pinned_reports_only_pods_that_recreation_would_pin() -> None:
+    with pytest.deprecated_call():
+        from agent.policy.admission.explain import why_not_pinned
+    pod = named("a", guaranteed("2"))
+    assert "recreate the pod" in why_not_pinned(STATIC, fresh(STATIC), PodRecord(pod))
+    assert why_not_pinned(STATIC, admitted(STATIC, pod), PodRecord(pod)) == ""

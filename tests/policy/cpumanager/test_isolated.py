@@ -17,7 +17,7 @@ from agent.model.state import FirstGrant, Grants, ResizeState, Shortfall
 from agent.policy.admission.pod import admit
 from agent.policy.available import available
 from agent.policy.cpumanager.isolated import unbalanced_message
-from agent.policy.grants import fresh, release_init_containers
+from agent.policy.grants import fresh, init_containers_ended
 from agent.policy.managers import Managers, StartError, policy_in_force, start
 from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
 from agent.policy.repair.apply import plan_repair
@@ -235,7 +235,7 @@ def test_isolated_cpus_are_never_shared_or_mixed(managers: Managers, wanted: lis
             host.end(each.name)
         assert_kept_apart(managers, host.state.grants)
         for record in host.state.pods.values():
-            assert_kept_apart(managers, release_init_containers(managers, host.state.grants, record.pod, "app"))
+            assert_kept_apart(managers, init_containers_ended(managers, host.state.grants, record.pod, "app"))
     smaller = without_cpu(managers, data.draw(st.integers(1, 15)))
     whole = repaired(managers, smaller, host.state.grants).whole
     if whole.cpu.default:

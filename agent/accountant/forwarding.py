@@ -61,7 +61,7 @@ class Forwarder:
                 try:
                     reply = self._exchange(holder, request, timeout_seconds)
                 except AgentError as error:
-                    why = f"{why}, which cannot be reached"
+                    why = f"{why}; the leader is unreachable"
                     self._set_problem(str(error))
                 else:
                     self._set_problem("")

@@ -150,8 +150,8 @@ def take_over_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[
             and _canonical(key, ours[key]) != _canonical(key, kubelet_values[key])
         ):
             yield (
-                f"{loaded.origin(key)}: {key} is {ours[key]}, the kubelet has {kubelet_values[key]}; "
-                "pinfold uses its own value, so change it there to keep the kubelet's behavior"
+                f"{loaded.origin(key)}: {key} is {ours[key]}, but the kubelet has {kubelet_values[key]}; "
+                "pinfold's value applies, so change it in that file to keep the kubelet's behavior"
             )
     if not config.sources.has_kubelet:
         yield (

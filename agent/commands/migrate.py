@@ -194,7 +194,7 @@ def _policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
     """
     if kubelet.start is None or kubelet.settings is None:
         raise MigrationError(
-            f"the kubelet's settings were not found: {kubelet.problem or 'it has neither a process nor a unit'}",
+            f"the kubelet's settings were not found: {kubelet.problem or 'no kubelet process or systemd unit exists'}",
             hint="drain the node and change the kubelet's policies instead (see `pinfold docs migration`)",
         )
     active, configured = kubelet_policy(kubelet).active, kubelet.settings.values

@@ -171,7 +171,7 @@ class QueuesForwardSection(Section):
     @model_validator(mode="after")
     def _check_credentials(self) -> QueuesForwardSection:
         if not self.tokenFile and not self.clientCertificateFile:
-            raise ValueError("set tokenFile or clientCertificateFile: the Lease holder authenticates standbys")
+            raise ValueError("set tokenFile or clientCertificateFile: standby replicas must authenticate to the leader")
         return self
 
 

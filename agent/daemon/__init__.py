@@ -11,9 +11,9 @@ writes cgroups (`enforcement`), checks them (`verification`) and publishes (`pub
     nri                           the runtime's connection        a request with a deadline; reads the snapshot
     serving and its pool          gRPC, HTTP                      reads the snapshot and the published view
     report-writer, accountant,    a connection and its backlog    receives values from it;
-    events, evictions,                                            evictions returns results and sets a flag
-    restarts, log host-isolation                the host's CPUs, their record   receives a goal from it calls
-    one write that may hang         a flag, when a write that timed out completes
+    events, evictions, restarts, log                              evictions returns results and sets a flag
+    host-isolation                the host's CPUs, their record   receives a goal from it
+    calls                         one write that may hang         a flag, when a write that timed out completes
 
 Where to add a feature:
 

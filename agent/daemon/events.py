@@ -132,7 +132,7 @@ class EventRecorder:
         if faults:
             key, fault = next(iter(faults.items()))
             count = "1 cgroup differs" if len(faults) == 1 else f"{len(faults)} cgroups differ"
-            text = f"{count} from the state: {key}: {fault}"
+            text = f"{count} from the desired state: {key}: {fault}"
             self._problems.report("enforcement", fault, text, kind=type(fault).__name__)
         elif done.starved:
             count = "1 cgroup keeps its" if len(done.starved) == 1 else f"{len(done.starved)} cgroups keep their"

@@ -168,7 +168,7 @@ class Daemon:
             self.run_once(_LONGEST_WAIT_SECONDS)
             service.alive()
         service.stopping()
-        self.inbox.reject_queued(AgentError("the agent is stopping", hint="retry when it is running"))
+        self.inbox.reject_queued(AgentError("the agent is stopping", hint="retry after the agent has restarted"))
 
     def _await_gate(self) -> None:
         """Reconcile until NRI is connected, for a bounded time: systemd starts the kubelet once the agent is ready."""

@@ -239,7 +239,7 @@ def _template_notes(template: PodTemplate) -> Iterator[str]:
     elif (template.replicas or 0) > 1:
         yield f"this is one of its {template.replicas} pods; `kubectl pinfold fit` checks all of them in a cluster"
     if template.hook:
-        yield f"it is a Helm hook ({template.hook}), so it is not counted against the pods after it"
+        yield f"it is a Helm hook ({template.hook}), so its resources are not counted when later pods are checked"
 
 
 def _finding_notes(findings: Iterable[LintFinding]) -> list[str]:
@@ -403,9 +403,9 @@ def _render(
         fits, asked = _manifest_amount(near.resource, near.fits), _manifest_amount(near.resource, near.asked)
         yield f"  would fit: {near.resource} {fits} instead of {asked} for {who}"
     if derivation.pods_in_the_way:
-        yield f"  would fit without any one of: {', '.join(derivation.pods_in_the_way)}"
+        yield f"  would fit after deleting any one of: {', '.join(derivation.pods_in_the_way)}"
     if derivation.all_in_the_way:
-        yield f"  would fit without all of: {', '.join(derivation.all_in_the_way)}"
+        yield f"  would fit after deleting all of: {', '.join(derivation.all_in_the_way)}"
 
 
 def _sharing_lines(shared: Mapping[str, SharingReason]) -> Iterator[str]:

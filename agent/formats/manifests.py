@@ -200,7 +200,9 @@ def wrong_kind_message(value: Mapping[str, Value], kinds: tuple[str, ...]) -> st
         ]
         return "; ".join([f"{describe(value)}: apiVersion and kind are required", *near])
     if kind not in kinds or version != "v1":
-        return f"{str(kind)[:80]} of {str(version)[:80]} ({describe(value)}) is not supported; expected v1 {', '.join(kinds)}"
+        return (
+            f"{str(version)[:80]} {str(kind)[:80]} ({describe(value)}) is not supported; expected v1 {', '.join(kinds)}"
+        )
     return ""
 
 

@@ -176,7 +176,7 @@ class _ObjectCollector:
         elif scheduler := scheduler_of(item):
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
-            self._notes.append(f"{item['kind']} {visible(_display_name(item))} is not applied to manifests")
+            self._notes.append(f"{item['kind']} {visible(_display_name(item))} is not applied to the pods in the input")
         elif has_unknown_pods(item):
             kind, name = visible(str(item.get("kind"))), visible(_display_name(item))
             self._gaps.append(
@@ -674,7 +674,7 @@ def _decode_weights(resources: Field) -> ResourceQuantities:
     for resource in RESOURCES:
         field = resources.get(resource).get("overQuotaWeight")
         if (weight := _decode_number(field)) < 0:
-            raise field.error(f"{weight:g} is negative", hint="write 0 or more")
+            raise field.error(f"{weight:g} is negative", hint="use a weight of 0 or more")
         amounts.append(weight)
     return ResourceQuantities(*amounts)
 

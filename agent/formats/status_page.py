@@ -206,7 +206,7 @@ def _requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, A
         if len(free) > _LISTED_NODES:
             most = max(free, key=lambda node: free[node])
             every = (
-                f"{_format_amount(resource, sum(free.values()))} on {len(free)} NUMA nodes; the most on NUMA {most}: "
+                f"{_format_amount(resource, sum(free.values()))} on {len(free)} NUMA nodes; NUMA {most} has the most: "
             )
             every += _format_amount(resource, free[most])
         requested = count_of(amount, "exclusive CPU") if resource == "cpu" else f"{format_bytes(amount)} of {resource}"

@@ -274,7 +274,7 @@ def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[C
         if ahead > 60:
             text = f"{path} was modified {ahead:.0f} s in the future: the clock went backwards"
             yield CheckResult(
-                "clock", Severity.WARNING, text, "check the time service; new epochs still sort after old ones"
+                "clock", Severity.WARNING, text, "check time synchronization; pinfold's reports stay in order"
             )
     if source in ("acpi_pm", "jiffies", "hpet"):
         text = f"clock source {source} is slow, which adds latency to workloads that read the time"

@@ -58,8 +58,10 @@ def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
             hint = f"reset it: add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
             raise ServiceError(f"{service} sets {setting}=, which conflicts with pinning", hint=hint)
     if (own := slice_of(bus, service)) not in ("system.slice", _template_slice(service), wanted_slice):
-        hint = f"if it may leave that slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
-        raise ServiceError(f"{service} sets Slice={own}, whose limits it would lose", hint=hint)
+        hint = f"to move it out of that slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
+        raise ServiceError(
+            f"{service} sets Slice={own}, and pinning would remove it from that slice and its limits", hint=hint
+        )
     for _, arguments, *_ in bus.unit_property(service, "Service", "ExecStart"):
         if engine := container_engine(arguments):
             hint = "run `pinfold pin --container NAME`, and add the option that it prints to the unit's command"

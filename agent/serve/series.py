@@ -149,8 +149,8 @@ SERIES = (
     ),
     Series(
         "pinfold_container_starts_total",
-        "Container starts seen through NRI, by outcome. held counts each rejected creation. "
-        "unknown (no source listed the pod), late and failed mean that the container started before it was pinned.",
+        "Container starts seen through NRI, by outcome. Outcome held counts each rejected CreateContainer call. "
+        "Outcomes unknown (no source listed the pod), late and failed mean that the container started unpinned.",
         {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
     Series(
@@ -160,7 +160,7 @@ SERIES = (
     ),
     Series(
         "pinfold_evictions_total",
-        "Eviction requests for unplaced pods, by outcome; refused usually means a PodDisruptionBudget.",
+        "Eviction requests for unplaced pods, by outcome; refused usually means blocked by a PodDisruptionBudget.",
         {"outcome": ("evicted", "gone", "refused", "failed")},
     ),
     Series("pinfold_reports_total", "Occupancy reports delivered.", _TARGET),
@@ -174,7 +174,7 @@ SERIES = (
         _TARGET,
         _SECONDS,
     ),
-    Series("pinfold_state_write_failures_total", "Failed state writes. The decision of each was rolled back."),
+    Series("pinfold_state_write_failures_total", "Failed state writes. Each one rolled back its decision."),
 )
 
 LabelValues = tuple[str, ...]

@@ -170,7 +170,7 @@ def test_simulation_starts_from_running_jobs(site: Site) -> None:
 @pytest.mark.parametrize(
     ("path", "document", "why"),
     [
-        ("/v1/simulate", {"rounds": 0}, "rounds: must be 1 to"),
+        ("/v1/simulate", {"rounds": 0}, "rounds: must be between 1 and"),
         ("/v1/reports", {"schema": 9}, "schema: 9 is not supported"),
         ("/v1/check-resize", {"pod": "prod/p1"}, "pod not found"),
         ("/v1/check-resize", {"oldPod": 7}, "oldPod: must be a pod"),

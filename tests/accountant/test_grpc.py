@@ -214,7 +214,7 @@ def test_errors_have_status_code_and_message(start: Start) -> None:
     code, text = code_of(lambda: stub.CheckResize(v1.CheckResizeRequest(), timeout=SECONDS))
     assert (code, "pod not found" in text) == (status.INVALID_ARGUMENT, True)
     code, text = code_of(lambda: stub.Simulate(v1.SimulateRequest(rounds=100_000), timeout=SECONDS))
-    assert (code, "rounds: must be 1 to 1000" in text) == (status.INVALID_ARGUMENT, True)
+    assert (code, "rounds: must be between 1 and 1000" in text) == (status.INVALID_ARGUMENT, True)
     negative = v1.ReclaimRequest(queue="leaf", resources=v1.Quantities(cpu=-1))
     assert code_of(lambda: stub.Reclaim(negative, timeout=SECONDS))[0] == status.INVALID_ARGUMENT
     for odd in (float("nan"), float("inf")):

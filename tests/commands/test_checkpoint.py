@@ -169,7 +169,7 @@ def hand_over(tmp_path: Path) -> tuple[str | Path, ...]:
 def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_path, capsys):
     plan = ("import", "--plan", *hand_over(tmp_path), "--set")
     out = run(capsys, *plan, "reservedSystemCPUs=0")[1]
-    assert "reservedSystemCPUs is 0, the kubelet has 0,16" in out
+    assert "reservedSystemCPUs is 0, but the kubelet has 0,16" in out
     assert "no pod source is configured for this kubelet" in out
     assert "warning" not in run(capsys, *plan, "reservedSystemCPUs=16,0", "--set", "sources.pods={}")[1]
 

@@ -40,9 +40,9 @@ def set_disk_fault(faults: Path, text: str) -> None:
         ("write EIO", "cannot write the new state: Input/output error"),
         ("write-rest ENOSPC", "cannot write the new state: No space left on device"),
         ("fsync EIO", "cannot write the new state: Input/output error"),
-        ("rename EIO", "cannot keep the previous state: Input/output error"),
+        ("rename EIO", "cannot back up the previous state: Input/output error"),
         ("open EACCES", "cannot open the state directory: Permission denied"),
-        ("link EACCES", "cannot keep the previous state: Permission denied"),
+        ("link EACCES", "cannot back up the previous state: Permission denied"),
         ("open EROFS", "cannot open the state directory: Read-only file system"),
     ],
 )

@@ -94,7 +94,7 @@ def test_accepts_supported_file_layouts(text: str, expected: list[str]) -> None:
         pytest.param("kind: Pod\n", "web.yaml:11: without a name: apiVersion and kind are required", id="no version"),
         pytest.param(
             "apiVersion: v1\nkind: pod\nmetadata: {name: web}\n",
-            "web.yaml:11: pod of v1 (default/web) is not supported; expected v1 List, PodList, Pod",
+            "web.yaml:11: v1 pod (default/web) is not supported; expected v1 List, PodList, Pod",
             id="another kind",
         ),
         pytest.param(
@@ -120,7 +120,7 @@ def test_accepts_supported_file_layouts(text: str, expected: list[str]) -> None:
         ),
         pytest.param(
             "apiVersion: v1\nkind: List\nitems:\n- apiVersion: v1\n  kind: List\n",
-            "web.yaml:14: items[0]: List of v1 (without a name) is not supported; expected v1 Pod",
+            "web.yaml:14: items[0]: v1 List (without a name) is not supported; expected v1 Pod",
             id="a list in a list",
         ),
         pytest.param(

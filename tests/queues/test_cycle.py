@@ -378,7 +378,7 @@ def test_steady_shares_allow_reclaim_although_gpus_are_free_elsewhere() -> None:
     assert found.event is not None
     assert found.event.strategies == (Strategy.STEADY_FAIR_SHARE,)
     assert {piece.job.queue for piece in found.victims} == {"a"}
-    assert found.reason == "by steady fair shares, of which queue c has 10 GPUs"
+    assert found.reason == "the steady fair share of queue c is 10 GPUs"
     above = scattered(job("more", "c", on="n0", gpu=1), job("new", "c", gpu=2))
     assert answer(above, "new", steady_fair_share_reclaim=True, **without).event is None, "it holds its share already"
 
@@ -403,7 +403,7 @@ def test_deferred_resize_evicts_pods_on_its_node_when_flag_is_set() -> None:
     assert off.event is None
     assert "the resize of pod t/web-0 is deferred" in off.reason
     on = answer(objects, "web", deferred_resize_preemption=True)
-    assert (victims(on), on.reason) == (["t/there-2", "t/there-1"], "pod t/web-0 grows there")
+    assert (victims(on), on.reason) == (["t/there-2", "t/there-1"], "to resize pod t/web-0 on its node")
 
 
 def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device: str = "") -> list[dict[str, Any]]:
@@ -438,7 +438,7 @@ def test_two_half_gpus_do_not_satisfy_whole_gpu_request(runs: list[tuple[str, st
 def test_reports_how_many_pods_of_unschedulable_gang_fit() -> None:
     found = answer(read(node(cpu=5), queue("a"), job("new", "a", 3, spec={"minMember": 3}, cpu=2)), "new")
     assert found.reason.startswith(
-        "the nodes can fit 2 of the 3 pods that must start together; for the next one every node lacks at least cpu 1 core"
+        "the nodes can fit 2 of the 3 pods that must start together; for the next pod, every node lacks at least cpu 1 core"
     )
 
 

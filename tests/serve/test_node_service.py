@@ -171,7 +171,7 @@ def test_explain_handles_known_pods_and_manifests(served: Served) -> None:
     assert list(known.pods_in_the_way) == ["default/a", "default/b"]
     assert {report.resource: report.asked for report in known.resources} == {"cpu": 3, "memory": 2**30}
     assert dict(known.resources[0].numa[1].held) == {"default/b": 8}
-    assert "would fit without any one of: default/a, default/b" in known.text
+    assert "would fit after deleting any one of: default/a, default/b" in known.text
     assert json.loads(known.json)["pod"] == "default/late"
     small = pod_text("small", "1")
     asked = stub.Explain(v1.ExplainRequest(manifest=small.encode())).explanations[0]

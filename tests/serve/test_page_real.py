@@ -101,7 +101,7 @@ def test_rejected_pod_links_to_its_explanation(agent: Agent, browser: Browser) -
     browser.open(address(agent))
     browser.run("document.querySelector('.refusal a').click()")
     text = browser.until(_TEXT, lambda text: "Admission of default/b" in text)
-    assert "would fit without any one of: default/a" in text
+    assert "would fit after deleting any one of: default/a" in text
     assert "NUMA 1: " in text
     assert browser.complaints() == []
 

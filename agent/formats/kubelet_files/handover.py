@@ -327,7 +327,7 @@ def _pair_notes(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator
     for uid, sets in grants.cpu.entries.items():
         for name in sets:
             if uid in memory and uid not in grants.memory.pod_entries and name not in grants.memory.entries[uid]:
-                yield f"pod {uid}, container {name}: is allocated CPUs but no memory (normal for a completed init container)"
+                yield f"pod {uid}, container {name} is allocated CPUs but no memory (normal for a completed init container)"
 
 
 def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:

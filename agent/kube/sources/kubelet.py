@@ -56,7 +56,7 @@ class KubeletSource:
                 "check that sources.kubelet.url points to this node's kubelet; restart pinfold if the node was renamed"
             )
             raise AccessError(
-                f"{self._where}: lists pods of node {min(nodes)}, but previously of node {self._node}", hint=hint
+                f"{self._where}: the node name in the pod list changed from {self._node} to {min(nodes)}", hint=hint
             )
         self._node = self._node or min(nodes, default="")
 

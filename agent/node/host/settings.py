@@ -246,7 +246,7 @@ def mounts_hint() -> str:
     """Return the hint for host files that this process cannot access."""
     return hint_for_deployment(
         on_host="install the current pinfold.service, which has BindPaths= for these files, and restart it",
-        in_pod="set the chart's config.enforcement.hostIsolation to true or false, which mounts these files, or reboot",
+        in_pod="set the chart's config.enforcement.hostIsolation (both true and false mount these files), or reboot",
     )
 
 

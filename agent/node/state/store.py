@@ -4,8 +4,8 @@ Files in the state directory:
     pinfold_state                         the current state
     pinfold_state.previous                the previous generation (a hard link), used as a fallback
     pinfold_state.damaged-<time>[-<n>]    corrupt files, preserved for troubleshooting; never deleted
-    pinfold_state.pid                     the PID of the lock holder .pinfold_state.new                    a save in
-    progress, or the remains of an interrupted one
+    pinfold_state.pid                     the PID of the lock holder
+    .pinfold_state.new                    a save in progress, or the remains of an interrupted one
 
 A save writes and fsyncs the new file, links the old one as `previous`, renames the new one, and fsyncs the directory.
 A crash between any two system calls leaves either the old state or the new one.
@@ -362,10 +362,10 @@ class StateStore:
             with write_step(path, "move the damaged state aside"), contextlib.suppress(FileNotFoundError):
                 self._move_aside(path, time)
             del self._damaged[path]
-        with write_step(self.previous_path, "keep the previous state"):
+        with write_step(self.previous_path, "back up the previous state"):
             had_current = self._keep_previous()
         try:
-            with write_step(self.path, "put the new state in place"):
+            with write_step(self.path, "rename the new state file"):
                 self._files.rename(self._new_path, self.path)
             with write_step(self._directory, "flush the state directory"):
                 self._files.fsync(directory)

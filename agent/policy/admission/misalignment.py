@@ -115,7 +115,9 @@ def _hint(managers: Managers, decided: Sequence[Considered], names: Sequence[str
     if most:
         return f"{'; '.join(most)}; or delete other pods, or use topologyManagerPolicy: best-effort"
     if len(decided) > 1:
-        return f"request less of {' or '.join(names)}, or delete pods until all are free on the same NUMA nodes"
+        return (
+            f"request less {' or '.join(names)}, or delete pods until these resources are free on the same NUMA nodes"
+        )
     if managers.topology.name is TopologyPolicyName.SINGLE_NUMA_NODE:
         return "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
     return "request less, or delete other pods"

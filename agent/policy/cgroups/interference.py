@@ -34,7 +34,7 @@ _LOST_CPUS, _MIN_LOST_SHARE = 0.25, 0.01
 _MAX_LAG_SECONDS = 1.0  # with nohz_full, the usage of a running task is updated once a second
 
 NOT_MEASURED = "it has not been measured yet"
-_NO_PSI = "the kernel has no CPU pressure for its cgroup, which needs cgroup v2, Linux 5.13 and PSI"
+_NO_PSI = "CPU pressure data is unavailable for its cgroup (requires cgroup v2, Linux 5.13 and PSI)"
 _THROTTLED = "a CFS quota throttled it, and the kernel counts that as lost time too"
 _NO_USAGE = "the CPU usage of its cgroup cannot be read; cgroup v1 needs the cpuacct controller"
 _NO_CPU_TIMES = "/proc/stat cannot be read, or lacks one of its CPUs"

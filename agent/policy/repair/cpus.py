@@ -189,7 +189,9 @@ def _find_lost_cpus(
                 text = f"{noun} {part} of pod {name} {verb} {condition}"
                 lost[uid] = lost.get(uid, CPUSet()) | part
                 marks.setdefault(uid, PodProblem(reason, text))
-                steps.append(RepairStep(rule, False, f"{text}; the pod keeps {them} until a repair", (uid,), part))
+                steps.append(
+                    RepairStep(rule, False, f"{text}; the pod keeps {them} until you run a repair", (uid,), part)
+                )
     return lost, marks, steps
 
 

@@ -158,9 +158,7 @@ def _shrink_to_fit(
     steps: list[RepairStep] = []
     marks: dict[str, PodProblem] = {}
     for (uid, node, resource), size in given.items():
-        text = (
-            f"pod {holders.name(uid)} is allocated {size} bytes of {resource} on NUMA node {node} that no longer exist"
-        )
+        text = f"pod {holders.name(uid)} is allocated {size} bytes of {resource} on NUMA node {node}, but that memory is missing"
         marks.setdefault(uid, PodProblem("MemoryMissing", text))
         steps.append(RepairStep(RepairRule.MEMORY_SHORT, False, text, (uid,)))
     return memory, steps, marks

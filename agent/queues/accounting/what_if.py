@@ -154,7 +154,7 @@ def decode_simulation_question(document: object, options: QueueOptions) -> tuple
         root = Field(document)
         rounds = root.get("rounds").integer()
         if rounds is not None and not 1 <= rounds <= MAX_ROUNDS:
-            raise root.get("rounds").error(f"must be 1 to {MAX_ROUNDS}")
+            raise root.get("rounds").error(f"must be between 1 and {MAX_ROUNDS}")
         return rounds or DEFAULT_ROUNDS, _with_flags(root, options)
     except FieldError as error:
         raise QuestionError(str(error), hint=error.hint) from error

@@ -301,7 +301,7 @@ def _event(event: SimulatedEvent) -> str:
         case EventKind.EVICTED:
             return f"round {event.round}: {event.job} is evicted (queue {event.queue}): too few of its pods are running"
         case EventKind.CONSOLIDATED:
-            return f"{text}, pods of {victims} move for it"
+            return f"{text}, moving pods of {victims} to other nodes"
         case EventKind.RECLAIMED:
             return f"{text}, reclaiming from {victims} by {', '.join(event.strategies)}"
         case EventKind.PREEMPTED:

@@ -20,7 +20,7 @@ class QueueRule(StrEnum):
     MAINTAIN_FAIR_SHARE = "maintain fair share: the victim's side is over its allocatable share"
     GUARANTEE_QUOTA = "guarantee deserved quota: the reclaimer's side stays in quota, the victim's is over quota"
     IN_QUOTA_PRIORITY = "in-quota queue priority: the reclaimer's side stays in quota and has the higher priority"
-    QUOTA_CANDIDATE = "the victim's side is over quota in a requested resource, or under it in none"
+    QUOTA_CANDIDATE = "the victim's side is over quota in a requested resource, or is not under quota in any"
     SATURATION = "the reclaimer's side is not more saturated than a victim's sibling queue"
     NON_PREEMPTIBLE_QUOTA = "non-preemptible allocated + request fits the quota on every level"
     NO_TAKE_BACK = "no victim could immediately reclaim the resources back"
@@ -30,10 +30,10 @@ class QueueRule(StrEnum):
     STRICT_QUOTA = "strict mode: no non-preemptible growth if the queue has a quota"
     RESERVED_LIMIT = "allocated + reserved + request fits the limit"
     RESERVED_QUOTA = "non-preemptible allocated + reserved + request fits the quota"
-    DESERVED = "deserved first: quota, at most what is requested and allowed"
-    DESERVED_BY_PRIORITY = "deserved first, by priority: the quota is reduced because quotas exceed the capacity"
+    DESERVED = "deserved quota: capped at the request and the limit"
+    DESERVED_BY_PRIORITY = "deserved quota, assigned by priority: reduced because quotas exceed the capacity"
     OVER_QUOTA = "over-quota: by priority level, weight and past usage, in whole units"
-    LEFT_OVER = "left-over: one unit each to the largest fractions of the priority level"
+    LEFT_OVER = "left-over: one unit each to the queues with the largest remainders in the priority level"
 
 
 @dataclass(frozen=True, slots=True)

@@ -180,7 +180,7 @@ class ReclaimScenario:
         level = _deepest_level(self._path, path)
         if level is None:
             raise BadInputError(
-                f"victims in queue {group.queue!r}, which does not exist",
+                f"the victims' queue {group.queue!r} does not exist",
                 hint="use a queue that exists in the snapshot",
             )
         remaining, involved = self._remaining, self._involved

@@ -382,7 +382,7 @@ class Cycle:
                 )
                 if pieces is not None:
                     self.victims[work.job.name] = tuple(pieces)
-                    self.attempts.setdefault(work.job.name, Attempts()).note = f"pod {pod.name} grows there"
+                    self.attempts.setdefault(work.job.name, Attempts()).note = f"to resize pod {pod.name} on its node"
                     self._evict(pieces)
                     victims = tuple(dict.fromkeys(piece.job.name for piece in pieces))
                     name, queue = work.job.name, work.job.queue

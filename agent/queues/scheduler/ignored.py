@@ -16,7 +16,7 @@ _EFFECTS = {
     Constraint.RESOURCE_CLAIMS: "their devices count neither against queues nor against nodes",
     Constraint.RUNTIME_CLASS: "its overhead, node selector and tolerations are not applied",
     Constraint.CONFIG_MAPS: "KAI waits until they exist",
-    Constraint.NODE_PLACEMENT: "the cluster counts as one node, because there are no Nodes or the total is set",
+    Constraint.NODE_PLACEMENT: "the cluster counts as one node, because the input has no Nodes or the total capacity is set",
 }
 
 

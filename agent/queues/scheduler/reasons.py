@@ -109,7 +109,7 @@ def no_room(pods: Sequence[JobPod], room: Room) -> str:
     placed, rest = room.first_without_place(pods)
     pod = pods[placed]
     before = (
-        f"the nodes can fit {placed} of the {len(pods)} pods that must start together; for the next one "
+        f"the nodes can fit {placed} of the {len(pods)} pods that must start together; for the next pod, "
         if placed
         else ""
     )

@@ -128,4 +128,4 @@ def search_steady(
 
 def told(steady: SteadyShares, queue: str) -> str:
     """Return the note that explains a reclaim by steady fair shares."""
-    return f"by steady fair shares, of which queue {queue} has {format_amount(ResourceName.GPU, steady.due[queue])}"
+    return f"the steady fair share of queue {queue} is {format_amount(ResourceName.GPU, steady.due[queue])}"

@@ -129,7 +129,7 @@ def test_pods_of_another_node_are_reported_and_terminate_none() -> None:
     other = pod("x")
     other["spec"]["nodeName"] = "n2"
     with polled(lists(pod("a")), lists(other)) as (source, _):
-        wait_until(lambda: "lists pods of node n2, but previously of node n1" in source.view().fault, source.view)
+        wait_until(lambda: "the node name in the pod list changed from n1 to n2" in source.view().fault, source.view)
         assert names(source) == ["a"]
 
 

@@ -71,7 +71,7 @@ def test_names_resources_that_fit_only_on_different_numa_nodes() -> None:
     verdict = refused(admit(managers, admitted(managers, *fillers), named("p", guaranteed("2", "2Gi"))))
     assert verdict.rule.endswith("a single NUMA node; cpu and memory have no preferred hint in common")
     assert f"memory: requested {2 * GIB}; NUMA node 0 has" in verdict.message
-    assert verdict.hint.startswith("request less of cpu or memory")
+    assert verdict.hint.startswith("request less cpu or memory")
 
 
 def test_hint_reports_total_free_when_request_exceeds_it() -> None:

@@ -86,7 +86,7 @@ priorityClassName: system-node-critical
 podLabels: {}
 podAnnotations: {}
 
-# The security context of the containers that write cgroups. `pinfold docs helm` explains each privilege.
+# The security context of the containers that write cgroups. `pinfold docs security` explains each privilege.
 securityContext:
   runAsUser: 0
   privileged: false

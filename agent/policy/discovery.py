@@ -30,8 +30,8 @@ def policy_machine(topology: Topology) -> Machine:
     """
     return Machine(
         topology=cpu_topology(topology),
-        numa_memory=_numa_memory(topology),
-        distances=_distances(topology),
+        numa_memory=_memory_by_numa_node(topology),
+        distances=_numa_distance_rows(topology),
         memory_bytes=topology.memory_bytes,
         isolated=topology.lists.isolated or CPUSet(),
     )
@@ -122,15 +122,15 @@ def free_hugepages(nodes: Mapping[int, Iterable[HugePages]]) -> dict[int, dict[s
     }
 
 
-def _numa_memory(topology: Topology) -> Mapping[int, Mapping[str, int]]:
-    found = {node.id: _node_memory(node) for node in topology.numa}
+def _memory_by_numa_node(topology: Topology) -> Mapping[int, Mapping[str, int]]:
+    found = {node.id: _memory_capacity_of_numa_node(node) for node in topology.numa}
     total, on_nodes = topology.memory_bytes, sum(amounts["memory"] for amounts in found.values())
     if total is None or not is_container_share(total, on_nodes):
         return found
     return {node: {**amounts, "memory": amounts["memory"] * total // on_nodes} for node, amounts in found.items()}
 
 
-def _node_memory(node: NUMANode) -> Mapping[str, int]:
+def _memory_capacity_of_numa_node(node: NUMANode) -> Mapping[str, int]:
     return {
         "memory": node.memory_bytes or 0,
         **{hugepages_name(size.size_kib): _hugepage_bytes(size) for size in node.hugepages},
@@ -141,7 +141,7 @@ def _hugepage_bytes(pages: HugePages) -> int:
     return (pages.nr or 0) * pages.size_kib * 1024
 
 
-def _distances(topology: Topology) -> Mapping[int, tuple[int, ...]]:
+def _numa_distance_rows(topology: Topology) -> Mapping[int, tuple[int, ...]]:
     """Return each NUMA node's distance row, or the kernel's defaults if the row is missing or has the wrong length."""
     count = len(topology.numa)
     rows: dict[int, tuple[int, ...]] = {}

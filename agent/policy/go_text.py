@@ -29,10 +29,10 @@ def percentage(text: str) -> float:
     number = float(digits)
     if abs(number) > _MAX_FLOAT32:
         raise ValueError(f"strconv.ParseFloat: parsing {quote(digits)}: value out of range")
-    return _float32(_float32(number) / 100)
+    return _round_to_float32(_round_to_float32(number) / 100)
 
 
-def _float32(number: float) -> float:
+def _round_to_float32(number: float) -> float:
     value: float = struct.unpack("f", struct.pack("f", number))[0]
     return value
 

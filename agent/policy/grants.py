@@ -69,12 +69,12 @@ def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: st
     init = {each.name for each in pod.containers if each.kind is ContainerKind.INIT}
     if not init or memory_static.finished_before(pod.containers, name) != init:
         return grants
-    cpu = _without_extra_cpus(managers, grants.cpu, pod, init)
-    memory = _without_extra_memory(grants.memory, pod, init)
+    cpu = _release_unused_init_cpus(managers, grants.cpu, pod, init)
+    memory = _release_unused_init_memory(grants.memory, pod, init)
     return grants if cpu is grants.cpu and memory is grants.memory else Grants(cpu, memory)
 
 
-def _without_extra_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[str]) -> CPUState:
+def _release_unused_init_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[str]) -> CPUState:
     manager = managers.cpu
     if manager is None or pod.uid in cpu.pod_entries:
         return cpu
@@ -83,11 +83,13 @@ def _without_extra_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[s
     isolated = {name: cpus for name, cpus in entries.items() if name not in ordinary}
     # allocated before isolated and ordinary CPUs were separated
     if not all(cpus <= manager.isolated for cpus in isolated.values()):
-        return _release_extra_cpus(manager, cpu, pod, init, entries)
-    return _release_extra_cpus(manager, _release_extra_cpus(manager, cpu, pod, init, ordinary), pod, init, isolated)
+        return _release_cpus_above_peak_request(manager, cpu, pod, init, entries)
+    return _release_cpus_above_peak_request(
+        manager, _release_cpus_above_peak_request(manager, cpu, pod, init, ordinary), pod, init, isolated
+    )
 
 
-def _release_extra_cpus(
+def _release_cpus_above_peak_request(
     manager: CPUManager, cpu: CPUState, pod: Pod, init: Set[str], entries: Mapping[str, CPUSet]
 ) -> CPUState:
     """Release the CPUs that these containers have beyond their peak need. All their CPUs must be of one kind."""
@@ -100,18 +102,18 @@ def _release_extra_cpus(
     kept = held - take_cpus(manager.topology, held - others, extra, manager.pick)
     again = {
         **cpu.entries[pod.uid],
-        **{name: _remap_into(cpus, kept) for name, cpus in entries.items() if name in init},
+        **{name: _remap_to_retained_cpus(cpus, kept) for name, cpus in entries.items() if name in init},
     }
     return CPUState(cpu.default | ((held - kept) & manager.managed), {**cpu.entries, pod.uid: again}, cpu.pod_entries)
 
 
-def _remap_into(cpus: CPUSet, kept: CPUSet) -> CPUSet:
+def _remap_to_retained_cpus(cpus: CPUSet, kept: CPUSet) -> CPUSet:
     """Return as many CPUs from `kept` as `cpus` has, preferring the same ones."""
     same = cpus & kept
     return same | CPUSet.of(cpu for cpu, _ in zip(kept - same, range(len(cpus) - len(same)), strict=False))
 
 
-def _without_extra_memory(memory: MemoryState, pod: Pod, init: Set[str]) -> MemoryState:
+def _release_unused_init_memory(memory: MemoryState, pod: Pod, init: Set[str]) -> MemoryState:
     entries = dict(memory.entries.get(pod.uid, {}))
     if pod.uid in memory.pod_entries:
         return memory
@@ -215,16 +217,16 @@ def refit(managers: Managers, grants: Grants) -> Grants:
     below zero. A disabled manager has no pool or tables, but running pods keep their allocations until they terminate.
     When it is enabled again, its tables are recomputed from their blocks.
     """
-    return Grants(_refit_cpu(managers.cpu, grants.cpu), _refit_memory(managers.memory, grants.memory))
+    return Grants(_rebuild_cpu_state(managers.cpu, grants.cpu), _rebuild_memory_state(managers.memory, grants.memory))
 
 
-def _refit_cpu(manager: CPUManager | None, cpu: CPUState) -> CPUState:
+def _rebuild_cpu_state(manager: CPUManager | None, cpu: CPUState) -> CPUState:
     if manager is None:
         return CPUState(CPUSet(), cpu.entries, cpu.pod_entries)
     return CPUState(manager.managed - cpu.held, cpu.entries, cpu.pod_entries)
 
 
-def _refit_memory(manager: MemoryManager | None, memory: MemoryState) -> MemoryState:
+def _rebuild_memory_state(manager: MemoryManager | None, memory: MemoryState) -> MemoryState:
     if manager is None:
         return MemoryState({}, memory.entries, memory.pod_entries)
     machine: dict[int, NUMANodeState] = fresh_machine_state(manager)
@@ -233,11 +235,11 @@ def _refit_memory(manager: MemoryManager | None, memory: MemoryState) -> MemoryS
     for node, old in memory.machine.items():
         new = machine.get(node)
         if new is not None:
-            machine[node] = NUMANodeState(old.assignments, old.cells, _refit_tables(old, new.memory))
+            machine[node] = NUMANodeState(old.assignments, old.cells, _rebuild_memory_tables(old, new.memory))
     return MemoryState(machine, memory.entries, memory.pod_entries)
 
 
-def _refit_tables(old: NUMANodeState, new: Mapping[str, MemoryTable]) -> Mapping[str, MemoryTable]:
+def _rebuild_memory_tables(old: NUMANodeState, new: Mapping[str, MemoryTable]) -> Mapping[str, MemoryTable]:
     tables = dict(new)
     for resource, table in new.items():
         reserved = old.memory[resource].reserved if resource in old.memory else 0

@@ -57,7 +57,7 @@ class NodeIdentity:
     queue_label: str = QUEUE_LABEL  # the pod label that names the queue; configurable in KAI-Scheduler
 
 
-class _Totals:
+class _PodRequestTotals:
     """The sum of all pods' effective requests, updated incrementally from the pods that changed."""
 
     def __init__(self) -> None:
@@ -85,7 +85,7 @@ class OccupancyMaker:
         self._origin = origin
         self._splits = PodSplits()
         self._pods: Derived[str, PodOccupancy] = Derived()
-        self._totals = _Totals()
+        self._totals = _PodRequestTotals()
 
     def report(
         self,
@@ -117,13 +117,13 @@ class OccupancyMaker:
             *state.grants.by_pod,
             context=(gates, machine),
         )
-        zones = tuple(_zones(state, managers, pinning, devices, hugepages))
-        return _report(
+        zones = tuple(_build_numa_zones(state, managers, pinning, devices, hugepages))
+        return _build_occupancy_report(
             pods, self._totals.of(pods), state, managers, capacity, self._origin, now_seconds, pinning, bound, zones
         )
 
 
-def _report(
+def _build_occupancy_report(
     pods: Mapping[str, PodOccupancy],
     totals: ResourceList,
     state: State,
@@ -146,7 +146,7 @@ def _report(
         epoch=state.epoch,
         generation=state.generation,
         time_seconds=now_seconds,
-        policies=_policies(managers)
+        policies=_node_policy_names(managers)
         if pinning is not Pinning.OFF
         else NodePolicies("none", "None", "none", "container"),
         capacity=capacity.capacity,
@@ -159,7 +159,7 @@ def _report(
     )
 
 
-def _policies(managers: Managers) -> NodePolicies:
+def _node_policy_names(managers: Managers) -> NodePolicies:
     return NodePolicies(
         cpu="none" if managers.cpu is None else "static",
         memory="None" if managers.memory is None else "Static",
@@ -185,11 +185,11 @@ def _pod_occupancy(
     shown = as_status(record)
     entries = cpu.entries.get(pod.uid, {})
     own = cpu.pod_entries.get(pod.uid) or union(entries.values())
-    whole = splits.get("") or _sum_splits(splits)
+    whole = splits.get("") or _sum_memory_by_numa_node(splits)
     effective = effective_container_requests(shown)
     wanted, occupied = pod_requests(resize.desired or pod, _SPEC), effective_requests(record)
     gpus = gpu_request(pod, occupied)
-    held = _container_holdings(machine, state, pod, splits)
+    held = _allocations_by_container(machine, state, pod, splits)
     actual = {each.name: each for each in (resize.actual or pod).containers}
     desired = {each.name: each for each in (resize.desired or pod).containers}
     return PodOccupancy(
@@ -204,7 +204,7 @@ def _pod_occupancy(
         preemptible=pod_preemptibility(pod),
         terms=Terms(wanted, pod_requests(pod, _SPEC), pod_requests(resize.actual or pod, _SPEC), occupied),
         resize=ResizeReport(resize.state, resize.reason, resize.message or resize.error, resize.shortfall),
-        held=_holdings(machine, own, whole),
+        held=_allocation_by_numa_node(machine, own, whole),
         containers=tuple(
             ContainerOccupancy(
                 each.name,
@@ -227,7 +227,9 @@ def _pod_occupancy(
     )
 
 
-def _container_holdings(machine: Machine, state: State, pod: Pod, splits: Mapping[str, Split]) -> dict[str, Holdings]:
+def _allocations_by_container(
+    machine: Machine, state: State, pod: Pod, splits: Mapping[str, Split]
+) -> dict[str, Holdings]:
     """Return each container's exclusive CPUs and memory. Containers in the pod shared pool are omitted."""
     cpu, memory = state.grants.cpu, state.grants.memory
     at_pod_level = pod.uid in cpu.pod_entries or pod.uid in memory.pod_entries
@@ -239,11 +241,11 @@ def _container_holdings(machine: Machine, state: State, pod: Pod, splits: Mappin
             continue
         cpus = cpu.entries.get(pod.uid, {}).get(name, CPUSet()) if alone else CPUSet()
         bytes_ = cut(left, memory.entries.get(pod.uid, {}).get(name, ())) if at_pod_level else splits.get(name, {})
-        result[name] = _holdings(machine, cpus, bytes_)
+        result[name] = _allocation_by_numa_node(machine, cpus, bytes_)
     return result
 
 
-def _holdings(machine: Machine, cpus: CPUSet, memory: Split) -> Holdings:
+def _allocation_by_numa_node(machine: Machine, cpus: CPUSet, memory: Split) -> Holdings:
     found: dict[int, Held] = {}
     for node in machine.numa_nodes:
         here = cpus & CPUSet(machine.topology.numa_masks.get(node, 0))
@@ -253,7 +255,7 @@ def _holdings(machine: Machine, cpus: CPUSet, memory: Split) -> Holdings:
     return found
 
 
-def _sum_splits(splits: Mapping[str, Split]) -> Split:
+def _sum_memory_by_numa_node(splits: Mapping[str, Split]) -> Split:
     total: Split = {}
     for split in splits.values():
         for node, tables in split.items():
@@ -263,7 +265,7 @@ def _sum_splits(splits: Mapping[str, Split]) -> Split:
     return total
 
 
-def _zones(
+def _build_numa_zones(
     state: State, managers: Managers, pinning: Pinning, devices: NodeDevices, hugepages: FreeHugepages | None
 ) -> list[Zone]:
     machine, grants = managers.machine, state.grants
@@ -278,34 +280,34 @@ def _zones(
         if cpus:
             allocatable = len(cpus - kept)
             resources["cpu"] = Amounts(len(cpus), allocatable, len(held), len(cpus - kept - held))
-        resources |= _memory_amounts(state, machine, node)
+        resources |= _memory_amounts_of_numa_node(state, machine, node)
         resources = {
             kind: replace(each, available=None if pinning is Pinning.OFF else room[node].get(kind))
             for kind, each in resources.items()
         }
         row = machine.distances.get(node, ())
         distances = dict(zip(machine.numa_nodes, row, strict=False))
-        zones.append(Zone(node, resources, cpus, kept, held, distances, _device_amounts(devices, node)))
+        zones.append(Zone(node, resources, cpus, kept, held, distances, _device_counts_of_numa_node(devices, node)))
     return zones
 
 
-def _device_amounts(devices: NodeDevices, node: int) -> dict[str, Amounts]:
+def _device_counts_of_numa_node(devices: NodeDevices, node: int) -> dict[str, Amounts]:
     """Count the devices local to a NUMA node. A device local to several nodes counts for each, as in other exporters."""
     given: Counter[str] = Counter()
     for containers in devices.pods.values():
         for resources in containers.values():
-            given.update({name: _count_local(masks, node) for name, masks in resources.items()})
-    found = {name: _count_local(masks, node) for name, masks in sorted((devices.allocatable or {}).items())}
+            given.update({name: _count_devices_on_node(masks, node) for name, masks in resources.items()})
+    found = {name: _count_devices_on_node(masks, node) for name, masks in sorted((devices.allocatable or {}).items())}
     return {
         name: Amounts(count, count, given[name], max(count - given[name], 0)) for name, count in found.items() if count
     }
 
 
-def _count_local(masks: Iterable[NodeMask], node: int) -> int:
+def _count_devices_on_node(masks: Iterable[NodeMask], node: int) -> int:
     return sum(mask >> node & 1 for mask in masks)
 
 
-def _memory_amounts(state: State, machine: Machine, node: int) -> dict[str, Amounts]:
+def _memory_amounts_of_numa_node(state: State, machine: Machine, node: int) -> dict[str, Amounts]:
     """Return a NUMA node's memory amounts. Without a memory manager, none is allocated and only hugepages are deducted."""
     tables = state.grants.memory.machine.get(node)
     if tables is None:

@@ -65,12 +65,14 @@ class AdmissionDraft:
             return None
         parts = [(self.kinds[container], count)] if container in self.kinds else []
         if counts is not None:
-            parts = [(kind, self._peak_cpus_of_kind(kind, counts)) for kind in dict.fromkeys(self.kinds.values())]
+            parts = [
+                (kind, self._peak_cpus_requested_from(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
+            ]
         free, reusable = self.shared - manager.reserved, self.of_kind(self.cpu_reuse, container)
         by_socket = manager.options.align_by_socket
         return {"cpu": cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)}
 
-    def _peak_cpus_of_kind(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
+    def _peak_cpus_requested_from(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
         containers = (each for each in self.pod.containers if self.kinds.get(each.name) == kind)
         return most_at_once((each.kind, counts[each.name]) for each in containers)
 

@@ -115,11 +115,11 @@ def derive(
         verdict.reason,
         verdict.message,
         verdict.hint,
-        tuple(_resource_reports(managers, grants, pod, owners, room)),
+        tuple(_build_resource_reports(managers, grants, pod, owners, room)),
         verdict.merges,
         verdict.exact,
-        rule=verdict.rule or _admitted_rule(managers, grants, pod, verdict),
-        cpu_nodes=_exclusive_cpu_nodes(managers, pod, verdict),
+        rule=verdict.rule or _describe_admission_rule(managers, grants, pod, verdict),
+        cpu_nodes=_numa_nodes_of_exclusive_cpus(managers, pod, verdict),
         shared=why_shared(pod, managers),
     )
     if verdict.admitted:
@@ -133,7 +133,7 @@ def derive(
     )
 
 
-def _exclusive_cpu_nodes(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
+def _numa_nodes_of_exclusive_cpus(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
     """Return the NUMA nodes of the exclusive CPUs for each hint merge. They can differ from the merged hint's."""
     entries = verdict.grants.cpu.entries.get(pod.uid, {})
     found = {}
@@ -143,7 +143,7 @@ def _exclusive_cpu_nodes(managers: Managers, pod: Pod, verdict: AdmissionResult)
     return found
 
 
-def _admitted_rule(managers: Managers, grants: Grants, pod: Pod, verdict: AdmissionResult) -> str:
+def _describe_admission_rule(managers: Managers, grants: Grants, pod: Pod, verdict: AdmissionResult) -> str:
     """Describe the rule under which the pod was admitted."""
     policy = managers.topology.name
     if holds(grants, pod.uid):
@@ -172,7 +172,7 @@ def asked_amounts(managers: Managers, pod: Pod) -> Mapping[str, int]:
     return amounts
 
 
-def _resource_reports(
+def _build_resource_reports(
     managers: Managers,
     grants: Grants,
     pod: Pod,
@@ -182,12 +182,12 @@ def _resource_reports(
     for resource, amount in asked_amounts(managers, pod).items():
         if resource == "cpu":
             assert managers.cpu is not None
-            yield ResourceReport(resource, amount, tuple(_cpu_reports(managers.cpu, grants, owners, room)))
+            yield ResourceReport(resource, amount, tuple(_cpu_usage_by_numa_node(managers.cpu, grants, owners, room)))
         else:
-            yield ResourceReport(resource, amount, tuple(_memory_reports(grants, resource, owners, room)))
+            yield ResourceReport(resource, amount, tuple(_memory_usage_by_numa_node(grants, resource, owners, room)))
 
 
-def _cpu_reports(
+def _cpu_usage_by_numa_node(
     manager: CPUManager, grants: Grants, owners: Mapping[str, str], room: Mapping[int, Mapping[str, int]]
 ) -> Iterator[NUMAReport]:
     cpu = grants.cpu
@@ -199,7 +199,7 @@ def _cpu_reports(
         yield NUMAReport(node, (manager.allocatable.mask & mask).bit_count(), room[node]["cpu"], held)
 
 
-def _memory_reports(
+def _memory_usage_by_numa_node(
     grants: Grants, resource: str, owners: Mapping[str, str], room: Mapping[int, Mapping[str, int]]
 ) -> Iterator[NUMAReport]:
     """Yield the usage of one memory resource on each NUMA node.
@@ -240,21 +240,25 @@ def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge
     else:
         counts = {name: asked.cpus[name] for name in sorted(asked.cpus, key=lambda name: -asked.cpus[name])}
     for name, count in counts.items():
-        fits = _largest_fitting((count - 1) // cpu_step, _Trial(grants, pod, name, "cpu", cpu_step, judge).fits)
+        fits = _bisect_largest_fitting_amount(
+            (count - 1) // cpu_step, _TrialAdmission(grants, pod, name, "cpu", cpu_step, judge).fits
+        )
         if fits is not None:
             return Nearest(name, "cpu", count, fits * cpu_step)
     sizes = {"": asked.pod_memory} if asked.pod_memory else dict(asked.memory)
     for name, request in sizes.items():
         for resource, size in sorted(request.items()):
             step = page_bytes(resource) or _MEMORY_STEP_BYTES
-            fits = _largest_fitting((size - 1) // step, _Trial(grants, pod, name, resource, step, judge).fits)
+            fits = _bisect_largest_fitting_amount(
+                (size - 1) // step, _TrialAdmission(grants, pod, name, resource, step, judge).fits
+            )
             if fits is not None:
                 return Nearest(name, resource, size, fits * step)
     return None
 
 
 @dataclass(frozen=True, slots=True)
-class _Trial:
+class _TrialAdmission:
     """A trial admission of a pod with a different request for one resource of one container."""
 
     grants: Grants
@@ -265,11 +269,11 @@ class _Trial:
     judge: Judge
 
     def fits(self, amount: int) -> bool:
-        changed = _resized(self.pod, self.container, self.resource, amount * self.unit)
+        changed = _pod_with_resource_amount(self.pod, self.container, self.resource, amount * self.unit)
         return self.judge(self.grants, changed).admitted
 
 
-def _largest_fitting(top: int, fits: Callable[[int], bool]) -> int | None:
+def _bisect_largest_fitting_amount(top: int, fits: Callable[[int], bool]) -> int | None:
     """Return the largest amount in 1..top that fits, by bisection. The result is approximate if `fits` is not monotonic."""
     low, high, best = 1, top, None
     while low <= high:
@@ -281,7 +285,7 @@ def _largest_fitting(top: int, fits: Callable[[int], bool]) -> int | None:
     return best
 
 
-def _resized(pod: Pod, name: str, resource: str, amount: int) -> Pod:
+def _pod_with_resource_amount(pod: Pod, name: str, resource: str, amount: int) -> Pod:
     """Return the pod with one container's request and limit set to `amount`.
 
     name: the container, or "" for the pod-level resources.
@@ -289,13 +293,19 @@ def _resized(pod: Pod, name: str, resource: str, amount: int) -> Pod:
     quantity = Quantity.of(amount)
     if name == "" and pod.resources is not None:
         return replace(
-            pod, uid="", resources=_with_amount(Container("", resources=pod.resources), resource, quantity).resources
+            pod,
+            uid="",
+            resources=_container_with_resource_amount(
+                Container("", resources=pod.resources), resource, quantity
+            ).resources,
         )
-    containers = tuple(_with_amount(c, resource, quantity) if c.name == name else c for c in pod.containers)
+    containers = tuple(
+        _container_with_resource_amount(c, resource, quantity) if c.name == name else c for c in pod.containers
+    )
     return replace(pod, uid="", containers=containers)
 
 
-def _with_amount(container: Container, resource: str, quantity: Quantity) -> Container:
+def _container_with_resource_amount(container: Container, resource: str, quantity: Quantity) -> Container:
     resources = replace(
         container.resources,
         requests={**container.resources.requests, resource: quantity},

@@ -68,15 +68,15 @@ def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) 
     pod: with API defaults applied.
     scope: the topology manager's scope. If None, both are checked, and each message names the scope it applies to.
     """
-    findings = [*_validation_errors(pod, gates), *_implausible_amounts(pod)]
+    findings = [*_validation_errors(pod, gates), *_lint_implausible_amounts(pod)]
     if gates.pod_level_resources and pod.resources is not None:
         findings += _lint_pod_level(pod, gates, scope)
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
-        findings += [*_fractional_cpus(pod), *_unequal_but_guaranteed(pod)]
+        findings += [*_lint_fractional_cpu_requests(pod), *_lint_unequal_requests_and_limits(pod)]
     else:
-        findings += _almost_guaranteed(pod)
+        findings += _lint_missed_guaranteed_qos(pod)
     if pod_level_resources_set(pod) and not gates.pod_level_resources:
-        findings.append(_pod_level_gate_off())
+        findings.append(_pod_level_gate_disabled_finding())
     return tuple(sorted(findings, key=lambda finding: _SEVERITY_ORDER.index(finding.severity)))
 
 
@@ -91,7 +91,7 @@ def _validation_errors(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
         yield LintFinding("invalid", LintSeverity.ERROR, violation.path, rule, advice)
 
 
-def _implausible_amounts(pod: Pod) -> Iterator[LintFinding]:
+def _lint_implausible_amounts(pod: Pod) -> Iterator[LintFinding]:
     holders = [(f"{path}.resources", container.resources) for path, container in pod.spec_paths()]
     if pod.resources is not None:
         holders.append(("spec.resources", pod.resources))
@@ -114,7 +114,7 @@ def _implausible_amounts(pod: Pod) -> Iterator[LintFinding]:
                 yield LintFinding("too-few-bytes", LintSeverity.WARNING, f"{path}.{listed}[{MEMORY}]", message, advice)
 
 
-def _fractional_cpus(pod: Pod) -> Iterator[LintFinding]:
+def _lint_fractional_cpu_requests(pod: Pod) -> Iterator[LintFinding]:
     for path, container in pod.spec_paths():
         request = container.resources.requests.get(CPU, ZERO)
         if request and not exclusive_cpus(container):
@@ -128,7 +128,7 @@ def _fractional_cpus(pod: Pod) -> Iterator[LintFinding]:
             )
 
 
-def _unequal_but_guaranteed(pod: Pod) -> Iterator[LintFinding]:
+def _lint_unequal_requests_and_limits(pod: Pod) -> Iterator[LintFinding]:
     for path, container in pod.spec_paths():
         if not container_equivalent_guaranteed(container):
             yield LintFinding(
@@ -141,11 +141,11 @@ def _unequal_but_guaranteed(pod: Pod) -> Iterator[LintFinding]:
             )
 
 
-def _almost_guaranteed(pod: Pod) -> Iterator[LintFinding]:
+def _lint_missed_guaranteed_qos(pod: Pod) -> Iterator[LintFinding]:
     """Yield the reasons why a pod is not Guaranteed, if a container appears intended for exclusive CPUs."""
     wanting = [container for container in pod.containers if _wants_exclusive(container)]
     if not wanting:
-        yield from _requests_without_limits(pod)
+        yield from _lint_requests_without_limits(pod)
         return
     names = ", ".join(map(_describe_container, wanting))
     lost = f"so the pod is not Guaranteed and no exclusive CPUs are allocated to {names}"
@@ -170,7 +170,7 @@ def _almost_guaranteed(pod: Pod) -> Iterator[LintFinding]:
             )
 
 
-def _requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
+def _lint_requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
     """Yield a note for each integer CPU request without a limit, which is easily mistaken for exclusive CPUs."""
     for path, container in pod.spec_paths():
         count = exclusive_cpus(container)
@@ -198,7 +198,7 @@ def _wants_exclusive(container: Container) -> bool:
     return exclusive_cpus(container) > 0 and container.resources.requests[CPU] == container.resources.limits.get(CPU)
 
 
-def _pod_level_gate_off() -> LintFinding:
+def _pod_level_gate_disabled_finding() -> LintFinding:
     return LintFinding(
         "pod-level-gate-off",
         LintSeverity.WARNING,
@@ -213,22 +213,22 @@ def _lint_pod_level(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) 
     if pod.resources is None:
         return []
     if not pod_level_resources_set(pod):
-        return list(_empty_pod_resources(pod))
+        return list(_lint_empty_pod_level_resources(pod))
     qos = qos_class(pod, pod_level_resources=True)
     if qos is not QOSClass.GUARANTEED:
-        return list(_not_guaranteed(pod, pod.resources, qos))
+        return list(_lint_pod_level_qos_class(pod, pod.resources, qos))
     asked = exclusive_requests(pod, replace(gates, pod_level_resource_managers=True))
     if not gates.pod_level_resource_managers:
-        return list(_managers_gate_off(asked))
-    findings = list(_partly_eligible_containers(pod))
+        return list(_lint_disabled_managers_gate(asked))
+    findings = list(_lint_container_eligibility(pod))
     if scope is not TopologyScope.POD and asked.pod_cpus and not asked.cpus:
-        findings.append(_needs_pod_scope(scope))
+        findings.append(_pod_scope_required_finding(scope))
     if scope is not TopologyScope.CONTAINER:
-        findings += _pod_level_allocation(pod, asked, "" if scope else "with topology manager scope pod, ")
+        findings += _lint_pod_level_allocation(pod, asked, "" if scope else "with topology manager scope pod, ")
     return findings
 
 
-def _needs_pod_scope(scope: TopologyScope | None) -> LintFinding:
+def _pod_scope_required_finding(scope: TopologyScope | None) -> LintFinding:
     return LintFinding(
         NEEDS_POD_SCOPE,
         LintSeverity.NOTE if scope is None else LintSeverity.WARNING,
@@ -238,7 +238,7 @@ def _needs_pod_scope(scope: TopologyScope | None) -> LintFinding:
     )
 
 
-def _empty_pod_resources(pod: Pod) -> Iterator[LintFinding]:
+def _lint_empty_pod_level_resources(pod: Pod) -> Iterator[LintFinding]:
     if pod_qos(pod, pod_level_resources=True) is not QOSClass.BEST_EFFORT:
         return  # the status has a different class, as in Kubernetes 1.37 and later
     if any(container.resources != ResourceRequirements() for container in pod.containers):
@@ -251,7 +251,7 @@ def _empty_pod_resources(pod: Pod) -> Iterator[LintFinding]:
         )
 
 
-def _not_guaranteed(pod: Pod, budget: ResourceRequirements, qos: QOSClass) -> Iterator[LintFinding]:
+def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSClass) -> Iterator[LintFinding]:
     """Yield the reasons why the pod-level resources are not Guaranteed, if a container would otherwise get exclusive CPUs."""
     if qos is QOSClass.BEST_EFFORT:
         message = "sets only hugepages, which makes the pod BestEffort"
@@ -273,7 +273,7 @@ def _not_guaranteed(pod: Pod, budget: ResourceRequirements, qos: QOSClass) -> It
             )
 
 
-def _managers_gate_off(asked: ExclusiveRequests) -> Iterator[LintFinding]:
+def _lint_disabled_managers_gate(asked: ExclusiveRequests) -> Iterator[LintFinding]:
     if asked.cpus or asked.pod_cpus:
         yield LintFinding(
             "managers-gate-off",
@@ -284,7 +284,7 @@ def _managers_gate_off(asked: ExclusiveRequests) -> Iterator[LintFinding]:
         )
 
 
-def _partly_eligible_containers(pod: Pod) -> Iterator[LintFinding]:
+def _lint_container_eligibility(pod: Pod) -> Iterator[LintFinding]:
     """Yield findings for containers that qualify for only one of exclusive CPUs and pinned memory, and for shared sidecars."""
     for path, container in pod.spec_paths():
         if container_equivalent_guaranteed(container):
@@ -315,7 +315,7 @@ def _partly_eligible_containers(pod: Pod) -> Iterator[LintFinding]:
             )
 
 
-def _pod_level_allocation(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
+def _lint_pod_level_allocation(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
     """Yield the findings about the pod-level allocation in scope pod."""
     if not asked.pod_cpus:
         request = pod.resources.requests[CPU] if pod.resources is not None else ZERO
@@ -327,14 +327,16 @@ def _pod_level_allocation(pod: Pod, asked: ExclusiveRequests, when: str) -> Iter
             f"request {in_words(CPU, request.value())}",
         )
     else:
-        yield from _empty_shared_pool(pod, CPU, asked.cpus, asked.pod_cpus, when)
-        yield from _idle_cpus(pod, asked, when)
+        yield from _lint_empty_pod_shared_pool(pod, CPU, asked.cpus, asked.pod_cpus, when)
+        yield from _lint_unused_pod_cpus(pod, asked, when)
     for resource, size in (asked.pod_memory or {}).items():
         slices = {name: request.get(resource, 0) for name, request in asked.memory.items()}
-        yield from _empty_shared_pool(pod, resource, slices, size, f"{when}with memory manager policy Static, ")
+        yield from _lint_empty_pod_shared_pool(
+            pod, resource, slices, size, f"{when}with memory manager policy Static, "
+        )
 
 
-def _empty_shared_pool(
+def _lint_empty_pod_shared_pool(
     pod: Pod, resource: str, slices: Mapping[str, int], budget: int, when: str
 ) -> Iterator[LintFinding]:
     try:
@@ -349,7 +351,7 @@ def _empty_shared_pool(
         )
 
 
-def _idle_cpus(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
+def _lint_unused_pod_cpus(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
     staying = [each for each in pod.containers if each.kind is not ContainerKind.INIT]
     left = asked.pod_cpus - sum(asked.cpus.get(each.name, 0) for each in staying)
     if left > 0 and all(each.name in asked.cpus for each in staying):

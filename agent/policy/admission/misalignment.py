@@ -44,9 +44,13 @@ def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalign
     """Explain a merged hint that the topology policy rejects."""
     decided = deciding(merged, managers.machine.numa_mask, managers.topology)
     names = [item.resource or f"provider {item.provider}" for item in decided]
-    numbers = [_describe_amounts(managers, now, item.resource) for item in decided if item.resource in now.asked]
+    numbers = [
+        _describe_requested_and_free(managers, now, item.resource) for item in decided if item.resource in now.asked
+    ]
     note = f": {'; '.join(numbers)}" if numbers else ""
-    return Misalignment(note, _rule(managers, decided, names), _hint(managers, decided, names, now))
+    return Misalignment(
+        note, _describe_violated_rule(managers, decided, names), _suggest_fix(managers, decided, names, now)
+    )
 
 
 def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusable: CPUSet) -> tuple[str, ...]:
@@ -58,9 +62,9 @@ def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusabl
     )
 
 
-def _describe_amounts(managers: Managers, now: Situation, resource: str) -> str:
+def _describe_requested_and_free(managers: Managers, now: Situation, resource: str) -> str:
     """Format the requested and free amounts: "cpu: requested 4; NUMA node 0 has 1 of 6 assignable CPUs free"."""
-    rows = _amounts_by_node(managers, now, resource)
+    rows = _free_and_total_by_numa_node(managers, now, resource)
     unit = "assignable CPUs" if resource == "cpu" else "allocatable bytes"
     listed = [f"NUMA node {node} has {free} of {total} {unit} free" for node, free, total in rows[:_LISTED_NODES]]
     if rest := rows[_LISTED_NODES:]:
@@ -69,7 +73,7 @@ def _describe_amounts(managers: Managers, now: Situation, resource: str) -> str:
     return f"{resource}: requested {now.asked[resource]}; {', '.join(listed)}"
 
 
-def _amounts_by_node(managers: Managers, now: Situation, resource: str) -> list[tuple[int, int, int]]:
+def _free_and_total_by_numa_node(managers: Managers, now: Situation, resource: str) -> list[tuple[int, int, int]]:
     """Return (NUMA node, free, total) for each node. The total excludes reserved CPUs and reserved memory."""
     if resource == "cpu":
         assert managers.cpu is not None
@@ -80,7 +84,7 @@ def _amounts_by_node(managers: Managers, now: Situation, resource: str) -> list[
     return [(node, table.free, table.allocatable) for node, table in tables.items() if table is not None]
 
 
-def _rule(managers: Managers, decided: Sequence[Considered], names: Sequence[str]) -> str:
+def _describe_violated_rule(managers: Managers, decided: Sequence[Considered], names: Sequence[str]) -> str:
     policy = managers.topology.name
     if policy is TopologyPolicyName.SINGLE_NUMA_NODE:
         wanted = "all resources on a single NUMA node"
@@ -94,7 +98,7 @@ def _rule(managers: Managers, decided: Sequence[Considered], names: Sequence[str
     return f"topologyManagerPolicy {policy} requires {wanted}; there is no such placement for {who}"
 
 
-def _hint(managers: Managers, decided: Sequence[Considered], names: Sequence[str], now: Situation) -> str:
+def _suggest_fix(managers: Managers, decided: Sequence[Considered], names: Sequence[str], now: Situation) -> str:
     cpu = next((item.hints for item in decided if item.resource == "cpu"), None)
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
@@ -106,7 +110,7 @@ def _hint(managers: Managers, decided: Sequence[Considered], names: Sequence[str
         f"{in_words(item.resource, free)} {'is' if free == 1 else 'are'} free"
         for item in decided
         if item.resource in now.asked
-        and (free := sum(free for _, free, _ in _amounts_by_node(managers, now, item.resource)))
+        and (free := sum(free for _, free, _ in _free_and_total_by_numa_node(managers, now, item.resource)))
         < now.asked[item.resource]
     ]
     if lacking:

@@ -174,7 +174,7 @@ def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: 
             ]
             affinity = draft.merge(container.name, providers, {"cpu": count, **(request or {})}, message)
             draft.affinities[container.name] = affinity
-        _allocate(draft, container, asked, affinity, devices)
+        _allocate_for_container(draft, container, asked, affinity, devices)
 
 
 def _admit_in_pod_scope(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
@@ -186,10 +186,10 @@ def _admit_in_pod_scope(draft: AdmissionDraft, asked: ExclusiveRequests, devices
     affinity = draft.merge("", providers, {"cpu": total, **(request or {})}, NO_LOCALITY)
     for container in pod.containers:
         draft.affinities[container.name] = affinity
-        _allocate(draft, container, asked, affinity, devices)
+        _allocate_for_container(draft, container, asked, affinity, devices)
 
 
-def _allocate(
+def _allocate_for_container(
     draft: AdmissionDraft, container: Container, asked: ExclusiveRequests, affinity: Hint, devices: DeviceHints
 ) -> None:
     """Allocate CPUs, then memory, to one container within its NUMA affinity."""

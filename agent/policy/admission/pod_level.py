@@ -30,7 +30,7 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
     """Make the pod-level allocation and divide it among the containers. Raises Refusal if the pod is rejected."""
     managers, pod = draft.managers, draft.pod
     memory = asked.pod_memory or None
-    providers = [devices.pod, _cpu_provider(draft, asked), _memory_provider(draft, asked, memory)]
+    providers = [devices.pod, _pod_level_cpu_hints(draft, asked), _pod_level_memory_hints(draft, asked, memory)]
     try:
         affinity = draft.merge("", providers, {"cpu": asked.pod_cpus, **(memory or {})}, _REJECTION_MESSAGE)
     except TopologyAffinityError:
@@ -46,7 +46,7 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
             raise AllocationError(str(error), hint=error.hint) from error
         draft.shared -= draft.pod_cpus
     if managers.memory is not None and memory:
-        _check_memory_pool(pod, asked, memory)
+        _check_pod_shared_memory_pool(pod, asked, memory)
         draft.pod_memory, draft.machine = allocate_memory(draft.machine, memory, affinity, {})
         draft.memory = slice_memory(pod, asked.memory, memory, draft.pod_memory[0].nodes)
 
@@ -130,18 +130,18 @@ def _reject_if_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) ->
         if managers.cpu is not None and asked.pod_cpus:
             check_shared_pool("cpu", pod.containers, asked.cpus, asked.pod_cpus)
         if managers.memory is not None and asked.pod_memory:
-            _check_memory_pool(pod, asked, asked.pod_memory)
+            _check_pod_shared_memory_pool(pod, asked, asked.pod_memory)
     except EmptyPodSharedPoolError as empty:
         raise TopologyAffinityError(f"{_REJECTION_MESSAGE}: {empty}", hint=empty.hint, rule=empty.rule) from empty
 
 
-def _check_memory_pool(pod: Pod, asked: ExclusiveRequests, memory: Mapping[str, int]) -> None:
+def _check_pod_shared_memory_pool(pod: Pod, asked: ExclusiveRequests, memory: Mapping[str, int]) -> None:
     for resource in sorted(memory):
         slices = {name: request.get(resource, 0) for name, request in asked.memory.items()}
         check_shared_pool(resource, pod.containers, slices, memory[resource])
 
 
-def _cpu_provider(draft: AdmissionDraft, asked: ExclusiveRequests) -> ProviderHints:
+def _pod_level_cpu_hints(draft: AdmissionDraft, asked: ExclusiveRequests) -> ProviderHints:
     if draft.managers.cpu is None or asked.pod_cpus == 0:
         return None
     try:
@@ -151,13 +151,13 @@ def _cpu_provider(draft: AdmissionDraft, asked: ExclusiveRequests) -> ProviderHi
     return draft.cpu_provider(asked.pod_cpus)
 
 
-def _memory_provider(
+def _pod_level_memory_hints(
     draft: AdmissionDraft, asked: ExclusiveRequests, memory: Mapping[str, int] | None
 ) -> ProviderHints:
     if draft.managers.memory is None or memory is None:
         return None
     try:
-        _check_memory_pool(draft.pod, asked, memory)
+        _check_pod_shared_memory_pool(draft.pod, asked, memory)
     except EmptyPodSharedPoolError:
         return dict.fromkeys(memory, ())
     return draft.memory_provider(memory)

@@ -118,70 +118,78 @@ def looks_exclusive(resources: ResourceRequirements) -> bool:
 def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, SharingReason]:
     gates = _PERMISSIVE_GATES if managers is None else managers.gates
     pod_level = pod_level_resources_set(pod)
-    if managers is not None and (reason := _node_reason(managers)) is not None:
-        return _for_all_containers(pod, reason)
+    if managers is not None and (reason := _node_wide_reason(managers)) is not None:
+        return _same_reason_for_all_containers(pod, reason)
     if pod_level and not gates.pod_level_resources:
-        return _for_all_containers(pod, _gates_off("PodLevelResources", "PodLevelResourceManagers"))
+        return _same_reason_for_all_containers(
+            pod, _disabled_gates_reason("PodLevelResources", "PodLevelResourceManagers")
+        )
     if (qos := pod_qos(pod, pod_level_resources=gates.pod_level_resources)) is not QOSClass.GUARANTEED:
-        return _not_guaranteed(pod, qos, gates)
+        return _qos_class_reasons(pod, qos, gates)
     if not pod_level:
-        return {each.name: _fractional_reason(holder) for each, holder in _containers(pod) if not exclusive_cpus(each)}
+        return {
+            each.name: _fractional_cpu_reason(holder)
+            for each, holder in _container_resources_fields(pod)
+            if not exclusive_cpus(each)
+        }
     if not gates.pod_level_resource_managers:
-        return _for_all_containers(pod, _gates_off("PodLevelResourceManagers"))
+        return _same_reason_for_all_containers(pod, _disabled_gates_reason("PodLevelResourceManagers"))
     return dict(_pod_level_reasons(pod, managers))
 
 
-def _for_all_containers(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
+def _same_reason_for_all_containers(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
     return {each.name: reason for each in pod.containers}
 
 
-def _node_reason(managers: Managers) -> SharingReason | None:
+def _node_wide_reason(managers: Managers) -> SharingReason | None:
     if not (message := why_nothing_is_pinned(managers)):
         return None
     config, cpus = managers.config, managers.machine.topology.all
     reserve = Change("reservedSystemCPUs", str(min(cpus)))
     if managers.cpu is not None:
-        return _config_reason(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
+        return _reason_with_config_fix(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
     missing = [] if config.reserved_cpus or config.reserved_cpu_millis else [reserve]
-    return _config_reason(SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing)
+    return _reason_with_config_fix(SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing)
 
 
-def _gates_off(*names: str) -> SharingReason:
+def _disabled_gates_reason(*names: str) -> SharingReason:
     message = f"the pod has pod-level resources, and the feature gate {names[0]} is off"
-    return _config_reason(
+    return _reason_with_config_fix(
         SharingCause.FEATURE_GATE, message, *(Change(f"featureGates.{name}", "true") for name in names)
     )
 
 
-def _config_reason(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
-    settings = " and ".join(map(_as_yaml, changes))
+def _reason_with_config_fix(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
+    settings = " and ".join(map(_format_setting_as_yaml, changes))
     return SharingReason(cause, message, f"set {settings} in the node's configuration" if changes else "", changes)
 
 
-def _as_yaml(change: Change) -> str:
+def _format_setting_as_yaml(change: Change) -> str:
     """Return a setting as it is written in the configuration file."""
     section, dot, key = change.field.rpartition(".")
     setting = f'{key}: "{change.value}"' if str(change.value).isdigit() else f"{key}: {change.value}"
     return f"{section}: {{{setting}}}" if dot else setting
 
 
-def _not_guaranteed(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
+def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
     """Return why the pod is not Guaranteed, by container: its own mistake, or else the first container's that has one."""
     cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
-        return _for_all_containers(
+        return _same_reason_for_all_containers(
             pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE)
         )
     if gates.pod_level_resources and pod_level_resources_set(pod):
-        return _for_all_containers(pod, _unequal_reason(cause, head + "{name} {facts}", _pod_level(pod)))
+        return _same_reason_for_all_containers(
+            pod, _unequal_request_and_limit_reason(cause, head + "{name} {facts}", _pod_level_resources_field(pod))
+        )
     if gates.pod_level_resources and pod.resources is not None:
         message = head + "spec.resources is empty, and overrides the containers' resources"
-        return _for_all_containers(
+        return _same_reason_for_all_containers(
             pod, SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),))
         )
     own = {
-        each.name: _unequal_reason(cause, head + "{name} {facts}", holder)
-        for each, holder in _containers(pod)
+        each.name: _unequal_request_and_limit_reason(cause, head + "{name} {facts}", holder)
+        for each, holder in _container_resources_fields(pod)
         if not container_equivalent_guaranteed(each)
     }
     return {each.name: own.get(each.name) or next(iter(own.values())) for each in pod.containers}
@@ -192,10 +200,10 @@ def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[st
     asked = exclusive_requests(pod, _PERMISSIVE_GATES)
     pod_scope = managers is not None and managers.effective_scope is TopologyScope.POD
     if pod_scope and not asked.pod_cpus:
-        yield from _for_all_containers(pod, _fractional_reason(_pod_level(pod))).items()
+        yield from _same_reason_for_all_containers(pod, _fractional_cpu_reason(_pod_level_resources_field(pod))).items()
         return
     unequal = "a container that {facts} runs in the " + ("pod's" if pod_scope else "node's") + " shared pool"
-    for container, holder in _containers(pod):
+    for container, holder in _container_resources_fields(pod):
         if container.name in asked.cpus:
             continue
         if managers is not None and not pod_scope and asked.pod_cpus and not looks_exclusive(container.resources):
@@ -203,9 +211,9 @@ def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[st
             continue
         is_equal = container_equivalent_guaranteed(container)
         reason = (
-            _fractional_reason(holder)
+            _fractional_cpu_reason(holder)
             if is_equal
-            else _unequal_reason(SharingCause.CONTAINER_RESOURCES, unequal, holder)
+            else _unequal_request_and_limit_reason(SharingCause.CONTAINER_RESOURCES, unequal, holder)
         )
         advice = f"{reason.advice}, and leave room for the other containers in spec.resources"
         yield container.name, replace(reason, advice=advice)
@@ -219,12 +227,12 @@ def _container_scope_reason(managers: Managers) -> SharingReason:
         changes.append(Change("topologyManagerScope", str(TopologyScope.POD)))
     if not managers.aligned:
         changes.append(Change("topologyManagerPolicy", "best-effort"))
-    return _config_reason(
+    return _reason_with_config_fix(
         SharingCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
     )
 
 
-def _fractional_reason(holder: _ResourcesField) -> SharingReason:
+def _fractional_cpu_reason(holder: _ResourcesField) -> SharingReason:
     name, path, resources = holder.name, holder.path, holder.resources
     whole = str(max(_cpu_request(resources).value(), 1))
     return SharingReason(
@@ -235,7 +243,7 @@ def _fractional_reason(holder: _ResourcesField) -> SharingReason:
     )
 
 
-def _unequal_reason(cause: SharingCause, message: str, holder: _ResourcesField) -> SharingReason:
+def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder: _ResourcesField) -> SharingReason:
     """Return the reason for requests that differ from their limits.
 
     message: a format string with the fields `name` and `facts`.
@@ -261,12 +269,12 @@ def _unequal_reason(cause: SharingCause, message: str, holder: _ResourcesField) 
     return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
 
 
-def _containers(pod: Pod) -> Iterator[tuple[Container, _ResourcesField]]:
+def _container_resources_fields(pod: Pod) -> Iterator[tuple[Container, _ResourcesField]]:
     for path, each in pod.spec_paths():
         yield each, _ResourcesField(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
 
 
-def _pod_level(pod: Pod) -> _ResourcesField:
+def _pod_level_resources_field(pod: Pod) -> _ResourcesField:
     """Return `spec.resources`, which must cover the sum of the containers' requests and each of their limits."""
     requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
     least = maximum(requests, *(each.resources.limits for each in pod.containers))

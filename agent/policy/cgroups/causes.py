@@ -131,12 +131,12 @@ def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tu
 def find_causes(scene: MachineSamples, victim: Victim) -> tuple[Cause, ...]:
     """Return the sources of interference, starting with those that take CPU time from the victim."""
     return (
-        *_task_causes(scene, victim),
-        *_interrupt_causes(scene, victim),
-        *_steal_causes(scene, victim),
-        *_sibling_causes(scene, victim),
-        *_remote_memory(victim),
-        *_own_thread_causes(scene, victim),
+        *_find_competing_tasks(scene, victim),
+        *_find_frequent_interrupts(scene, victim),
+        *_detect_cpu_steal(scene, victim),
+        *_find_busy_smt_siblings(scene, victim),
+        *_detect_remote_numa_memory(victim),
+        *_detect_thread_oversubscription(scene, victim),
     )
 
 
@@ -148,7 +148,7 @@ def _other_cpu_users(
     places: dict[tuple[Kind, str], CPUSet] = {}
     for thread, seen_on, used in busy_threads(scene.before, scene.after):
         if thread.pid not in own and (hits := [cpu for cpu in seen_on if cpu in cpus]):
-            key = _identify(scene, thread)
+            key = _identify_thread_owner(scene, thread)
             of_user = shares.setdefault(key, {})
             of_user[thread] = of_user.get(thread, 0.0) + used / scene.seconds * len(hits) / len(seen_on)
             places[key] = places.get(key, CPUSet()) | CPUSet.of(hits)
@@ -159,7 +159,7 @@ def _other_cpu_users(
     return sorted(found, key=lambda each: -each[2])
 
 
-def _identify(scene: MachineSamples, thread: Thread) -> tuple[Kind, str]:
+def _identify_thread_owner(scene: MachineSamples, thread: Thread) -> tuple[Kind, str]:
     if thread.is_kernel:
         return Kind.KERNEL_THREAD, thread.name
     if thread.pid in scene.containers:
@@ -171,12 +171,12 @@ def _identify(scene: MachineSamples, thread: Thread) -> tuple[Kind, str]:
     return (Kind.UNIT, unit) if unit else (Kind.PROCESS, thread.name)
 
 
-def _task_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _find_competing_tasks(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     users = _other_cpu_users(scene, victim.cpus, victim.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
             message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {_format_cpus(cpus)}"
-            yield Cause(kind, name, message, _task_remedy(scene, kind, name))
+            yield Cause(kind, name, message, _remedy_for_competing_task(scene, kind, name))
     unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
         message = (
@@ -191,7 +191,7 @@ def _host_isolation_remedy(scene: MachineSamples, part: Part, what: str) -> str:
     return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
 
 
-def _task_remedy(scene: MachineSamples, kind: Kind, name: str) -> str:
+def _remedy_for_competing_task(scene: MachineSamples, kind: Kind, name: str) -> str:
     if kind is Kind.CONTAINER:
         return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
     if kind is Kind.KERNEL_THREAD:
@@ -209,7 +209,7 @@ def _task_remedy(scene: MachineSamples, kind: Kind, name: str) -> str:
     return _host_isolation_remedy(scene, Part.SERVICES, "host services")
 
 
-def _interrupt_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _find_frequent_interrupts(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     fired: dict[int, dict[int, int]] = {}
     for number, now in scene.after.interrupts.items():
         if (earlier := scene.before.interrupts.get(number)) is not None:
@@ -231,7 +231,7 @@ def _interrupt_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
             yield Cause(Kind.INTERRUPT, what, message, remedy)
 
 
-def _busy_and_steal(scene: MachineSamples, cpu: int) -> tuple[float, float]:
+def _busy_and_steal_fractions(scene: MachineSamples, cpu: int) -> tuple[float, float]:
     """Return a CPU's busy and steal time fractions between the snapshots; zeros if the CPU is not listed."""
     before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
     if before is None or after is None:
@@ -240,17 +240,17 @@ def _busy_and_steal(scene: MachineSamples, cpu: int) -> tuple[float, float]:
     return min(1 - (after.idle - before.idle) / scene.seconds - steal, 1.0), steal
 
 
-def _steal_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
-    share = sum(_busy_and_steal(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
+def _detect_cpu_steal(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+    share = sum(_busy_and_steal_fractions(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
     if share >= _MIN_CPU_SHARE:
         remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
         yield Cause(Kind.STEAL, "", f"the hypervisor took {share:.0%} of its CPU time", remedy)
 
 
-def _sibling_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _find_busy_smt_siblings(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     remedy = "request whole cores, and set full-pcpus-only in cpuManagerPolicyOptions"
     for cpu in victim.siblings:
-        if (share := _busy_and_steal(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
+        if (share := _busy_and_steal_fractions(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
             users = [
                 each for each in _other_cpu_users(scene, CPUSet.of([cpu]), victim.pids) if each[2] >= _MIN_CPU_SHARE
             ]
@@ -259,7 +259,7 @@ def _sibling_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
             yield Cause(Kind.SIBLING, str(cpu), message, remedy)
 
 
-def _remote_memory(victim: Victim) -> Iterator[Cause]:
+def _detect_remote_numa_memory(victim: Victim) -> Iterator[Cause]:
     remote = {node: size for node, size in victim.memory.items() if size and node not in victim.nodes}
     size, total = sum(remote.values()), sum(victim.memory.values())
     if victim.nodes and size >= max(_MIN_REMOTE_BYTES, _MIN_REMOTE_SHARE * total):
@@ -272,7 +272,7 @@ def _remote_memory(victim: Victim) -> Iterator[Cause]:
         yield Cause(Kind.REMOTE_MEMORY, nodes, message, remedy)
 
 
-def _own_thread_causes(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _detect_thread_oversubscription(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     earlier = scene.before.threads
     busy = sum(
         thread.pid in victim.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable

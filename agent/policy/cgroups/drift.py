@@ -56,10 +56,10 @@ def _cgroup_drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift
     found: list[Drift] = []
     if wrote.cpus is not None and not seen.has_cpus(wrote.cpus):
         shown = str(seen.effective) if seen.cpus else f"{seen.effective} (inherited)"
-        found.append(Drift(key, "cpus", str(wrote.cpus), shown, _cpus_writer(wrote.cpus, seen)))
+        found.append(Drift(key, "cpus", str(wrote.cpus), shown, _guess_who_changed_cpuset(wrote.cpus, seen)))
     if wrote.mems is not None and seen.mems != wrote.mems:
         writer = "systemd" if not seen.mems else "unknown"
-        found.append(Drift(key, "mems", _format_nodes(wrote.mems), _format_nodes(seen.mems), writer))
+        found.append(Drift(key, "mems", _format_numa_nodes(wrote.mems), _format_numa_nodes(seen.mems), writer))
     if wrote.quota_us is not None and seen.quota_us not in (None, wrote.quota_us):
         # The kubelet restores the spec's quota on every resize, and runc does so on every update that includes a quota.
         writer = "kubelet" if wrote.quota_us == NO_LIMIT else "unknown"
@@ -72,12 +72,12 @@ def _cgroup_drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift
     return found
 
 
-def _cpus_writer(wrote: CPUSet, seen: Observed) -> str:
+def _guess_who_changed_cpuset(wrote: CPUSet, seen: Observed) -> str:
     if not seen.cpus:
         return "systemd"  # a daemon-reload resets cpusets that are not unit properties (systemd/systemd#40438)
     # on cgroup v2, only the effective cpuset changes when a CPU goes offline or the parent's cpuset shrinks
     return "kernel" if seen.cpus == wrote else "unknown"
 
 
-def _format_nodes(mask: int) -> str:
+def _format_numa_nodes(mask: int) -> str:
     return ",".join(str(node) for node in node_ids(mask))

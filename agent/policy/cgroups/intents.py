@@ -69,13 +69,15 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
 
     pods: by UID, with their allocated resources. For a pod that is not listed, only the CPUs are known.
     """
-    wanted = _online_part(_allocated_intent(key, grants, pods, rules), grants.cpu.default, rules)
+    wanted = _without_offline_cpus_and_nodes(
+        _desired_settings_for_cgroup(key, grants, pods, rules), grants.cpu.default, rules
+    )
     if not rules.cfs_quota and wanted.settings.quota_us is not None:
         return Intent(replace(wanted.settings, quota_us=NO_LIMIT), wanted.own)
     return wanted
 
 
-def _online_part(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
+def _without_offline_cpus_and_nodes(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
     """Return the intent without offline CPUs and NUMA nodes. A cgroup with no online CPU falls back to the shared pool."""
     cpus, mems, own = wanted.settings.cpus, wanted.settings.mems, wanted.own
     if rules.online is not None and cpus is not None:
@@ -87,15 +89,17 @@ def _online_part(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent
     return replace(wanted, settings=replace(wanted.settings, cpus=cpus, mems=mems), own=own)
 
 
-def _allocated_intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
+def _desired_settings_for_cgroup(
+    key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions
+) -> Intent:
     match key:
         case QOSCgroup():
             beside = rules.reserved if any(map(is_partitioned, pods.values())) else CPUSet()
             return Intent(Settings(cpus=grants.cpu.default | beside or None))
         case PodCgroup(uid):
-            return _pod_intent(uid, grants.cpu, pods.get(uid), rules)
+            return _desired_pod_settings(uid, grants.cpu, pods.get(uid), rules)
         case ContainerCgroup(pod=uid, container=name):
-            return _container_intent(uid, name, grants, pods.get(uid), rules)
+            return _desired_container_settings(uid, name, grants, pods.get(uid), rules)
     assert_never(key)
 
 
@@ -138,7 +142,7 @@ def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
     return container_equivalent_guaranteed(container) and cpu_static.exclusive_cpus(container) > 0
 
 
-def _pod_intent(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) -> Intent:
+def _desired_pod_settings(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) -> Intent:
     pod_cpus = cpu.pod_entries.get(uid, CPUSet())
     own = pod_cpus or union(cpu.entries.get(uid, {}).values())
     cpus = pod_cpus or cpu.default | own
@@ -147,7 +151,7 @@ def _pod_intent(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) 
     if is_partitioned(pod):
         cpus |= rules.reserved
     bounds = _pod_bounds(pod)
-    lifted = _quota_is_lifted(cpu, pod, rules)
+    lifted = _is_pod_quota_disabled(cpu, pod, rules)
     if uid not in rules.owned:
         quota = _pod_quota(bounds, lifted=lifted) if own or uid in rules.unpinned else None
         limit = _pod_quota(bounds, lifted=False) if lifted else None
@@ -156,12 +160,12 @@ def _pod_intent(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) 
         cpus=cpus or None,
         quota_us=_pod_quota(bounds, lifted=lifted),
         shares=shares_of(bounds.cpu_request_millis),
-        memory_bytes=_round_to_pages(bounds.memory_limit_bytes, rules.page_bytes),
+        memory_bytes=_round_down_to_pages(bounds.memory_limit_bytes, rules.page_bytes),
     )
     return Intent(settings, own)
 
 
-def _quota_is_lifted(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> bool:
+def _is_pod_quota_disabled(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> bool:
     """Return whether the CFS quota of the pod's cgroup is removed.
 
     A pod-level allocation already limits the pod through its cpuset. In scope container, the pod's quota would let the
@@ -176,7 +180,7 @@ def _pod_quota(bounds: _PodBounds, *, lifted: bool) -> int:
     return NO_LIMIT if lifted or bounds.cpu_limit_millis is None else quota_of(bounds.cpu_limit_millis)
 
 
-def _container_intent(uid: str, name: str, grants: Grants, pod: Pod | None, rules: CgroupOptions) -> Intent:
+def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, rules: CgroupOptions) -> Intent:
     own = grants.cpu.entries.get(uid, {}).get(name, CPUSet())
     shared = rules.reserved if pod is not None and is_partitioned(pod) else CPUSet()
     cpus = own or _pod_shared_pool(grants.cpu, uid, pod) or shared or grants.cpu.default or None
@@ -193,9 +197,9 @@ def _container_intent(uid: str, name: str, grants: Grants, pod: Pod | None, rule
     settings = Settings(
         cpus=base.cpus,
         mems=base.mems,
-        quota_us=quota if quota is not None else _limit_quota(container),
+        quota_us=quota if quota is not None else _quota_from_cpu_limit(container),
         shares=shares_of(request.milli_value() if request else 0),
-        memory_bytes=_round_to_pages(memory.value() if memory else None, rules.page_bytes),
+        memory_bytes=_round_down_to_pages(memory.value() if memory else None, rules.page_bytes),
     )
     return Intent(settings, own)
 
@@ -221,20 +225,20 @@ def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: Cgrou
         limit = container.resources.limits.get("cpu")
         return quota_of(limit.milli_value()) if limit and limit.milli_value() < 1000 * len(own) else NO_LIMIT
     if own or pod.uid in rules.unpinned:  # `own`: a member of the pod's shared pool, or a slice that keeps its quota
-        return _kubelet_quota(pod, container)
-    if not _quota_is_lifted(cpu, pod, rules):
+        return _quota_set_by_kubelet(pod, container)
+    if not _is_pod_quota_disabled(cpu, pod, rules):
         return None
     total = _pod_bounds(pod).cpu_limit_millis
     if total is None:
-        return _limit_quota(container)
-    rest = total - 1000 * len(_concurrent_slices(cpu, pod, container))
+        return _quota_from_cpu_limit(container)
+    rest = total - 1000 * len(_exclusive_cpus_in_use_alongside(cpu, pod, container))
     if pod.resources is not None and pod.resources.limits.get("cpu"):
-        return quota_of(_shared_limit_millis(cpu, pod, container, rest))
+        return quota_of(_shared_container_cpu_limit_millis(cpu, pod, container, rest))
     limit = container.resources.limits.get("cpu")
     return quota_of(min(limit.milli_value(), rest) if limit else rest)
 
 
-def _shared_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
+def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
     """Return a shared container's portion of the pod's CPU limit after the exclusive slices, in millicores.
 
     Each shared container gets its request, plus an equal part of the remainder up to its own limit. Together they stay
@@ -263,7 +267,7 @@ def _shared_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: in
     return parts[container.name]
 
 
-def _concurrent_slices(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
+def _exclusive_cpus_in_use_alongside(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
     """Return the exclusive CPUs in use while `container` runs: sidecars', plus app containers' unless it is an init container."""
     kinds = (
         {ContainerKind.SIDECAR, ContainerKind.APP}
@@ -274,18 +278,18 @@ def _concurrent_slices(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
     return union(entries[one.name] for one in pod.containers if one.kind in kinds and has_slice(cpu, pod, one))
 
 
-def _limit_quota(container: Container) -> int:
+def _quota_from_cpu_limit(container: Container) -> int:
     limit = container.resources.limits.get("cpu")
     return quota_of(limit.milli_value()) if limit else NO_LIMIT
 
 
-def _kubelet_quota(pod: Pod, container: Container) -> int:
+def _quota_set_by_kubelet(pod: Pod, container: Container) -> int:
     """Return the quota of the container's limit, or else of the pod-level limit (kubelet getCPULimit)."""
     limit = container.resources.limits.get("cpu") or (pod.resources.limits.get("cpu") if pod.resources else None)
     return quota_of(limit.milli_value()) if limit else NO_LIMIT
 
 
-def _round_to_pages(limit_bytes: int | None, page_bytes: int) -> int:
+def _round_down_to_pages(limit_bytes: int | None, page_bytes: int) -> int:
     return NO_LIMIT if limit_bytes is None else limit_bytes // page_bytes * page_bytes
 
 

@@ -163,17 +163,17 @@ def advance(track: MeasurementHistory, sample: Sample) -> MeasurementHistory:
     if last is None:
         return MeasurementHistory(track.subject, sample)
     length = sample.seconds - last.seconds
-    usage = _increase(last.cgroup.usage_seconds, sample.cgroup.usage_seconds)
-    lost = _increase(last.cgroup.full_seconds, sample.cgroup.full_seconds)
+    usage = _counter_delta(last.cgroup.usage_seconds, sample.cgroup.usage_seconds)
+    lost = _counter_delta(last.cgroup.full_seconds, sample.cgroup.full_seconds)
     idle = steal = others = None
     if last.cpus is not None and sample.cpus is not None:
-        idle, steal = sample.cpus.idle - last.cpus.idle, _increase(last.cpus.steal, sample.cpus.steal)
+        idle, steal = sample.cpus.idle - last.cpus.idle, _counter_delta(last.cpus.steal, sample.cpus.steal)
     if length <= 0 or sample.cgroup.inode != last.cgroup.inode or min(usage or 0, lost or 0, idle or 0, steal or 0) < 0:
         return MeasurementHistory(track.subject, sample, reason=_RESET)
     reasons, lag, count = [], 0.0, len(track.subject.cpus)
     if lost is None:
         reasons.append(_NO_PSI)
-    elif _increase(last.cgroup.throttled_periods, sample.cgroup.throttled_periods) != 0:
+    elif _counter_delta(last.cgroup.throttled_periods, sample.cgroup.throttled_periods) != 0:
         lost = None
         reasons.append(_THROTTLED)
     if usage is None:
@@ -193,7 +193,7 @@ def advance(track: MeasurementHistory, sample: Sample) -> MeasurementHistory:
     return MeasurementHistory(track.subject, sample, intervals, totals, lag, "; ".join(reasons))
 
 
-def _increase(before: float | None, after: float | None) -> float | None:
+def _counter_delta(before: float | None, after: float | None) -> float | None:
     return None if before is None or after is None else after - before
 
 

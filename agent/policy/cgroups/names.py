@@ -107,21 +107,21 @@ def exec_cgroup(parent: PurePosixPath, uid: str, container: str | None = None) -
     return pod if container is None else pod / checked_container_name(container)
 
 
-def _join(driver: Driver, components: Sequence[str]) -> PurePosixPath:
+def _build_cgroup_path(driver: Driver, components: Sequence[str]) -> PurePosixPath:
     if driver is Driver.SYSTEMD:
         return nested_slices(components)
-    return PurePosixPath(*_checked_components(components))
+    return PurePosixPath(*_validate_path_components(components))
 
 
 def nested_slices(components: Sequence[str]) -> PurePosixPath:
     """Return the path of nested systemd slices: a.slice/a-b.slice for ["a", "b"]. Raises CgroupNameError."""
     escaped = [
-        part.replace("-", "_") for part in _checked_components(components)
+        part.replace("-", "_") for part in _validate_path_components(components)
     ]  # '-' separates a slice from its parent
     return PurePosixPath(*("-".join(escaped[: end + 1]) + ".slice" for end in range(len(escaped))))
 
 
-def _checked_components(components: Sequence[str]) -> Sequence[str]:
+def _validate_path_components(components: Sequence[str]) -> Sequence[str]:
     for component in components:
         if not _COMPONENT.fullmatch(component):
             raise CgroupNameError(
@@ -131,7 +131,7 @@ def _checked_components(components: Sequence[str]) -> Sequence[str]:
     return components
 
 
-def _root_components(cgroup_root: str) -> list[str]:
+def _split_cgroup_root(cgroup_root: str) -> list[str]:
     return [part.removesuffix(".slice") for part in cgroup_root.split("/") if part]
 
 
@@ -144,11 +144,11 @@ class Kubepods:
     @classmethod
     def below(cls, driver: Driver, cgroup_root: str = "/") -> Kubepods:
         """Return the kubepods cgroup of a kubelet with this driver and `cgroupRoot`. Raises CgroupNameError."""
-        return cls(_join(driver, [*_root_components(cgroup_root), "kubepods"]))
+        return cls(_build_cgroup_path(driver, [*_split_cgroup_root(cgroup_root), "kubepods"]))
 
     def qos(self, qos: QOSClass) -> PurePosixPath:
         """Return the cgroup that the pods of a QoS class are in: kubepods itself for Guaranteed."""
-        return self.path if qos is QOSClass.GUARANTEED else self._child(self.path, qos.lower())
+        return self.path if qos is QOSClass.GUARANTEED else self._child_cgroup_path(self.path, qos.lower())
 
     def pod(self, qos: QOSClass, uid: str) -> PurePosixPath:
         """Return a pod's cgroup. Raises CgroupNameError if the UID is invalid.
@@ -158,9 +158,9 @@ class Kubepods:
         """
         if self.path.suffix == ".slice" and "_" in uid:
             raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' is not allowed with the systemd cgroup driver")
-        return self._child(self.qos(qos), f"pod{checked_uid(uid)}")
+        return self._child_cgroup_path(self.qos(qos), f"pod{checked_uid(uid)}")
 
-    def _child(self, parent: PurePosixPath, name: str) -> PurePosixPath:
+    def _child_cgroup_path(self, parent: PurePosixPath, name: str) -> PurePosixPath:
         if self.path.suffix != ".slice":
             return parent / name
         return parent / f"{parent.stem}-{name.replace('-', '_')}.slice"

@@ -76,11 +76,11 @@ def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan
         wanted = intents.of(key)
         if wanted.settings.cpus is None and intents.exclusive:
             starved.append(key)
-        planned += _writes(key, seen, wanted, _stable_pod_cpus(key, observed, intents))
-    return PinPlan(tuple(sorted(planned, key=_write_order)), intents.exclusive, tuple(sorted(starved, key=str)))
+        planned += _plan_cgroup_writes(key, seen, wanted, _cpus_retained_by_pod(key, observed, intents))
+    return PinPlan(tuple(sorted(planned, key=_write_order_key)), intents.exclusive, tuple(sorted(starved, key=str)))
 
 
-def _stable_pod_cpus(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:
+def _cpus_retained_by_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:
     """Return the CPUs that a container's pod has before, during and after the change; empty if unknown."""
     above = PodCgroup(key.pod) if isinstance(key, ContainerCgroup) else None
     if above is None or above not in observed:
@@ -88,10 +88,10 @@ def _stable_pod_cpus(key: CgroupKey, observed: Mapping[CgroupKey, Observed], int
     return observed[above].effective & (intents.of(above).settings.cpus or CPUSet())
 
 
-def _writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[Pin]:
+def _plan_cgroup_writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[Pin]:
     """Return the writes that one cgroup needs, at most one per step."""
-    sets = dict(_cpu_steps(seen, wanted, stays_in_pod))
-    tightened, rest = _other_settings(seen, wanted.settings)
+    sets = dict(_plan_cpuset_writes(seen, wanted, stays_in_pod))
+    tightened, rest = _changed_settings_except_cpus(seen, wanted.settings)
     if not (sets or tightened or rest):
         return []
     held = seen.effective
@@ -104,7 +104,7 @@ def _writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet
     return writes
 
 
-def _cpu_steps(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tuple[PinStep, CPUSet]]:
+def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tuple[PinStep, CPUSet]]:
     """Return the cpusets to write in order: the retained CPUs, then those plus the exclusive CPUs, then the final set.
 
     A cpuset that retains no CPU cannot be empty in between. A shared one moves immediately, preferably to CPUs that its
@@ -129,11 +129,11 @@ def _cpu_steps(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tup
     return steps or [(PinStep.GRANT if wanted.own else PinStep.WIDEN, final)]
 
 
-def _other_settings(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
+def _changed_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
     """Return the non-cpuset settings that differ: those to write in the SHRINK step, and those for the GRANT step."""
     quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
     memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None
-    less_cpu, less_memory = _is_tighter(seen.quota_us, quota), _is_tighter(seen.memory_bytes, memory)
+    less_cpu, less_memory = _is_lower_limit(seen.quota_us, quota), _is_lower_limit(seen.memory_bytes, memory)
     rest = Settings(
         mems=wanted.mems if seen.mems != wanted.mems else None,
         quota_us=None if less_cpu else quota,
@@ -143,11 +143,11 @@ def _other_settings(seen: Observed, wanted: Settings) -> tuple[Settings, Setting
     return Settings(quota_us=quota if less_cpu else None, memory_bytes=memory if less_memory else None), rest
 
 
-def _is_tighter(seen: int | None, wanted: int | None) -> bool:
+def _is_lower_limit(seen: int | None, wanted: int | None) -> bool:
     return wanted is not None and wanted != NO_LIMIT and (seen == NO_LIMIT or wanted < (seen or 0))
 
 
-def _write_order(pin: Pin) -> tuple[int, bool, int, str]:
+def _write_order_key(pin: Pin) -> tuple[int, bool, int, str]:
     depth = 0 if isinstance(pin.key, QOSCgroup) else 2 + pin.key.inner if isinstance(pin.key, ContainerCgroup) else 1
     if pin.step is PinStep.SHRINK:
         return pin.step, bool(pin.own), -depth, str(pin.key)
@@ -192,13 +192,13 @@ def hold_back(
     pods = {each.key.pod for each in held}
     if not pods:
         return plan, ()
-    kept = (_without_sizes(pin) if _pod_of(pin) in pods else pin for pin in plan.pins)
+    kept = (_keep_only_cpuset_settings(pin) if _pod_uid_of_write(pin) in pods else pin for pin in plan.pins)
     return replace(plan, pins=tuple(pin for pin in kept if pin.settings)), held
 
 
-def _pod_of(pin: Pin) -> str | None:
+def _pod_uid_of_write(pin: Pin) -> str | None:
     return None if isinstance(pin.key, QOSCgroup) else pin.key.pod
 
 
-def _without_sizes(pin: Pin) -> Pin:
+def _keep_only_cpuset_settings(pin: Pin) -> Pin:
     return replace(pin, settings=Settings(cpus=pin.settings.cpus, mems=pin.settings.mems))

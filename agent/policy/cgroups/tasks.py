@@ -63,7 +63,7 @@ def adjust_intents(
                 quota = wanted.limit_us if pod.pod in by_pod else None  # None: nothing is known, so nothing changes
                 changes[pod] = replace(wanted, settings=replace(wanted.settings, quota_us=quota))
             if seen.withheld:
-                changes.update(_avoid_partitions(pod.pod, seen.withheld, intents, observed))
+                changes.update(_exclude_sibling_partition_cpus(pod.pod, seen.withheld, intents, observed))
     return intents.overridden(changes)
 
 
@@ -77,7 +77,7 @@ def _can_remove_quota(tasks: Collection[Tasks], own: CPUSet) -> bool:
     return bool(tasks) and all(each.seen is not None and each.seen.effective <= own for each in tasks)
 
 
-def _avoid_partitions(
+def _exclude_sibling_partition_cpus(
     uid: str, withheld: CPUSet, intents: Intents, observed: Mapping[CgroupKey, Observed]
 ) -> Iterator[tuple[CgroupKey, Intent]]:
     """Keep the CPUs of one container's partition out of its siblings' cpusets; on Linux 6.12 an overlap invalidates it."""

@@ -108,15 +108,15 @@ def verify(
     if tasks.problem:
         return Verdict(Outcome.NOT_APPLIED, tasks.problem)
     if tasks.is_managed:
-        return _verify_managed(key, tasks, intents, observed, errors)
+        return _verify_managed_cgroup(key, tasks, intents, observed, errors)
     if tasks.place is TaskLocation.UNREADABLE:
         return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {tasks.error}")
     if not wanted.settings:  # the policies are none
         return Verdict(Outcome.UNKNOWN, "it has no allocation to enforce, and its own cgroup contains no tasks")
-    return _verify_unmanaged(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
+    return _verify_unmanaged_cgroup(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
 
 
-def _verify_managed(
+def _verify_managed_cgroup(
     key: ContainerCgroup,
     tasks: Tasks,
     intents: Intents,
@@ -131,26 +131,26 @@ def _verify_managed(
     leaf = inner if inner in observed or inner in errors else key
     if leaf not in observed:
         return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {errors[leaf]}") if leaf in errors else _EXITED
-    found = list(_differences(wanted, observed[leaf]))
+    found = list(_describe_setting_mismatches(wanted, observed[leaf]))
     if leaf is inner and key in observed:
-        found += _quota_difference("outer cgroup's ", wanted.settings, observed[key])
+        found += _describe_quota_mismatch("outer cgroup's ", wanted.settings, observed[key])
     if pod in observed:
-        found += _quota_difference("pod's ", intents.of(pod).settings, observed[pod])
+        found += _describe_quota_mismatch("pod's ", intents.of(pod).settings, observed[pod])
     if found:
         cause = next((f" ({errors[each]})" for each in (leaf, key, pod) if each in errors), "")
         return Verdict(Outcome.NOT_APPLIED, f"{'; '.join(found)}{cause}")
-    if tasks.seen is not None and (narrower := _restrictions(observed[leaf], tasks.seen)):
+    if tasks.seen is not None and (narrower := _describe_child_cgroup_restrictions(observed[leaf], tasks.seen)):
         where = f"its tasks are in {tasks.path}, which the workload manages"
         return Verdict(Outcome.UNKNOWN, f"{where}; in that cgroup {narrower}")
     return APPLIED
 
 
-def _restrictions(container: Observed, child: Observed) -> str:
+def _describe_child_cgroup_restrictions(container: Observed, child: Observed) -> str:
     """Describe how a child cgroup restricts tasks further than the container's; "" if it does not."""
     has_quota = child.quota_us not in (None, NO_LIMIT)
     mems = container.mems if child.mems and container.mems else None
     same = Settings(container.effective, mems, container.quota_us if has_quota else None)
-    return "; ".join(_differences(Intent(same), child))
+    return "; ".join(_describe_setting_mismatches(Intent(same), child))
 
 
 def restricted_in_slice(unit: str, own: Observed, child: Observed | None, affinity: CPUSet) -> str:
@@ -159,7 +159,7 @@ def restricted_in_slice(unit: str, own: Observed, child: Observed | None, affini
     own, child: the cgroups of the slice and of the unit; None if the unit has no cpuset.
     affinity: the CPUs that any of the unit's threads may use; empty if they have exited.
     """
-    if child is not None and (narrower := _restrictions(own, replace(child, quota_us=None))):
+    if child is not None and (narrower := _describe_child_cgroup_restrictions(own, replace(child, quota_us=None))):
         settings = "AllowedCPUs= and AllowedMemoryNodes= (for a container, --cpuset-cpus and --cpuset-mems)"
         return f"{unit} has its own cpuset: {narrower}; remove {settings}, then restart it"
     if affinity and affinity != own.effective:
@@ -188,10 +188,14 @@ def outside_slice(service: str, path: str, configured: str, wanted: str, kill_mo
     return f"{service} still runs in /{path}; run `systemctl restart {shlex.quote(service)}`{leftovers}"
 
 
-def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict:
+def _verify_unmanaged_cgroup(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict:
     match tasks.place:
         case TaskLocation.ELSEWHERE:
-            found = list(_differences(wanted, tasks.seen)) if tasks.seen is not None else ["it has no cpuset"]
+            found = (
+                list(_describe_setting_mismatches(wanted, tasks.seen))
+                if tasks.seen is not None
+                else ["it has no cpuset"]
+            )
             remedy = (
                 "configure the kubelet and the runtime with the same cgroup driver"
                 if has_pod
@@ -202,7 +206,7 @@ def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict
         case TaskLocation.SANDBOX:
             sets = Intent(Settings(wanted.settings.cpus, wanted.settings.mems), wanted.own)
             where = f"it has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
-            if tasks.seen is not None and (found := list(_differences(sets, tasks.seen))):
+            if tasks.seen is not None and (found := list(_describe_setting_mismatches(sets, tasks.seen))):
                 return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True)
             return Verdict(Outcome.UNKNOWN, where)  # the tasks may be only the pause container's
         case _:
@@ -212,7 +216,7 @@ def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict
             return Verdict(Outcome.NOT_APPLIED, reason, may_have_exited=True)
 
 
-def _differences(wanted: Intent, seen: Observed) -> Iterator[str]:
+def _describe_setting_mismatches(wanted: Intent, seen: Observed) -> Iterator[str]:
     """Describe each effective value that differs from the desired one. Other partitions may shrink only a shared cpuset."""
     cpus, mems = wanted.settings.cpus, wanted.settings.mems
     if cpus is not None and seen.effective != cpus and seen.effective != cpus - (seen.withheld - wanted.own):
@@ -222,16 +226,16 @@ def _differences(wanted: Intent, seen: Observed) -> Iterator[str]:
     effective_mems = seen.mems if seen.effective_mems is None else seen.effective_mems
     if mems is not None and effective_mems != mems:
         yield f"the memory nodes are {CPUSet(effective_mems) or 'inherited'}, not {CPUSet(mems)}"
-    yield from _quota_difference("", wanted.settings, seen)
+    yield from _describe_quota_mismatch("", wanted.settings, seen)
 
 
-def _quota_difference(whose: str, wanted: Settings, seen: Observed) -> Iterator[str]:
+def _describe_quota_mismatch(whose: str, wanted: Settings, seen: Observed) -> Iterator[str]:
     quota = NO_LIMIT if seen.quota_us is None else seen.quota_us  # without the cpu controller nothing is throttled
     if wanted.quota_us not in (None, quota):
-        yield f"the {whose}CFS quota is {_quota_text(quota)}, not {_quota_text(wanted.quota_us)}"
+        yield f"the {whose}CFS quota is {_format_quota(quota)}, not {_format_quota(wanted.quota_us)}"
 
 
-def _quota_text(quota_us: int | None) -> str:
+def _format_quota(quota_us: int | None) -> str:
     return "unlimited" if quota_us in (None, NO_LIMIT) else f"{(quota_us or 0) * 1000 // CFS_PERIOD_US}m"
 
 

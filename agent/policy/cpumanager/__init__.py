@@ -37,7 +37,7 @@ To add an option:
 | its name and field | options.py |
 | what it allows, and `pick_options` if it changes the selection | static.py |
 | its field of `PickOptions`, and the selection order | assignment.py |
-| where a resized container grows | growth.py, `_regions` |
+| where a resized container grows | growth.py, `_candidate_cpusets_nearest_first` |
 | its field in recorded selections | agent/replay/take_cpus.py |
 
 Example: two sockets with two cores each. CPUs 0 and 4 are one core, and so are 1 and 5, 2 and 6, 3 and 7. CPU 0 is reserved.

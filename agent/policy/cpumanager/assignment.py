@@ -65,10 +65,10 @@ def take_cpus(
 
 def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptions) -> int:
     """Select `need` CPUs from `free`, which must have enough: whole elements from large to small, then single CPUs."""
-    stages = [_take_whole_outer_groups, _take_whole_inner_groups]
-    stages += [_by_uncore_cache] if options.prefer_uncore and not options.distribute_across_numa else []
-    spread = _threads_across_cores if options.spread_by_topology else _threads_by_socket
-    stages += [spread] if options.distribute_across_cores else [_whole_cores, _threads_by_core]
+    stages = [_take_full_first_topology_level, _take_full_second_topology_level]
+    stages += [_take_cpus_by_uncore_cache] if options.prefer_uncore and not options.distribute_across_numa else []
+    spread = _take_threads_across_cores if options.spread_by_topology else _take_threads_socket_by_socket
+    stages += [spread] if options.distribute_across_cores else [_take_full_cores, _take_threads_core_by_core]
     picked = 0
     for stage in stages:
         taken = stage(topology, free, need)
@@ -84,47 +84,47 @@ def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptio
 # selection.
 
 
-def _take_whole_outer_groups(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_whole(_outer_order(topology, free), free, need)
+def _take_full_first_topology_level(topology: CPUTopology, free: int, need: int) -> int:
+    return _take_fully_free_groups(_sort_first_topology_level(topology, free), free, need)
 
 
-def _take_whole_inner_groups(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_whole(_inner_order(topology, free), free, need)
+def _take_full_second_topology_level(topology: CPUTopology, free: int, need: int) -> int:
+    return _take_fully_free_groups(_sort_second_topology_level(topology, free), free, need)
 
 
-def _by_uncore_cache(topology: CPUTopology, free: int, need: int) -> int:
+def _take_cpus_by_uncore_cache(topology: CPUTopology, free: int, need: int) -> int:
     """Select whole free uncore caches, then the remainder from a single cache if it fits exactly.
 
     Whole caches are considered only if at least an average cache is needed, which is the kubelet's threshold. CPUs
     without an uncore cache come last. The kubelet rechecks whole caches for every cache that it visits; one pass is
     equivalent, because a cache that did not fit the first time never fits later.
     """
-    order = _uncore_order(topology, free)
+    order = _sort_available_uncore_caches(topology, free)
     if topology.without_uncore:
         order.sort(key=topology.without_uncore.__contains__)
     caches = (uncore for uncore in order if uncore not in topology.without_uncore)
-    taken = _take_whole(caches, free, need) if need >= topology.cpus_per_uncore else 0
+    taken = _take_fully_free_groups(caches, free, need) if need >= topology.cpus_per_uncore else 0
     free, need = free & ~taken, need - taken.bit_count()
     for uncore in order if need else ():
-        part = _part_of_uncore(topology.cores_of[uncore], free, need)
+        part = _take_cpus_from_one_uncore_cache(topology.cores_of[uncore], free, need)
         if part:
             return taken | part
     return taken
 
 
-def _whole_cores(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_whole(_core_order(topology, free), free, need)
+def _take_full_cores(topology: CPUTopology, free: int, need: int) -> int:
+    return _take_fully_free_groups(_sort_available_cores(topology, free), free, need)
 
 
-def _threads_by_core(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_single(_core_order(topology, free), free, need)
+def _take_threads_core_by_core(topology: CPUTopology, free: int, need: int) -> int:
+    return _take_individual_cpus(_sort_available_cores(topology, free), free, need)
 
 
-def _threads_by_socket(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_single(_socket_order(topology, free), free, need)
+def _take_threads_socket_by_socket(topology: CPUTopology, free: int, need: int) -> int:
+    return _take_individual_cpus(_sort_available_sockets(topology, free), free, need)
 
 
-def _threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
+def _take_threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
     """Select, socket by socket, the first free thread of every core and then the second (kubernetes/kubernetes#140766)."""
 
     def threads(socket: int) -> Iterator[int]:
@@ -132,10 +132,12 @@ def _threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
         rounds = zip_longest(*(CPUSet(core) for core in sorted(loose, key=int.bit_count)))
         return (1 << cpu for cpus in rounds for cpu in cpus if cpu is not None)
 
-    return _take_single((cpu for socket in _socket_order(topology, free) for cpu in threads(socket)), free, need)
+    return _take_individual_cpus(
+        (cpu for socket in _sort_available_sockets(topology, free) for cpu in threads(socket)), free, need
+    )
 
 
-def _take_whole(elements: Iterable[int], free: int, need: int) -> int:
+def _take_fully_free_groups(elements: Iterable[int], free: int, need: int) -> int:
     """Select the elements that are entirely free and fit the remaining need, in order. Larger ones are skipped."""
     taken = 0
     for element in elements:
@@ -151,20 +153,20 @@ def _take_whole(elements: Iterable[int], free: int, need: int) -> int:
     return taken
 
 
-def _take_single(elements: Iterable[int], free: int, need: int) -> int:
+def _take_individual_cpus(elements: Iterable[int], free: int, need: int) -> int:
     """Select single free CPUs from each element in turn, by ascending id."""
     taken = 0
     for element in elements:
         loose = element & free & ~taken
         count = loose.bit_count()
         if count >= need:
-            return taken | _lowest_cpus(loose, need)
+            return taken | _lowest_numbered_cpus(loose, need)
         taken |= loose
         need -= count
     return taken
 
 
-def _lowest_cpus(mask: int, count: int) -> int:
+def _lowest_numbered_cpus(mask: int, count: int) -> int:
     """Return the lowest `count` CPUs of a mask."""
     taken = 0
     for _ in range(count):
@@ -174,7 +176,7 @@ def _lowest_cpus(mask: int, count: int) -> int:
     return taken
 
 
-def _part_of_uncore(cores: Iterable[int], free: int, need: int) -> int:
+def _take_cpus_from_one_uncore_cache(cores: Iterable[int], free: int, need: int) -> int:
     """Select the free CPUs of a cache's first cores that would cover the need; nothing unless the count matches exactly.
 
     For an odd need, one surplus CPU is dropped, so that an odd request also stays within one cache
@@ -205,29 +207,45 @@ def _best_fit(masks: Iterable[int], free: int, within: int = -1) -> list[int]:
     return sorted((mask for mask in masks if mask & free & within), key=lambda mask: (mask & free).bit_count())
 
 
-def _outer_order(topology: CPUTopology, free: int) -> list[int]:
+def _sort_first_topology_level(topology: CPUTopology, free: int) -> list[int]:
     return _best_fit(topology.outer_masks, free)
 
 
-def _inner_order(topology: CPUTopology, free: int) -> list[int]:
+def _sort_second_topology_level(topology: CPUTopology, free: int) -> list[int]:
     inner_of = topology.inner_of
-    return [inner for outer in _outer_order(topology, free) for inner in _best_fit(inner_of[outer], free, outer)]
+    return [
+        inner
+        for outer in _sort_first_topology_level(topology, free)
+        for inner in _best_fit(inner_of[outer], free, outer)
+    ]
 
 
 def _numa_order(topology: CPUTopology, free: int) -> list[int]:
-    return _outer_order(topology, free) if topology.numa_is_outer else _inner_order(topology, free)
+    return (
+        _sort_first_topology_level(topology, free)
+        if topology.numa_is_outer
+        else _sort_second_topology_level(topology, free)
+    )
 
 
-def _socket_order(topology: CPUTopology, free: int) -> list[int]:
-    return _inner_order(topology, free) if topology.numa_is_outer else _outer_order(topology, free)
+def _sort_available_sockets(topology: CPUTopology, free: int) -> list[int]:
+    return (
+        _sort_second_topology_level(topology, free)
+        if topology.numa_is_outer
+        else _sort_first_topology_level(topology, free)
+    )
 
 
-def _core_order(topology: CPUTopology, free: int) -> Iterable[int]:
+def _sort_available_cores(topology: CPUTopology, free: int) -> Iterable[int]:
     cores_of = topology.cores_of
-    return (core for inner in _inner_order(topology, free) for core in _best_fit(cores_of[inner], free, inner))
+    return (
+        core
+        for inner in _sort_second_topology_level(topology, free)
+        for core in _best_fit(cores_of[inner], free, inner)
+    )
 
 
-def _uncore_order(topology: CPUTopology, free: int) -> list[int]:
+def _sort_available_uncore_caches(topology: CPUTopology, free: int) -> list[int]:
     uncores_of = topology.uncores_of
     return [uncore for numa in _numa_order(topology, free) for uncore in _best_fit(uncores_of[numa], free, numa)]
 
@@ -245,15 +263,15 @@ def _pick_distributed(topology: CPUTopology, free: int, need: int, options: Pick
         groups = need // group_size
         nodes = list(dict.fromkeys(_numa_order(topology, free)))  # a node that spans two sockets is listed for both
         counts = [(node & free).bit_count() for node in nodes]
-        for width in _node_counts_to_try(topology, len(nodes), groups, group_size, min_numa_nodes):
+        for width in _numa_node_counts_to_try(topology, len(nodes), groups, group_size, min_numa_nodes):
             split = best_split(counts, width, groups, group_size)
             if split is not None:
                 per_node = zip(nodes, split, strict=True)
-                return _take_split(topology, free, per_node, groups // width, options)
+                return _take_share_from_each_numa_node(topology, free, per_node, groups // width, options)
     return _pick_packed(topology, free, need, options)
 
 
-def _node_counts_to_try(
+def _numa_node_counts_to_try(
     topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int
 ) -> Iterable[int]:
     """Return the numbers of NUMA nodes to try, from the minimum for average empty nodes up to one group per node.
@@ -267,7 +285,7 @@ def _node_counts_to_try(
     return chain(range(floor, most + 1), range(floor - 1, least - 1, -1))
 
 
-def _take_split(
+def _take_share_from_each_numa_node(
     topology: CPUTopology, free: int, split: Iterable[tuple[int, int]], share: int, options: PickOptions
 ) -> int:
     """Select each node's even share in one step, then its additional groups one by one.

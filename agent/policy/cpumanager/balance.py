@@ -5,7 +5,7 @@ Each member contributes an even share of whole groups. The remainder is assigned
 every subset of the members that have a spare group: large subsets first, and in lexicographic order within a size.
 The split with the lowest standard deviation of the remaining free CPUs wins; on a tie, the first one found.
 
-This module finds the same result by branch and bound. `_Search` visits the combinations in the same order and prunes
+This module finds the same result by branch and bound. `_NUMACombinationSearch` visits the combinations in the same order and prunes
 those that cannot win, and `_Remainder` does the same for the remainder. Adjacent nodes with equal counts are
 interchangeable, so only the first is tried. The result is exact within MAX_WORK, which machines of up to 12 nodes
 never reach, and larger ones only with very irregular free counts. Beyond that limit, the result is the best split so
@@ -43,15 +43,19 @@ def best_split(counts: Sequence[int], width: int, groups: int, group_size: int) 
     able = [node for node, count in enumerate(counts) if count >= share * group_size]
     if len(able) < width or sum(sorted(count // group_size for count in counts)[-width:]) < groups:
         return None
-    scale = _ScoreScale(len(counts), group_size, sum(c * c for c in counts), sum(counts) - groups * group_size)
+    scale = _BalanceScoreConverter(
+        len(counts), group_size, sum(c * c for c in counts), sum(counts) - groups * group_size
+    )
     split = [0] * len(counts)
-    for index, extra in _Search([counts[node] for node in able], width, share, left, scale).run().items():
+    for index, extra in (
+        _NUMACombinationSearch([counts[node] for node in able], width, share, left, scale).run().items()
+    ):
         split[able[index]] = share + extra
     return tuple(split)
 
 
 @dataclass(frozen=True)
-class _ScoreScale:
+class _BalanceScoreConverter:
     """Converts costs to the kubelet's score: the standard deviation in thousandths, rounded half away from zero.
 
     A cost is the change in the sum of squares of the nodes' free counts, divided by the group size. It orders splits as
@@ -64,30 +68,30 @@ class _ScoreScale:
     free_after: int  # sum of free counts afterwards
 
     @cached_property
-    def _offset(self) -> int:
+    def _base_squared_deviation(self) -> int:
         mean = (2000 * self.free_after + self.nodes) // (2 * self.nodes)  # rounded to thousandths before it is used
         return 1_000_000 * self.squares - 2000 * mean * self.free_after + self.nodes * mean**2
 
     def score(self, cost: int) -> int:
-        deviations = self._offset + 1_000_000 * self.group_size * cost
+        deviations = self._base_squared_deviation + 1_000_000 * self.group_size * cost
         return (isqrt(4 * deviations // self.nodes) + 1) // 2
 
-    def ceiling(self, score: int) -> int:
+    def max_cost_for_score(self, score: int) -> int:
         """Return the largest cost that rounds to at most this score. No cost qualifies for a negative score."""
         if score < 0:
             return -_NEVER
         deviations = (self.nodes * (2 * score + 1) ** 2 - 1) // 4
-        return (deviations - self._offset) // (1_000_000 * self.group_size)
+        return (deviations - self._base_squared_deviation) // (1_000_000 * self.group_size)
 
     def max_tied_cost(self, cost: int) -> int:
         """Return the largest cost that has the same score as `cost`."""
-        return self.ceiling(self.score(cost))
+        return self.max_cost_for_score(self.score(cost))
 
 
-class _Search:
+class _NUMACombinationSearch:
     """A branch-and-bound search for the best combination of `width` NUMA nodes, in lexicographic order."""
 
-    def __init__(self, counts: list[int], width: int, share: int, left: int, scale: _ScoreScale) -> None:
+    def __init__(self, counts: list[int], width: int, share: int, left: int, scale: _BalanceScoreConverter) -> None:
         self._counts = counts
         self._width = width
         self._share = share
@@ -105,17 +109,17 @@ class _Search:
         self._best = sorted(by_count[: self._width])
         self._best_cost = self._cost(self._best)
         self._limit = self._scale.max_tied_cost(self._best_cost)  # an earlier combination wins a tie
-        self._visit(0, [])
-        extras = self._extra_groups(self._best, self._best_cost)
+        self._search_combinations(0, [])
+        extras = self._assign_remaining_cpu_groups(self._best, self._best_cost)
         return {index: extras.get(index, 0) for index in self._best}
 
-    def _visit(self, start: int, chosen: list[int]) -> None:
+    def _search_combinations(self, start: int, chosen: list[int]) -> None:
         missing = self._width - len(chosen)
         if not missing:
             cost = self._cost(chosen)
             if cost <= self._limit:
                 self._best, self._best_cost = chosen, cost
-                self._limit = self._scale.ceiling(self._scale.score(cost) - 1)
+                self._limit = self._scale.max_cost_for_score(self._scale.score(cost) - 1)
             return
         prefix = [self._counts[index] for index in chosen]
         before = None
@@ -127,19 +131,19 @@ class _Search:
             if self._work > MAX_WORK:
                 return
             self._work += self._width
-            if self._lower_bound([*prefix, count, *self._largest[index + 1][: missing - 1]]) <= self._limit:
-                self._visit(index + 1, [*chosen, index])
+            if self._cost_lower_bound([*prefix, count, *self._largest[index + 1][: missing - 1]]) <= self._limit:
+                self._search_combinations(index + 1, [*chosen, index])
 
     def _even_share_cost(self, counts: Sequence[int]) -> int:
         """Return the cost of taking the even share from nodes with these free counts."""
         return self._share * (self._width * self._size * self._share - 2 * sum(counts))
 
-    def _lower_bound(self, counts: Sequence[int]) -> int:
+    def _cost_lower_bound(self, counts: Sequence[int]) -> int:
         """Return a lower bound for the cost of any split over nodes with these free counts."""
         taken = self._share * self._size
         return self._even_share_cost(counts) + _one_by_one([count - taken for count in counts], self._left, self._size)
 
-    def _remainder(self, chosen: Sequence[int]) -> tuple[list[int], _Remainder]:
+    def _create_remainder_search(self, chosen: Sequence[int]) -> tuple[list[int], _Remainder]:
         """Return the chosen nodes that have a spare group after the even share, and the remainder search over them."""
         taken = self._share * self._size
         able = [index for index in chosen if self._counts[index] - taken >= self._size]
@@ -151,15 +155,15 @@ class _Search:
         if not self._left:
             return self._even_share_cost(counts)
         base = self._even_share_cost(counts)
-        _, remainder = self._remainder(chosen)
+        _, remainder = self._create_remainder_search(chosen)
         self._work += remainder.work
-        return base + remainder.lowest_cost(self._scale.max_tied_cost(self._lower_bound(counts)) - base)
+        return base + remainder.lowest_cost(self._scale.max_tied_cost(self._cost_lower_bound(counts)) - base)
 
-    def _extra_groups(self, chosen: Sequence[int], cost: int) -> Mapping[int, int]:
+    def _assign_remaining_cpu_groups(self, chosen: Sequence[int], cost: int) -> Mapping[int, int]:
         """Return each node's groups beyond the even share, for the first assignment with the same score as `cost`."""
         if not self._left:
             return {}
-        able, remainder = self._remainder(chosen)
+        able, remainder = self._create_remainder_search(chosen)
         base = self._even_share_cost([self._counts[index] for index in chosen])
         return dict(zip(able, remainder.first(self._scale.max_tied_cost(cost) - base), strict=True))
 
@@ -197,14 +201,14 @@ class _Remainder:
     @property
     def work(self) -> int:
         """The maximum number of steps that `lowest_cost` takes."""
-        return len(self._spare) * self._left * len(self._all_rounds)
+        return len(self._spare) * self._left * len(self._possible_round_counts)
 
     def lowest_cost(self, enough: int) -> int:
         """Return the lowest cost of any subset of nodes, or the first cost found that is at most `enough`."""
         cost = _NEVER
         if len(self._spare) >= self._left:
             cost = self._left * self._size - 2 * sum(sorted(self._spare)[-self._left :])
-        for rounds in self._all_rounds:
+        for rounds in self._possible_round_counts:
             if cost <= enough:
                 break
             cost = min(cost, self._lowest_by_rounds(rounds))
@@ -212,20 +216,20 @@ class _Remainder:
 
     def first(self, limit: int) -> Sequence[int]:
         """Return the groups per node for the first subset whose cost is within `limit`. Such a subset must exist."""
-        givers = self._first_with_one_group_each(limit)
+        givers = self._find_subset_with_one_group_per_node(limit)
         if givers is not None:
             return givers
         for members in range(min(len(self._spare), self._left - 1), 0, -1):
-            given = self._first_of_size(members, limit)
+            given = self._find_subset_of_size(members, limit)
             if given is not None:
                 return given
         raise AssertionError(f"cannot take {self._left} groups of {self._size} from {self._spare} within {limit}")
 
     @property
-    def _all_rounds(self) -> range:
+    def _possible_round_counts(self) -> range:
         return range(1, min(self._left, max(self._groups)) + 1)
 
-    def _first_with_one_group_each(self, limit: int) -> Sequence[int] | None:
+    def _find_subset_with_one_group_per_node(self, limit: int) -> Sequence[int] | None:
         """Return the groups per node for the first subset of at least `left` nodes within `limit`, or None.
 
         The first `left` nodes of such a subset contribute one group each. The larger the subset, the fewer nodes at the end
@@ -250,7 +254,7 @@ class _Remainder:
                     break
         return given
 
-    def _contributions(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
+    def _possible_node_contributions(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
         """Return a chosen node's possible contributions, as (groups, whether the partial round continues after it)."""
         groups = self._groups[place]
         if groups <= rounds:
@@ -291,16 +295,16 @@ class _Remainder:
         if len(self._spare) - start < members or not members <= left <= members * (rounds + 1):
             return _NEVER
         cost = self._cached_subset_cost(start + 1, members, left, rounds, more)
-        for groups, goes_on in self._contributions(start, rounds, more):
+        for groups, goes_on in self._possible_node_contributions(start, rounds, more):
             rest = self._cached_subset_cost(start + 1, members - 1, left - groups, rounds, goes_on)
             cost = min(cost, rest + self._cost(start, groups))
         return cost
 
-    def _first_of_size(self, members: int, limit: int) -> Sequence[int] | None:
+    def _find_subset_of_size(self, members: int, limit: int) -> Sequence[int] | None:
         """Return the groups per node for the first subset of `members` nodes (fewer than `left`) within `limit`, or None."""
         alive = [
-            _PartialSubset(members, self._left, rounds, True, limit, ())
-            for rounds in self._all_rounds
+            _PartialNodeSubset(members, self._left, rounds, True, limit, ())
+            for rounds in self._possible_round_counts
             if self._lowest_by_rounds(rounds) <= limit
             and self._cached_subset_cost(0, members, self._left, rounds, True) <= limit
         ]
@@ -309,11 +313,11 @@ class _Remainder:
         for place in range(len(self._spare)):
             taking = []
             for state in alive:
-                for groups, goes_on in self._contributions(place, state.rounds, state.more):
+                for groups, goes_on in self._possible_node_contributions(place, state.rounds, state.more):
                     allowed = state.allowed - self._cost(place, groups)
                     rest = (state.members - 1, state.left - groups, state.rounds, goes_on)
                     if self._cached_subset_cost(place + 1, *rest) <= allowed:
-                        taking.append(_PartialSubset(*rest, allowed, (*state.given, groups)))
+                        taking.append(_PartialNodeSubset(*rest, allowed, (*state.given, groups)))
             alive = taking or [
                 replace(state, given=(*state.given, 0))
                 for state in alive
@@ -324,7 +328,7 @@ class _Remainder:
 
 
 @dataclass(frozen=True, slots=True)
-class _PartialSubset:
+class _PartialNodeSubset:
     """A partial subset of NUMA nodes, built node by node during the remainder search."""
 
     members: int  # nodes still to choose

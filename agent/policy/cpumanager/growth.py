@@ -33,22 +33,22 @@ def grow(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, affinity: 
     usable = manager.usable(free - manager.reserved - held)
     if len(usable) < count:
         raise NotEnoughCPUs(count, len(usable))
-    grown = _choose_grown_set(manager, usable, held, count, affinity)
+    grown = _choose_enlarged_cpuset(manager, usable, held, count, affinity)
     check_whole_cores(manager, grown)
     return grown
 
 
-def _choose_grown_set(
+def _choose_enlarged_cpuset(
     manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
 ) -> CPUSet:
-    ideal = _fresh_allocation(manager, usable, held, count, affinity)
+    ideal = _cpus_if_newly_admitted(manager, usable, held, count, affinity)
     if ideal is not None and held <= ideal:
         return ideal
     if ideal is not None and manager.options.distribute_across_numa:
-        spread = _grow_per_node(manager, usable, held, ideal)
+        spread = _grow_on_each_numa_node(manager, usable, held, ideal)
         if spread is not None:
             return spread
-    return held | _nearest_cpus(manager, usable, held, count, affinity)
+    return held | _take_nearest_cpus(manager, usable, held, count, affinity)
 
 
 def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
@@ -64,7 +64,7 @@ def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUS
     return grow(manager, held - kept, kept, total - len(kept), numa_nodes_of(manager.topology, kept))
 
 
-def _fresh_allocation(
+def _cpus_if_newly_admitted(
     manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
 ) -> CPUSet | None:
     """Return the CPUs that a new container of the resized size would be allocated; None if that would fail."""
@@ -74,7 +74,7 @@ def _fresh_allocation(
         return None
 
 
-def _grow_per_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
+def _grow_on_each_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
     """Grow `held` to the per-node counts of `ideal` (distribute-cpus-across-numa); None if a node would lose CPUs."""
     result = held
     for mask in manager.topology.numa_masks.values():
@@ -86,24 +86,28 @@ def _grow_per_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPU
     return result
 
 
-def _nearest_cpus(manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None) -> CPUSet:
+def _take_nearest_cpus(
+    manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
+) -> CPUSet:
     """Select `count` CPUs, first within the NUMA affinity, and as close as possible to `held`."""
     taken = CPUSet()
-    for region in _regions(manager, usable, held, affinity):
+    for region in _candidate_cpusets_nearest_first(manager, usable, held, affinity):
         pool = (usable & region) - taken
         taken |= take_cpus(manager.topology, pool, min(count - len(taken), len(pool)), manager.pick)
     return taken
 
 
-def _regions(manager: CPUManager, usable: CPUSet, held: CPUSet, affinity: NodeMask | None) -> Iterator[CPUSet]:
+def _candidate_cpusets_nearest_first(
+    manager: CPUManager, usable: CPUSet, held: CPUSet, affinity: NodeMask | None
+) -> Iterator[CPUSet]:
     """Yield the regions to take CPUs from, in widening circles around `held`."""
     topology = manager.topology
     within = affine_cpus(manager, affinity) if affinity is not None else usable
-    own_cores = _enclosing_cpus(topology.core_masks.values(), held)
+    own_cores = _cpus_of_overlapping_groups(topology.core_masks.values(), held)
     levels = [topology.numa_masks, topology.socket_masks]
     if manager.options.prefer_uncore:
         levels.insert(0, topology.uncore_masks)
-    surroundings = [_enclosing_cpus(masks.values(), held) for masks in levels]
+    surroundings = [_cpus_of_overlapping_groups(masks.values(), held) for masks in levels]
     if manager.options.distribute_across_cores:
         yield from ((within & region) - own_cores for region in surroundings)  # a separate core for every CPU
         yield within - own_cores
@@ -114,7 +118,7 @@ def _regions(manager: CPUManager, usable: CPUSet, held: CPUSet, affinity: NodeMa
     yield usable
 
 
-def _enclosing_cpus(masks: Iterable[int], held: CPUSet) -> CPUSet:
+def _cpus_of_overlapping_groups(masks: Iterable[int], held: CPUSet) -> CPUSet:
     """Return all CPUs of the topology elements that overlap `held`."""
     result = 0
     for mask in masks:

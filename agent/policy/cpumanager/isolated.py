@@ -20,7 +20,7 @@ _BOOLEANS = {"true": True, "false": False}
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class _ExclusiveCPURequest:
     """One set of exclusive CPUs that a pod needs."""
 
     name: str
@@ -55,7 +55,7 @@ def cpu_kind_choices(
     min_shared: the number of CPUs that must stay in the shared pool.
     """
     ordinary, isolated = manager.kinds
-    requests = _requests(manager, pod, counts)
+    requests = _exclusive_cpu_requests(manager, pod, counts)
     room = {kind: len(manager.usable((free - manager.reserved) & kind)) for kind in (ordinary, isolated)}
     spare = {**room, ordinary: min(room[ordinary], len(free - manager.isolated) - min_shared)}
     dead_ends: set[tuple[int, int]] = set()
@@ -79,12 +79,12 @@ def cpu_kind_choices(
 
 def uniform_choices(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> Iterator[dict[str, CPUSet]]:
     """Yield the choices that use one kind of CPUs for every container that accepts it, ordinary CPUs first."""
-    requests = _requests(manager, pod, counts)
+    requests = _exclusive_cpu_requests(manager, pod, counts)
     for kind in manager.kinds:
         yield {each.name: kind if kind in each.kinds else each.kinds[0] for each in requests}
 
 
-def _requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[_Request]:
+def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[_ExclusiveCPURequest]:
     """Return the pod's requests in the order of allocation.
 
     An init container with one CPU prefers an isolated one only if a later container does, which can then reuse it.
@@ -98,14 +98,14 @@ def _requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[
 
     if POD in counts:
         wishes = {requests_isolated_cpus(pod, each.name) for each in pod.containers} - {None}
-        return [_Request(POD, counts[POD], True, kinds(all(wishes) if wishes else None, counts[POD] == 1))]
-    requests: list[_Request] = []
+        return [_ExclusiveCPURequest(POD, counts[POD], True, kinds(all(wishes) if wishes else None, counts[POD] == 1))]
+    requests: list[_ExclusiveCPURequest] = []
     for container in reversed(pod.containers):
         if count := counts.get(container.name):
             is_lasting = container.kind is not ContainerKind.INIT
             by_default = count == 1 and (is_lasting or any(each.kinds[0] == isolated for each in requests))
             accepted = kinds(requests_isolated_cpus(pod, container.name), by_default)
-            requests.insert(0, _Request(container.name, count, is_lasting, accepted))
+            requests.insert(0, _ExclusiveCPURequest(container.name, count, is_lasting, accepted))
     return requests
 
 

@@ -60,7 +60,9 @@ class StaticOptions:
         conflicting options.
         """
         values = {
-            _FIELDS[name]: _parse_value(name, options[name], gates) for name in sorted(options) if _require_known(name)
+            _FIELDS[name]: _parse_option_value(name, options[name], gates)
+            for name in sorted(options)
+            if _require_known_option(name)
         }
         for one, other in _CONFLICTING_PAIRS:
             if values.get(_FIELDS[one]) and values.get(_FIELDS[other]):
@@ -68,14 +70,14 @@ class StaticOptions:
         return cls(**values)
 
 
-def _require_known(name: str) -> bool:
+def _require_known_option(name: str) -> bool:
     if name not in _FIELDS:
         known = ", ".join(sorted(_FIELDS))
         raise CPUOptionError(f"unknown CPU Manager Policy option: {quote(name)}", hint=f"options are: {known}")
     return True
 
 
-def _parse_value(name: str, text: str, gates: FeatureGates) -> bool:
+def _parse_option_value(name: str, text: str, gates: FeatureGates) -> bool:
     for level, names, enabled in (
         ("Alpha", _ALPHA, gates.cpu_manager_policy_alpha_options),
         ("Beta", _BETA, gates.cpu_manager_policy_beta_options),

@@ -35,10 +35,10 @@ def replace_blocks(
     held, floor = held & here, floor & here
     wider = affinity.affinity if affinity is not None and affinity.affinity else 0
     candidates = (held | wider,) if affinity is not None else (floor, held)
-    if affinity is not None and _fits(machine, request, held):
+    if affinity is not None and _can_allocate_on_nodes(machine, request, held):
         candidates = (held,)
     for nodes in candidates:
-        if nodes and _fits(machine, request, nodes):
+        if nodes and _can_allocate_on_nodes(machine, request, nodes):
             return place(machine, request, nodes, {})
     extended = best_memory_hint(machine, request, {}, containing=candidates[-1])
     if extended is None:
@@ -49,15 +49,15 @@ def replace_blocks(
     return place(machine, request, extended.affinity or 0, {})
 
 
-def _fits(machine: MachineState, request: Request, nodes: NodeMask) -> bool:
+def _can_allocate_on_nodes(machine: MachineState, request: Request, nodes: NodeMask) -> bool:
     return (
         has_free(machine, request, nodes)
         and not breaks_groups(machine, nodes)
-        and not _is_single_group_member(machine, nodes)
+        and not _is_one_node_of_numa_group(machine, nodes)
     )
 
 
-def _is_single_group_member(machine: MachineState, nodes: NodeMask) -> bool:
+def _is_one_node_of_numa_group(machine: MachineState, nodes: NodeMask) -> bool:
     """Return whether `nodes` is a single NUMA node that belongs to a multi-node group in use."""
     return nodes.bit_count() == 1 and any(
         machine[node].assignments > 0 and machine[node].cells.bit_count() > 1 for node in bits(nodes)

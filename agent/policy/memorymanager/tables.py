@@ -2,7 +2,7 @@
 
 `count` recomputes the tables from the blocks, if the two disagree or the machine has changed. `pod_splits` computes
 each pod's bytes per NUMA node. A multi-node block records only its total; the per-node amounts are in the tables,
-which were filled by the rule of `_split`.
+which were filled by the rule of `_split_bytes_across_nodes`.
 Source: kubelet cm/memorymanager/policy_static.go.
 """
 
@@ -21,15 +21,15 @@ Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
 
 def charged_blocks(memory: MemoryState, uid: str) -> Blocks:
     """Return a pod's blocks that are charged to the memory tables: the pod-level ones if any, otherwise its containers'."""
-    return tuple(block for blocks in _charged_by_container(memory, uid).values() for block in blocks)
+    return tuple(block for blocks in _memory_blocks_by_container(memory, uid).values() for block in blocks)
 
 
-def _charged_by_container(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
+def _memory_blocks_by_container(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
     """Return a pod's charged blocks by container. The key of a pod-level allocation is ""."""
     return {"": memory.pod_entries[uid]} if uid in memory.pod_entries else memory.entries.get(uid, {})
 
 
-def _split(nodes: Sequence[int], room: Mapping[int, int], size: int) -> dict[int, int]:
+def _split_bytes_across_nodes(nodes: Sequence[int], room: Mapping[int, int], size: int) -> dict[int, int]:
     """Split `size` bytes over these NUMA nodes, filling them in id order as the kubelet does.
 
     Any excess is assigned to the last node, where it appears as a shortage.
@@ -85,10 +85,10 @@ def count(fresh: MachineState, memory: MemoryState) -> Count:
     for (mask, resource), size in sorted(sizes.items(), key=lambda item: item[0][0].bit_count()):
         nodes = list(node_ids(mask))
         taken = {node: reserved.get((node, resource), 0) for node in nodes}
-        parts = {node: max(_reserved(memory.machine, node, resource) - taken[node], 0) for node in nodes}
+        parts = {node: max(_reserved_bytes(memory.machine, node, resource) - taken[node], 0) for node in nodes}
         if sum(parts.values()) != size:
-            room = {node: _allocatable(fresh, node, resource) - taken[node] for node in nodes}
-            parts = _split(nodes, room, size)
+            room = {node: _allocatable_bytes(fresh, node, resource) - taken[node] for node in nodes}
+            parts = _split_bytes_across_nodes(nodes, room, size)
         for node, part in parts.items():
             reserved[node, resource] = taken[node] + part
     machine = {}
@@ -101,13 +101,13 @@ def count(fresh: MachineState, memory: MemoryState) -> Count:
     return Count(machine, {key: held for key, held in reserved.items() if held})
 
 
-def _reserved(machine: MachineState, node: int, resource: str) -> int:
+def _reserved_bytes(machine: MachineState, node: int, resource: str) -> int:
     state = machine.get(node)
     table = state.memory.get(resource) if state is not None else None
     return table.reserved if table is not None else 0
 
 
-def _allocatable(machine: MachineState, node: int, resource: str) -> int:
+def _allocatable_bytes(machine: MachineState, node: int, resource: str) -> int:
     table = machine[node].memory.get(resource)
     return table.allocatable if table is not None else 0
 
@@ -125,14 +125,15 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
     left = {
         node: {kind: table.reserved for kind, table in state.memory.items()} for node, state in memory.machine.items()
     }
-    charged = {uid: _charged_by_container(memory, uid) for uid in uids}
+    charged = {uid: _memory_blocks_by_container(memory, uid) for uid in uids}
     for entries in charged.values():
         for blocks in entries.values():
             for block in blocks:
                 if block.nodes.bit_count() == 1:
-                    _subtract(left, node_ids(block.nodes)[0], block.type, block.size)
+                    _subtract_node_bytes(left, node_ids(block.nodes)[0], block.type, block.size)
     return {
-        uid: {name: _split_blocks(left, blocks) for name, blocks in entries.items()} for uid, entries in charged.items()
+        uid: {name: _block_bytes_by_numa_node(left, blocks) for name, blocks in entries.items()}
+        for uid, entries in charged.items()
     }
 
 
@@ -175,7 +176,7 @@ def _restrict_to_pods(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
     )
 
 
-def _split_blocks(left: Split, blocks: Blocks) -> Split:
+def _block_bytes_by_numa_node(left: Split, blocks: Blocks) -> Split:
     """Return the bytes of these blocks per NUMA node.
 
     left: the reserved bytes beyond single-node blocks; multi-node blocks are subtracted from it.
@@ -184,11 +185,11 @@ def _split_blocks(left: Split, blocks: Blocks) -> Split:
     for block in blocks:
         nodes = node_ids(block.nodes)
         room = {node: tables.get(block.type, 0) for node, tables in left.items()}
-        for node, part in _split(nodes, room, block.size).items():
+        for node, part in _split_bytes_across_nodes(nodes, room, block.size).items():
             if part:
-                _add(result, node, block.type, part)
+                _add_node_bytes(result, node, block.type, part)
                 if len(nodes) > 1:
-                    _subtract(left, node, block.type, part)
+                    _subtract_node_bytes(left, node, block.type, part)
     return result
 
 
@@ -200,18 +201,18 @@ def cut(left: Split, blocks: Blocks) -> Split:
         for node in node_ids(block.nodes):
             part = min(size, left.get(node, {}).get(block.type, 0))
             if part:
-                _subtract(left, node, block.type, part)
-                _add(result, node, block.type, part)
+                _subtract_node_bytes(left, node, block.type, part)
+                _add_node_bytes(result, node, block.type, part)
                 size -= part
     return result
 
 
-def _subtract(left: Split, node: int, kind: str, size: int) -> None:
+def _subtract_node_bytes(left: Split, node: int, kind: str, size: int) -> None:
     tables = left.get(node)
     if tables is not None:
         tables[kind] = max(tables.get(kind, 0) - size, 0)
 
 
-def _add(split: Split, node: int, kind: str, size: int) -> None:
+def _add_node_bytes(split: Split, node: int, kind: str, size: int) -> None:
     tables = split.setdefault(node, {})
     tables[kind] = tables.get(kind, 0) + size

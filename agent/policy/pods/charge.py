@@ -32,12 +32,12 @@ def occupied(record: PodRecord) -> Pod:
     actual = record.resize.actual
     if actual is None:
         return record.pod
-    containers = tuple(replace(each, resources=_memory_only(each.resources)) for each in actual.containers)
-    own = None if actual.resources is None else _memory_only(actual.resources)
+    containers = tuple(replace(each, resources=_keep_only_memory_request(each.resources)) for each in actual.containers)
+    own = None if actual.resources is None else _keep_only_memory_request(actual.resources)
     return largest(replace(actual, containers=containers, resources=own), record.pod)
 
 
-def _memory_only(resources: ResourceRequirements) -> ResourceRequirements:
+def _keep_only_memory_request(resources: ResourceRequirements) -> ResourceRequirements:
     return replace(resources, requests={name: size for name, size in resources.requests.items() if name == MEMORY})
 
 
@@ -50,10 +50,10 @@ def largest(one: Pod | None, other: Pod) -> Pod:
         replace(each, resources=_max_requirements(sizes.get(each.name, each.resources), each.resources))
         for each in other.containers
     )
-    return replace(other, containers=containers, resources=_largest_pod_level(one, other))
+    return replace(other, containers=containers, resources=_max_pod_level_resources(one, other))
 
 
-def _largest_pod_level(one: Pod, other: Pod) -> ResourceRequirements | None:
+def _max_pod_level_resources(one: Pod, other: Pod) -> ResourceRequirements | None:
     """Return the larger pod-level resources. If a resize adds them, the earlier size counts as the sum of its containers."""
     if other.resources is None:
         return None

@@ -24,21 +24,21 @@ def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
     pod_level_resources: the feature gate PodLevelResources.
     """
     if pod_level_resources and pod.resources is not None:
-        return _classify([pod.resources])
-    return _classify([container.resources for container in pod.containers])
+        return _qos_class_of_resources([pod.resources])
+    return _qos_class_of_resources([container.resources for container in pod.containers])
 
 
-def _classify(parts: Sequence[ResourceRequirements]) -> QOSClass:
-    requests = add(*(_qos_resources(part.requests) for part in parts))
-    limits = add(*(_qos_resources(part.limits) for part in parts))
+def _qos_class_of_resources(parts: Sequence[ResourceRequirements]) -> QOSClass:
+    requests = add(*(_nonzero_cpu_and_memory(part.requests) for part in parts))
+    limits = add(*(_nonzero_cpu_and_memory(part.limits) for part in parts))
     if not requests and not limits:
         return QOSClass.BEST_EFFORT
-    if all(len(_qos_resources(part.limits)) == len(_QOS_RESOURCES) for part in parts) and requests == limits:
+    if all(len(_nonzero_cpu_and_memory(part.limits)) == len(_QOS_RESOURCES) for part in parts) and requests == limits:
         return QOSClass.GUARANTEED
     return QOSClass.BURSTABLE
 
 
-def _qos_resources(resources: ResourceList) -> ResourceList:
+def _nonzero_cpu_and_memory(resources: ResourceList) -> ResourceList:
     return {name: resources[name] for name in _QOS_RESOURCES if name in resources and resources[name].number > 0}
 
 
@@ -59,5 +59,8 @@ def container_equivalent_guaranteed(container: Container) -> bool:
 
     In a pod with pod-level resources, only such containers can get exclusive CPUs and pinned memory.
     """
-    requests, limits = _qos_resources(container.resources.requests), _qos_resources(container.resources.limits)
+    requests, limits = (
+        _nonzero_cpu_and_memory(container.resources.requests),
+        _nonzero_cpu_and_memory(container.resources.limits),
+    )
     return len(requests) == len(_QOS_RESOURCES) and requests == limits

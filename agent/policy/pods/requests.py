@@ -81,7 +81,7 @@ def _pod_level_limits(pod: Pod, options: SizingOptions) -> ResourceList:
 
 def aggregate_container_requests(pod: Pod, options: SizingOptions) -> dict[str, Quantity]:
     """Return the peak total requests of the containers, without pod-level resources and overhead."""
-    statuses, infeasible = _statuses(pod, options), resize_infeasible(pod)
+    statuses, infeasible = _container_statuses_by_name(pod, options), resize_infeasible(pod)
     return aggregate(
         (
             container.kind,
@@ -96,7 +96,7 @@ def aggregate_container_requests(pod: Pod, options: SizingOptions) -> dict[str, 
 
 def aggregate_container_limits(pod: Pod, options: SizingOptions) -> dict[str, Quantity]:
     """Return the peak total limits of the containers, without pod-level resources and overhead."""
-    statuses, infeasible = _statuses(pod, options), resize_infeasible(pod)
+    statuses, infeasible = _container_statuses_by_name(pod, options), resize_infeasible(pod)
     return aggregate(
         (container.kind, container_limits(container, statuses.get(container.name), infeasible=infeasible))
         for container in pod.containers
@@ -121,7 +121,7 @@ def container_limits(container: Container, status: ContainerStatus | None, *, in
     return maximum({} if infeasible else container.resources.limits, status.resources.limits)
 
 
-def _statuses(pod: Pod, options: SizingOptions) -> Mapping[str, ContainerStatus]:
+def _container_statuses_by_name(pod: Pod, options: SizingOptions) -> Mapping[str, ContainerStatus]:
     if not options.use_status_resources:
         return {}
     return {each.name: each for each in pod.status.container_statuses if each.listed is not StatusList.EPHEMERAL}

@@ -65,10 +65,10 @@ def validate_pod(pod: Pod, *, pod_level_resources: bool) -> tuple[Violation, ...
     pod: with API defaults applied (`agent.formats.manifests`).
     pod_level_resources: the feature gate PodLevelResources; if it is off, `.spec.resources` is ignored.
     """
-    return tuple(_violations(pod, pod_level_resources))
+    return tuple(_find_pod_violations(pod, pod_level_resources))
 
 
-def _violations(pod: Pod, pod_level_resources: bool) -> Iterator[Violation]:
+def _find_pod_violations(pod: Pod, pod_level_resources: bool) -> Iterator[Violation]:
     if not any(path.startswith("spec.containers") for path, _ in pod.spec_paths()):
         yield Violation("spec.containers", "", "Required value")
     for path, container in pod.spec_paths():
@@ -168,14 +168,16 @@ def _resize_violations(allocated: Pod, desired: Pod, pod_level_resources: bool) 
         had = old[container.name].resources if container.name in old else ResourceRequirements()
         if container.kind is ContainerKind.INIT and container.resources != had:
             yield Violation(f"{path}.resources", "", "resources for non-sidecar init containers are immutable")
-        yield from _validate_not_removed(f"{path}.resources", had, container.resources)
+        yield from _validate_no_resources_removed(f"{path}.resources", had, container.resources)
     if pod_level_resources and allocated.resources is not None:
-        yield from _validate_not_removed(
+        yield from _validate_no_resources_removed(
             "spec.resources", allocated.resources, desired.resources or ResourceRequirements()
         )
 
 
-def _validate_not_removed(path: str, before: ResourceRequirements, after: ResourceRequirements) -> Iterator[Violation]:
+def _validate_no_resources_removed(
+    path: str, before: ResourceRequirements, after: ResourceRequirements
+) -> Iterator[Violation]:
     for name in _RESIZABLE:
         if name in before.limits and name not in after.limits:
             yield Violation(f"{path}.limits", "", "resource limits cannot be removed")

@@ -75,7 +75,7 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
 
 def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
     """Return the record with the sizes and resize state of the pod's status, for which the kubelet is authoritative."""
-    wanted = _with_known_sizes(wanted, record.pod)
+    wanted = _with_last_confirmed_resources(wanted, record.pod)
     before, reported = record.resize, wanted.resize
     listed = wanted.pod if wanted.pod.status.qos_class else replace(wanted.pod, status=record.pod.status)
     pod = record.pod if same_sizes(record.pod, listed) and _same_qos_class(record.pod, listed) else listed
@@ -83,15 +83,15 @@ def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> P
     waited = before.desired is not None
     resize = replace(
         reported,
-        desired=_keep_if_same_sizes(before.desired, reported.desired),
-        actual=_keep_if_same_sizes(before.actual, reported.actual),
+        desired=_reuse_pod_if_resources_unchanged(before.desired, reported.desired),
+        actual=_reuse_pod_if_resources_unchanged(before.actual, reported.actual),
         since_seconds=0.0 if reported.desired is None else before.since_seconds if waited else now_seconds,
         generation=before.generation + edited,
     )
     return replace(record, pod=pod, resize=resize)
 
 
-def _with_known_sizes(wanted: DesiredPod, known: Pod) -> DesiredPod:
+def _with_last_confirmed_resources(wanted: DesiredPod, known: Pod) -> DesiredPod:
     """Return the listed pod with its unconfirmed sizes replaced by the previously known ones."""
     if not wanted.unconfirmed:
         return wanted
@@ -116,7 +116,7 @@ def _same_qos_class(one: Pod, other: Pod) -> bool:
     )
 
 
-def _keep_if_same_sizes(before: Pod | None, now: Pod | None) -> Pod | None:
+def _reuse_pod_if_resources_unchanged(before: Pod | None, now: Pod | None) -> Pod | None:
     """Return `before` if the sizes are unchanged, and otherwise `now`. Label and annotation changes are ignored."""
     return before if before is not None and now is not None and same_sizes(before, now) else now
 

@@ -68,13 +68,13 @@ class UnconfirmedPods:
                 return True
             if from_api and (not is_static(pod) or len(heard) == 1):
                 return True
-            return _proves_absence(of_kubelet, pod, state, settled=settled)
+            return _list_proves_pod_is_gone(of_kubelet, pod, state, settled=settled)
 
         missing = uids & {*state.pods, *state.grants.holders} - listed
         return UnconfirmedPods(frozenset(uid for uid in missing if not is_gone(uid)), listed, grew_at)
 
 
-def _proves_absence(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
+def _list_proves_pod_is_gone(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
     """Return whether a kubelet that lists these pods would list `pod` too if it still existed."""
     from_api = [each for each in listed if not is_static(each)]
     if is_static(pod):  # the kubelet reads static pods before it contacts the API server

@@ -111,7 +111,7 @@ class MissingPods:
     """
 
     def __init__(self) -> None:
-        self._missing: Mapping[str, _Missing] = {}
+        self._missing: Mapping[str, _MissingPodRecord] = {}
         self._ended: frozenset[str] = frozenset()
 
     def alive(
@@ -128,7 +128,7 @@ class MissingPods:
         self._ended = frozenset((*ended, *(uid for uid in self._ended if uid in state.pods and uid not in listed)))
         names = {each.pod.namespaced_name for each in listed.values()}
         self._missing = {
-            uid: self._missing.get(uid, _Missing(now)).after(heard.get(record.source, now))
+            uid: self._missing.get(uid, _MissingPodRecord(now)).after(heard.get(record.source, now))
             for uid in ending
             if (record := state.pods.get(uid)) is not None and admitted_by_kubelet(record.source)
             if uid not in listed and uid not in self._ended and record.pod.namespaced_name not in names
@@ -137,13 +137,13 @@ class MissingPods:
 
 
 @dataclass(frozen=True, slots=True)
-class _Missing:
+class _MissingPodRecord:
     since: float
     responses: int = 0
     heard: float | None = None  # the time of the last response without the pod
 
-    def after(self, heard: float) -> _Missing:
-        return self if heard == self.heard else _Missing(self.since, self.responses + 1, heard)
+    def after(self, heard: float) -> _MissingPodRecord:
+        return self if heard == self.heard else _MissingPodRecord(self.since, self.responses + 1, heard)
 
     def proves_deletion(self, now: float) -> bool:
         return self.responses >= MISSING_ANSWERS and now >= self.since + MISSING_SECONDS

@@ -32,12 +32,13 @@ def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_sec
         resource
         for container in record.pod.containers
         for resource in _device_resources(container)
-        if _may_have_resource(devices, record.pod.uid, resource) and resource not in reported.get(container.name, {})
+        if _node_may_have_resource(devices, record.pod.uid, resource)
+        and resource not in reported.get(container.name, {})
     }
     return tuple(sorted(missing))
 
 
-def _may_have_resource(devices: NodeDevices, uid: str, resource: str) -> bool:
+def _node_may_have_resource(devices: NodeDevices, uid: str, resource: str) -> bool:
     """Return whether the node may have this device resource.
 
     A response that predates the pod proves nothing, because the device plugin may be new.
@@ -95,7 +96,7 @@ def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mappin
 def _describe_remote_devices(
     machine: Machine, grants: Grants, uid: str, container: str, held: DeviceNodes
 ) -> Iterator[str]:
-    what, nodes = _allocated_nodes(machine, grants, uid, container)
+    what, nodes = _allocated_numa_nodes(machine, grants, uid, container)
     if not nodes:
         return
     for resource, masks in sorted(held.items()):
@@ -105,7 +106,7 @@ def _describe_remote_devices(
             yield f"{len(far)} {resource} on NUMA node {where}, but its {what} on NUMA node {format_list(nodes)}"
 
 
-def _allocated_nodes(machine: Machine, grants: Grants, uid: str, container: str) -> tuple[str, NodeMask]:
+def _allocated_numa_nodes(machine: Machine, grants: Grants, uid: str, container: str) -> tuple[str, NodeMask]:
     """Return the kind ("CPUs" or "memory") and the NUMA nodes of a container's allocation, or else of its pod's."""
     cpus = grants.cpu.entries.get(uid, {}).get(container) or grants.cpu.pod_entries.get(uid)
     if cpus:

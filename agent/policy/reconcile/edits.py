@@ -41,7 +41,7 @@ def keep_running(
             kept.append(each)
             continue
         if mistakes := describe_misspelled_fields(each):
-            kept.append(_running_version(each, record))
+            kept.append(_revert_to_running_pod(each, record))
             refused.append(_rejection_message(name, mistakes))
             continue
         uid = record.pod.uid
@@ -53,7 +53,7 @@ def keep_running(
         if result.admitted:
             kept.append(each)
             continue
-        kept.append(_running_version(each, record))
+        kept.append(_revert_to_running_pod(each, record))
         refused.append(_rejection_message(name, result.message + (f" ({result.hint})" if result.hint else "")))
     return kept, tuple(refused)
 
@@ -63,7 +63,7 @@ def describe_misspelled_fields(edited: DesiredPod) -> str:
     return "; ".join(f"{each.path}: {each.advice}" for each in edited.findings if each.severity is LintSeverity.ERROR)
 
 
-def _running_version(edited: DesiredPod, record: PodRecord) -> DesiredPod:
+def _revert_to_running_pod(edited: DesiredPod, record: PodRecord) -> DesiredPod:
     return replace(edited, pod=record.resize.desired or record.pod, fingerprint=record.fingerprint)
 
 

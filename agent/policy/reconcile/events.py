@@ -67,7 +67,7 @@ class PodEvents:
         for uid in due:
             reported, record = self._reported.pop(uid, _NONE_REPORTED), state.pods.get(uid)
             if record is not None and admitted_by_kubelet(record.source):
-                unplaced = _reportable_unplaced(record, accepted=uid in created or bool(reported.unplaced))
+                unplaced = _unplaced_reason_to_report(record, accepted=uid in created or bool(reported.unplaced))
                 if unplaced is not None and uid in repeat:
                     reported = _ReportedReasons(degraded=reported.degraded)
                 events += _pod_events(reported, record, unplaced)
@@ -77,22 +77,22 @@ class PodEvents:
 
 def _pod_events(reported: _ReportedReasons, record: PodRecord, unplaced: PodProblem | None) -> Iterator[PodEvent]:
     pod, degraded = record.pod, record.degraded
-    yield from _transition_event(
+    yield from _problem_or_recovery_event(
         pod, reported.unplaced, unplaced, "Unplaced", "Placed", "the pod now has its requested allocation"
     )
     reason = degraded.reason if degraded else ""
-    yield from _transition_event(
+    yield from _problem_or_recovery_event(
         pod, reported.degraded, degraded, reason, "Restored", "the pod's full CPU and memory allocation is restored"
     )
 
 
-def _reportable_unplaced(record: PodRecord, *, accepted: bool) -> PodProblem | None:
+def _unplaced_reason_to_report(record: PodRecord, *, accepted: bool) -> PodProblem | None:
     """Return the unplaced reason to report; None while the pod waits for devices, or the kubelet may still reject it."""
     uncertain = record.phase is PodPhase.ADMITTED and not accepted
     return None if uncertain or is_awaiting(record.unplaced) else record.unplaced
 
 
-def _transition_event(
+def _problem_or_recovery_event(
     pod: Pod, reported: frozenset[str], now: PodProblem | None, bad: str, good: str, text: str
 ) -> Iterator[PodEvent]:
     if now is not None and now.reason not in reported:
@@ -112,4 +112,6 @@ def device_events(
         if admitted_by_kubelet(record.source):
             text = "the pod's devices are on the NUMA nodes of its CPUs"
             reported = frozenset({before[uid].reason}) if uid in before else frozenset()
-            yield from _transition_event(record.pod, reported, after.get(uid), DEVICES_ELSEWHERE, "DevicesNear", text)
+            yield from _problem_or_recovery_event(
+                record.pod, reported, after.get(uid), DEVICES_ELSEWHERE, "DevicesNear", text
+            )

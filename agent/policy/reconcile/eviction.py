@@ -66,7 +66,7 @@ def waiting_since(
     """
     if not ready or seen.paused or seen.silent_sources:
         return {}
-    return {record.pod.uid: before.get(record.pod.uid, now) for record, _ in _evictable(state, seen)}
+    return {record.pod.uid: before.get(record.pod.uid, now) for record, _ in _evictable_pods(state, seen)}
 
 
 def next_eviction(
@@ -84,7 +84,7 @@ def next_eviction(
     after: how long a pod must have been unplaced, in seconds.
     """
     chosen: Pod | None = None
-    for record, wanted in _evictable(state, seen):
+    for record, wanted in _evictable_pods(state, seen):
         uid = record.pod.uid
         if uid not in since or now < since[uid] + after or now < not_before.get(uid, now):
             continue
@@ -93,7 +93,7 @@ def next_eviction(
     return chosen
 
 
-def _evictable(state: State, seen: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
+def _evictable_pods(state: State, seen: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
     """Yield the unplaced pods that are currently listed and may be evicted, in the order in which they would be placed."""
     unplaced = {uid: record for uid, record in state.pods.items() if record.unplaced is not None}
     listed = {

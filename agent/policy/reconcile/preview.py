@@ -43,11 +43,11 @@ class ResizePreview:
 def is_resize(record: PodRecord, wanted: DesiredPod) -> bool:
     """Return whether a manifest keeps the running pod of its name, rather than replacing it."""
     if admitted_by_kubelet(record.source):  # there is no manifest to compare with
-        return _containers(record.pod) == _containers(wanted.pod)
+        return _container_names_and_kinds(record.pod) == _container_names_and_kinds(wanted.pod)
     return goes_on(record, wanted)
 
 
-def _containers(pod: Pod) -> list[tuple[str, str]]:
+def _container_names_and_kinds(pod: Pod) -> list[tuple[str, str]]:
     return [(each.name, each.kind) for each in pod.containers]
 
 
@@ -62,19 +62,19 @@ def preview_resize(
         verdict = decide_resize(kubelet, node, Grants(), map(occupied, state.pods.values()), record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
-            return _not_accepted(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
+            return _deferred_or_infeasible_preview(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
     wanted = [DesiredPod(desired, record.source, record.fingerprint)]
     seen = Observation(wanted, paused=is_paused, scope=Scope(managers, state, wanted, wanted, [uid]))
     after = decide(managers, node, state, seen, {}, retry=True).state
     resized = after.pods[uid]
     if resized.resize.desired is not None:
-        return _not_accepted(after, resized.resize)
+        return _deferred_or_infeasible_preview(after, resized.resize)
     if (mark := resized.unplaced or resized.degraded) is not None:
         return ResizePreview(ResizeOutcome.DEGRADED, after, mark.reason, mark.message)
     return ResizePreview(ResizeOutcome.ACCEPTED, after)
 
 
-def _not_accepted(state: State, resize: Resize) -> ResizePreview:
+def _deferred_or_infeasible_preview(state: State, resize: Resize) -> ResizePreview:
     if resize.state is ResizeState.PENDING:
         return ResizePreview(ResizeOutcome.DEFERRED, state, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
     outcome = ResizeOutcome.DEFERRED if resize.state is ResizeState.DEFERRED else ResizeOutcome.INFEASIBLE

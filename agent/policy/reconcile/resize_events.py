@@ -25,17 +25,17 @@ _WAITING_DECISIONS = {
 
 def started(pod: Pod, generation: int) -> str:
     """Return the Event message for a started resize. `pod` has the allocated sizes."""
-    return f"Pod resize started: {_summary(pod, generation)}"
+    return f"Pod resize started: {_format_resize_summary(pod, generation)}"
 
 
 def completed(pod: Pod, generation: int) -> str:
     """Return the Event message for a completed resize."""
-    return f"Pod resize completed: {_summary(pod, generation)}"
+    return f"Pod resize completed: {_format_resize_summary(pod, generation)}"
 
 
 def failed(pod: Pod, generation: int, error: str) -> str:
     """Return the Event message for a resize that could not be applied."""
-    return f"Pod resize error: {_summary(pod, generation, error)}"
+    return f"Pod resize error: {_format_resize_summary(pod, generation, error)}"
 
 
 def waits(desired: Pod, generation: int, state: ResizeState, detail: str, error: str) -> str:
@@ -44,30 +44,30 @@ def waits(desired: Pod, generation: int, state: ResizeState, detail: str, error:
     detail: what a deferred resize is missing, such as `OutOfcpu`.
     """
     word = "Infeasible" if state is ResizeState.INFEASIBLE else detail
-    return f"Pod resize {word}: {_summary(desired, generation, error)}"
+    return f"Pod resize {word}: {_format_resize_summary(desired, generation, error)}"
 
 
-def _summary(pod: Pod, generation: int, error: str = "") -> str:
+def _format_resize_summary(pod: Pod, generation: int, error: str = "") -> str:
     summary: dict[str, object] = {}
     if pod.resources is not None:
-        summary["resources"] = _resources(pod.resources)
+        summary["resources"] = _encode_resources(pod.resources)
     init = [each for each in pod.containers if each.kind is ContainerKind.SIDECAR]
     apps = [each for each in pod.containers if each.kind is ContainerKind.APP]
     if init:
-        summary["initContainers"] = [_container(each) for each in init]
+        summary["initContainers"] = [_encode_container(each) for each in init]
     if apps:
-        summary["containers"] = [_container(each) for each in apps]
+        summary["containers"] = [_encode_container(each) for each in apps]
     summary["generation"] = generation
     if error:
         summary["error"] = error
     return json.dumps(summary, separators=(",", ":"), ensure_ascii=False)
 
 
-def _container(container: Container) -> dict[str, object]:
-    return {"name": container.name, "resources": _resources(container.resources)}
+def _encode_container(container: Container) -> dict[str, object]:
+    return {"name": container.name, "resources": _encode_resources(container.resources)}
 
 
-def _resources(resources: ResourceRequirements) -> dict[str, dict[str, str]]:
+def _encode_resources(resources: ResourceRequirements) -> dict[str, dict[str, str]]:
     lists = {"limits": resources.limits, "requests": resources.requests}
     return {
         key: {name: str(amount) for name, amount in sorted(amounts.items())}

@@ -29,11 +29,11 @@ class SteadyPods:
 
     def scope(self, managers: Managers, state: State, wanted: Sequence[DesiredPod]) -> Scope:
         """Return the scope of the next reconciliation: all pods except the steady ones."""
-        listed = {each.pod.uid or _manifest_key(state.manifest_uids, each): each for each in wanted}
+        listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in wanted}
 
         def steady_name(uid: str) -> str:
             record, each = state.pods[uid], listed.get(uid)
-            steady = each is not None and _is_steady(managers, state, record, each)
+            steady = each is not None and _can_skip_pod(managers, state, record, each)
             return record.pod.namespaced_name if steady else ""
 
         names = self._names.update(steady_name, state.pods, listed, *state.grants.by_pod, context=managers)
@@ -51,13 +51,13 @@ class SteadyPods:
         return Scope(managers, state, wanted, rest, uids)
 
 
-def _manifest_key(uids: Mapping[str, str], wanted: DesiredPod) -> str:
+def _manifest_uid_or_name(uids: Mapping[str, str], wanted: DesiredPod) -> str:
     """Return the UID generated for a manifest without one, or the pod's name if it is not admitted yet."""
     name = wanted.pod.namespaced_name
     return uids.get(name) or name
 
 
-def _is_steady(managers: Managers, state: State, record: PodRecord, wanted: DesiredPod) -> bool:
+def _can_skip_pod(managers: Managers, state: State, record: PodRecord, wanted: DesiredPod) -> bool:
     waits = record.unplaced or record.degraded or record.resize.desired or record.phase is PodPhase.TERMINATING
     same = (record.source, record.pod.namespaced_name) == (wanted.source, wanted.pod.namespaced_name)
     if waits or not same or not goes_on(record, wanted):

@@ -128,16 +128,16 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             if each is not None and each.source not in run.seen.silent_sources:
                 record = replace(record, source=each.source)  # another source takes over the pod
                 run.put(record)
-            elif not _is_confirmed_gone(run, uid):
+            elif not _is_pod_confirmed_gone(run, uid):
                 continue
         if each is not None and goes_on(record, each):
-            record = _update_lifecycle(run, record, each)
+            record = _update_kubelet_pod_record(run, record, each)
             if admitted_by_kubelet(each.source):
                 _record_kubelet_resize(run, record, each)
             else:
                 _record_manifest_resize(run, _update_host_workload(run, record, each), each.pod)
         else:
-            _terminate(run, record, listed=each is not None)
+            _terminate_pod(run, record, listed=each is not None)
 
 
 def _source_is_unavailable(run: Reconciliation, record: PodRecord) -> bool:
@@ -146,13 +146,13 @@ def _source_is_unavailable(run: Reconciliation, record: PodRecord) -> bool:
     return record.source in run.seen.silent_sources or (sources is not None and record.source not in sources)
 
 
-def _is_confirmed_gone(run: Reconciliation, uid: str) -> bool:
+def _is_pod_confirmed_gone(run: Reconciliation, uid: str) -> bool:
     """Return whether an unlisted pod is certainly gone: all sources are reachable, and none of its containers is alive."""
     alive = any(other == uid for other, _ in run.seen.alive)
     return run.seen.cgroups_seen and not run.seen.silent_sources and not alive
 
 
-def _update_lifecycle(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
+def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
     """Update the source, name and phase in the record of a kubelet-managed pod, and return the record."""
     if not admitted_by_kubelet(wanted.source):
         return record
@@ -166,7 +166,7 @@ def _update_lifecycle(run: Reconciliation, record: PodRecord, wanted: DesiredPod
     if after != record:
         run.put(after)
     if wanted.running:
-        _release_init_containers(run, record.pod, wanted.running)
+        _release_init_container_resources(run, record.pod, wanted.running)
     if after.phase is PodPhase.TERMINATING and record.phase is not PodPhase.TERMINATING:
         run.say(DecisionKind.TERMINATING, record.pod, message="keeps its allocation until its containers have stopped")
     return after
@@ -184,7 +184,7 @@ def _update_host_workload(run: Reconciliation, record: PodRecord, wanted: Desire
     return after
 
 
-def _release_init_containers(run: Reconciliation, pod: Pod, container: str) -> None:
+def _release_init_container_resources(run: Reconciliation, pod: Pod, container: str) -> None:
     """Release the resources that only the init containers needed, now that `container` is running."""
     grants = init_containers_ended(run.managers, run.state.grants, pod, container)
     if grants is not run.state.grants:
@@ -224,7 +224,7 @@ def _record_kubelet_resize(run: Reconciliation, record: PodRecord, wanted: Desir
         run.accepted[after.pod.uid] = record.pod
 
 
-def _terminate(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
+def _terminate_pod(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
     uid = record.pod.uid
     if any(alive == uid for alive, _ in run.seen.alive):
         if not listed and admitted_by_kubelet(record.source):
@@ -247,7 +247,7 @@ def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
     """Release allocations without a pod record once no source lists the pod and none of its containers is alive."""
     named = {each.pod.uid for each in wanted}
     for uid in without_record(run.state):
-        if uid not in named and _is_confirmed_gone(run, uid):
+        if uid not in named and _is_pod_confirmed_gone(run, uid):
             run.free(uid)
             run.say(DecisionKind.RELEASED, Pod(uid, uid), message="the pod is unknown and has no running containers")
 
@@ -257,7 +257,7 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
 
     retry: also retry infeasible resizes.
     """
-    _resize_kubelet_allocations(run, retry=retry or run.released or run.resized)
+    _apply_kubelet_resizes(run, retry=retry or run.released or run.resized)
     gates = run.managers.gates
     freed = "pod_terminated" if run.released else "periodic_retry"
     ours = [record for record in run.records().values() if not admitted_by_kubelet(record.source)]
@@ -272,7 +272,7 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
             freed, run.resized = "pod_resized", True
 
 
-def _resize_kubelet_allocations(run: Reconciliation, *, retry: bool) -> None:
+def _apply_kubelet_resizes(run: Reconciliation, *, retry: bool) -> None:
     """Adjust the exclusive CPUs and pinned memory of the pods that a kubelet has resized.
 
     retry: also retry the pods whose new size did not fit before.
@@ -288,10 +288,10 @@ def _resize_kubelet_allocations(run: Reconciliation, *, retry: bool) -> None:
         elif run.seen.paused:
             run.put(pins_wait(record))
         else:
-            _resize_kubelet_allocation(run, record, old)
+            _apply_kubelet_resize(run, record, old)
 
 
-def _resize_kubelet_allocation(run: Reconciliation, record: PodRecord, old: Pod) -> None:
+def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, old: Pod) -> None:
     managers, grants = run.managers, run.free_for(record)
     try:
         found = resize_pinned(managers, grants, record.first, old, record.pod, keep_first=False)
@@ -376,7 +376,9 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
             continue  # only the first listed pod of each name is considered
         last = before.get(key)
         if twin != key:
-            _reject(run, last, Refused(pod, DUPLICATE_UID, f"pod {key} has the same uid as pod {twin}: {pod.uid}"))
+            _record_rejection(
+                run, last, Refused(pod, DUPLICATE_UID, f"pod {key} has the same uid as pod {twin}: {pod.uid}")
+            )
             continue
         holder = names.get(key)
         known = run.state.pods.get(pod.uid)
@@ -385,7 +387,7 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
             continue
         if (before_it := holder or known) is not None:
             message = f"waiting for the previous pod of this name to terminate (uid {before_it.pod.uid})"
-            _reject(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
+            _record_rejection(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
             continue
         if last is not None and not retry and last.pod == pod and last.reason != WAITING:
             run.refused[key] = last
@@ -414,7 +416,7 @@ def _try_admit(run: Reconciliation, wanted: DesiredPod, last: Refused | None) ->
         run.put(replace(record, unplaced=mark))
         run.decisions.append(_unplaced_decision(run, pod, mark.reason, verdict))
     else:
-        _reject(run, last, Refused(pod, verdict.reason, verdict.message, verdict.hint))
+        _record_rejection(run, last, Refused(pod, verdict.reason, verdict.message, verdict.hint))
 
 
 def _commit_admission(run: Reconciliation, record: PodRecord, verdict: AdmissionResult) -> None:
@@ -429,7 +431,7 @@ def _commit_admission(run: Reconciliation, record: PodRecord, verdict: Admission
     run.decisions.append(Decision(DecisionKind.ADMITTED, pod, reason, message, devices=devices))
 
 
-def _reject(
+def _record_rejection(
     run: Reconciliation, last: Refused | None, refused: Refused, event: DecisionKind = DecisionKind.REFUSED
 ) -> None:
     refused = refused.after(last)

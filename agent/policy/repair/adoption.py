@@ -89,7 +89,7 @@ def recover(
         event = DecisionKind.ADOPTED if step.rule is RepairRule.ADOPTED else DecisionKind.NOT_PROVEN
         if step.pods[0] in unknown and not (event is DecisionKind.NOT_PROVEN and step.pods[0] in reported):
             decisions.append(Decision(event, pods[step.pods[0]], message=step.text))
-    grants, held = _withhold_unlisted_cpus(
+    grants, held = _reserve_cpus_of_unlisted_pods(
         managers, grants, {uid: running.containers[uid] for uid in unknown if uid not in pods}
     )
     decisions += held
@@ -130,7 +130,7 @@ def _match_desired_pods(
     return found
 
 
-def _withhold_unlisted_cpus(
+def _reserve_cpus_of_unlisted_pods(
     managers: Managers, grants: Grants, unlisted: Mapping[str, Mapping[str, EffectiveCpuset]]
 ) -> tuple[Grants, list[Decision]]:
     """Withhold the CPUs of running pods that no source lists and that appear to have exclusive CPUs.
@@ -145,7 +145,7 @@ def _withhold_unlisted_cpus(
         cpu = grants.cpu
         sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
         mine = union(sets.values())
-        others = _confined_cpus(managers, (each for other, each in unlisted.items() if other != uid))
+        others = _cpus_of_restricted_containers(managers, (each for other, each in unlisted.items() if other != uid))
         free = managers.cpu.free(cpu) & managers.cpu.allocatable
         if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
@@ -170,10 +170,12 @@ def adopt(
         if holds(grants, uid):
             continue
         asked = exclusive_requests(each.pod, managers.gates)
-        others = _confined_cpus(managers, (pod.containers for other, pod in running.items() if other != uid))
+        others = _cpus_of_restricted_containers(
+            managers, (pod.containers for other, pod in running.items() if other != uid)
+        )
         pod_level = asked.pod_level and managers.effective_scope is TopologyScope.POD
-        cpus, pod_cpus = _proven_cpus(managers.cpu, grants.cpu, asked, each, others, pod_level=pod_level)
-        blocks, pod_blocks = _proven_memory(managers, asked, each, pod_level=pod_level)
+        cpus, pod_cpus = _recover_cpu_allocation(managers.cpu, grants.cpu, asked, each, others, pod_level=pod_level)
+        blocks, pod_blocks = _recover_memory_allocation(managers, asked, each, pod_level=pod_level)
         if cpus or pod_cpus or blocks or pod_blocks:
             grants = _add_allocation(
                 managers, grants, uid, CPUState(CPUSet(), {uid: cpus}, {uid: pod_cpus}), blocks, pod_blocks
@@ -189,13 +191,13 @@ def adopt(
     return grants, tuple(steps)
 
 
-def _confined_cpus(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
+def _cpus_of_restricted_containers(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
     """Return the CPUs of the containers that are restricted to a part of the machine."""
     every = managers.machine.topology.all
     return union(seen.cpus for containers in pods for seen in containers.values() if not every <= seen.cpus)
 
 
-def _proven_cpus(
+def _recover_cpu_allocation(
     manager: CPUManager | None,
     cpu: CPUState,
     asked: ExclusiveRequests,
@@ -221,7 +223,7 @@ def _proven_cpus(
     return found, CPUSet()
 
 
-def _proven_memory(
+def _recover_memory_allocation(
     managers: Managers, asked: ExclusiveRequests, running: RunningPod, *, pod_level: bool
 ) -> tuple[dict[str, Blocks], Blocks]:
     """Return the memory recovered from a pod's cgroups: the blocks by container, and the pod-level blocks.
@@ -235,17 +237,17 @@ def _proven_memory(
     found: dict[str, Blocks] = {}
     for name, request in asked.memory.items():
         nodes = running.containers[name].nodes & every if name in running.containers else 0
-        if _is_bound(nodes, every):
+        if _is_numa_bound(nodes, every):
             found[name] = blocks_on(nodes, request)
     if not pod_level:
         return found, ()
     whole = union_of(observed.nodes & every for observed in running.containers.values())
-    if not asked.pod_memory or not _is_bound(whole, every):
+    if not asked.pod_memory or not _is_numa_bound(whole, every):
         return {}, ()
     return found, blocks_on(whole, asked.pod_memory)
 
 
-def _is_bound(nodes: NodeMask, every: NodeMask) -> bool:
+def _is_numa_bound(nodes: NodeMask, every: NodeMask) -> bool:
     return nodes != 0 and (nodes != every or every.bit_count() == 1)
 
 

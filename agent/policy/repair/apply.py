@@ -53,21 +53,23 @@ _WAITING_MARKS = frozenset({"CPUsOffline", "CPUsShared", "CPUsReserved", "NUMANo
 
 def with_safe_steps(state: State, plan: RepairPlan, change: Change) -> State:
     """Apply the safe steps, and mark the pods with pending steps as degraded. Return the same object if nothing changes."""
-    pods = _with_repair_marks(state.pods, plan.marks)
+    pods = _update_degraded_reasons(state.pods, plan.marks)
     after = replace(state, grants=plan.safe, pods=pods, policy=plan.policy_until_applied(change))
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
 def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
     """Apply all repair steps. Replacements in a pod's allocation are also made in its recorded initial allocation."""
-    pods = dict(_with_repair_marks(state.pods, plan.marks_after))
+    pods = dict(_update_degraded_reasons(state.pods, plan.marks_after))
     for uid in {uid for step in plan.waiting for uid in step.pods if uid in pods}:
-        pods[uid] = replace(pods[uid], first=_repaired_first_grant(pods[uid].first, uid, plan.safe, plan.whole))
+        pods[uid] = replace(pods[uid], first=_repair_initial_allocation(pods[uid].first, uid, plan.safe, plan.whole))
     after = replace(state, grants=plan.whole, pods=pods, policy=change.now)
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
-def _with_repair_marks(records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]) -> Mapping[str, PodRecord]:
+def _update_degraded_reasons(
+    records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]
+) -> Mapping[str, PodRecord]:
     """Return the records with their pending-repair marks replaced by `marks`. Unchanged records keep their identity."""
     changed = dict(records)
     for uid, record in records.items():
@@ -78,35 +80,35 @@ def _with_repair_marks(records: Mapping[str, PodRecord], marks: Mapping[str, Pod
     return changed
 
 
-def _repaired_first_grant(first: FirstGrant, uid: str, before: Grants, after: Grants) -> FirstGrant:
+def _repair_initial_allocation(first: FirstGrant, uid: str, before: Grants, after: Grants) -> FirstGrant:
     old, new = FirstGrant.of(before, uid), FirstGrant.of(after, uid)
     return FirstGrant(
         cpus={
             name: swapped
             for name, cpus in first.cpus.items()
-            if (swapped := _repaired_first_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
+            if (swapped := _repair_initial_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
         },
         memory={
             name: shortened
             for name, blocks in first.memory.items()
-            if (shortened := _repaired_first_blocks(blocks, new.memory.get(name, ())))
+            if (shortened := _repair_initial_memory_blocks(blocks, new.memory.get(name, ())))
         },
-        pod_cpus=_repaired_first_cpus(first.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet())
+        pod_cpus=_repair_initial_cpus(first.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet())
         if first.pod_cpus is not None
         else None,
-        pod_memory=_repaired_first_blocks(first.pod_memory, new.pod_memory or ())
+        pod_memory=_repair_initial_memory_blocks(first.pod_memory, new.pod_memory or ())
         if first.pod_memory is not None
         else None,
     )
 
 
-def _repaired_first_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
+def _repair_initial_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
     """Return an initial CPU allocation with each lost CPU replaced by a new one, as far as there are replacements."""
     lost, gained = first - after, after - before
     return (first & after) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
 
 
-def _repaired_first_blocks(first: Blocks, after: Blocks) -> Blocks:
+def _repair_initial_memory_blocks(first: Blocks, after: Blocks) -> Blocks:
     """Return the initial memory blocks, reduced to the sizes and NUMA nodes that the repaired allocation still has."""
     left = {(block.type, number): block for number, block in enumerate(after)}
     result = []

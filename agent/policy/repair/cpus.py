@@ -46,7 +46,7 @@ def repair_cpus(
     if manager is None:
         return _repair_with_policy_none(cpu, change, holders, held)
     steps = _config_change_steps(manager, cpu, change, held)
-    steps += _pool_steps(manager, cpu, change, holders, held, isolated or CPUSet())
+    steps += _shared_pool_repair_steps(manager, cpu, change, holders, held, isolated or CPUSet())
     lost, marks, lost_steps = _find_lost_cpus(manager, holders, held)
     steps += lost_steps
     pool = manager.managed - union(held.values())
@@ -102,7 +102,7 @@ def _config_change_steps(
     return steps
 
 
-def _pool_steps(
+def _shared_pool_repair_steps(
     manager: CPUManager, cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet], isolated: CPUSet
 ) -> list[RepairStep]:
     """Return a step, with its reason, for each difference between the saved and the correct shared pool."""
@@ -132,14 +132,14 @@ def _pool_steps(
             steps.append(RepairStep(rule, True, f"CPUs {cpus} are {why}: removed from the shared pool", cpus=cpus))
     fresh_start = (not cpu.default and not taken) or (change.was is not None and change.was.cpu_policy == "none")
     joining = CPUSet() if fresh_start else manager.managed - taken - cpu.default
-    for rule, cpus, text in _classify_joining_cpus(joining, cpu.default | taken, change, isolated):
+    for rule, cpus, text in _classify_cpus_joining_shared_pool(joining, cpu.default | taken, change, isolated):
         if cpus:
             safe = not (rule is RepairRule.CPUS_ADDED and change.confirm_added)
             steps.append(RepairStep(rule, safe, f"CPUs {cpus} {text}", cpus=cpus))
     return steps
 
 
-def _classify_joining_cpus(
+def _classify_cpus_joining_shared_pool(
     joining: CPUSet, written: CPUSet, change: Change, isolated: CPUSet
 ) -> list[tuple[RepairRule, CPUSet, str]]:
     """Classify the CPUs that join the shared pool: no longer reserved or isolated, orphaned by a lost write, or new."""
@@ -201,8 +201,8 @@ def _replace_lost_cpus(
     """Replace the lost CPUs, from the same NUMA nodes if possible, as far as the shared pool can spare them."""
     state, marks = safe, {}
     for uid, cpus in lost.items():
-        swap = _replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus)
-        state = _apply_replacements(state, uid, swap)
+        swap = _map_lost_cpus_to_replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus)
+        state = _apply_cpu_replacements(state, uid, swap)
         others = union(state.held_by(other) for other in holders.order)
         state = replace(state, default=manager.managed - others)
         missing = sum(new is None for new in swap.values())
@@ -212,7 +212,7 @@ def _replace_lost_cpus(
     return state, marks
 
 
-def _replacements(
+def _map_lost_cpus_to_replacements(
     manager: CPUManager, state: CPUState, held: CPUSet, lost: CPUSet, min_shared_cpus: int
 ) -> dict[int, int | None]:
     """Return a CPU of the same kind for each lost one, or None. A pod that loses all its CPUs of a kind may get the other."""
@@ -223,14 +223,14 @@ def _replacements(
         is_whole = part in (held - manager.isolated, held & manager.isolated)
         kinds = dict.fromkeys((own, *manager.kinds) if is_whole else (own,))
         gained = max(
-            (_pick_replacements(manager, free, kind, len(part), nodes, min_shared_cpus) for kind in kinds), key=len
+            (_pick_replacement_cpus(manager, free, kind, len(part), nodes, min_shared_cpus) for kind in kinds), key=len
         )
         free -= gained
         swap |= zip(part, [*gained, *[None] * len(part)], strict=False)
     return swap
 
 
-def _pick_replacements(
+def _pick_replacement_cpus(
     manager: CPUManager, free: CPUSet, kind: CPUSet, most: int, nodes: NodeMask | None, min_shared_cpus: int
 ) -> CPUSet:
     shared = free & kind
@@ -245,7 +245,7 @@ def _pick_replacements(
         return CPUSet()
 
 
-def _apply_replacements(state: CPUState, uid: str, swap: Mapping[int, int | None]) -> CPUState:
+def _apply_cpu_replacements(state: CPUState, uid: str, swap: Mapping[int, int | None]) -> CPUState:
     """Replace the lost CPUs in each cpuset of the pod. A set that becomes empty is removed."""
 
     def changed(cpus: CPUSet) -> CPUSet:

@@ -42,10 +42,12 @@ def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Ch
         text = "memoryManagerPolicy is now Static; pods that are already running have no pinned memory"
         steps.append(RepairStep(RepairRule.POLICY_CHANGED, True, text))
     if memory.machine:
-        steps += _recount_steps(memory.machine, counted)
-        steps += _node_change_steps(memory.machine, fresh, change)
-    trimmed, gone_steps, gone_marks = _drop_removed_nodes(memory, fresh, holders)
-    whole, short_steps, short_marks = _shrink_to_fit(fresh, replace(trimmed, machine=counted.machine), change, holders)
+        steps += _memory_table_repair_steps(memory.machine, counted)
+        steps += _numa_node_change_steps(memory.machine, fresh, change)
+    trimmed, gone_steps, gone_marks = _drop_removed_numa_nodes(memory, fresh, holders)
+    whole, short_steps, short_marks = _shrink_allocations_to_fit(
+        fresh, replace(trimmed, machine=counted.machine), change, holders
+    )
     marks = {**short_marks, **gone_marks}
     return MemoryRepair(
         (*steps, *gone_steps, *short_steps),
@@ -72,7 +74,7 @@ def _repair_with_policy_none(memory: MemoryState, change: Change, holders: Holde
     return MemoryRepair((), MemoryState(), MemoryState())
 
 
-def _recount_steps(old: MachineState, counted: Count) -> Iterator[RepairStep]:
+def _memory_table_repair_steps(old: MachineState, counted: Count) -> Iterator[RepairStep]:
     """Yield a step for each NUMA node whose tables do not match the pods' blocks, for example after a lost write."""
     for node, state in old.items():
         new = counted.machine.get(node)
@@ -95,7 +97,7 @@ def _recount_steps(old: MachineState, counted: Count) -> Iterator[RepairStep]:
             )
 
 
-def _node_change_steps(old: MachineState, fresh: MachineState, change: Change) -> Iterator[RepairStep]:
+def _numa_node_change_steps(old: MachineState, fresh: MachineState, change: Change) -> Iterator[RepairStep]:
     """Yield a step for each memory size or reservation that has changed since the state was written."""
     for node, state in fresh.items():
         if node not in old:
@@ -117,7 +119,7 @@ def _node_change_steps(old: MachineState, fresh: MachineState, change: Change) -
                 yield RepairStep(RepairRule.MEMORY_CHANGED, True, text)
 
 
-def _drop_removed_nodes(
+def _drop_removed_numa_nodes(
     memory: MemoryState, fresh: MachineState, holders: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
     """Remove the NUMA nodes that no longer exist from all blocks. A block with no remaining node is dropped."""
@@ -139,10 +141,10 @@ def _drop_removed_nodes(
     def trim(blocks: Blocks) -> Blocks:
         return tuple(replace(block, nodes=block.nodes & present) for block in blocks if block.nodes & present)
 
-    return _map_blocks(memory, dict.fromkeys(marks, trim)), steps, marks
+    return _transform_memory_blocks(memory, dict.fromkeys(marks, trim)), steps, marks
 
 
-def _shrink_to_fit(
+def _shrink_allocations_to_fit(
     fresh: MachineState, memory: MemoryState, change: Change, holders: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
     """Shrink blocks until they fit the existing memory, starting on each NUMA node with the most recently admitted pod."""
@@ -150,7 +152,7 @@ def _shrink_to_fit(
     while True:
         counted = count(fresh, memory)
         memory = replace(memory, machine=counted.machine)
-        taken = _shrink_one_pod(memory, counted, change, holders)
+        taken = _shrink_newest_pod_memory(memory, counted, change, holders)
         if taken is None:
             break
         memory, key, size = taken
@@ -164,7 +166,7 @@ def _shrink_to_fit(
     return memory, steps, marks
 
 
-def _shrink_one_pod(
+def _shrink_newest_pod_memory(
     memory: MemoryState, counted: Count, change: Change, holders: Holders
 ) -> tuple[MemoryState, tuple[str, int, str], int] | None:
     """Shrink the newest pod's blocks on the first overcommitted NUMA node; None if no shortage exceeds the tolerance."""
@@ -172,13 +174,15 @@ def _shrink_one_pod(
         if resource == "memory" and missing <= change.tolerance_bytes:
             continue
         for uid in reversed(holders.order):
-            shorter, taken = _remove_bytes(memory, uid, node, resource, missing)
+            shorter, taken = _reduce_pod_memory_on_node(memory, uid, node, resource, missing)
             if taken:
                 return shorter, (uid, node, resource), taken
     return None
 
 
-def _remove_bytes(memory: MemoryState, uid: str, node: int, resource: str, missing: int) -> tuple[MemoryState, int]:
+def _reduce_pod_memory_on_node(
+    memory: MemoryState, uid: str, node: int, resource: str, missing: int
+) -> tuple[MemoryState, int]:
     """Remove up to `missing` bytes from a pod's blocks on one NUMA node. Return the new state and the bytes removed."""
     left = missing
 
@@ -193,10 +197,10 @@ def _remove_bytes(memory: MemoryState, uid: str, node: int, resource: str, missi
             result.append(block)
         return tuple(result)
 
-    return _map_blocks(memory, {uid: shorten}), missing - left
+    return _transform_memory_blocks(memory, {uid: shorten}), missing - left
 
 
-def _map_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
+def _transform_memory_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
     """Apply a function to each listed pod's charged blocks: the pod-level ones if any, otherwise its containers'."""
     entries, pod_entries = dict(memory.entries), dict(memory.pod_entries)
     for uid, change in changes.items():

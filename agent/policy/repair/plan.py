@@ -78,9 +78,9 @@ class RepairPlan:
 
     def applied(self) -> RepairPlan:
         """Return the plan as reported after it was applied: each step that replaced CPUs names the pod's new CPUs."""
-        return replace(self, steps=tuple(map(self._applied_step, self.steps)))
+        return replace(self, steps=tuple(map(self._reword_step_as_applied, self.steps)))
 
-    def _applied_step(self, step: RepairStep) -> RepairStep:
+    def _reword_step_as_applied(self, step: RepairStep) -> RepairStep:
         if step.safe or not step.cpus or len(step.pods) != 1:
             return step
         held = self.whole.cpu.held_by(step.pods[0])

@@ -80,7 +80,7 @@ def decide_resize(
             refusal = error
     if refusal is not None and refusal.never:
         lacks = pinned_shortfall(managers, alone(managers, grants, desired.uid), desired)
-        return ResizeResult(_NEVER, grants, refusal.reason, _with_shortfall(str(refusal), lacks), lacks)
+        return ResizeResult(_NEVER, grants, refusal.reason, _append_shortfall_to_message(str(refusal), lacks), lacks)
     try:
         check_node_fit(node, running, desired, amounts, allocated=allocated)
     except OutOfResource as error:
@@ -88,7 +88,9 @@ def decide_resize(
         return ResizeResult(ResizeState.DEFERRED, grants, error.reason, str(error), lacks)
     if refusal is not None:
         lacks = pinned_shortfall(managers, grants, desired)
-        return ResizeResult(ResizeState.DEFERRED, grants, refusal.reason, _with_shortfall(str(refusal), lacks), lacks)
+        return ResizeResult(
+            ResizeState.DEFERRED, grants, refusal.reason, _append_shortfall_to_message(str(refusal), lacks), lacks
+        )
     if pinned is None:
         return ResizeResult(ResizeState.IN_PROGRESS, grants)
     affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in pinned.affinities.items()}
@@ -111,17 +113,17 @@ def _check_infeasible(
         return ResizeResult(_NEVER, grants, "plr_feature_gate_off", text)
     if _is_guaranteed(managers, allocated) and not is_host_workload(desired.uid):
         off = not gates.in_place_pod_vertical_scaling_exclusive_cpus
-        if off and managers.cpu is not None and _request_changes(grants, allocated, desired, "cpu"):
+        if off and managers.cpu is not None and _is_request_changed(grants, allocated, desired, "cpu"):
             text = 'Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static"'
             return ResizeResult(_NEVER, grants, "guaranteed_pod_cpu_manager_static_policy", text)
         off = not gates.in_place_pod_vertical_scaling_exclusive_memory
-        if off and managers.memory is not None and _request_changes(grants, allocated, desired, "memory"):
+        if off and managers.memory is not None and _is_request_changed(grants, allocated, desired, "memory"):
             text = 'Resize is infeasible for Guaranteed Pods alongside Memory Manager policy "Static"'
             return ResizeResult(_NEVER, grants, "guaranteed_pod_memory_manager_static_policy", text)
     return _check_node_capacity(node, grants, allocated, desired)
 
 
-def _request_changes(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
+def _is_request_changed(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
     """Return whether the request of a resizable container, or of a pod with a pod-level allocation, changes.
 
     The kubelet checks only containers, and would leave a resized pod's allocation unchanged
@@ -154,16 +156,16 @@ def _check_node_capacity(node: NodeCapacity, grants: Grants, allocated: Pod, des
     return None
 
 
-def _with_shortfall(message: str, lacks: tuple[Shortfall, ...]) -> str:
+def _append_shortfall_to_message(message: str, lacks: tuple[Shortfall, ...]) -> str:
     return f"{message}; {describe(lacks)}" if lacks else message
 
 
 def describe(lacks: Iterable[Shortfall]) -> str:
     """Format a shortfall for display: "lacks 2 CPUs on NUMA node 1"."""
-    return "lacks " + ", ".join(map(_describe, lacks))
+    return "lacks " + ", ".join(map(_format_shortfall, lacks))
 
 
-def _describe(lack: Shortfall) -> str:
+def _format_shortfall(lack: Shortfall) -> str:
     what = in_words(lack.resource, lack.amount / 1000 if lack.resource == "cpu" else lack.amount)
     if not lack.nodes:
         return what

@@ -130,14 +130,14 @@ class ResizeDraft:
         free = (self.shared | self.idle) - manager.reserved - held if total > len(held) else CPUSet()
         parts = []
         if manager.isolated:
-            sets = self._container_sets() if of_containers else [(ContainerKind.APP, held, total)]
+            sets = self._current_and_desired_cpus() if of_containers else [(ContainerKind.APP, held, total)]
             parts = [(kind, max(count, len(held & kind))) for kind, count in needs_by_kind(manager, sets)]
             if any(count > len(held & kind) for kind, count in parts):
                 free = (self.shared | self.idle) - manager.reserved - held
         by_socket = manager.options.align_by_socket
         return {"cpu": cpu_hints(manager.topology, free, held, total, align_by_socket=by_socket, parts=parts)}
 
-    def _container_sets(self) -> list[tuple[ContainerKind, CPUSet, int]]:
+    def _current_and_desired_cpus(self) -> list[tuple[ContainerKind, CPUSet, int]]:
         containers = (each for each in self.pod.containers if each.name in self.cpus)
         return [(each.kind, self.cpus[each.name], self.asked.cpus.get(each.name, 0)) for each in containers]
 

@@ -65,8 +65,8 @@ def resize_pinned(
     asked = exclusive_requests(new, managers.gates)
     floor = _floor_of(grants, first, new.uid)
     if not keep_first:
-        floor = _lowered_floor(floor, asked)
-    _check_first_admission(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
+        floor = _lower_minimum_to_new_request(floor, asked)
+    _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
     try:
         return _try_resize(managers, grants, floor, asked, new)
     except (Refusal, NotEnoughCPUs) as refusal:
@@ -98,17 +98,17 @@ def _floor_of(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
     )
 
 
-def _lowered_floor(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
+def _lower_minimum_to_new_request(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
     """Return the floor without the allocations that exceed the new request."""
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
-        {name: _lowered_blocks(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
+        {name: _drop_blocks_if_above_request(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
         CPUSet() if floor.pod_cpus is not None and len(floor.pod_cpus) > asked.pod_cpus else floor.pod_cpus,
-        None if floor.pod_memory is None else _lowered_blocks(floor.pod_memory, asked.pod_memory),
+        None if floor.pod_memory is None else _drop_blocks_if_above_request(floor.pod_memory, asked.pod_memory),
     )
 
 
-def _lowered_blocks(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
+def _drop_blocks_if_above_request(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
     return blocks if all((wanted or {}).get(block.type, 0) >= block.size for block in blocks) else ()
 
 
@@ -134,7 +134,7 @@ def _resizable(pod: Pod) -> list[Container]:
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
 
-def _check_first_admission(
+def _check_against_initial_allocation(
     managers: Managers, grants: Grants, floor: FirstGrant, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod
 ) -> None:
     """Reject a resize that goes below the initial allocation, or switches a container between exclusive and shared CPUs.
@@ -146,7 +146,7 @@ def _check_first_admission(
         entries = grants.cpu.entries.get(pod.uid, {})
         pod_level = asked.pod_level and (pod_cpus is not None or managers.effective_scope is TopologyScope.POD)
         if pod_level and (pod_cpus or asked.pod_cpus):
-            _check_cpus(
+            _validate_cpu_resize(
                 managers.cpu, f"pod {pod.name}", asked.pod_cpus, pod_cpus or CPUSet(), floor.pod_cpus or CPUSet()
             )
         for container in _resizable(pod) if pod_cpus or not pod_level else ():
@@ -154,16 +154,16 @@ def _check_first_admission(
             held = entries.get(name, CPUSet()) if pod_cpus is None or name in was.cpus else CPUSet()
             target = asked.cpus.get(name, 0)
             if held or target:
-                _check_cpus(managers.cpu, f'container "{name}"', target, held, floor.cpus.get(name, CPUSet()))
+                _validate_cpu_resize(managers.cpu, f'container "{name}"', target, held, floor.cpus.get(name, CPUSet()))
     else:
         _check_cpus_with_policy_none(grants, was, asked, pod)
     if managers.memory is not None:
         if pod.uid in grants.memory.pod_entries:
-            _check_memory(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
+            _validate_memory_resize(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
         for container in _resizable(pod):
             if container.name in was.memory:
                 wanted = asked.memory.get(container.name, {})
-                _check_memory(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))
+                _validate_memory_resize(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))
 
 
 def _check_cpus_with_policy_none(grants: Grants, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod) -> None:
@@ -180,7 +180,7 @@ def _check_cpus_with_policy_none(grants: Grants, was: ExclusiveRequests, asked: 
         )
 
 
-def _check_cpus(manager: CPUManager, owner: str, target: int, held: CPUSet, first: CPUSet) -> None:
+def _validate_cpu_resize(manager: CPUManager, owner: str, target: int, held: CPUSet, first: CPUSet) -> None:
     if held and not target:
         raise PinnedResizeRefusal(
             f"Resize is infeasible: {owner} keeps the exclusive CPUs {held} for its lifetime, but "
@@ -209,7 +209,7 @@ def _check_cpus(manager: CPUManager, owner: str, target: int, held: CPUSet, firs
         raise PinnedResizeRefusal(str(smt), never=True, detail=smt.reason, hint=smt.hint)
 
 
-def _check_memory(owner: str, wanted: Mapping[str, int], first: Blocks) -> None:
+def _validate_memory_resize(owner: str, wanted: Mapping[str, int], first: Blocks) -> None:
     for block in first:
         if wanted.get(block.type, 0) < block.size:
             raise PinnedResizeRefusal(
@@ -229,12 +229,12 @@ def _try_resize(
         resize_pod_level(draft)
     else:
         _resize_containers(draft)
-        resize_init_containers(draft, lambda container: _init_affinity(draft, container))
+        resize_init_containers(draft, lambda container: _init_container_numa_affinity(draft, container))
     check_minimum_shared_pool(managers, grants.cpu.default, draft.pool, pod)
-    return PinnedResize(_commit(grants, draft), draft.affinities)
+    return PinnedResize(_commit_resize(grants, draft), draft.affinities)
 
 
-def _commit(grants: Grants, draft: ResizeDraft) -> Grants:
+def _commit_resize(grants: Grants, draft: ResizeDraft) -> Grants:
     uid = draft.pod.uid
     cpu = replace(grants.cpu, default=draft.pool)
     memory = replace(grants.memory, machine=draft.machine)
@@ -257,85 +257,87 @@ def _resize_containers(draft: ResizeDraft) -> None:
     """
     containers = [each for each in draft.pod.containers if each.kind is not ContainerKind.INIT]
     for container in containers:
-        _shrink(draft, container)
-    growing = [each for each in containers if _cpu_increase(draft, each) or _memory_increases(draft, each)]
+        _shrink_container(draft, container)
+    growing = [each for each in containers if _additional_cpus_needed(draft, each) or _is_memory_increased(draft, each)]
     if not growing:
         return
-    for_pod = _pod_affinity(draft) if draft.managers.effective_scope is TopologyScope.POD else None
+    for_pod = _pod_numa_affinity(draft) if draft.managers.effective_scope is TopologyScope.POD else None
     for container in growing:
-        _grow(draft, container, for_pod or _container_affinity(draft, container))
+        _grow_container(draft, container, for_pod or _container_numa_affinity(draft, container))
 
 
-def _desired_cpus(draft: ResizeDraft, container: Container) -> int:
+def _desired_cpu_count(draft: ResizeDraft, container: Container) -> int:
     return draft.asked.cpus.get(container.name, 0)
 
 
-def _cpu_increase(draft: ResizeDraft, container: Container) -> int:
+def _additional_cpus_needed(draft: ResizeDraft, container: Container) -> int:
     held = draft.cpus.get(container.name)
-    return max(_desired_cpus(draft, container) - len(held), 0) if held and not draft.keeps_cpus else 0
+    return max(_desired_cpu_count(draft, container) - len(held), 0) if held and not draft.keeps_cpus else 0
 
 
-def _memory_increases(draft: ResizeDraft, container: Container) -> bool:
+def _is_memory_increased(draft: ResizeDraft, container: Container) -> bool:
     held = bytes_of(draft.memory, container.name)
     wanted = draft.asked.memory.get(container.name, {})
     return container.name in draft.memory and any(size > held.get(kind, 0) for kind, size in wanted.items())
 
 
-def _memory_decreases(draft: ResizeDraft, container: Container) -> bool:
+def _is_memory_decreased(draft: ResizeDraft, container: Container) -> bool:
     wanted = draft.asked.memory.get(container.name)
     if wanted is None:  # not eligible with the current gates and scope, so it keeps its allocation
         return False
     return any(size > wanted.get(kind, 0) for kind, size in bytes_of(draft.memory, container.name).items())
 
 
-def _shrink(draft: ResizeDraft, container: Container) -> None:
+def _shrink_container(draft: ResizeDraft, container: Container) -> None:
     name = container.name
     held = draft.cpus.get(name)
-    if held and not draft.keeps_cpus and _desired_cpus(draft, container) < len(held):
-        draft.cpus[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), _desired_cpus(draft, container))
+    if held and not draft.keeps_cpus and _desired_cpu_count(draft, container) < len(held):
+        draft.cpus[name] = draft.shrunk(
+            held, draft.floor.cpus.get(name, CPUSet()), _desired_cpu_count(draft, container)
+        )
         draft.give_back(held)
-    if _memory_decreases(draft, container):
+    if _is_memory_decreased(draft, container):
         first = draft.floor.memory.get(name, ())
         draft.memory[name] = draft.resize_blocks(draft.memory[name], first, draft.asked.memory[name], None)
 
 
-def _grow(draft: ResizeDraft, container: Container, affinity: Hint) -> None:
+def _grow_container(draft: ResizeDraft, container: Container, affinity: Hint) -> None:
     name = container.name
     draft.affinities[name] = affinity
-    if _cpu_increase(draft, container):
-        draft.cpus[name] = draft.grown(draft.cpus[name], _desired_cpus(draft, container), affinity)
-    if _memory_increases(draft, container):
+    if _additional_cpus_needed(draft, container):
+        draft.cpus[name] = draft.grown(draft.cpus[name], _desired_cpu_count(draft, container), affinity)
+    if _is_memory_increased(draft, container):
         first = draft.floor.memory.get(name, ())
         draft.memory[name] = draft.resize_blocks(draft.memory[name], first, draft.asked.memory[name], affinity)
 
 
-def _container_affinity(draft: ResizeDraft, container: Container) -> Hint:
+def _container_numa_affinity(draft: ResizeDraft, container: Container) -> Hint:
     name = container.name
     held = draft.cpus.get(name, CPUSet())
     blocks = draft.memory.get(name, ())
     return draft.merged(
-        draft.cpu_provider(held, max(_desired_cpus(draft, container), len(held))),
+        draft.cpu_provider(held, max(_desired_cpu_count(draft, container), len(held))),
         draft.memory_provider(
             [blocks],
             draft.asked.memory.get(name, {}) if blocks else {},
-            grows=_memory_increases(draft, container),
+            grows=_is_memory_increased(draft, container),
             nodes=nodes_of(blocks),
         ),
     )
 
 
-def _init_affinity(draft: ResizeDraft, container: Container) -> Hint:
+def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> Hint:
     """Return the merged hint for a growing init container. Its memory stays on its NUMA nodes if it fits there."""
     held, blocks = draft.cpus.get(container.name, CPUSet()), draft.memory.get(container.name, ())
     return draft.merged(
-        draft.cpu_provider(held, max(_desired_cpus(draft, container), len(held))),
+        draft.cpu_provider(held, max(_desired_cpu_count(draft, container), len(held))),
         draft.memory_provider(
             [blocks], draft.asked.memory.get(container.name, {}), grows=False, nodes=nodes_of(blocks)
         ),
     )
 
 
-def _pod_affinity(draft: ResizeDraft) -> Hint:
+def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
     """Return one merged hint for the pod's total request, as at admission, that includes its current allocation."""
     pod, asked = draft.pod, draft.asked
     held = union(draft.cpus.values())
@@ -346,7 +348,9 @@ def _pod_affinity(draft: ResizeDraft) -> Hint:
         draft.memory_provider(
             blocks,
             pod_request(pod) if blocks else {},
-            grows=any(_memory_increases(draft, each) for each in pod.containers if each.kind is not ContainerKind.INIT),
+            grows=any(
+                _is_memory_increased(draft, each) for each in pod.containers if each.kind is not ContainerKind.INIT
+            ),
             nodes=union_of(map(nodes_of, blocks)),
         ),
     )

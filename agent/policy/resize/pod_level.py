@@ -14,7 +14,7 @@ from agent.policy.topologymanager.hints import Hint
 
 def resize_pod_level(draft: ResizeDraft) -> None:
     """Resize the pod-level allocation, then the containers' slices in it. Raises Refusal or NotEnoughCPUs."""
-    affinity = _affinity(draft) if _grows(draft) else None
+    affinity = _pod_numa_affinity(draft) if _is_scale_up(draft) else None
     if affinity is not None:
         draft.affinities = {container.name: affinity for container in draft.pod.containers}
     if draft.pod_cpus is not None and not draft.keeps_cpus:
@@ -23,23 +23,23 @@ def resize_pod_level(draft: ResizeDraft) -> None:
         _resize_memory(draft, draft.pod_memory, affinity)
 
 
-def _grows(draft: ResizeDraft) -> bool:
-    return (draft.pod_cpus is not None and draft.asked.pod_cpus > len(draft.pod_cpus)) or _memory_grows(draft)
+def _is_scale_up(draft: ResizeDraft) -> bool:
+    return (draft.pod_cpus is not None and draft.asked.pod_cpus > len(draft.pod_cpus)) or _is_memory_increased(draft)
 
 
-def _memory_grows(draft: ResizeDraft) -> bool:
+def _is_memory_increased(draft: ResizeDraft) -> bool:
     held = {block.type: block.size for block in draft.pod_memory or ()}
     return draft.pod_memory is not None and any(
         size > held.get(kind, 0) for kind, size in (draft.asked.pod_memory or {}).items()
     )
 
 
-def _affinity(draft: ResizeDraft) -> Hint:
+def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
     pod_cpus, blocks = draft.pod_cpus or CPUSet(), draft.pod_memory or ()
     return draft.merged(
         draft.cpu_provider(pod_cpus, max(draft.asked.pod_cpus, len(pod_cpus))),
         draft.memory_provider(
-            [blocks], draft.asked.pod_memory or {}, grows=_memory_grows(draft), nodes=nodes_of(blocks)
+            [blocks], draft.asked.pod_memory or {}, grows=_is_memory_increased(draft), nodes=nodes_of(blocks)
         ),
     )
 
@@ -53,7 +53,7 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
         draft.give_back(pod_cpus)
     elif total > len(pod_cpus) and affinity is not None:
         draft.pod_cpus = draft.grown(pod_cpus, total, affinity)
-    _resize_slices(draft)
+    _resize_container_cpusets(draft)
 
 
 def _cpus_to_keep(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
@@ -61,33 +61,33 @@ def _cpus_to_keep(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
     first = pod_cpus if draft.floor.pod_cpus is None else draft.floor.pod_cpus & pod_cpus
     slices = union(
         draft.cpus[each.name]
-        for each in _containers_with_slices(draft)
+        for each in _containers_with_exclusive_cpus(draft)
         if each.name in draft.cpus and draft.asked.cpus[each.name] >= len(draft.cpus[each.name])
     )
     return first | slices if len(first | slices) <= total else first
 
 
-def _containers_with_slices(draft: ResizeDraft) -> list[Container]:
+def _containers_with_exclusive_cpus(draft: ResizeDraft) -> list[Container]:
     return [
         each for each in draft.pod.containers if each.kind is not ContainerKind.INIT and each.name in draft.asked.cpus
     ]
 
 
-def _resize_slices(draft: ResizeDraft) -> None:
+def _resize_container_cpusets(draft: ResizeDraft) -> None:
     """Resize the containers' exclusive slices: shrink them, keeping their initial CPUs, then grow from the remainder."""
     assert draft.managers.cpu is not None
     assert draft.pod_cpus is not None
-    slices = {each.name: draft.cpus.get(each.name, CPUSet()) for each in _containers_with_slices(draft)}
+    slices = {each.name: draft.cpus.get(each.name, CPUSet()) for each in _containers_with_exclusive_cpus(draft)}
     for name, held in slices.items():
         if len(held) > draft.asked.cpus[name]:
             slices[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name])
     for name, held in slices.items():
         pool = draft.pod_cpus - union(slices.values())
         slices[name] = grow(draft.managers.cpu, pool, held, draft.asked.cpus[name] - len(held), None)
-    draft.cpus = _container_cpus(draft, slices)
+    draft.cpus = _assign_cpus_to_containers(draft, slices)
 
 
-def _container_cpus(draft: ResizeDraft, slices: dict[str, CPUSet]) -> dict[str, CPUSet]:
+def _assign_cpus_to_containers(draft: ResizeDraft, slices: dict[str, CPUSet]) -> dict[str, CPUSet]:
     """Return every container's CPUs, assigned in the order of `agent.policy.admission.pod_level.slice_cpus`.
 
     An init container keeps its exclusive CPUs if all of them are still available.
@@ -119,7 +119,7 @@ def _resize_memory(draft: ResizeDraft, held: Blocks, affinity: Hint | None) -> N
         check_shared_pool(resource, draft.pod.containers, slices, wanted[resource])
     first = draft.floor.pod_memory or held
     if {block.type: block.size for block in held} != dict(wanted):
-        growth = affinity if _memory_grows(draft) else None
+        growth = affinity if _is_memory_increased(draft) else None
         draft.pod_memory = draft.resize_blocks(held, first, wanted, growth)
     nodes: NodeMask = nodes_of(draft.pod_memory or ())
     entries = slice_memory(draft.pod, draft.asked.memory, wanted, nodes)

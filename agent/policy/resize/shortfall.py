@@ -39,12 +39,12 @@ def _cpu_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: Exclusi
         return
     for kind in dict.fromkeys(manager.kinds):
         free = manager.usable((manager.free(grants.cpu) - manager.reserved) & kind)
-        units = _cpu_units(managers, grants, pod, asked, kind)
+        units = _current_and_desired_cpus(managers, grants, pod, asked, kind)
         spare = len(free) if kind <= manager.isolated else max(len(grants.cpu.default) - managers.min_shared_cpus, 0)
-        yield from _shortfalls_of_kind(managers, manager, units, free, spare)
+        yield from _shortfalls_in_cpu_pool(managers, manager, units, free, spare)
 
 
-def _shortfalls_of_kind(
+def _shortfalls_in_cpu_pool(
     managers: Managers, manager: CPUManager, units: list[tuple[CPUSet, int]], free: CPUSet, spare: int
 ) -> Iterator[Shortfall]:
     """Yield the CPU shortfalls of the allocations of one kind (ordinary or isolated).
@@ -58,14 +58,14 @@ def _shortfalls_of_kind(
         yield Shortfall("cpu", 1000 * anywhere)
         return
     for held, total in growths:
-        nodes = _required_cpu_nodes(managers, manager, free, held, total)
+        nodes = _required_numa_nodes(managers, manager, free, held, total)
         if nodes:
-            lack = total - len(held) - len(free & _cpus_of(manager, nodes))
+            lack = total - len(held) - len(free & _cpus_of_numa_nodes(manager, nodes))
             if lack > 0:
                 yield Shortfall("cpu", 1000 * lack, nodes)
 
 
-def _cpu_units(
+def _current_and_desired_cpus(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, kind: CPUSet
 ) -> list[tuple[CPUSet, int]]:
     """Return (current CPUs, desired count) for each unit of alignment: the pod-level allocation, the pod, or a container.
@@ -87,7 +87,7 @@ def _cpu_units(
     ]
 
 
-def _required_cpu_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
+def _required_numa_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
     """Return the NUMA nodes to which a strict policy limits the set: its current ones, plus the emptiest as needed."""
     topology = manager.topology
     own = node_mask(node for node, mask in topology.numa_masks.items() if mask & held.mask)
@@ -105,14 +105,14 @@ def _required_cpu_nodes(managers: Managers, manager: CPUManager, free: CPUSet, h
     return own | node_mask(others[:missing]) if missing >= 0 else 0
 
 
-def _cpus_of(manager: CPUManager, nodes: NodeMask) -> CPUSet:
+def _cpus_of_numa_nodes(manager: CPUManager, nodes: NodeMask) -> CPUSet:
     return union(CPUSet(manager.topology.numa_masks.get(node, 0)) for node in node_ids(nodes))
 
 
 def _memory_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> Iterator[Shortfall]:
     if managers.memory is None:
         return
-    for blocks, wanted in _memory_units(managers, grants, pod, asked):
+    for blocks, wanted in _current_and_desired_memory(managers, grants, pod, asked):
         if not blocks or not wanted:
             continue
         machine = grants.memory.machine
@@ -131,7 +131,7 @@ def _memory_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: Excl
                 yield Shortfall(resource, lack, nodes)
 
 
-def _memory_units(
+def _current_and_desired_memory(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests
 ) -> list[tuple[list[Blocks], Mapping[str, int]]]:
     entries = grants.memory.entries.get(pod.uid, {})

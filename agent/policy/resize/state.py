@@ -97,10 +97,10 @@ def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity
 
 def same_sizes(one: Pod, other: Pod) -> bool:
     """Return whether two pods have the same container and pod-level resources."""
-    return _sizes(one) == _sizes(other)
+    return _all_resource_requirements(one) == _all_resource_requirements(other)
 
 
-def _sizes(pod: Pod) -> object:
+def _all_resource_requirements(pod: Pod) -> object:
     return [(container.name, container.resources) for container in pod.containers], pod.resources
 
 

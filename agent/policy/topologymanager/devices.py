@@ -42,12 +42,15 @@ def device_hints(nodes: NodeMask, devices: PodDevices | None) -> DeviceHints:
     containers = {
         name: hints
         for name, held in devices.containers.items()
-        if (hints := _hints(nodes, held, devices.allocatable)) is not None
+        if (hints := _hints_by_device_resource(nodes, held, devices.allocatable)) is not None
     }
-    return DeviceHints(containers, _hints(nodes, _combine_devices(devices.containers.values()), devices.allocatable))
+    return DeviceHints(
+        containers,
+        _hints_by_device_resource(nodes, _merge_container_devices(devices.containers.values()), devices.allocatable),
+    )
 
 
-def _combine_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
+def _merge_container_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
     total: dict[str, tuple[NodeMask, ...]] = {}
     for held in containers:
         for resource, masks in held.items():
@@ -55,14 +58,17 @@ def _combine_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
     return total
 
 
-def _hints(nodes: NodeMask, held: DeviceNodes, allocatable: DeviceNodes) -> ProviderHints:
+def _hints_by_device_resource(nodes: NodeMask, held: DeviceNodes, allocatable: DeviceNodes) -> ProviderHints:
     by_resource = {
-        resource: _resource_hints(nodes, masks, allocatable.get(resource, ())) for resource, masks in held.items()
+        resource: _hints_for_device_resource(nodes, masks, allocatable.get(resource, ()))
+        for resource, masks in held.items()
     }
     return by_resource if any(hints is not None for hints in by_resource.values()) else None
 
 
-def _resource_hints(nodes: NodeMask, held: Sequence[NodeMask], existing: Sequence[NodeMask]) -> ResourceHints:
+def _hints_for_device_resource(
+    nodes: NodeMask, held: Sequence[NodeMask], existing: Sequence[NodeMask]
+) -> ResourceHints:
     """Return the hints for one device resource; None (no preference) if a device is not local to any NUMA node.
 
     The kubelet treats that case as impossible. But it has already allocated the device, so the pod must still be placed.
@@ -71,12 +77,12 @@ def _resource_hints(nodes: NodeMask, held: Sequence[NodeMask], existing: Sequenc
     if not near or not all(near):
         return None
     every = [mask & nodes for mask in existing]
-    size, exact = _fewest_nodes(nodes, every if len(every) >= len(near) else near, len(near))
+    size, exact = _min_numa_node_count(nodes, every if len(every) >= len(near) else near, len(near))
     needs = tuple(Requirement(dict.fromkeys(node_ids(mask), 1), 1) for mask in sorted(set(near)))
     return CapacityHints(nodes, needs, size, exact=exact)
 
 
-def _fewest_nodes(nodes: NodeMask, existing: Sequence[NodeMask], count: int) -> tuple[int, bool]:
+def _min_numa_node_count(nodes: NodeMask, existing: Sequence[NodeMask], count: int) -> tuple[int, bool]:
     """Return the fewest NUMA nodes that have `count` local devices, and whether that is exact or only a lower bound."""
     per_node = {node: sum(mask >> node & 1 for mask in existing) for node in node_ids(nodes)}
     total = size = 0
@@ -93,11 +99,13 @@ def _fewest_nodes(nodes: NodeMask, existing: Sequence[NodeMask], count: int) -> 
         visited += comb(everywhere, size)
         if visited > _MAX_MASKS:
             return size, False
-        if any(_count_local(existing, node_mask(some)) >= count for some in combinations(node_ids(nodes), size)):
+        if any(
+            _count_devices_on_nodes(existing, node_mask(some)) >= count for some in combinations(node_ids(nodes), size)
+        ):
             return size, True
         size += 1
     return everywhere, True
 
 
-def _count_local(existing: Sequence[NodeMask], mask: NodeMask) -> int:
+def _count_devices_on_nodes(existing: Sequence[NodeMask], mask: NodeMask) -> int:
     return sum(1 for nodes in existing if nodes & mask)

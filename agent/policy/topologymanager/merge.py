@@ -59,11 +59,11 @@ def merge(
     numa_nodes: all NUMA nodes of the machine.
     distances: NUMA id -> row of the sysfs distance file.
     """
-    considered = tuple(_flatten_providers(providers))
+    considered = tuple(_flatten_provider_hints(providers))
     if policy.name is TopologyPolicyName.NONE:
         return Merged(Hint(None, False), True, considered=considered)
     single = policy.name is TopologyPolicyName.SINGLE_NUMA_NODE
-    offers = [_to_merge_hints(item.hints) for item in considered]
+    offers = [_normalize_hints_for_merge(item.hints) for item in considered]
     if single:
         best, exact = _best_single_node_hint(offers, numa_nodes), True
     else:
@@ -78,7 +78,7 @@ def merge(
     return Merged(best, admit, exact, considered)
 
 
-def _flatten_providers(providers: Sequence[ProviderHints]) -> list[Considered]:
+def _flatten_provider_hints(providers: Sequence[ProviderHints]) -> list[Considered]:
     considered = []
     for rank, provider in enumerate(providers):
         if provider:
@@ -88,7 +88,7 @@ def _flatten_providers(providers: Sequence[ProviderHints]) -> list[Considered]:
     return considered
 
 
-def _to_merge_hints(hints: ResourceHints) -> MergeHints:
+def _normalize_hints_for_merge(hints: ResourceHints) -> MergeHints:
     if hints is None:
         return MergeHints(anywhere=True, anywhere_preferred=True)
     if isinstance(hints, CapacityHints):
@@ -143,7 +143,9 @@ def deciding(merged: Merged, numa_nodes: NodeMask, policy: TopologyPolicy) -> tu
     if merged.best.preferred or policy.name is TopologyPolicyName.NONE:
         return ()
     restricting = [
-        (item, offer) for item in merged.considered if not (offer := _to_merge_hints(item.hints)).anywhere_preferred
+        (item, offer)
+        for item in merged.considered
+        if not (offer := _normalize_hints_for_merge(item.hints)).anywhere_preferred
     ]
     if policy.name is TopologyPolicyName.SINGLE_NUMA_NODE:
         able = [any(_prefers_node(offer, 1 << node) for node in bits(numa_nodes)) for _, offer in restricting]

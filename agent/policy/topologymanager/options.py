@@ -73,14 +73,14 @@ def validate_topology_options(
         if name == PREFER_CLOSEST:
             prefer_closest = _parse_boolean(name, options[name])
         elif name == MAX_ALLOWABLE:
-            _check_node_count(name, options[name])
+            _validate_max_allowable_numa_nodes(name, options[name])
         else:
             raise TopologyOptionError(
                 f"unknown Topology Manager Policy option: {quote(name)}",
                 hint=f"options are: {MAX_ALLOWABLE}, {PREFER_CLOSEST}",
             )
     if prefer_closest:
-        _check_distances(numa_nodes, distances)
+        _require_numa_distances(numa_nodes, distances)
     if policy not in list(TopologyPolicyName):
         raise TopologyOptionError(
             f"unknown policy: {quote(policy)}", hint=f"topologyManagerPolicy is one of: {', '.join(TopologyPolicyName)}"
@@ -99,7 +99,7 @@ def _parse_boolean(name: str, text: str) -> bool:
         raise TopologyOptionError(f"bad value for option {quote(name)}: {error}", hint="use true or false") from error
 
 
-def _check_node_count(name: str, text: str) -> None:
+def _validate_max_allowable_numa_nodes(name: str, text: str) -> None:
     fault = None
     if not _INTEGER.fullmatch(text):
         fault = "invalid syntax"
@@ -117,7 +117,7 @@ def _check_node_count(name: str, text: str) -> None:
         )
 
 
-def _check_distances(numa_nodes: NodeMask, distances: Mapping[int, tuple[int, ...]]) -> None:
+def _require_numa_distances(numa_nodes: NodeMask, distances: Mapping[int, tuple[int, ...]]) -> None:
     for node in node_ids(numa_nodes):
         if not distances.get(node):
             raise TopologyOptionError(

@@ -80,23 +80,23 @@ class Packing:
         self.nodes, self.slacks, self.budget = nodes, slacks, budget
         self.ids = node_ids(nodes)
         self.room: Room = tuple(limit for slack in slacks for limit in slack.limits)
-        self._requirement_slices = _requirement_slices(slacks)
+        self._requirement_index_ranges = _requirement_index_ranges(slacks)
         self._identical_families = [
-            [span for span, other in zip(self._requirement_slices, slacks, strict=True) if other is slack]
+            [span for span, other in zip(self._requirement_index_ranges, slacks, strict=True) if other is slack]
             for rank, slack in enumerate(slacks)
             if slack in slacks[rank + 1 :] and slack not in slacks[:rank]
         ]
-        self._charges = [self._ways_to_charge(node) for node in self.ids]
+        self._charges = [self._costs_of_excluding_node(node) for node in self.ids]
         self.start(BEAMS[0])
 
     def start(self, beam: int) -> None:
         """Start a search with this beam width. Afterwards, `doubtful` is True if the beam may have missed a solution."""
         self._beam, self.doubtful = beam, False
 
-    def _ways_to_charge(self, node: int) -> list[Room]:
+    def _costs_of_excluding_node(self, node: int) -> list[Room]:
         """Return the slack used by each family that can exclude the node; only one entry if a family can do so for free."""
         ways = []
-        for slack, span in zip(self.slacks, self._requirement_slices, strict=True):
+        for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
             if node in slack.costs:
                 way = [0] * len(self.room)
                 way[span] = slack.costs[node]
@@ -110,7 +110,7 @@ class Packing:
         for beam in BEAMS:
             self.start(beam)
             try:
-                found = self._lowest(len(self.ids), len(self.ids) - size, 0, Rooms([self.room]))
+                found = self._search_lowest_mask(len(self.ids), len(self.ids) - size, 0, Rooms([self.room]))
             except BudgetExhaustedError:
                 return SearchResult(best, False)
             if found is not None and (best is None or found < best):
@@ -119,21 +119,21 @@ class Packing:
                 return SearchResult(best)
         return SearchResult(best, False)
 
-    def _lowest(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
+    def _search_lowest_mask(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
         """Search the nodes below `index` from highest to lowest, excluding each if possible to minimize the mask value."""
-        if self._fits_one_family(index, drops, rooms):
+        if self._can_one_resource_exclude_nodes(index, drops, rooms):
             return kept | sum(1 << node for node in self.ids[: index - drops])
         rooms = self.promising(index, drops, kept, rooms)
         if not rooms.each:
             return None
-        found = self._lowest(index - 1, drops - 1, kept, self.charge(index - 1, rooms))
+        found = self._search_lowest_mask(index - 1, drops - 1, kept, self.charge(index - 1, rooms))
         if found is not None:
             return found
-        return self._lowest(index - 1, drops, kept | 1 << self.ids[index - 1], rooms)
+        return self._search_lowest_mask(index - 1, drops, kept | 1 << self.ids[index - 1], rooms)
 
     def allows(self, mask: NodeMask) -> bool:
         """Return whether the mask is a possible intersection. A narrow beam can cause a false negative."""
-        if any(_covers(self.room, load) for load in self._loads_outside(mask)):
+        if any(_has_enough_slack(self.room, load) for load in self._costs_of_excluding_other_nodes(mask)):
             return True
         rooms = Rooms([self.room])
         for index, node in enumerate(self.ids):
@@ -141,10 +141,10 @@ class Packing:
                 rooms = self.charge(index, rooms)
         return bool(rooms.each)
 
-    def _loads_outside(self, mask: NodeMask) -> Iterator[Room]:
+    def _costs_of_excluding_other_nodes(self, mask: NodeMask) -> Iterator[Room]:
         """Yield the slack that each family would need to exclude all nodes outside the mask by itself."""
         outside = [rank for rank, node in enumerate(self.ids) if not mask >> node & 1]
-        for sums, stuck in self._running_sums:
+        for sums, stuck in self._exclusion_cost_prefix_sums:
             if all(stuck[rank + 1] == stuck[rank] for rank in outside):
                 loads = [tuple(map(sub, sums[rank + 1], sums[rank])) for rank in outside]
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
@@ -156,12 +156,14 @@ class Packing:
         left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
         if len(left) <= self._beam:
             return Rooms(list(left), rooms.complete)
-        best = _undominated(sorted({self._normalize(room) for room in left}, reverse=True), self.budget)
+        best = _keep_pareto_optimal(
+            sorted({self._normalize_remaining_slack(room) for room in left}, reverse=True), self.budget
+        )
         if len(best) <= self._beam:
             return Rooms(best, rooms.complete)
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
-    def _normalize(self, room: Room) -> Room:
+    def _normalize_remaining_slack(self, room: Room) -> Room:
         """Normalize a room by sorting the slacks of identical families, which are interchangeable."""
         if not self._identical_families:
             return room
@@ -171,7 +173,7 @@ class Packing:
                 result[span] = part
         return tuple(result)
 
-    def _fits_one_family(self, index: int, drops: int, rooms: Rooms) -> bool:
+    def _can_one_resource_exclude_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
         """Return whether a single family can exclude all of the highest `drops` nodes below `index`."""
         if drops > index or not rooms.each:
             return False
@@ -179,17 +181,17 @@ class Packing:
             return True
         self.budget.spend(1)
         return any(
-            _covers(room, tuple(map(sub, sums[index], sums[index - drops])))
-            for sums, stuck in self._running_sums
+            _has_enough_slack(room, tuple(map(sub, sums[index], sums[index - drops])))
+            for sums, stuck in self._exclusion_cost_prefix_sums
             if stuck[index] == stuck[index - drops]
             for room in rooms.each
         )
 
     @cached_property
-    def _running_sums(self) -> list[tuple[list[Room], list[int]]]:
+    def _exclusion_cost_prefix_sums(self) -> list[tuple[list[Room], list[int]]]:
         """For each family, prefix sums over the nodes: the slack used, and the number of nodes that it cannot exclude."""
         result = []
-        for slack, span in zip(self.slacks, self._requirement_slices, strict=True):
+        for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
             total = [0] * len(self.room)
             sums, stuck = [tuple(total)], [0]
             for node, ways in zip(self.ids, self._charges, strict=True):
@@ -210,26 +212,26 @@ class Packing:
         """
         each = rooms.each
         self.budget.spend(len(each) + 1)
-        for weights, _, cheapest in self._bounds:
+        for weights, _, cheapest in self._pruning_bounds:
             if drops >= len(cheapest[index]):
                 return Rooms([])
             least = cheapest[index][drops]
             each = [room for room in each if sum(map(mul, weights, room)) >= least]
         if not each and not rooms.complete and not self.doubtful:
-            self.doubtful = not self._exceeds_all_slacks(index, drops, kept)
+            self.doubtful = not self._exclusions_exceed_total_slack(index, drops, kept)
         return Rooms(each, rooms.complete)
 
-    def _exceeds_all_slacks(self, index: int, drops: int, kept: NodeMask) -> bool:
+    def _exclusions_exceed_total_slack(self, index: int, drops: int, kept: NodeMask) -> bool:
         """Return whether the nodes excluded so far, plus `drops` more, exceed the slacks under any assignment."""
         out = [rank for rank in range(index, len(self.ids)) if not kept >> self.ids[rank] & 1]
         self.budget.spend(len(out))
         return any(
             sum(costs[rank] for rank in out) + cheapest[index][drops] > sum(map(mul, weights, self.room))
-            for weights, costs, cheapest in self._bounds
+            for weights, costs, cheapest in self._pruning_bounds
         )
 
     @cached_property
-    def _bounds(self) -> list[tuple[Room, list[int], list[list[int]]]]:
+    def _pruning_bounds(self) -> list[tuple[Room, list[int], list[list[int]]]]:
         """Lower bounds for pruning, as (requirement weights, each node's minimum weighted charge, cheapest sums).
 
         The cheapest sums are, for the nodes below each index, the minimum total charge of 0, 1, 2, ... of them. For any
@@ -238,7 +240,9 @@ class Packing:
         """
         result = []
         for chosen in list(
-            product(*(range(span.start, span.stop) for span in self._requirement_slices if span.start < span.stop))
+            product(
+                *(range(span.start, span.stop) for span in self._requirement_index_ranges if span.start < span.stop)
+            )
         )[:8]:
             weights = tuple(
                 _WEIGHT_SCALE // max(limit, 1) if need in chosen else 0 for need, limit in enumerate(self.room)
@@ -254,22 +258,22 @@ class Packing:
         return result
 
 
-def _requirement_slices(slacks: Sequence[Slack]) -> list[slice]:
+def _requirement_index_ranges(slacks: Sequence[Slack]) -> list[slice]:
     """Return the slice of a `Room` that belongs to each family's requirements."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
 
 
-def _covers(room: Room, load: Room) -> bool:
+def _has_enough_slack(room: Room, load: Room) -> bool:
     return min(map(sub, room, load), default=0) >= 0
 
 
-def _undominated(rooms: list[Room], budget: Budget) -> list[Room]:
+def _keep_pareto_optimal(rooms: list[Room], budget: Budget) -> list[Room]:
     """Return the Pareto-optimal rooms: those that no other room covers. `rooms` must be sorted, largest first."""
     best: list[Room] = []
     for room in rooms:
         budget.spend(len(best) // 4 + 1)
-        if not any(_covers(other, room) for other in best):
+        if not any(_has_enough_slack(other, room) for other in best):
             best.append(room)
     return best
 
@@ -279,7 +283,7 @@ def closest(packing: Packing, size: int, distances: NUMADistances, beat: NodeMas
 
     beat: a mask to improve on; if none is better, the result's mask is None.
     """
-    search = _ClosestSearch(packing, size, distances, beat)
+    search = _ClosestNodesSearch(packing, size, distances, beat)
     for beam in BEAMS:
         packing.start(beam)
         try:
@@ -291,7 +295,7 @@ def closest(packing: Packing, size: int, distances: NUMADistances, beat: NodeMas
     return SearchResult(search.best, False)
 
 
-class _ClosestSearch:
+class _ClosestNodesSearch:
     """A branch-and-bound search for the intersection whose NUMA nodes are closest together.
 
     It tracks the nodes kept so far, and a lower bound for the distances that the rest must add. Lower mask values are
@@ -305,7 +309,7 @@ class _ClosestSearch:
         self._pair = [[distances.pair[one][other] for other in ranks] for one in ranks]
         self._own = [2 * distances.own[rank] for rank in ranks]
         self._near = {len(ranks): distances.near} if len(ranks) == len(distances.nodes) else {}
-        self._kinds = _NodeKinds.of(self._ids, self._own, self._pair, size)
+        self._kinds = _EquidistantNodeGroups.of(self._ids, self._own, self._pair, size)
         self.best: NodeMask | None = None
         self._bound = None if beat is None else (2 * distances.total(beat), beat)
 
@@ -316,11 +320,11 @@ class _ClosestSearch:
         near = self._nearest_distance_sums(index)
         promising = sorted(range(index), key=lambda seed: (self._own[seed] + near[seed][self._size - 1], seed))
         for seed in promising:
-            if not self._can_improve(index, 0, 0, cross, self._size):
+            if not self._can_improve_best_mask(index, 0, 0, cross, self._size):
                 return
             order = sorted(range(index), key=lambda other: (other != seed, self._pair[seed][other], other))
             self._try_mask(sum(1 << self._ids[other] for other in order[: self._size]))
-        self._descend(index, 0, 0, cross, rooms)
+        self._branch_on_next_node(index, 0, 0, cross, rooms)
 
     def _try_mask(self, mask: NodeMask) -> None:
         self._packing.budget.spend(self._size)
@@ -328,14 +332,14 @@ class _ClosestSearch:
         if (self._bound is None or found < self._bound) and self._packing.allows(mask):
             self.best, self._bound = mask, found
 
-    def _descend(self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms) -> None:
+    def _branch_on_next_node(self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms) -> None:
         """Branch on the nodes below `index`.
 
         inside: the total distance within `kept`.
         cross: each node's total distance to `kept`.
         """
         wanted = self._size - kept.bit_count()
-        if wanted > index or not self._can_improve(index, kept, inside, cross, wanted):
+        if wanted > index or not self._can_improve_best_mask(index, kept, inside, cross, wanted):
             return
         rooms = self._packing.promising(index, index - wanted, kept, rooms)
         if not rooms.each:
@@ -347,26 +351,28 @@ class _ClosestSearch:
                 self.best, self._bound = mask, found
             return
         node = index - 1
-        self._descend(node, kept, inside, cross, self._packing.charge(node, rooms))
+        self._branch_on_next_node(node, kept, inside, cross, self._packing.charge(node, rooms))
         if wanted:
             nearer = [so_far + 2 * more for so_far, more in zip(cross[:node], self._pair[node], strict=False)]
-            self._descend(node, kept | 1 << self._ids[node], inside + self._own[node] + cross[node], nearer, rooms)
+            self._branch_on_next_node(
+                node, kept | 1 << self._ids[node], inside + self._own[node] + cross[node], nearer, rooms
+            )
 
-    def _can_improve(self, index: int, kept: NodeMask, inside: int, cross: list[int], wanted: int) -> bool:
+    def _can_improve_best_mask(self, index: int, kept: NodeMask, inside: int, cross: list[int], wanted: int) -> bool:
         """Return whether the nearest nodes below `index` could produce a better mask than the best so far."""
         if self._bound is None:
             return True
         total, mask = self._bound
         self._packing.budget.spend(index // 4 + 1)
         if self._kinds is not None:
-            least = self._kinds.least_total(index, kept)
+            least = self._kinds.min_total_distance(index, kept)
         else:
-            least = inside + self._added_distance_bound(index, cross, wanted)
+            least = inside + self._min_added_distance(index, cross, wanted)
         if least != total:
             return least < total
         return kept | sum(1 << node for node in self._ids[:wanted]) < mask
 
-    def _added_distance_bound(self, index: int, cross: list[int], wanted: int) -> int:
+    def _min_added_distance(self, index: int, cross: list[int], wanted: int) -> int:
         """Return a lower bound for the distance added by `wanted` nodes below `index`, from each one's nearest neighbours."""
         if wanted == 0:
             return 0
@@ -385,7 +391,7 @@ class _ClosestSearch:
 
 
 @dataclass
-class _NodeKinds:
+class _EquidistantNodeGroups:
     """NUMA nodes grouped into kinds with equal distances to all other nodes, so that only the count per kind matters.
 
     All distances are doubled.
@@ -400,7 +406,9 @@ class _NodeKinds:
     _cache: dict[tuple[int, ...], int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, ids: Sequence[int], own: Sequence[int], pair: Sequence[Sequence[int]], size: int) -> _NodeKinds | None:
+    def of(
+        cls, ids: Sequence[int], own: Sequence[int], pair: Sequence[Sequence[int]], size: int
+    ) -> _EquidistantNodeGroups | None:
         """Group the nodes into kinds; None if there are too many kinds, or nodes are closer to other kinds than to their own."""
         groups: list[list[int]] = []
         for rank in range(len(ids)):
@@ -422,7 +430,7 @@ class _NodeKinds:
         masks = [sum(1 << ids[rank] for rank in group) for group in groups]
         return cls(size, ids, masks, [own[group[0]] for group in groups], within, between)
 
-    def least_total(self, index: int, kept: NodeMask) -> int:
+    def min_total_distance(self, index: int, kept: NodeMask) -> int:
         """Return the minimum total distance of a mask that consists of `kept` and nodes below `index`.
 
         Nodes are closest to their own kind, so the optimum is at an extreme: at most one kind has a count strictly between
@@ -442,11 +450,11 @@ class _NodeKinds:
                 for chosen in product(*choices):
                     rest = self.size - sum(count for count in chosen if count is not None)
                     if least[between] <= rest <= most[between]:
-                        totals.append(self._total([rest if count is None else count for count in chosen]))
+                        totals.append(self._total_distance([rest if count is None else count for count in chosen]))
             self._cache[key] = min(totals)
         return self._cache[key]
 
-    def _total(self, counts: Sequence[int]) -> int:
+    def _total_distance(self, counts: Sequence[int]) -> int:
         result = 0
         for kind, count in enumerate(counts):
             result += count * self.own[kind] + count * (count - 1) // 2 * self.within[kind]

@@ -53,7 +53,7 @@ def cpu_hints(
         return {node: sum((each.mask & cpus).bit_count() for each in sets) for node, cpus in nodes.items()}
 
     parts = [(part, count) for part, count in parts if count] or [(topology.all, n)]
-    smallest = max(_fewest_nodes(by_node(part), count) for part, count in (*parts, (topology.all, n)))
+    smallest = max(_min_numa_node_count(by_node(part), count) for part, count in (*parts, (topology.all, n)))
     sockets: dict[int, int] = {}
     socket_count = 0
     per_socket = len(nodes) // len(topology.socket_masks) if topology.socket_masks else 0
@@ -74,7 +74,7 @@ def cpu_hints(
     return hints if hints.is_open() else ()
 
 
-def _fewest_nodes(amounts: Mapping[int, int], n: int) -> int:
+def _min_numa_node_count(amounts: Mapping[int, int], n: int) -> int:
     """Return the fewest nodes whose amounts add up to `n`; the number of all nodes if even those do not suffice."""
     total = 0
     for count, amount in enumerate(sorted(amounts.values(), reverse=True), 1):
@@ -103,7 +103,7 @@ def memory_family(
     machine: Mapping[int, NUMANodeState], request: Mapping[str, int], reusable: Mapping[NodeMask, Mapping[str, int]]
 ) -> CapacityHints | None:
     """Return the hints whose NUMA nodes have all requested memory resources free; None if there is no such hint."""
-    table = _MemoryTable(machine, request, reusable)
+    table = _MemoryHintCalculator(machine, request, reusable)
     loose = node_mask(node for node, state in machine.items() if state.assignments == 0)
     needs = table.needs(loose)
     others = {state.cells for state in machine.values() if state.assignments > 0} | set(reusable) - {0}
@@ -117,7 +117,7 @@ def memory_family(
     return replace(by_rule, others=members) if members or by_rule.is_open() else None
 
 
-class _MemoryTable:
+class _MemoryHintCalculator:
     """A memory request, with the free and allocatable amounts of each NUMA node."""
 
     def __init__(
@@ -151,7 +151,7 @@ class _MemoryTable:
         """Return the fewest NUMA nodes with enough allocatable memory, and whether that number is exact."""
         needs = tuple(Requirement(self._allocatable[resource], size) for resource, size in self._request.items())
         if len(needs) == 1:
-            return _fewest_nodes(
+            return _min_numa_node_count(
                 {node: needs[0].amounts.get(node, 0) for node in self._machine}, needs[0].at_least
             ), True
         family = CapacityHints(node_mask(self._machine), needs, 0)
@@ -203,9 +203,9 @@ def enumerate_hints(hints: ResourceHints) -> tuple[Hint, ...]:
         Hint(universe.mask(number), bool(preferred[number]))
         for number in numbers(hint_table(hints, universe), universe)
     ]
-    return tuple(sorted(listed, key=_listing_order))
+    return tuple(sorted(listed, key=_kubelet_hint_sort_key))
 
 
-def _listing_order(hint: Hint) -> tuple[int, tuple[int, ...]]:
+def _kubelet_hint_sort_key(hint: Hint) -> tuple[int, tuple[int, ...]]:
     nodes = node_ids(hint.affinity or 0)
     return len(nodes), nodes

@@ -33,7 +33,7 @@ class CommonMasks:
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
         self._offers, self._default, self._distances = offers, default, distances
-        nodes = _all_nodes(offers, default)
+        nodes = _numa_nodes_in_any_hint(offers, default)
         long_lists = any(len(offer.listed) > MOST_LISTED for offer in offers)
         self._tables_first = long_lists or nodes.bit_count() <= TABLE_NODES
         fits = nodes.bit_count() <= MOST_TABLE_NODES
@@ -56,7 +56,7 @@ class CommonMasks:
 
 def narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
     """Return the hint that includes `containing` and has the fewest nodes; on a tie, the lowest mask value."""
-    nodes = _all_nodes([MergeHints(hints)], containing)
+    nodes = _numa_nodes_in_any_hint([MergeHints(hints)], containing)
     if nodes.bit_count() <= TABLE_NODES:
         return SearchResult(hint_tables.narrowest(hints, containing, nodes))
     found = search_narrowest(hints, containing)
@@ -68,14 +68,14 @@ def narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
 def narrowest_size(hints: CapacityHints) -> tuple[int, bool]:
     """Return the number of nodes in the narrowest hint (0 if there is none), and whether that number is exact."""
     size, exact = _search_narrowest_size(hints, Budget())
-    nodes = _all_nodes([MergeHints(hints)], 0)
+    nodes = _numa_nodes_in_any_hint([MergeHints(hints)], 0)
     if not exact and nodes.bit_count() <= MOST_TABLE_NODES:
         universe = Universe.of(nodes)
         return hint_tables.narrowest_size(hint_tables.hint_table(hints, universe), universe), True
     return size, exact
 
 
-def _all_nodes(offers: Sequence[MergeHints], default: NodeMask) -> NodeMask:
+def _numa_nodes_in_any_hint(offers: Sequence[MergeHints], default: NodeMask) -> NodeMask:
     nodes = default
     for offer in offers:
         if isinstance(offer.hints, CapacityHints):
@@ -88,11 +88,11 @@ def _all_nodes(offers: Sequence[MergeHints], default: NodeMask) -> NodeMask:
 def search_narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
     """Find the narrowest hint that includes `containing` by bin packing; on a tie, the lowest mask value."""
     listed = fittest((mask for mask in hints.others if not containing & ~mask), 1, None)
-    ruled = _narrowest_by_rule(hints, containing, Budget())
+    ruled = _narrowest_mask_with_capacity(hints, containing, Budget())
     return SearchResult(fittest([mask for mask in (listed, ruled.mask) if mask is not None], 1, None), ruled.exact)
 
 
-def _narrowest_by_rule(hints: CapacityHints, containing: NodeMask, budget: Budget) -> SearchResult:
+def _narrowest_mask_with_capacity(hints: CapacityHints, containing: NodeMask, budget: Budget) -> SearchResult:
     slack = _slack_of((hints,), hints.nodes, containing)
     if slack is None:
         return SearchResult(None)
@@ -186,7 +186,7 @@ def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances
 
 
 @dataclass(frozen=True, slots=True)
-class _SearchPart:
+class _SearchSubspace:
     """A part of the search space: the intersections that result from excluding some of `nodes`."""
 
     nodes: NodeMask
@@ -196,7 +196,7 @@ class _SearchPart:
     def size(self) -> int:
         return self.nodes.bit_count()
 
-    def lowest_value(self, size: int) -> NodeMask:
+    def lowest_mask_of_size(self, size: int) -> NodeMask:
         """Return the lowest possible mask of `size` nodes in this part."""
         rest = self.nodes
         for _ in range(size):
@@ -217,23 +217,23 @@ class _IntersectionSearch:
         self._exact = True
 
     def run(self) -> SearchResult:
-        target = max(map(self._narrowest_size, self._offers))
-        parts = self._parts()
-        best = self._best_of_size(parts, target)
+        target = max(map(self._min_node_count, self._offers))
+        parts = self._split_search_space()
+        best = self._best_mask_of_size(parts, target)
         if best is None and not self._exact:
-            best = self._by_one_family(parts, target)
+            best = self._find_fallback_mask(parts, target)
         if best is None:
-            best = self._nearest_other_size(parts, target)
+            best = self._best_mask_of_nearest_size(parts, target)
         return SearchResult(best, self._exact)
 
-    def _narrowest_size(self, offer: MergeHints) -> int:
+    def _min_node_count(self, offer: MergeHints) -> int:
         if not isinstance(offer.hints, CapacityHints):
             return min(mask.bit_count() for mask in offer.listed)
         size, exact = _search_narrowest_size(offer.hints, self._budget)
         self._exact &= exact
         return size
 
-    def _parts(self) -> list[_SearchPart]:
+    def _split_search_space(self) -> list[_SearchSubspace]:
         """Split the search space by the choice of listed masks; offers that contribute no listed mask contribute their rule."""
         ways: dict[_Combination, None] = {(self._default, ()): None}
         rules: list[CapacityHints] = []
@@ -256,17 +256,17 @@ class _IntersectionSearch:
             ways = longer
         slacks = [_slack_of((rule,), rule.nodes) for rule in rules]
         return [
-            _SearchPart(nodes, tuple(slack for rank in chosen if (slack := slacks[rank]) is not None))
+            _SearchSubspace(nodes, tuple(slack for rank in chosen if (slack := slacks[rank]) is not None))
             for nodes, chosen in ways
         ]
 
-    def _best_of_size(self, parts: Sequence[_SearchPart], size: int) -> NodeMask | None:
+    def _best_mask_of_size(self, parts: Sequence[_SearchSubspace], size: int) -> NodeMask | None:
         if size < 1:
             return None
         best = fittest((part.nodes for part in parts if part.size == size), size, self._distances)
         wider = [part for part in parts if part.size > size and part.slacks]
-        for part in sorted(wider, key=lambda part: part.lowest_value(size)):
-            if best is not None and self._distances is None and part.lowest_value(size) >= best:
+        for part in sorted(wider, key=lambda part: part.lowest_mask_of_size(size)):
+            if best is not None and self._distances is None and part.lowest_mask_of_size(size) >= best:
                 break
             found = best_of_size(Packing(part.nodes, part.slacks, self._budget), size, self._distances, best)
             self._exact &= found.exact
@@ -274,7 +274,7 @@ class _IntersectionSearch:
                 best = fittest([found.mask] if best is None else [found.mask, best], size, self._distances)
         return best
 
-    def _by_one_family(self, parts: Sequence[_SearchPart], size: int) -> NodeMask | None:
+    def _find_fallback_mask(self, parts: Sequence[_SearchSubspace], size: int) -> NodeMask | None:
         """Return a mask of this size after the budget is exhausted, if a single family can exclude all other nodes."""
         for part in parts:
             for slack in part.slacks if part.size >= size else ():
@@ -283,7 +283,7 @@ class _IntersectionSearch:
                     return found.mask
         return None
 
-    def _nearest_other_size(self, parts: Sequence[_SearchPart], target: int) -> NodeMask | None:
+    def _best_mask_of_nearest_size(self, parts: Sequence[_SearchSubspace], target: int) -> NodeMask | None:
         """Return the largest intersection below the target size, or else the smallest one above it.
 
         A part's full node set is always an intersection, and so is every superset of an intersection within the part.
@@ -292,7 +292,7 @@ class _IntersectionSearch:
         if smaller:
             return fittest(smaller, target, self._distances)
         for size in range(target + 1, max((part.size for part in parts), default=0) + 1):
-            best = self._best_of_size(parts, size)
+            best = self._best_mask_of_size(parts, size)
             if best is not None:
                 return best
         return None
@@ -303,10 +303,10 @@ def best_preferred(offers: Sequence[MergeHints], default: NodeMask, distances: N
 
     default: all NUMA nodes of the machine.
     """
-    return _PreferredSearch(offers, default, distances).run()
+    return _PreferredHintSearch(offers, default, distances).run()
 
 
-class _PreferredSearch:
+class _PreferredHintSearch:
     """A search for the best mask that every resource prefers. Listed masks are checked one by one, and rules are searched."""
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
@@ -316,19 +316,19 @@ class _PreferredSearch:
         self._preferred = [_preferred_masks(offer.hints) for offer in offers]
 
     def run(self) -> SearchResult:
-        listed = {mask for offer in self._offers for mask in offer.listed if self._preferred_by_all(mask)}
+        listed = {mask for offer in self._offers for mask in offer.listed if self._is_preferred_by_all_resources(mask)}
         best = self._best_mask([mask & self._default for mask in listed if mask & self._default])
         # an offer that also accepts any node does not restrict the others
         strict = [offer.hints for offer in self._offers if not offer.anywhere_preferred]
         families = [hints for hints in strict if isinstance(hints, CapacityHints)]
         if families and len(families) == len(strict):
             try:
-                best = self._search_by_rules(families, best)
+                best = self._search_capacity_hints(families, best)
             except BudgetExhaustedError:
                 self._exact = False
         return SearchResult(best, self._exact)
 
-    def _preferred_by_all(self, mask: NodeMask) -> bool:
+    def _is_preferred_by_all_resources(self, mask: NodeMask) -> bool:
         named = False
         for offer, preferred in zip(self._offers, self._preferred, strict=True):
             if isinstance(offer.hints, CapacityHints):
@@ -343,7 +343,7 @@ class _PreferredSearch:
     def _best_mask(self, masks: Iterable[NodeMask]) -> NodeMask | None:
         return fittest(masks, 1, self._distances)
 
-    def _search_by_rules(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
+    def _search_capacity_hints(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
         nodes = self._default
         for family in families:
             nodes &= family.nodes
@@ -353,15 +353,15 @@ class _PreferredSearch:
         least = max(map(least_size, families))
         most = nodes.bit_count() if best is None else best.bit_count()
         for size in fixed or range(max(least, 1), most + 1):
-            found = self._best_of_size(families, nodes, size)
+            found = self._best_mask_of_size(families, nodes, size)
             if found is not None:
                 return found if best is None else self._best_mask([found, best])
         return best
 
-    def _best_of_size(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
+    def _best_mask_of_size(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
         by_socket = [family for family in families if family.sockets and family.preferred_size != size]
         found = []
-        for part, touching in _socket_choices(by_socket, nodes):
+        for part, touching in _socket_combinations(by_socket, nodes):
             self._budget.spend(part.bit_count())
             slack = _slack_of([*families, *touching], part)
             if slack is not None and size <= part.bit_count():
@@ -377,7 +377,9 @@ def _preferred_masks(hints: CapacityHints | tuple[Hint, ...]) -> frozenset[NodeM
     return frozenset(hint.affinity for hint in hints if hint.preferred)
 
 
-def _socket_choices(aligned: list[CapacityHints], nodes: NodeMask) -> Iterable[tuple[NodeMask, list[CapacityHints]]]:
+def _socket_combinations(
+    aligned: list[CapacityHints], nodes: NodeMask
+) -> Iterable[tuple[NodeMask, list[CapacityHints]]]:
     """Yield each choice of the required number of sockets: its NUMA nodes, and a rule that requires a node on each socket."""
     if not aligned:
         yield nodes, []

@@ -67,7 +67,7 @@ def hint_table(hints: CapacityHints | Sequence[Hint], universe: Universe) -> Tab
     """Build the table of the hints' masks. Hints without a mask are omitted."""
     if not isinstance(hints, CapacityHints):
         return table_of((hint.affinity for hint in hints if hint.affinity is not None), universe)
-    table = _subsets_table(universe, hints.nodes, hints.required)
+    table = _build_node_subsets_table(universe, hints.nodes, hints.required)
     for need in hints.needs:
         have = [0]
         for node in universe.nodes:
@@ -91,7 +91,7 @@ def preferred_sizes(hints: CapacityHints, universe: Universe) -> Table:
     return preferred
 
 
-def _subsets_table(universe: Universe, nodes: NodeMask, required: NodeMask) -> Table:
+def _build_node_subsets_table(universe: Universe, nodes: NodeMask, required: NodeMask) -> Table:
     """Build the table of the non-empty subsets of `nodes` that contain `required`. `nodes` must be in the universe."""
     inside = b"\1"
     for node in universe.nodes:
@@ -125,7 +125,7 @@ def intersections(one: Table, other: Table, universe: Universe) -> Table:
         struct.pack(f"<{universe.size}I", *[a * b for a, b in zip(ways, others, strict=True)]), "little"
     )
     for step in range(count):
-        pairs -= (pairs >> _lane_offset(step)) & _lanes_without(step, count)
+        pairs -= (pairs >> _superset_bit_offset(step)) & _bitmask_of_sets_without_node(step, count)
     exactly = struct.unpack(f"<{universe.size}I", pairs.to_bytes(4 * universe.size, "little"))
     return int.from_bytes(bytes([ways != 0 for ways in exactly]), "little")
 
@@ -135,17 +135,17 @@ def _superset_counts(table: Table, universe: Universe) -> tuple[int, ...]:
     members = table.to_bytes(universe.size, "little")
     lanes = int.from_bytes(struct.pack(f"<{universe.size}I", *members), "little")
     for step in range(len(universe.nodes)):
-        lanes += (lanes >> _lane_offset(step)) & _lanes_without(step, len(universe.nodes))
+        lanes += (lanes >> _superset_bit_offset(step)) & _bitmask_of_sets_without_node(step, len(universe.nodes))
     return struct.unpack(f"<{universe.size}I", lanes.to_bytes(4 * universe.size, "little"))
 
 
-def _lane_offset(step: int) -> int:
+def _superset_bit_offset(step: int) -> int:
     # each set has a 32-bit lane, enough for 4096 * 4096 pairs; this is the bit offset of its superset with node `step`
     return 32 << step
 
 
 @cache
-def _lanes_without(step: int, count: int) -> int:
+def _bitmask_of_sets_without_node(step: int, count: int) -> int:
     """Return a bitmask that selects the 32-bit lanes of the sets without node `step`."""
     lanes = b"".join(bytes(4) if number >> step & 1 else b"\xff" * 4 for number in range(1 << count))
     return int.from_bytes(lanes, "little")
@@ -168,7 +168,7 @@ class TableSearch:
     def best_preferred(self) -> SearchResult:
         """Return the best mask that every resource prefers."""
         preferred = [
-            self._table_for(offer) & preferred_sizes(offer.hints, self._universe)
+            self._cached_hint_table(offer) & preferred_sizes(offer.hints, self._universe)
             if isinstance(offer.hints, CapacityHints)
             else hint_table([hint for hint in offer.hints if hint.preferred], self._universe)
             for offer in self._offers
@@ -184,7 +184,7 @@ class TableSearch:
         target = 0
         tables = []
         for offer in self._offers:
-            table = self._table_for(offer)
+            table = self._cached_hint_table(offer)
             target = max(target, narrowest_size(table, self._universe))
             if offer.anywhere:
                 table |= 1 << 8 * (self._universe.size - 1)
@@ -192,7 +192,7 @@ class TableSearch:
         common = reduce(lambda one, other: intersections(one, other, self._universe), tables)
         return SearchResult(self._best_mask(common, target))
 
-    def _table_for(self, offer: MergeHints) -> Table:
+    def _cached_hint_table(self, offer: MergeHints) -> Table:
         key = id(offer.hints)  # memory and hugepages share their hints
         if key not in self._tables:
             self._tables[key] = hint_table(offer.hints, self._universe)

@@ -20,7 +20,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.kubelet_policy import KubeletConflictError, PolicyConflict, PolicyWatch, kubelet_policy
+from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, PolicyConflict, kubelet_policy
 from agent.daemon.node_kubelet import node_kubelet
 from agent.log import say
 from agent.node.cgroups.enforcer import CgroupEnforcer, ObserveOnly
@@ -67,7 +67,7 @@ class Backend:
     def open(self) -> Enforcement:
         """Log the cgroup write method and create pinfold's parent cgroup. Raises CgroupError."""
         if self.manager is not None:
-            _log_manager(self.manager)
+            _log_cgroup_write_method(self.manager)
         self.enforcement.open()
         return self.enforcement
 
@@ -91,17 +91,17 @@ def build_backend(
     located = located or cache(partial(node_kubelet, config))
     if found := conflicts(config, located()):
         return Backend(observe_only(), found)
-    watch = PolicyWatch(located)
+    watch = KubeletPolicyWatch(located)
     calls = BoundedCalls(ended=on_late_write)
     files = BoundedFiles(calls, KernelFiles())
     hierarchy = detect(Path(section.cgroupRoot), files)
     if section.traits.through_runtime:
-        return _cri_backend(config, hierarchy, files, calls, stack, watch)
+        return _build_cri_backend(config, hierarchy, files, calls, stack, watch)
     parent = group_path(section.parent)
-    runtime = _runtime_client(section, calls, stack)
-    kubelet = _kubelet_cgroups(config, hierarchy, runtime)
+    runtime = _open_runtime_client(section, calls, stack)
+    kubelet = _build_kubelet_cgroups(config, hierarchy, runtime)
     manager = systemd(section, hierarchy)
-    units, exec_units = _systemd_units(manager, hierarchy, files)
+    units, exec_units = _build_systemd_writers(manager, hierarchy, files)
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
     slices = WorkloadSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
 
@@ -130,7 +130,10 @@ def build_backend(
 
 
 def observe_only(why: str = "") -> Enforcement:
-    """Return a backend that neither reads nor writes cgroups. `pinfold status` shows `why`."""
+    """Return a backend that neither reads nor writes cgroups.
+
+    why: the reason, which `pinfold status` shows.
+    """
     return Enforcement(enforcer=ObserveOnly(), observe_reason=why)
 
 
@@ -141,7 +144,7 @@ def systemd(section: EnforcementSection, hierarchy: Hierarchy) -> Manager:
     return find_manager(hierarchy, Path(section.cgroupRoot), SystemdBus())
 
 
-def _log_manager(manager: Manager) -> None:
+def _log_cgroup_write_method(manager: Manager) -> None:
     level = logging.WARNING if manager.odd else logging.INFO
     if manager.bus is None:
         say(_log, level, "cgroups are written directly", why=manager.text)
@@ -149,7 +152,7 @@ def _log_manager(manager: Manager) -> None:
         say(_log, level, "cgroups are written through unit properties", by=manager.text)
 
 
-def _systemd_units(
+def _build_systemd_writers(
     manager: Manager, hierarchy: Hierarchy, files: BoundedFiles
 ) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
     """Return the writer for systemd-managed cgroups and the unit factory for `pinfold exec`."""
@@ -159,7 +162,7 @@ def _systemd_units(
     return writer, ExecUnits(hierarchy, manager.bus, writer)
 
 
-def _runtime_client(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack) -> CRIClient | None:
+def _open_runtime_client(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack) -> CRIClient | None:
     if not section.runtimeEndpoint:
         return None
     from agent.node.cgroups.runtime import CRIClient
@@ -168,20 +171,25 @@ def _runtime_client(section: EnforcementSection, calls: BoundedCalls, stack: Exi
     return stack.enter_context(closing(CRIClient(section.runtimeEndpoint, calls=own)))
 
 
-def _kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | None) -> KubeletCgroups | None:
+def _build_kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | None) -> KubeletCgroups | None:
     if not config.sources.has_kubelet:
         return None
     list_instances = runtime.instances if runtime is not None else None
     return KubeletCgroups(hierarchy, config.enforcement.kubeletCgroupRoot, list_instances)
 
 
-def _cri_backend(
-    config: Config, hierarchy: Hierarchy, files: BoundedFiles, calls: BoundedCalls, stack: ExitStack, watch: PolicyWatch
+def _build_cri_backend(
+    config: Config,
+    hierarchy: Hierarchy,
+    files: BoundedFiles,
+    calls: BoundedCalls,
+    stack: ExitStack,
+    watch: KubeletPolicyWatch,
 ) -> Backend:
     """Build the `cri` backend, which writes container cgroups through the runtime and reads them from cgroupfs."""
     section = config.enforcement
-    runtime = _runtime_client(section, calls, stack)
-    kubelet = _kubelet_cgroups(config, hierarchy, runtime)
+    runtime = _open_runtime_client(section, calls, stack)
+    kubelet = _build_kubelet_cgroups(config, hierarchy, runtime)
     if kubelet is None or runtime is None:
         raise ConfigError(
             "enforcement.backend cri requires enforcement.runtimeEndpoint and one of sources.pods, kubelet or apiserver",
@@ -199,7 +207,7 @@ def _cri_backend(
 
     find = containers if section.containersOnly else kubelet.find
     manager = systemd(section, hierarchy)
-    units, _ = _systemd_units(manager, hierarchy, files)
+    units, _ = _build_systemd_writers(manager, hierarchy, files)
 
     def hold(settings: Mapping[PurePosixPath, Settings]) -> None:
         if units is not None:  # the runtime writes the scopes of containers

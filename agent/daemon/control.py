@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from agent.daemon.desired import DesiredSettings
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation, HostRestoreResult
-from agent.daemon.host_workloads import confirm, manifest_directory, require_slices
+from agent.daemon.host_workloads import confirm, manifest_directory, require_workload_slices
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
@@ -77,23 +77,23 @@ class ControlMethods:
         match method:
             case "status":
                 self._verify_host_workloads()
-                return self._status()
+                return self._build_status()
             case "explain":
                 return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain(params)]}
             case "interference":
-                return self._interference(str(params.get("pod")))
+                return self._get_interference_inputs(str(params.get("pod")))
             case "reload":
-                self._reload()
+                self._reload_config()
                 return {}
             case "repair":
-                return self._repair(
-                    str(params.get("directory", "")), apply=_bool_param(method, params, "apply", absent=False)
+                return self._repair_state(
+                    str(params.get("directory", "")), apply=_parse_bool_param(method, params, "apply", absent=False)
                 )
             case "pause":
-                self._pause(on=_bool_param(method, params, "on"))
+                self._set_paused(on=_parse_bool_param(method, params, "on"))
                 return {}
             case "release":
-                return self._release(apply=_bool_param(method, params, "apply", absent=False))
+                return self._release_node(apply=_parse_bool_param(method, params, "apply", absent=False))
             case "stop":
                 self.stop()
                 return {}
@@ -103,7 +103,7 @@ class ControlMethods:
             case "manifests":
                 return {"directory": str(manifest_directory(self.state_manager.rules.options.manifests))}
             case "pin-slice":
-                return {"slice": require_slices(self.enforcement).group(str(params.get("uid", ""))).name}
+                return {"slice": require_workload_slices(self.enforcement).group(str(params.get("uid", ""))).name}
             case "pin-confirm":
                 self._confirm_pin(str(params.get("manifest", "")))
                 return {}
@@ -116,7 +116,7 @@ class ControlMethods:
             f"unknown method {method[:40]!r}", hint="use the same pinfold version for the agent and the command"
         )
 
-    def _status(self) -> Mapping[str, Any]:
+    def _build_status(self) -> Mapping[str, Any]:
         problems = self.health_checks.problems()
         agent = {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.page}
         status = encode_status(
@@ -136,7 +136,7 @@ class ControlMethods:
             status = {**status, "hostIsolation": isolation}
         return {**status, "agent": agent}
 
-    def _reload(self) -> None:
+    def _reload_config(self) -> None:
         self.desired.reload()
         self.reconcile()
         if self.desired.rules_pending:
@@ -144,7 +144,7 @@ class ControlMethods:
 
     # --- pause and release ---
 
-    def _pause(self, *, on: bool) -> None:
+    def _set_paused(self, *, on: bool) -> None:
         if on:
             self.desired.pause()
         else:
@@ -158,7 +158,7 @@ class ControlMethods:
         if self.desired.mode_pending:
             raise self.desired.pending_error()
 
-    def _release(self, *, apply: bool) -> Mapping[str, Any]:
+    def _release_node(self, *, apply: bool) -> Mapping[str, Any]:
         """Return the cgroup writes that `pinfold release` needs. With `apply`, save the mode and perform them."""
         pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
         changes = [encode_pin(pin, self.state_manager.state.pods) for pin in pins]
@@ -173,8 +173,8 @@ class ControlMethods:
             shown |= self.host.release()
         return host.added_to({"applied": True, "changes": changes, "failed": shown})
 
-    def _repair(self, directory: str, *, apply: bool) -> Mapping[str, Any]:
-        """Plan or apply a repair. `steps` is None if this agent uses another state directory."""
+    def _repair_state(self, directory: str, *, apply: bool) -> Mapping[str, Any]:
+        """Plan or apply a state repair. In the response, `steps` is None if `directory` is not this agent's state directory."""
         own = self.state_manager.directory.resolve()
         if Path(directory) != own:
             return {"directory": str(own), "steps": None}
@@ -201,7 +201,7 @@ class ControlMethods:
         """Explain the pods of a manifest, or a known pod by name."""
         state_manager = self.state_manager
         if "manifest" not in params:
-            pod = self._find_admitted_or_rejected(str(params.get("pod", "")))
+            pod = self._find_admitted_or_rejected_pod(str(params.get("pod", "")))
             mode = state_manager.mode
             notes = self.verification().notes(pod, paused=mode is not Mode.RUNNING, released=mode is Mode.RELEASED)
             state, devices = state_manager.state, state_manager.devices
@@ -224,14 +224,14 @@ class ControlMethods:
             )
         )
 
-    def _interference(self, name: str) -> Mapping[str, Any]:
-        site = self.meter.diagnosis_inputs(self.state_manager.snapshot.target, self.verification(), name)
+    def _get_interference_inputs(self, name: str) -> Mapping[str, Any]:
+        site = self.meter.interference_diagnosis_inputs(self.state_manager.snapshot.target, self.verification(), name)
         isolation = self.host.status() if self.host is not None else None
         return {**site, "isolated": list(isolation["parts"]) if isolation else []}
 
-    def _find_admitted_or_rejected(self, name: str) -> Pod:
+    def _find_admitted_or_rejected_pod(self, name: str) -> Pod:
         refused = [self.state_manager.refused[each] for each in full_names(name) if each in self.state_manager.refused]
-        return refused[0].pod if refused else self._find_admitted(name).pod
+        return refused[0].pod if refused else self._find_admitted_pod(name).pod
 
     # --- pin ---
 
@@ -243,7 +243,7 @@ class ControlMethods:
 
     def _confirm_pin(self, manifest: str) -> None:
         """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect."""
-        require_slices(self.enforcement).retry_now()
+        require_workload_slices(self.enforcement).retry_now()
         self.reconcile(resync=True)
         self._verify_host_workloads()  # a write may have enabled a controller whose values could not be read before
         found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
@@ -255,7 +255,10 @@ class ControlMethods:
     # --- exec ---
 
     def _prepare_exec(self, request: ExecRequest) -> ExecGrant:
-        """Create a container's cgroup with its allocation applied. Earlier init containers are treated as terminated."""
+        """Create the cgroup for a `pinfold exec` command, with the container's allocation applied.
+
+        Init containers that precede this container are treated as terminated.
+        """
         name, container = request.pod, request.container
         process = Process(request.pid, request.started) if request.pid else None
         if self.state_manager.frozen is not None:
@@ -265,7 +268,7 @@ class ControlMethods:
                 "cannot run the command in a cgroup: enforcement.backend is none",
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
-        pod = self._find_admitted(name).pod
+        pod = self._find_admitted_pod(name).pod
         if self.enforcement.slices is not None and is_host_workload(pod.uid):
             raise BadInputError(
                 f"pod {pod.namespaced_name} is managed by `pinfold pin`",
@@ -295,7 +298,7 @@ class ControlMethods:
             must_report=found.kind is ContainerKind.INIT,
         )
 
-    def _find_admitted(self, name: str) -> PodRecord:
+    def _find_admitted_pod(self, name: str) -> PodRecord:
         here = {record.pod.namespaced_name: record for record in self.state_manager.state.pods.values()}
         refused = self.state_manager.refused
         for full in full_names(name):
@@ -316,7 +319,7 @@ class ControlMethods:
             self.enforcement.exec_cgroups.remove(ContainerCgroup(ended.uid, ended.container))
 
 
-def _bool_param(method: str, params: Mapping[str, Any], name: str, *, absent: bool | None = None) -> bool:
+def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, absent: bool | None = None) -> bool:
     """Return a boolean parameter. Raises ControlRequestError.
 
     absent: the default; None if the parameter is required.
@@ -329,7 +332,7 @@ def _bool_param(method: str, params: Mapping[str, Any], name: str, *, absent: bo
 
 
 def encode_pin(pin: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str, Any]:
-    """Encode one cgroup write for the response to `release`."""
+    """Encode one planned cgroup write for the response to `pinfold release`."""
     wanted = pin.settings
     values = {
         "cpus": None if wanted.cpus is None else str(wanted.cpus),

@@ -26,7 +26,7 @@ from agent.serve.connections import (
 _log = logging.getLogger("pinfold")
 
 
-def agent_listeners(config: Config) -> list[int]:
+def agent_connection_limits(config: Config) -> list[int]:
     """Return the default connection limit of each socket that the agent listens on."""
     return [
         *[POD_RESOURCES] * (1 + len(config.podResources.clients)),

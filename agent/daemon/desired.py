@@ -40,7 +40,7 @@ class ChangePendingError(AgentError):
 
 
 class DesiredSettings:
-    """The desired rules and mode, to which the snapshot converges. Used only by the reconcile loop.
+    """The desired rules and mode, which the reconcile loop applies until they are in effect. Used only by the loop.
 
     source: provides the rules; None if they never change.
     """
@@ -89,7 +89,7 @@ class DesiredSettings:
 
     @property
     def mode_pending(self) -> bool:
-        """Whether the snapshot or the mode file may differ from the desired mode."""
+        """Whether the desired mode (running, paused or released) still has to be saved and applied."""
         return self._mode is not self._state_manager.saved_mode
 
     @property
@@ -112,13 +112,13 @@ class DesiredSettings:
     def apply(self) -> None:
         """Commit the desired mode and rules if they differ from the applied ones. Raises StateWriteError."""
         if self._machine_stale:
-            self._rediscover()
+            self._rediscover_machine()
         if self.mode_pending:
             self._state_manager.apply_mode(self._mode)
         if self._rules is not self._state_manager.rules:
             self._state_manager.apply_rules(self._rules)
 
-    def _rediscover(self) -> None:
+    def _rediscover_machine(self) -> None:
         assert self._source is not None
         try:
             self._rules = self._source.rediscover()

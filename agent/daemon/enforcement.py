@@ -77,7 +77,7 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class EnforcementResult:
-    """The result of one `Enforcement.apply`."""
+    """The result of one pass over the cgroups (`Enforcement.apply`): writes, drift, errors and durations."""
 
     written: int = 0
     drift: tuple[Drift, ...] = ()
@@ -89,8 +89,8 @@ class EnforcementResult:
 
 
 @dataclass(frozen=True, slots=True)
-class _SteadyState:
-    """The cached result of an `apply` that wrote nothing; valid while its inputs are unchanged."""
+class _CachedApplyResult:
+    """The cached result of an enforcement pass that wrote no cgroup; valid while its inputs are unchanged."""
 
     target: Target
     seen: CgroupSnapshot
@@ -122,7 +122,7 @@ class Enforcement:
     located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, Tasks]] = field(
         default_factory=lambda: (CgroupSnapshot(), {})
     )
-    _steady: _SteadyState | None = None
+    _steady: _CachedApplyResult | None = None
     _applied: Target | None = None  # the target of the last `apply`
     _opened_for: Machine | None = None
     _intents: tuple[Target, Intents] | None = None
@@ -139,11 +139,11 @@ class Enforcement:
         return started or not target.same_as(self._applied)
 
     def invalidate(self) -> None:
-        """Force the next `apply`, because a write that timed out may have overwritten the applied settings."""
+        """Force the next enforcement pass, because a write that timed out may have overwritten the applied settings."""
         self._applied = None
 
     def pin(self, target: Target, container_id: str, key: ContainerCgroup) -> Settings:
-        """Apply the grant of one container of a kubelet's pod ahead of `apply`, and return its settings.
+        """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
 
         Raises CgroupError if the cgroup is missing or has different values afterwards.
         """
@@ -154,8 +154,8 @@ class Enforcement:
         with self.kubelet.only(key.pod):
             seen = self.enforcer.observe(key.pod)
             tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
-            self._record_unpinned(target, seen.groups, tasks)
-            intents = adjust_intents(self._intents_of(target), seen.groups, tasks)
+            self._record_unpinned_starts(target, seen.groups, tasks)
+            intents = adjust_intents(self._get_cached_intents(target), seen.groups, tasks)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
                 seen = self.enforcer.observe(key.pod)
@@ -169,8 +169,8 @@ class Enforcement:
             raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
         return intents.of(key).settings
 
-    def mark_pinned_in_time(self, key: ContainerCgroup) -> None:
-        """Record that `pin` has completed before the container's first instruction."""
+    def mark_pinned_before_start(self, key: ContainerCgroup) -> None:
+        """Record that a container's cpuset was applied before the container started running."""
         self.found_unpinned[key] = False
 
     def apply(self, target: Target) -> EnforcementResult:
@@ -180,25 +180,29 @@ class Enforcement:
             self.open()
         self._opened_for = target.machine
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
-        unstarted = self.slices.start(target.state.pods, self._intents_of(target)) if self.slices is not None else {}
-        self._set_weight(target)
-        seen, tasks = self.located = self._observe(target)
+        unstarted = (
+            self.slices.start(target.state.pods, self._get_cached_intents(target)) if self.slices is not None else {}
+        )
+        self._set_parent_cpu_weight(target)
+        seen, tasks = self.located = self._read_cgroups_and_tasks(target)
         self._known_container_ids = known
         if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
             self.enforcer.settle(last.settings)
             self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
         else:
-            done = self._write(target, seen, tasks)
+            done = self._write_and_verify(target, seen, tasks)
         self._applied = target
         return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
 
-    def _write(self, target: Target, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, Tasks]) -> EnforcementResult:
+    def _write_and_verify(
+        self, target: Target, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, Tasks]
+    ) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
             key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
         }
-        self._record_unpinned(target, seen.groups, tasks)
-        intents = adjust_intents(self._intents_of(target), seen.groups, tasks)
+        self._record_unpinned_starts(target, seen.groups, tasks)
+        intents = adjust_intents(self._get_cached_intents(target), seen.groups, tasks)
         plan = pins_of(intents, seen.groups) if seen.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
         resizing = in_progress(target.state)
@@ -208,20 +212,20 @@ class Enforcement:
         settings = {key: intents.of(key).settings for key in seen.groups if key not in pinned}
         self.enforcer.settle(settings)
         faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}
-        self.verdicts = self._verify(target, seen, tasks, pinned, faults)
+        self.verdicts = self._verify_containers(target, seen, tasks, pinned, faults)
         if not (pinned or faults or resizing or plan.starved or seen.drift):
-            self._steady = _SteadyState(target, seen, tasks, settings, self.verdicts)
-        actuation = self._actuation(resizing, target, {**faults, **{each.key: each for each in held}})
+            self._steady = _CachedApplyResult(target, seen, tasks, settings, self.verdicts)
+        actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
         return EnforcementResult(
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
 
-    def _observe(self, target: Target) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, Tasks]]:
+    def _read_cgroups_and_tasks(self, target: Target) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, Tasks]]:
         """Read all cgroups, and find the containers' tasks. Raises CgroupError."""
         pods = target.state.pods
         if self.kubelet is not None:
             self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
-        intents = self._intents_of(target)
+        intents = self._get_cached_intents(target)
         seen = self.enforcer.observe(wanted=lambda key: intents.of(key).settings)
         return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
@@ -231,7 +235,7 @@ class Enforcement:
         found = self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
         return found if self.slices is None else {**found, **self.slices.locate(pods)}
 
-    def _verify(
+    def _verify_containers(
         self,
         target: Target,
         seen: CgroupSnapshot,
@@ -240,7 +244,7 @@ class Enforcement:
         faults: Mapping[CgroupKey, AgentError],
     ) -> Mapping[ContainerCgroup, Verdict]:
         """Re-read the cgroups written since `seen`, and return the verification result of each container."""
-        groups, intents = seen.groups, self._intents_of(target)
+        groups, intents = seen.groups, self._get_cached_intents(target)
         if written:
             groups = {key: each for key, each in groups.items() if key not in written}
             groups |= self.enforcer.read(written).groups
@@ -254,12 +258,16 @@ class Enforcement:
             for key, each in tasks.items()
             if key.pod in target.state.pods
         }
-        return on_released_node(verdicts, _intents(replace(target, released=False))) if target.released else verdicts
+        return (
+            on_released_node(verdicts, _compute_cgroup_intents(replace(target, released=False)))
+            if target.released
+            else verdicts
+        )
 
-    def _record_unpinned(
+    def _record_unpinned_starts(
         self, target: Target, groups: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
     ) -> None:
-        intents, reserved = self._intents_of(target), target.state.policy.reserved_cpus
+        intents, reserved = self._get_cached_intents(target), target.state.policy.reserved_cpus
         for key, found in tasks.items():
             if key.instance and key not in self.found_unpinned and found.is_managed and key in groups:
                 if target.released:  # the administrator unpinned it on purpose
@@ -267,10 +275,10 @@ class Enforcement:
                 elif own := intents.of(key).own:
                     self.found_unpinned[key] = was_never_pinned(key, own, groups, reserved)
 
-    def _actuation(
+    def _read_resize_progress(
         self, resizing: frozenset[str], target: Target, failures: Mapping[CgroupKey, AgentError | HeldBack]
     ) -> Actuation:
-        """Read the cgroups back: a resize is complete when the kernel reports the new values."""
+        """Return the progress of pod resizes. A resize is complete when its cgroups have the new values."""
         if not resizing:
             return Actuation()
         differing = {pin.key for pin in self.plan(target)}
@@ -287,15 +295,15 @@ class Enforcement:
         Raises CgroupError, TaskError.
         """
         assert self.exec_cgroups is not None
-        intents = self._intents_of(target)
+        intents = self._get_cached_intents(target)
         wanted = intents.of(key).settings
         self.exec_cgroups.open()
         groups = self.exec_cgroups.prepare(key, intents.of(PodCgroup(key.pod)).settings, wanted, process)
         self.exec_cgroups.label(key.pod, target.state.pods[key.pod].pod.namespaced_name)
-        self._set_weight(target)  # systemd creates the parent slice with the first pod
+        self._set_parent_cpu_weight(target)  # systemd creates the parent slice with the first pod
         return wanted, groups
 
-    def _set_weight(self, target: Target) -> None:
+    def _set_parent_cpu_weight(self, target: Target) -> None:
         """Set the CPU weight of pinfold's parent cgroup. A failure is not fatal, because a delegated parent is read-only."""
         self._weight_problems = ()
         if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
@@ -316,8 +324,9 @@ class Enforcement:
             return ()  # a UID from a manifest that is not a valid cgroup name
 
     def alive(self, uid: str) -> tuple[str, ...]:
-        """Return the names of a pod's running containers, plus "" if its cgroup under kubepods has tasks.
+        """Return the names of a pod's running containers.
 
+        An empty name is added if the pod's cgroup under kubepods has tasks.
         Raises CgroupError.
         """
         containers = self.running(uid)
@@ -335,9 +344,9 @@ class Enforcement:
         return self.exec_cgroups.parent_cpuset_error(cpus) if self.exec_cgroups is not None else None
 
     def plan(self, target: Target) -> tuple[Pin, ...]:
-        """Return what `apply` would write, without changing anything. Raises CgroupError."""
-        seen, tasks = self._observe(target)
-        return pins_of(adjust_intents(self._intents_of(target), seen.groups, tasks), seen.groups).pins
+        """Return the cgroup writes that `apply` would perform, without changing anything. Raises CgroupError."""
+        seen, tasks = self._read_cgroups_and_tasks(target)
+        return pins_of(adjust_intents(self._get_cached_intents(target), seen.groups, tasks), seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
         """Return the reasons why grants are not applied or may be overwritten, one sentence each."""
@@ -355,9 +364,9 @@ class Enforcement:
         """Return the "namespace/name" recorded on a pod's cgroup, or an empty string."""
         return self.exec_cgroups.labelled(uid) if self.exec_cgroups is not None else ""
 
-    def _intents_of(self, target: Target) -> Intents:
+    def _get_cached_intents(self, target: Target) -> Intents:
         if self._intents is None or not target.same_as(self._intents[0]):
-            self._intents = target, _intents(target)
+            self._intents = target, _compute_cgroup_intents(target)
         return self._intents[1]
 
     def _remove_stale_cgroups(self, state: State) -> Mapping[CgroupKey, AgentError]:
@@ -374,7 +383,7 @@ class Enforcement:
         return faults
 
 
-def _intents(target: Target) -> Intents:
+def _compute_cgroup_intents(target: Target) -> Intents:
     state, machine = target.state, target.machine
     pods = {uid: record.pod for uid, record in state.pods.items()}
     options = target.options(

@@ -13,7 +13,7 @@ from functools import partial
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import EnforcementResult
-from agent.daemon.first_state import APPLY, describe_waiting_steps, log_steps
+from agent.daemon.first_state import APPLY, describe_waiting_steps, log_repair_steps
 from agent.daemon.problems import Problems
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
@@ -72,7 +72,7 @@ class EventRecorder:
         """
         if self._state_manager.state is not before:
             self._counters.observe("pinfold_decision_duration_seconds", seconds)
-        self._time_admissions(decisions, seconds)
+        self._record_admission_durations(decisions, seconds)
         self.log_decisions(decisions)
         self._write_decision_log(before, decisions)
 
@@ -92,8 +92,8 @@ class EventRecorder:
             self._announce(event)
 
     def record_repair(self) -> None:
-        """Log automatic repair steps, and fail readiness while others wait for an operator."""
-        log_steps(self._state_manager.drain_repairs())
+        """Log the state repairs that were applied automatically, and fail readiness while others need confirmation."""
+        log_repair_steps(self._state_manager.drain_repairs())
         waiting = describe_waiting_steps(self._state_manager.repair)
         if waiting:
             self._problems.report("repair", AgentError(waiting, hint=APPLY))
@@ -101,7 +101,7 @@ class EventRecorder:
             self._problems.clear("repair")
 
     def record_drift(self, done: EnforcementResult) -> tuple[str, ...]:
-        """Log and count repaired drift; return a line for each, for the status page."""
+        """Log and count the cgroup drift that was reverted; return one status page line per reverted change."""
         lines = []
         for drift in done.drift:
             self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
@@ -145,8 +145,8 @@ class EventRecorder:
         else:
             self._problems.clear("enforcement")
 
-    def _time_admissions(self, decisions: tuple[Decision, ...], seconds: float) -> None:
-        """Divide an iteration's duration among its pods, because the kubelet's histogram counts pods."""
+    def _record_admission_durations(self, decisions: tuple[Decision, ...], seconds: float) -> None:
+        """Record an equal share of the iteration's duration for each admission, because the kubelet's histogram is per pod."""
         pods = sum(decision.event in (DecisionKind.ADMITTED, DecisionKind.REFUSED) for decision in decisions)
         for _ in range(pods):
             self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * seconds / pods)

@@ -25,7 +25,7 @@ _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction fail
 
 
 class Evictions:
-    """Schedules evictions. The loop calls `update`; any thread may call `ended`.
+    """Schedules the eviction of unplaced pods. The reconcile loop calls `update`; any thread may call `ended`.
 
     evict: starts an eviction without blocking.
     announce: writes a Kubernetes Event.
@@ -60,7 +60,7 @@ class Evictions:
         """Process results, and evict the next pod if it is due and the agent is ready."""
         now = self._clock()
         while not self._results.empty():
-            self._record(self._results.get(), now)
+            self._record_result(self._results.get(), now)
         self._since = waiting_since(self._since, state, seen, ready=ready, now=now)
         for uid in self._failures.keys() - state.pods.keys():
             del self._failures[uid], self._not_before[uid]
@@ -76,7 +76,7 @@ class Evictions:
         say(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._in_flight[1])
         self._evict(pod)
 
-    def _record(self, result: EvictionResult, now: float) -> None:
+    def _record_result(self, result: EvictionResult, now: float) -> None:
         pod, why = self._in_flight if self._in_flight is not None else (result.pod, "")
         self._in_flight = None
         self._counters.add("pinfold_evictions_total", outcome=str(result.outcome))
@@ -96,9 +96,9 @@ class Evictions:
             self._announce(PodEvent(pod, "EvictedUnplaced", why, warning=True))
 
     def _back_off(self, pod: Pod, result: EvictionResult, now: float) -> float:
-        """Return the backoff in seconds before the next attempt to evict this pod, even after a successful one.
+        """Schedule the next attempt to evict this pod, and return the backoff in seconds.
 
-        A failure that is not specific to the pod delays all evictions.
+        The backoff also applies after a successful eviction. A failure that is not specific to the pod delays all evictions.
         """
         failures = self._failures[pod.uid] = self._failures.get(pod.uid, 0) + 1
         doubled = self._rule.interval_seconds * float(1 << min(failures, _MAX_DOUBLINGS))

@@ -51,13 +51,13 @@ def resume(
         say(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
     if loaded.state is not None and loaded.origin is LoadedFrom.CURRENT:
         return StateManager(store, rules, loaded.state, observe_write, stored=True, calls=calls)
-    return StateManager(store, rules, _fallback_state(loaded, store.path), observe_write, calls=calls)
+    return StateManager(store, rules, _build_fallback_state(loaded, store.path), observe_write, calls=calls)
 
 
-def _fallback_state(loaded: LoadedState, path: Path) -> State:
+def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
     """Return the previous state generation, or an empty state, with an epoch newer than all known epochs."""
     damaged = {*path.parent.glob(f"{path.name}.damaged-*"), *(aside.kept_as for aside in loaded.set_aside)}
-    epochs = [epoch for each in damaged if (epoch := _salvage_epoch(each)) is not None]
+    epochs = [epoch for each in damaged if (epoch := _read_epoch_from_damaged_file(each)) is not None]
     if loaded.state is None:
         if loaded.origin is LoadedFrom.LOST:
             say(_log, logging.ERROR, "the state is lost: running containers are taken over from their cgroups")
@@ -68,7 +68,7 @@ def _fallback_state(loaded: LoadedState, path: Path) -> State:
     return replace(loaded.state, epoch=_new_epoch(max([loaded.state.epoch, *epochs])))
 
 
-def _salvage_epoch(path: Path) -> Epoch | None:
+def _read_epoch_from_damaged_file(path: Path) -> Epoch | None:
     """Extract the epoch from a damaged state file, so that epochs stay ordered even if the clock was set back."""
     try:
         with path.open("rb") as stream:
@@ -82,7 +82,7 @@ def _new_epoch(previous: Epoch | None) -> Epoch:
     return Epoch.after(previous, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 
-def log_steps(steps: Iterable[RepairStep]) -> None:
+def log_repair_steps(steps: Iterable[RepairStep]) -> None:
     """Log every automatic repair step."""
     for step in steps:
         say(_log, logging.WARNING, "repaired", rule=step.rule, what=step.text)

@@ -15,7 +15,7 @@ from concurrent.futures import CancelledError
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.daemon.starts import StartOutcome, StartRequest, exclusive_settings, is_decided, start_outcome
+from agent.daemon.starts import StartOutcome, StartRequest, exclusive_cgroup_settings, is_decided, start_outcome
 from agent.daemon.state import Snapshot
 from agent.formats.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
 from agent.log import say
@@ -47,7 +47,9 @@ class GateOptions:
 
 
 class StartGate:
-    """Handles the runtime's events in the NRI client's thread. Other threads may read the public attributes.
+    """The NRI plugin that delays container starts until their cpusets are applied.
+
+    Its handlers run in the NRI client's thread. Other threads may read the public attributes.
 
     snapshot: returns the applied state, rules and mode.
     submit: queues a start for the loop.
@@ -112,7 +114,7 @@ class StartGate:
 
     def listed(self, containers: Sequence[NRIContainer]) -> None:
         runtime, validates = self._runtime, self._validates
-        self.instances = {each.id: _cgroup_key(each) for each in containers}
+        self.instances = {each.id: _to_container_cgroup(each) for each in containers}
         self.starting = frozenset(each.id for each in containers if each.is_created and not self.options.in_creation)
         self.problem = ""
         if self.options.required and not validates:
@@ -141,16 +143,16 @@ class StartGate:
                 if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._snapshot().state.pods:
                     self._wake()
             case Event.CREATE_CONTAINER if container is not None:
-                return self._create(container)
+                return self._handle_create_container(container)
             case Event.START_CONTAINER if container is not None:
-                self.instances = {**self.instances, container.id: _cgroup_key(container)}
+                self.instances = {**self.instances, container.id: _to_container_cgroup(container)}
                 self.starting |= {container.id}
-                self._record_start(container, self._pin(container))
+                self._record_start(container, self._pin_before_start(container))
             case Event.POST_START_CONTAINER if container is not None and container.id in self.starting:
                 self.starting -= {container.id}  # its start began before the plugin connected
                 self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
-                return exclusive_settings(self._snapshot(), _cgroup_key(container))
+                return exclusive_cgroup_settings(self._snapshot(), _to_container_cgroup(container))
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
@@ -164,15 +166,15 @@ class StartGate:
 
     @property
     def _sets_cpuset_in_spec(self) -> bool:
-        """Whether containers are created with their cpuset. The runtime then writes it again at every resize."""
+        """Whether the cpuset is set in the container's spec at creation, so that the runtime rewrites it at every resize."""
         return self.options.required or (self._runtime is not None and self._runtime.wants_cpusets_at_creation)
 
-    def _create(self, container: NRIContainer) -> Settings | None:
+    def _handle_create_container(self, container: NRIContainer) -> Settings | None:
         """Handle CreateContainer, and return the settings to put in the container's spec, if any.
 
         Raises CreationRejectedError if the container must wait for exclusive CPUs.
         """
-        snapshot, key, outcome = self._snapshot(), _cgroup_key(container), None
+        snapshot, key, outcome = self._snapshot(), _to_container_cgroup(container), None
         in_creation = self.options.in_creation
         if may_hold(container.qos, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
             record = snapshot.state.pods.get(key.pod)
@@ -189,7 +191,7 @@ class StartGate:
         else:
             self.starting |= {container.id}
         return (
-            exclusive_settings(snapshot, key, shared_too=in_creation)
+            exclusive_cgroup_settings(snapshot, key, shared_too=in_creation)
             if in_creation or self._sets_cpuset_in_spec
             else None
         )
@@ -213,7 +215,7 @@ class StartGate:
                 )
             raise CreationRejectedError(reason)
 
-    def _pin(self, container: NRIContainer) -> StartOutcome:
+    def _pin_before_start(self, container: NRIContainer) -> StartOutcome:
         snapshot = self._snapshot()
         if snapshot.mode is Mode.RELEASED or not needs_pin(
             container.qos, snapshot.rules.managers, snapshot.state.grants
@@ -246,7 +248,7 @@ class StartGate:
         if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
             return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
         needs_decision = may_hold(container.qos, self._snapshot().rules.managers)
-        request = StartRequest(_cgroup_key(container), container.pod, began + self._wait, pin, needs_decision)
+        request = StartRequest(_to_container_cgroup(container), container.pod, began + self._wait, pin, needs_decision)
         if last is None or last.pod_unknown or last.response.done():
             self._last = request
         self._submit(request)
@@ -258,5 +260,5 @@ class StartGate:
             self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - began)
 
 
-def _cgroup_key(container: NRIContainer) -> ContainerCgroup:
+def _to_container_cgroup(container: NRIContainer) -> ContainerCgroup:
     return ContainerCgroup(container.pod_uid, container.name, container.id)

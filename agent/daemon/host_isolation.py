@@ -54,7 +54,7 @@ def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
         if time.monotonic() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
-    return HostRestoreResult(_changes(result), _failures(result, error))
+    return HostRestoreResult(_encode_changed_settings(result), _collect_failure_messages(result, error))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class HostRestoreResult:
 
 
 @dataclass(frozen=True, slots=True)
-class _PassResult:
+class _IsolationPassResult:
     goal: Goal
     result: Result
     ban_error: AgentError | None = None
@@ -83,7 +83,7 @@ class _PassResult:
 
 
 class HostIsolation:
-    """Keeps the host's settings in line with the latest snapshot.
+    """Keeps the host's services, IRQs and kernel workqueues off the exclusively allocated CPUs.
 
     Used only by the reconcile loop. The worker thread starts on demand.
 
@@ -103,44 +103,47 @@ class HostIsolation:
         self._requested = self._completed = 0  # numbers of passes requested by the loop, and completed
         self._behind_since = inf  # when the oldest request since the last completed pass was made
         self._busy_since = inf  # when the pass in progress began
-        self._report = _PassResult(Goal(), Result())
+        self._report = _IsolationPassResult(Goal(), Result())
         self._irq_repairs = deque([-inf, -inf], maxlen=2)  # when IRQs were last moved although the goal was unchanged
         self._has_leftovers = isolator.file.exists()  # an earlier agent left changed host settings
 
     def update(self, snapshot: Snapshot) -> None:
-        """Set the isolation goal from a snapshot, without waiting for it to be applied."""
+        """Update the desired host isolation from a state snapshot, without waiting for it to be applied."""
         parts, goal = snapshot.rules.options.host_isolation, Goal()
         if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
             machine = snapshot.rules.managers.machine
             nodes = {node: CPUSet(mask) for node, mask in machine.topology.numa_masks.items()}
             goal = Goal(parts, snapshot.state.grants.cpu.held, nodes, self._workloads(), machine.isolated)
         if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
-            self._request(goal)
+            self._request_goal(goal)
 
     def wait(self, seconds: float = inf) -> None:
-        """Block a starting container until the isolation goal is applied. A hung pass delays containers only once."""
+        """Wait until the desired host isolation is applied, so that a container can start.
+
+        If a write hangs, only the first containers wait for the timeout.
+        """
         with self._changed:
             if self._completed != self._requested:
                 left = min(seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
                 self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
 
     def plan_release(self) -> HostRestoreResult:
-        """Return what a release would restore, according to the saved record."""
+        """Return the host settings that `pinfold release` would restore, according to their saved original values."""
         result = Isolator(self._isolator.settings, self._isolator.file).apply(Goal(), dry_run=True)
-        return HostRestoreResult(_changes(result), {})
+        return HostRestoreResult(_encode_changed_settings(result), {})
 
     def release(self) -> dict[str, str]:
-        """Restore the host of a released node now, and return the reason for each setting that is not restored."""
+        """Restore the original host settings now, and return the error message for each one that was not restored."""
         if self._worker.ident is None and not self._has_leftovers:
             return {}
-        self._request(Goal())
+        self._request_goal(Goal())
         with self._changed:
             if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
                 return {"host isolation": "timed out while restoring the host; the agent continues in the background"}
-            return _failures(self._report.result, self._report.ban_error)
+            return _collect_failure_messages(self._report.result, self._report.ban_error)
 
     def status(self) -> Mapping[str, Any] | None:
-        """Return the state of each enabled part, as last read from the kernel; None if none is enabled."""
+        """Return the host isolation status of each enabled part (such as IRQs), as last read; None if none is enabled."""
         if not self._goal.parts:
             return None
         report, parts = self._report, dict[str, Any]()
@@ -164,10 +167,10 @@ class HostIsolation:
             if self._is_stalled()
             else ()
         )
-        return (*stalled, *_problems(self._report))
+        return (*stalled, *_describe_problems(self._report))
 
     def stop(self) -> None:
-        """Stop the thread. The host stays isolated, as containers stay pinned."""
+        """Stop the worker thread without restoring the host settings, because containers also stay pinned."""
         self._worker.stop()
         if not self._worker.is_alive():
             self._isolator.irqbalance.close()
@@ -175,7 +178,7 @@ class HostIsolation:
     def _is_stalled(self) -> bool:
         return time.monotonic() - self._busy_since > _STALLED_SECONDS
 
-    def _request(self, goal: Goal) -> None:
+    def _request_goal(self, goal: Goal) -> None:
         with self._changed:
             self._goal, self._requested = goal, self._requested + 1
             self._behind_since = min(self._behind_since, time.monotonic())
@@ -188,19 +191,25 @@ class HostIsolation:
             self._changed.notify_all()
 
     def _work(self) -> None:
-        stopping, resync, cgroups = self._worker.stopping, -inf, self._cgroup_values(Result())
+        stopping, resync, cgroups = self._worker.stopping, -inf, self._read_service_cpusets(Result())
         while not stopping.is_set():
             with self._changed:
                 goal, request, result = self._goal, self._requested, self._report.result
             self._busy_since = time.monotonic()
-            if request != self._completed or self._busy_since >= resync or cgroups != self._cgroup_values(result):
+            if (
+                request != self._completed
+                or self._busy_since >= resync
+                or cgroups != self._read_service_cpusets(result)
+            ):
                 result = self._isolator.apply(goal)
                 # the program that caused the drift may still be writing, such as systemd during a daemon-reload
                 resync = time.monotonic() + (_POLL_SECONDS if result.written else _RESYNC_SECONDS)
-                cgroups = self._cgroup_values(result)
+                cgroups = self._read_service_cpusets(result)
                 self._log_writes(goal, result)
-            report = _PassResult(goal, result, self._isolator.update_bans(goal), self._is_contested(goal))
-            for problem in set(_problems(report)) - set(_problems(self._report)):
+            report = _IsolationPassResult(
+                goal, result, self._isolator.update_bans(goal), self._has_competing_irq_writer(goal)
+            )
+            for problem in set(_describe_problems(report)) - set(_describe_problems(self._report)):
                 say(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
             is_idle = not goal.parts and not self._isolator.file.exists()
             with self._changed:
@@ -210,13 +219,13 @@ class HostIsolation:
                 if request == self._requested and not stopping.is_set():
                     self._changed.wait(None if is_idle else _POLL_SECONDS)
 
-    def _cgroup_values(self, result: Result) -> Mapping[str, str]:
+    def _read_service_cpusets(self, result: Result) -> Mapping[str, str]:
         if (services := result.parts.get(Part.SERVICES)) is not None:
             with suppress(HostSettingError):  # the next pass reports it
                 return self._isolator.settings.cgroup_values([each.key[1] for each in services.isolated])
         return {}
 
-    def _is_contested(self, goal: Goal) -> bool:
+    def _has_competing_irq_writer(self, goal: Goal) -> bool:
         is_recent = time.monotonic() - self._irq_repairs[0] < _CONTESTED_SECONDS
         return is_recent and Part.INTERRUPTS in goal.parts and not self._isolator.irqbalance.pids()
 
@@ -232,7 +241,7 @@ class HostIsolation:
         say(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
 
 
-def _problems(report: _PassResult) -> Iterator[str]:
+def _describe_problems(report: _IsolationPassResult) -> Iterator[str]:
     for part, found in report.result.parts.items():
         if failed := [each for each in found.failed.items() if each[1] is not report.result.record_error]:
             subject, error = failed[0]
@@ -248,11 +257,11 @@ def _problems(report: _PassResult) -> Iterator[str]:
         yield f"host isolation: another program keeps moving IRQs onto exclusive CPUs ({hint})"
 
 
-def _changes(result: Result) -> list[dict[str, str]]:
+def _encode_changed_settings(result: Result) -> list[dict[str, str]]:
     return [{"setting": str(each.setting), "cpus": str(each.cpus or each.setting.inherited)} for each in result.written]
 
 
-def _failures(result: Result, ban_error: AgentError | None) -> dict[str, str]:
+def _collect_failure_messages(result: Result, ban_error: AgentError | None) -> dict[str, str]:
     errors: dict[str, AgentError | None] = {RECORD: result.record_error, IRQBALANCE: ban_error}
     for found in result.parts.values():
         errors |= found.failed

@@ -26,7 +26,7 @@ def manifest_directory(configured: Path | None) -> Path:
     return configured.absolute()
 
 
-def require_slices(enforcement: Enforcement) -> WorkloadSlices:
+def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
     """Return the manager of the `pinfold pin` slices. Raises AgentError if this node does not support them."""
     if enforcement.hierarchy is None:
         why = enforcement.observe_reason or "enforcement.backend is none"
@@ -46,7 +46,7 @@ def require_slices(enforcement: Enforcement) -> WorkloadSlices:
     return enforcement.slices
 
 
-def newly_running(state: State, enforcement: Enforcement) -> list[str]:
+def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]:
     """Return the UIDs of the pods whose slice has processes for the first time. Raises CgroupError."""
     waiting = (uid for uid in filter(is_host_workload, state.pods) if state.pods[uid].phase is PodPhase.ADMITTED)
     return [uid for uid in waiting if enforcement.running(uid)]
@@ -66,7 +66,7 @@ def confirm(pod: Pod, state_manager: StateManager, enforcement: Enforcement, pro
         lacks_room = record.resize.state is ResizeState.DEFERRED
         raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)
     key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.target
-    slices = require_slices(enforcement)
+    slices = require_workload_slices(enforcement)
     if record is None or not same_sizes(record.pod, pod):
         failure = f"the agent has not applied the manifest of pod {name}"
     elif key not in slices.find() or any(pin.key == key for pin in enforcement.plan(target)):

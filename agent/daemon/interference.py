@@ -59,20 +59,20 @@ class InterferenceMeter:
         self.interference = Interference()
 
     def update(self, target: Target, *, sample: bool) -> None:
-        """Update the tracked owners from the last enforcement, and take a sample if one is requested and due."""
+        """Update the set of measured containers and pods, and read their CPU counters if `sample` is set and it is time to."""
         if self._enforcement.verdicts is not self._verdicts:
             self._verdicts = self._enforcement.verdicts
-            self._update_tracks(target)
+            self._update_measurement_targets(target)
         interval = min(len(self.interference.tracks) * _INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS)
         if sample and self._clock() - self._sampled_at >= max(interval, _MIN_INTERVAL_SECONDS):
-            self._sample()
+            self._sample_cpu_counters()
 
-    def _update_tracks(self, target: Target) -> None:
+    def _update_measurement_targets(self, target: Target) -> None:
         seen, tasks = self._enforcement.located
         online, before = target.machine.topology.all, self.interference.tracks
         subjects = find_subjects(target.state, online, seen.paths, seen.groups, tasks, self._enforcement.verdicts)
 
-        def continued(
+        def carry_over_history(
             track: MeasurementHistory | str | None, subject: MeasurementTarget | str
         ) -> MeasurementHistory | str:
             if isinstance(subject, str):
@@ -84,13 +84,15 @@ class InterferenceMeter:
                 return track._replace(subject=subject)
             return MeasurementHistory(subject)
 
-        self.interference = Interference({key: continued(before.get(key), each) for key, each in subjects.items()})
+        self.interference = Interference(
+            {key: carry_over_history(before.get(key), each) for key, each in subjects.items()}
+        )
 
-    def _sample(self) -> None:
+    def _sample_cpu_counters(self) -> None:
         hierarchy, tracks = self._enforcement.hierarchy, dict(self.interference.tracks)
         if hierarchy is None or not tracks:
             return
-        self._sampled_at, times = self._clock(), read_cpu_times(self._root, virtual=self._is_virtual)
+        self._sampled_at, times = self._clock(), read_cpu_times(self._root, virtual=self._is_virtual_machine)
         for owner, track in tracks.items():
             if isinstance(track, MeasurementHistory):
                 subject = track.subject
@@ -101,10 +103,10 @@ class InterferenceMeter:
         self.interference = Interference(tracks)
 
     @cached_property
-    def _is_virtual(self) -> bool:
+    def _is_virtual_machine(self) -> bool:
         return is_virtual(self._root)
 
-    def diagnosis_inputs(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
+    def interference_diagnosis_inputs(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
         """Return the data that `pinfold explain` needs to search for causes of interference in its own process.
 
         name: the pod's "namespace/name".

@@ -31,7 +31,7 @@ class PolicyConflict:
 
 @dataclass(frozen=True, slots=True)
 class LeftoverStateFile:
-    """A leftover state file of another policy, which prevents the kubelet from starting."""
+    """A kubelet state file that was written under a different policy and prevents the kubelet from starting."""
 
     path: Path
     written: str
@@ -107,7 +107,7 @@ class KubeletPolicy:
                 yield LeftoverStateFile(self.directory / _STATE[key], self.active[key], next_policy)
 
 
-class PolicyWatch:
+class KubeletPolicyWatch:
     """Detects when the kubelet enables a conflicting policy while pinfold is running.
 
     kubelet: returns the current kubelet settings.
@@ -118,14 +118,17 @@ class PolicyWatch:
         self._known: dict[Path, tuple[int, str]] = {}
 
     def problem(self) -> str:
-        """Describe the conflict; empty if there is none. Only changed state files are read again."""
+        """Describe the kubelet policy that conflicts with pinfold; empty if there is none.
+
+        Only changed state files are read again.
+        """
         kubelet = self._kubelet()
         for key, (pinning, _) in _KEYS.items():
             path = kubelet.directory / _STATE[key]
             modified = _mtime_ns(path)
             if self._known.get(path, (-1, ""))[0] != modified:
-                self._known[path] = modified, _policy_name(path)
-            origins = {CONFIGZ: _live_policies(kubelet).get(key), str(path): self._known[path][1]}
+                self._known[path] = modified, _read_policy_name(path)
+            origins = {CONFIGZ: _policies_from_configz(kubelet).get(key), str(path): self._known[path][1]}
             if origin := next((where for where, policy in origins.items() if policy == pinning), ""):
                 conflict = PolicyConflict(key, pinning, origin)
                 return f"{conflict} and pins the same containers as pinfold ({KubeletConflictError.hint})"
@@ -141,7 +144,7 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
         for key in _KEYS
         if found is not None and key in found.values
     }
-    active = {key: _policy_name(directory / name) for key, name in _STATE.items()}
+    active = {key: _read_policy_name(directory / name) for key, name in _STATE.items()}
     if (
         is_generated and not kubelet.runs and any(active.values())
     ):  # like the state files, the generated file describes the last start
@@ -153,18 +156,18 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
         configured,
         active,
         {key: _mtime_ns(kubelet.file) > _mtime_ns(directory / name) for key, name in _STATE.items()},
-        _live_policies(kubelet),
+        _policies_from_configz(kubelet),
         is_known=kubelet.settings is not None or any(active.values()),
     )
 
 
 def has_stopped_pinning(kubelet: Kubelet) -> bool:
-    """Return whether the kubelet is known to run with its policies off."""
+    """Return whether the kubelet is known to be running with its CPU and Memory Manager policies set to none."""
     policy = kubelet_policy(kubelet)
     return policy.runs and policy.is_known and not any(policy.conflicts())
 
 
-def _live_policies(kubelet: Kubelet) -> Mapping[str, str]:
+def _policies_from_configz(kubelet: Kubelet) -> Mapping[str, str]:
     values = kubelet.live.values if kubelet.live is not None else {}
     return {key: str(values[key]) for key in _KEYS if key in values}
 
@@ -176,7 +179,7 @@ def _mtime_ns(path: Path | None) -> int:
         return 0
 
 
-def _policy_name(path: Path) -> str:
+def _read_policy_name(path: Path) -> str:
     try:
         with path.open("rb") as stream:
             value = json.loads(stream.read(MAX_BYTES))

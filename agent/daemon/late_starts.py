@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.problems import Problems
-from agent.daemon.starts import exclusive_settings
+from agent.daemon.starts import exclusive_cgroup_settings
 from agent.daemon.state import StateManager
 from agent.log import say
 from agent.node.cgroups.errors import CgroupError
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("pinfold")
 
 
-class LateStartWatch:
+class UnpinnedStartTracker:
     """Tracks the containers that started unpinned, also across restarts of the agent. Used only by the reconcile loop.
 
     find_pod: looks up a pod in the pod sources by UID.
@@ -72,7 +72,9 @@ class LateStartWatch:
             key for key, late in found_unpinned.items() if late and key.pod in pods and key.instance not in starting
         }
         for key in sorted(found - self._late.running, key=str):
-            self._report(key, "StartedUnpinned", "container started unpinned", late_message((key.container,)))
+            self._log_and_emit_event(
+                key, "StartedUnpinned", "container started unpinned", late_message((key.container,))
+            )
         kept = {key for key in self._late.running if key.pod in pods and (key in found_unpinned or not complete)}
         self._late = LateStarts(
             frozenset(found | kept), frozenset(key for key in self._late.restarted if key.pod in pods)
@@ -84,7 +86,7 @@ class LateStartWatch:
             for key in due:
                 assert self._restart is not None
                 text = f"restarting container {key.container} once, because it started before its cpuset was applied"
-                self._report(key, "RestartingUnpinned", "restarting a container", text)
+                self._log_and_emit_event(key, "RestartingUnpinned", "restarting a container", text)
                 self._restart(key)
 
     def by_pod(self) -> Mapping[str, tuple[str, ...]]:
@@ -95,7 +97,7 @@ class LateStartWatch:
         """Return whether the kubelet will start the container again, and the gate will then pin it."""
         if self._restart is None or self._gate is None or not self._gate.is_connected:
             return False
-        is_pinned = exclusive_settings(self._state_manager.snapshot, key) is not None
+        is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None
         return is_pinned and self._late.may_restart(key, self._find_pod(key.pod))
 
     def _save(self, late: LateStarts) -> bool:
@@ -109,7 +111,7 @@ class LateStartWatch:
         self._problems.warn("lateStarts", problem, "containers that started unpinned are not saved, nor restarted")
         return late == self._saved
 
-    def _report(self, key: ContainerCgroup, reason: str, event: str, message: str) -> None:
+    def _log_and_emit_event(self, key: ContainerCgroup, reason: str, event: str, message: str) -> None:
         pod = self._state_manager.state.pods[key.pod].pod
         say(
             _log, logging.WARNING, event, pod=pod.namespaced_name, uid=pod.uid, container=key.container, message=message

@@ -20,13 +20,13 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.events import EventRecorder
 from agent.daemon.first_state import running_containers
 from agent.daemon.host_isolation import HostIsolation
-from agent.daemon.host_workloads import newly_running
+from agent.daemon.host_workloads import find_newly_running_pods
 from agent.daemon.inbox import Changed, ControlRequest, Inbox
 from agent.daemon.interference import InterferenceMeter
-from agent.daemon.late_starts import LateStartWatch
+from agent.daemon.late_starts import UnpinnedStartTracker
 from agent.daemon.observe import DeviceWatch, Observer, PodSources
 from agent.daemon.problems import Problems
-from agent.daemon.publish import KubeletMirror, Publisher
+from agent.daemon.publish import KubeletCheckpointWriter, Publisher
 from agent.daemon.starts import PendingStarts, StartRequest
 from agent.daemon.state import StateManager
 from agent.daemon.verification import Verifier
@@ -108,7 +108,7 @@ class Daemon:
         self._recorder = EventRecorder(
             state_manager, outputs.counters, problems, outputs.decision_log, outputs.announce, calls
         )
-        self._mirror = KubeletMirror(state_manager, outputs.kubelet_files, health_checks, problems, calls)
+        self._mirror = KubeletCheckpointWriter(state_manager, outputs.kubelet_files, health_checks, problems, calls)
         self._observer = Observer(
             state_manager,
             enforcement,
@@ -121,7 +121,7 @@ class Daemon:
             refuse_growth=inputs.refuse_growth,
         )
         self._starts = PendingStarts(state_manager, enforcement, outputs.host)
-        self._late = late = LateStartWatch(
+        self._late = late = UnpinnedStartTracker(
             state_manager, gate, inputs.sources.find, problems, calls, outputs.announce, outputs.restart
         )
         self._verifier = verifier = Verifier(enforcement)
@@ -132,7 +132,7 @@ class Daemon:
             enforcement,
             health_checks,
             self._problem_messages,
-            self._iterate,
+            self._run_iteration,
             self._meter,
             outputs.page,
             late_starts=late.by_pod,
@@ -153,16 +153,16 @@ class Daemon:
         return self._meter.interference
 
     def prepare(self) -> Answers:
-        """Run the first iteration, before any client is served; return the PodResources responses."""
-        self._iterate(resync=True)
+        """Run the first reconcile iteration, before any client is served, and return the initial PodResources responses."""
+        self._run_iteration(resync=True)
         return self._outputs.publisher.answers
 
     def run(self) -> None:
-        """Reconcile until the inbox is stopped. Containers stay pinned afterwards."""
+        """Run the reconcile loop until a stop is requested. Containers stay pinned afterwards."""
         service = self._outputs.service
-        self.health_checks.watch("loop", self._liveness, live=True)
+        self.health_checks.watch("loop", self._check_liveness, live=True)
         self.health_checks.watch("workers", check_workers)
-        self._await_gate()
+        self._wait_for_nri_connection()
         self._problems.started()
         while not self.inbox.stopping:
             self.run_once(_LONGEST_WAIT_SECONDS)
@@ -170,8 +170,11 @@ class Daemon:
         service.stopping()
         self.inbox.reject_queued(AgentError("the agent is stopping", hint="retry after the agent has restarted"))
 
-    def _await_gate(self) -> None:
-        """Reconcile until NRI is connected, for a bounded time: systemd starts the kubelet once the agent is ready."""
+    def _wait_for_nri_connection(self) -> None:
+        """Keep reconciling until NRI is connected or the startup timeout expires.
+
+        This delays the readiness notification, after which systemd starts the kubelet.
+        """
         if self._gate is not None:
             end = time.monotonic() + self._gate.options.startup_seconds
             while not (self._gate.is_connected or self.inbox.stopping) and (left := end - time.monotonic()) > 0:
@@ -182,18 +185,20 @@ class Daemon:
         self._heartbeat = time.monotonic()
         if (watchdog := self._outputs.service.watchdog_seconds) is not None:
             timeout_seconds = min(timeout_seconds, watchdog / 3)
-        request = self.inbox.next(min(max(min(self._deadlines()) - self._heartbeat, 0.0), timeout_seconds))
+        request = self.inbox.next(
+            min(max(min(self._poll_and_resync_deadlines()) - self._heartbeat, 0.0), timeout_seconds)
+        )
         if isinstance(request, ControlRequest):
             self._handle_control_request(request)
         elif isinstance(request, StartRequest):
             self._handle_start_request(request)
-        poll, resync = (time.monotonic() >= deadline for deadline in self._deadlines())
+        poll, resync = (time.monotonic() >= deadline for deadline in self._poll_and_resync_deadlines())
         # a flag waits for its own wakeup, so that requests queued before it are served first
         if poll or resync or (request is None and self.inbox.has_changes):
-            self._iterate(resync=resync)
+            self._run_iteration(resync=resync)
         self._starts.respond()
 
-    def _deadlines(self) -> tuple[float, float]:
+    def _poll_and_resync_deadlines(self) -> tuple[float, float]:
         """Return the monotonic times of the next source poll and the next full resync."""
         options = self._state_manager.rules.options
         poll = options.poll_seconds
@@ -201,7 +206,7 @@ class Daemon:
             poll = min(poll, _RETRY_SECONDS)
         return self._last_poll + poll, self._last_resync + options.resync_seconds
 
-    def _liveness(self) -> Check:
+    def _check_liveness(self) -> Check:
         stalled = time.monotonic() - self._heartbeat
         return (
             Check(True) if stalled < _STALLED_SECONDS else Check(False, f"reconcile loop stalled for {stalled:.0f} s")
@@ -224,23 +229,23 @@ class Daemon:
         self._starts.add(request)
         if request.pin and self._starts.respond():
             return
-        self._iterate()
+        self._run_iteration()
         if not self._starts.respond():
             self._observer.refresh()
 
-    def _iterate(self, *, resync: bool = False) -> None:
+    def _run_iteration(self, *, resync: bool = False) -> None:
         """Run one iteration.
 
         resync: also check what changes without a notification: cgroups, sockets, the state file, the machine.
         """
         self._outputs.publisher.begin(time.monotonic())
-        self._read_flags()
+        self._handle_change_notifications()
         if resync:
             self._desired.poll_machine()
-        converged = self._converge()
+        converged = self._apply_pending_changes()
         listing = self._observer.listing()
         if resync or not converged or not self._is_idle(listing):
-            decisions = self._decide(listing, converged=converged)
+            decisions = self._decide_allocations(listing, converged=converged)
             self._mirror.write()
             if resync:
                 self._check_sockets()
@@ -248,8 +253,8 @@ class Daemon:
                 self._check_storage()
             # before adoption, a failed decision leaves a state that would unpin running containers
             if self._recovered or decisions is not None:
-                self._enforce(resync=resync)
-            self._report_containers(resync=resync)
+                self._enforce_cgroups(resync=resync)
+            self._update_container_statuses(resync=resync)
             self._publish()
             if decisions is not None:
                 self._observer.end_iteration(decided=bool(decisions))
@@ -257,7 +262,7 @@ class Daemon:
         if resync:
             self._last_resync = self._last_poll
 
-    def _read_flags(self) -> None:
+    def _handle_change_notifications(self) -> None:
         changed = self.inbox.take_changes()
         if changed:
             self._observer.invalidate()
@@ -269,10 +274,10 @@ class Daemon:
             with contextlib.suppress(AgentError):  # the error is already reported, and a signal needs no response
                 self._desired.reload()
 
-    def _converge(self) -> bool:
+    def _apply_pending_changes(self) -> bool:
         """Complete any timed-out write, then apply the desired rules and mode. Return whether pods can be admitted."""
         converged = False
-        with self._reporting_errors():
+        with self._catch_and_report_errors():
             before = self._state_manager.state
             if (late := self._state_manager.complete_write()) is not None:
                 self._recorder.record_decisions(before, *late)
@@ -285,11 +290,11 @@ class Daemon:
         enforced = not self._enforcement.needs_apply(self._state_manager.snapshot.target)
         return self._recovered and enforced and self._observer.is_unchanged(listing)
 
-    def _decide(self, listing: Listing, *, converged: bool) -> tuple[Decision, ...] | None:
-        """Observe, decide and save. Return None if that was not possible; the cause is reported."""
+    def _decide_allocations(self, listing: Listing, *, converged: bool) -> tuple[Decision, ...] | None:
+        """Collect the inputs, make the allocation decisions and save them. On failure, report the cause and return None."""
         before, started = self._state_manager.state, time.perf_counter()
         decisions = None
-        with self._reporting_errors():
+        with self._catch_and_report_errors():
             seen = self._observer.observe(listing)  # even if not converged: restarted containers must be pinned again
             if not converged:
                 return None
@@ -306,7 +311,7 @@ class Daemon:
         return decisions
 
     @contextlib.contextmanager
-    def _reporting_errors(self, subject: str = "decision") -> Iterator[None]:
+    def _catch_and_report_errors(self, subject: str = "decision") -> Iterator[None]:
         """Turn the failure of a step into a failed health check; an unexpected error fails the check named `subject`."""
         try:
             yield
@@ -319,13 +324,13 @@ class Daemon:
         except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop: allocations are kept and served
             self._problems.internal_error(subject, error)
 
-    def _enforce(self, *, resync: bool) -> None:
+    def _enforce_cgroups(self, *, resync: bool) -> None:
         target = self._state_manager.snapshot.target
         if self._outputs.host is not None:
             self._outputs.host.update(self._state_manager.snapshot)
         if not resync and not self._enforcement.needs_apply(target):
             return
-        with self._reporting_errors("enforcement"):
+        with self._catch_and_report_errors("enforcement"):
             done = self._enforcement.apply(target)
             narrow = self._enforcement.parent_cpuset_error(target.machine.topology.all)
             for line in self._recorder.record_drift(done):
@@ -333,11 +338,11 @@ class Daemon:
             self._mispinned = len(done.faults) + len(done.starved)
             self._recorder.record_enforcement(done, narrow, self._enforcement.problems())
             self._recorder.log_decisions(self._state_manager.settle(done.actuation))
-            for uid in newly_running(target.state, self._enforcement):
+            for uid in find_newly_running_pods(target.state, self._enforcement):
                 self._state_manager.started(uid, CONTAINER)
 
-    def _report_containers(self, *, resync: bool) -> None:
-        with self._reporting_errors():
+    def _update_container_statuses(self, *, resync: bool) -> None:
+        with self._catch_and_report_errors():
             self._verifier.update(self._state_manager.snapshot, self._observer.unreachable)
             self._recorder.announce_pod_events(self._gate.created if self._gate is not None else frozenset())
             self._late.update(self._enforcement.found_unpinned, complete=self._recovered)

@@ -38,7 +38,8 @@ def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfi
     """Return the loaded configuration with the kubelet's defaults, their origins and any kubelet warnings added."""
     config, theirs = kubelet_defaults(loaded.config, kubelet), kubelet.settings.origins if kubelet.settings else {}
     origins = {
-        key: theirs.get(key.removeprefix("node."), "the kubelet") for key in _inherited_values(loaded.config, kubelet)
+        key: theirs.get(key.removeprefix("node."), "the kubelet")
+        for key in _values_inherited_from_kubelet(loaded.config, kubelet)
     }
     warnings = (*loaded.warnings, *kubelet_warnings(config, kubelet))
     return replace(loaded, config=config, origins={**loaded.origins, **origins}, warnings=warnings)
@@ -46,12 +47,12 @@ def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfi
 
 def kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:
     """Return the configuration with unset `cpuCFSQuota`, `maxPods` and `podsPerCore` taken from the kubelet."""
-    taken = _inherited_values(config, kubelet)
+    taken = _values_inherited_from_kubelet(config, kubelet)
     of_node = {key.removeprefix("node."): taken.pop(key) for key in list(taken) if key.startswith("node.")}
     return config.model_copy(update={**taken, "node": config.node.model_copy(update=of_node)})
 
 
-def _inherited_values(config: Config, kubelet: Kubelet) -> dict[str, Any]:
+def _values_inherited_from_kubelet(config: Config, kubelet: Kubelet) -> dict[str, Any]:
     found = kubelet.settings.node if kubelet.settings is not None and follows_kubelet(config) else {}
     taken: dict[str, Any] = {}
     if isinstance(quota := found.get("cpuCFSQuota"), bool) and "cpuCFSQuota" not in config.model_fields_set:
@@ -80,10 +81,10 @@ def kubelet_cgroup_root(config: Config) -> str:
     """Return the kubelet's `cgroupRoot`: as configured, or else from its files and flags."""
     if (configured := config.enforcement.kubeletCgroupRoot).strip("/"):
         return configured
-    return cgroup_root_of(locate_kubelet(config))
+    return kubelet_cgroup_root_setting(locate_kubelet(config))
 
 
-def cgroup_root_of(kubelet: Kubelet) -> str:
+def kubelet_cgroup_root_setting(kubelet: Kubelet) -> str:
     """Return the `cgroupRoot` in a kubelet's files and flags; "/" if they are unknown."""
     return str(kubelet.settings.node.get("cgroupRoot") or "/") if kubelet.settings is not None else "/"
 

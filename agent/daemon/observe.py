@@ -41,7 +41,7 @@ _log = logging.getLogger("pinfold")
 
 @dataclass(frozen=True, slots=True)
 class MergedPods:
-    """The merged views of the pod sources.
+    """The pods of all pod sources, merged into one list.
 
     If several sources list a pod, the first one wins, unless another reports that the pod has terminated.
     """
@@ -289,7 +289,7 @@ class Observer:
         self._idle_inputs = None
 
     def is_unchanged(self, listing: Listing) -> bool:
-        """Return whether no input has changed since an idle iteration, in constant time for any number of pods."""
+        """Return whether all inputs are unchanged since the last iteration that made no decision. Runs in constant time."""
         if self._idle_inputs is None or self._state_manager.needs_reconcile:
             return False
         if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
@@ -315,7 +315,7 @@ class Observer:
         pods, self._rejected_edits = keep_running(
             manager.managers, manager.node, manager.state, listing.pods, is_paused=is_paused
         )
-        self._report_problems(listing)
+        self._report_manifest_problems(listing)
         wanted = [*listed.wanted, *pods]
         wanted += self._pods_of_unreadable_manifests(listing, wanted)
         unreachable = listed.unreachable if listing.readable else listed.unreachable | {"manifests"}
@@ -330,7 +330,7 @@ class Observer:
         return Observation(
             wanted,
             unreachable,
-            self._live_containers(listed, in_scope, scope.wanted),
+            self._find_running_containers_of_terminating_pods(listed, in_scope, scope.wanted),
             fresh,
             self._unix_clock(),
             manager.rules.options.free_hugepages() if any(map(asks_for_hugepages, new)) else None,
@@ -338,12 +338,17 @@ class Observer:
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
             devices=self._devices.observe(),
-            over_queue=self._refuse_growth(self._resizes(in_scope, scope.wanted)) if self._refuse_growth else {},
+            over_queue=self._refuse_growth(self._find_requested_resizes(in_scope, scope.wanted))
+            if self._refuse_growth
+            else {},
             scope=scope,
         )
 
-    def _resizes(self, state: State, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
-        """Return the (allocated, desired) pods of each resize, except deferred resizes and those that a kubelet admits."""
+    def _find_requested_resizes(self, state: State, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
+        """Return an (allocated, desired) pair of pods for each requested resize.
+
+        Deferred resizes and resizes that a kubelet admits are skipped.
+        """
         records = {record.pod.namespaced_name: record for record in state.pods.values()}
         found: list[tuple[Pod, Pod]] = []
         for each in wanted:
@@ -373,7 +378,7 @@ class Observer:
             health["manifests"] = SourceHealth(self._listing.readable, time.monotonic() - self._manifests_read)
         return health
 
-    def _live_containers(
+    def _find_running_containers_of_terminating_pods(
         self, listed: MergedPods, state: State, wanted: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
         """Return (UID, container) for each container of a terminating pod that is running or may run again.
@@ -395,7 +400,7 @@ class Observer:
         return frozenset(alive)
 
     def _pods_of_unreadable_manifests(self, listing: Listing, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
-        """Return the restored pods whose manifest may have been unreadable since the agent started.
+        """Return the pods from the saved state whose manifest may have been unreadable since the agent started.
 
         A file that became invalid while the agent was down must not terminate its pods.
         """
@@ -412,7 +417,7 @@ class Observer:
             if record.source == "manifests" and record.pod.namespaced_name in self._unlisted
         ]
 
-    def _report_problems(self, listing: Listing) -> None:
+    def _report_manifest_problems(self, listing: Listing) -> None:
         problems = (*listing.problems, *listing.notes, *self._rejected_edits)
         text = "; ".join(problems)
         if text != self._logged:

@@ -45,23 +45,27 @@ def prepare(
     stack, on_late_write, located: see `build_backend`.
     """
     feeds, backend = pod_sources(config, loop), build_backend(config, stack, on_late_write, located)
-    for check in _checks(config):
+    for check in _startup_checks(config):
         check()
     return feeds, backend
 
 
 def config_errors(config: Config) -> Iterator[AgentError]:
-    """Yield the errors that would prevent a start, one per subject."""
+    """Yield every configuration error that would prevent the agent from starting, at most one per check."""
     with ServingLoop() as loop, ExitStack() as stack:
-        for check in (lambda: pod_sources(config, loop), lambda: build_backend(config, stack), *_checks(config)):
+        for check in (
+            lambda: pod_sources(config, loop),
+            lambda: build_backend(config, stack),
+            *_startup_checks(config),
+        ):
             try:
                 check()
             except AgentError as error:
                 yield error
 
 
-def _checks(config: Config) -> Iterator[Callable[[], object]]:
-    """Yield the startup checks that only validate and construct no component."""
+def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
+    """Yield the startup checks that only validate the configuration, without building a component."""
     for check in (
         _check_state_directory,
         _check_report_targets,
@@ -91,7 +95,7 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
         origin = loaded.origin(f"featureGates.{name}")
         if origin.startswith((*theirs, FLAG)):
             continue
-        yield f"{origin}: featureGates.{name} has no effect on pinfold{_suggestion(name, ours)}"
+        yield f"{origin}: featureGates.{name} has no effect on pinfold{_suggest_similar_name(name, ours)}"
     key = f"cpuManagerPolicyOptions.{ALIGN_BY_SOCKET}"
     align_by_socket = loaded.config.cpuManagerPolicyOptions.get(ALIGN_BY_SOCKET, "")
     if align_by_socket.lower() in ("true", "t", "1") and loaded.config.topologyManagerPolicy == "none":
@@ -136,7 +140,7 @@ def nri_problem(config: Config) -> NRIError | None:
     return check_socket(Path(config.enforcement.nri.socket))
 
 
-def _suggestion(name: str, known: Iterable[str]) -> str:
+def _suggest_similar_name(name: str, known: Iterable[str]) -> str:
     lower = {each.lower(): each for each in known}
     near = difflib.get_close_matches(name.lower(), lower, n=1, cutoff=0.85)
     return f", did you mean {lower[near[0]]}?" if near else ""

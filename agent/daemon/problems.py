@@ -1,4 +1,4 @@
-"""Reports the agent's own errors by subject: in the health checks, in the service's status, and once in the log."""
+"""Reports the agent's own errors in the health checks, the systemd status line and the log (once per error)."""
 
 from __future__ import annotations
 
@@ -58,7 +58,10 @@ class Problems:
             self.update_status()
 
     def warn(self, subject: str, problem: str, event: str) -> None:
-        """Log once a problem that does not affect readiness; `problem` is empty when it is resolved."""
+        """Log a problem that does not affect readiness, unless it was already logged.
+
+        problem: the description; empty once the problem is resolved.
+        """
         if problem and self._logged.get(subject) != problem:
             say(_log, logging.WARNING, event, problem=problem)
         self._logged[subject] = problem
@@ -101,7 +104,7 @@ class Problems:
         self.report("state", error)
 
     def internal_error(self, subject: str, error: Exception) -> None:
-        """Report an unexpected exception. Call it from the handler, for the traceback."""
+        """Report an unexpected exception. Call this in the `except` block, so that the traceback is logged."""
         text = f"{type(error).__name__}: {error}"
         if text not in self._logged.get(subject, ""):
             _log.exception("a decision failed")

@@ -99,7 +99,7 @@ class Publisher:
         late_starts: by pod UID, the containers that started unpinned.
         """
         state_manager = self._state_manager
-        self._publish_responses(
+        self._publish_podresources(
             state_manager.state,
             state_manager.managers,
             self._upstream.devices() if self._upstream is not None else _NO_DEVICES,
@@ -120,7 +120,7 @@ class Publisher:
             mispinned=mispinned,
             late_starts=late_starts or {},
             verification=verification or Verification(),
-            pinning=self._pinning(pending=pending),
+            pinning=self._get_pinning_status(pending=pending),
             hugepages=state_manager.rules.options.reported_hugepages(),
         )
         view = self._add_report_stamp(view, state_manager.bound)
@@ -129,7 +129,7 @@ class Publisher:
         self._snapshots.publish(view)
 
     def _add_report_stamp(self, view: NodeView, bound: tuple[BoundPod, ...]) -> NodeView:
-        """Add the report's epoch and generation, which increases whenever an input of the report changes."""
+        """Return the view with its report epoch and generation set. The generation increases when a report input changes."""
         if self._stamped is None or not view.same_report_as(self._stamped[0]) or bound is not self._stamped[1]:
             self._stamped = view, bound
             self._generation += 1
@@ -138,15 +138,15 @@ class Publisher:
                     self._calls.run("report epoch", self._epoch.save)
         return replace(view, report_stamp=(self._epoch.epoch, self._generation))
 
-    def _pinning(self, *, pending: bool) -> Pinning:
-        """Return whether pinning is on, paused or off. It counts as paused while no decision can be committed."""
+    def _get_pinning_status(self, *, pending: bool) -> Pinning:
+        """Return whether pinning is on, paused or off. It is reported as paused while allocations cannot be saved."""
         manager = self._state_manager
         if manager.mode is Mode.RELEASED or self._observes:
             return Pinning.OFF
         stuck = pending or manager.write_error is not None or manager.frozen is not None
         return Pinning.PAUSED if manager.mode is Mode.PAUSED or stuck else Pinning.ON
 
-    def _publish_responses(self, state: State, managers: Managers, devices: PassedDevices) -> None:
+    def _publish_podresources(self, state: State, managers: Managers, devices: PassedDevices) -> None:
         before = self._response_inputs
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:
             return
@@ -158,10 +158,10 @@ class Publisher:
             self._upstream.poll()
 
 
-class KubeletMirror:
-    """Writes the state in the kubelet's file formats after every change, for other programs.
+class KubeletCheckpointWriter:
+    """Writes the state in the kubelet's checkpoint formats after every change, for programs that read those files.
 
-    A failed write rejects no pod. Used only by the reconcile loop.
+    A failed write does not cause a pod to be rejected. Used only by the reconcile loop.
 
     files: None if disabled.
     """
@@ -182,7 +182,7 @@ class KubeletMirror:
         self._last: tuple[State, Call[str]] | None = None  # a write that succeeded or is in progress
 
     def write(self) -> None:
-        """Update the files to the applied state. A write that timed out counts once it completes."""
+        """Write the applied state to the kubelet-format files. A write that timed out is accepted when it completes."""
         files, state = self._files, self._state_manager.state
         if files is None or (self._last is not None and not self._last[1].result.done()):
             return

@@ -40,7 +40,7 @@ _KUBERNETES = "kubernetes"
 
 
 class ReportSink(Protocol):
-    """A receiver of every report."""
+    """A destination to which every occupancy report is delivered."""
 
     @property
     def name(self) -> str: ...
@@ -163,7 +163,7 @@ class Reporter:
         previous = self.report
         if self.report is None or self.report.stamp != view.report_stamp:
             self.report = view.report(self._maker, self._now(), bound)
-        status_changed = self._annotate(view, self.report)
+        status_changed = self._update_status_annotations(view, self.report)
         for target in self._targets:
             report, changed = self.report, self.report is not previous
             if target.name == _KUBERNETES and self._annotated is not None:
@@ -171,7 +171,7 @@ class Reporter:
             if changed or self._statuses[target.name].failing:
                 self._deliver(target, report, since)
 
-    def _annotate(self, view: NodeView, report: Occupancy) -> bool:
+    def _update_status_annotations(self, view: NodeView, report: Occupancy) -> bool:
         """Update the copy of the report that has the status annotations; return whether they changed."""
         before = self._annotated
         if self._status_maker is None or (before is not None and view.same_as(before[0])):
@@ -233,11 +233,11 @@ def reporter(
 
 
 def build_remote_sinks(config: Config, counters: Counters, health_checks: HealthChecks) -> Sequence[RemoteSink]:
-    """Build the remote targets. Raises ConfigError if no API server is known."""
+    """Build the report sinks for the API server and the accountant. Raises ConfigError if no API server is known."""
     found: list[RemoteSink] = []
     if (kubernetes := config.reports.kubernetes) is not None:
         status = DeliveryStatus(_KUBERNETES, counters)
-        found.append(RemoteSink(status, _report_writer(config, kubernetes, status, health_checks)))
+        found.append(RemoteSink(status, _build_report_writer(config, kubernetes, status, health_checks)))
     if (accountant := config.reports.accountant) is not None:
         from agent.kube.accountant_client import AccountantClient
         from agent.kube.client import Server
@@ -277,7 +277,7 @@ def origin(config: Config) -> NodeIdentity:
     return NodeIdentity(node_name(config), config.reports.queueLabel)
 
 
-def _report_writer(
+def _build_report_writer(
     config: Config, section: KubernetesReportsSection, status: DeliveryStatus, health_checks: HealthChecks
 ) -> ReportWriter:
     """Build the Kubernetes report writer. Raises ConfigError if no API server is known."""

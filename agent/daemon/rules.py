@@ -40,11 +40,12 @@ RELOADABLE_KEYS = {
 
 
 class ConfiguredRules:
-    """The rules of a running agent, as a `RulesSource`. Raises AgentError if the configuration does not fit the machine.
+    """Builds the node's rules from the configuration and the machine topology; implements `RulesSource`.
 
     config: the configuration at start.
     load: reads it again.
     complete: fills in the defaults that come from the kubelet; `rediscover` applies their changes.
+    Raises AgentError if the configuration does not fit the machine.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class ConfiguredRules:
         self._loaded, self._config = config, complete(config)
         self._load = load
         self._complete = complete
-        self._read_online_sets = _read_online_sets(config)
+        self._online_sets = _read_online_sets(config)
         self.rules = build_rules(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
@@ -62,7 +63,7 @@ class ConfiguredRules:
         config = _with_reloadable_keys(self._config, wanted)
         online = _read_online_sets(config)
         self.rules = build_rules(read_machine(config), config)
-        self._loaded, self._config, self._read_online_sets = loaded, config, online
+        self._loaded, self._config, self._online_sets = loaded, config, online
         for section in RELOADABLE_KEYS:
             if getattr(config, section).model_dump() != getattr(wanted, section).model_dump():
                 say(_log, logging.WARNING, "needs a restart", section=section)
@@ -70,14 +71,14 @@ class ConfiguredRules:
 
     def rediscover(self) -> NodeRules:
         config = _with_reloadable_keys(self._config, self._complete(self._loaded))
-        self._read_online_sets = _read_online_sets(config)
+        self._online_sets = _read_online_sets(config)
         machine = read_machine(config)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def machine_changed(self) -> bool:
-        return _read_online_sets(self._config) != self._read_online_sets
+        return _read_online_sets(self._config) != self._online_sets
 
 
 def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
@@ -120,11 +121,11 @@ def build_rules(machine: Machine, config: Config) -> NodeRules:
         boot_id(config),
         Quantity.parse(config.state.memoryTolerance).value(),
         config.state.confirmNewCPUs,
-        _loop_options(config),
+        _build_loop_options(config),
     )
 
 
-def _loop_options(config: Config) -> LoopOptions:
+def _build_loop_options(config: Config) -> LoopOptions:
     manifests, isolation = config.sources.manifests, config.enforcement.hostIsolation
     return LoopOptions(
         manifests=Path(manifests.path) if manifests is not None else None,

@@ -20,7 +20,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.daemon.backends import Backend, group_path, observe_only
-from agent.daemon.descriptors import agent_listeners, reserve_descriptors
+from agent.daemon.descriptors import agent_connection_limits, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
 from agent.daemon.host_isolation import HostIsolation, build_isolator
@@ -32,8 +32,8 @@ from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.node_kubelet import (
     KubeletWatch,
-    cgroup_root_of,
     follows_kubelet,
+    kubelet_cgroup_root_setting,
     kubelet_defaults,
     node_kubelet,
     with_kubelet_defaults,
@@ -95,7 +95,7 @@ def run(
     )
     counters, health_checks = Counters(), HealthChecks()
     with ExitStack() as stack:
-        loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_listeners(config))))
+        loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_connection_limits(config))))
         feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS), lambda: watch.kubelet)
         _log_warnings(with_kubelet_defaults(loaded, found), backend, rules.rules, found)
         sources = PodSources(feeds, health_checks, recovered=watch.refresh)
@@ -111,14 +111,14 @@ def run(
             return state_manager.snapshot
 
         enforces = state_manager.frozen is None and not backend.conflicts
-        enforcement = backend.open() if enforces else _observe_only(backend, health_checks)
+        enforcement = backend.open() if enforces else _build_observe_only_backend(backend, health_checks)
         gate = (
-            _start_gate(config, snapshot, counters, inbox, sources)
+            _build_start_gate(config, snapshot, counters, inbox, sources)
             if enforces and is_start_gate_enabled(config)
             else None
         )
         serving = AgentServers(config, loop, snapshot, counters, health_checks, inbox, gate)
-        queues = _queue_server(config, loop, stack)
+        queues = _start_queue_server(config, loop, stack)
         announce = start_event_writer(config, stack)
         evictions = None
         if enforces and config.enforcement.eviction is not None:
@@ -130,7 +130,7 @@ def run(
         inputs = Inputs(
             sources=sources,
             rules=rules,
-            devices=_device_watch(config, state_manager, serving),
+            devices=_build_device_watch(config, state_manager, serving),
             gate=gate,
             meter=InterferenceMeter(enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
             refuse_growth=queues.service.refuse_growth if queues is not None else None,
@@ -141,7 +141,7 @@ def run(
                 health_checks,
                 serving.views,
                 serving.resources.publish,
-                shape=_podresources_shape(config),
+                shape=_podresources_kubelet_version(config),
                 upstream=serving.devices,
                 reporter=reporter(config, counters, senders, queues),
                 observes=bool(backend.conflicts),
@@ -149,17 +149,17 @@ def run(
             health_checks=health_checks,
             counters=counters,
             service=from_environment(),
-            kubelet_files=_kubelet_files(config) if state_manager.frozen is None else None,
-            decision_log=_decision_log(config),
+            kubelet_files=_build_kubelet_files_writer(config) if state_manager.frozen is None else None,
+            decision_log=_build_decision_log(config),
             announce=announce,
             evictions=evictions,
-            host=_host_isolation(config, enforcement, watch, stack) if state_manager.frozen is None else None,
+            host=_build_host_isolation(config, enforcement, watch, stack) if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
             page=status_page_url(config),
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
-        _connect_inbox(inbox, sources, stack)
+        _connect_event_sources_to_inbox(inbox, sources, stack)
         if follows_kubelet(config):
             watch.worker.start()
             stack.callback(watch.worker.stop)
@@ -186,7 +186,7 @@ def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kube
             say(_log, logging.WARNING, "the scheduler may overfill this node", why=error, hint=error.hint)
 
 
-def _observe_only(backend: Backend, health_checks: HealthChecks) -> Enforcement:
+def _build_observe_only_backend(backend: Backend, health_checks: HealthChecks) -> Enforcement:
     """Return the observe-only backend, used if the kubelet also pins or a newer pinfold wrote the state."""
     conflicts = "; ".join(map(str, backend.conflicts))
     if conflicts:
@@ -195,11 +195,13 @@ def _observe_only(backend: Backend, health_checks: HealthChecks) -> Enforcement:
     return observe_only(conflicts)
 
 
-def _host_isolation(config: Config, enforcement: Enforcement, watch: KubeletWatch, stack: ExitStack) -> HostIsolation:
+def _build_host_isolation(
+    config: Config, enforcement: Enforcement, watch: KubeletWatch, stack: ExitStack
+) -> HostIsolation:
     """Build host isolation even if it is disabled, because a reload may enable it and old changes must be restored."""
 
     def workloads() -> frozenset[PurePosixPath]:
-        roots = (config.enforcement.kubeletCgroupRoot, cgroup_root_of(watch.kubelet))
+        roots = (config.enforcement.kubeletCgroupRoot, kubelet_cgroup_root_setting(watch.kubelet))
         found = enforcement.kubelet.top if enforcement.kubelet is not None else None
         expected = workload_cgroups(group_path(config.enforcement.parent), roots)
         return expected if found is None else expected | {found.path}
@@ -209,7 +211,7 @@ def _host_isolation(config: Config, enforcement: Enforcement, watch: KubeletWatc
     return host
 
 
-def _queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueServer | None:
+def _start_queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueServer | None:
     """Start the in-process accountant, if enabled."""
     if not config.queues.enabled:
         return None
@@ -218,8 +220,8 @@ def _queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueS
     return stack.enter_context(QueueServer(config.queues, loop))
 
 
-def _connect_inbox(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
-    """Connect hotplug events, pod sources and signals to the inbox."""
+def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
+    """Make hotplug events, pod sources and signals wake the reconcile loop."""
 
     def machine_changed(events: str) -> None:
         say(_log, logging.INFO, "hotplug", events=events)
@@ -238,7 +240,7 @@ def _connect_inbox(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
     handle_signals({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})
 
 
-def _start_gate(
+def _build_start_gate(
     config: Config, snapshot: Callable[[], Snapshot], counters: Counters, inbox: Inbox, sources: PodSources
 ) -> StartGate:
     """Build the NRI plugin that delays containers until they are pinned."""
@@ -261,22 +263,22 @@ def _start_gate(
     return StartGate(options, snapshot, counters, inbox.submit, containers_changed, sources.find)
 
 
-def _device_watch(config: Config, state_manager: StateManager, serving: AgentServers) -> DeviceWatch:
+def _build_device_watch(config: Config, state_manager: StateManager, serving: AgentServers) -> DeviceWatch:
     section = config.podResources.upstream
     return DeviceWatch(state_manager, serving.devices, section.waitSeconds if section is not None else 0.0)
 
 
-def _kubelet_files(config: Config) -> KubeletFiles | None:
+def _build_kubelet_files_writer(config: Config) -> KubeletFiles | None:
     """Return the writer of the kubelet's state files, if enabled."""
     return KubeletFiles(Path(config.state.directory)) if config.state.kubeletFiles else None
 
 
-def _podresources_shape(config: Config) -> Shape:
+def _podresources_kubelet_version(config: Config) -> Shape:
     """Return the Kubernetes release whose PodResources responses are served; 1.37 by default."""
     return Shape(config.podResources.shape or Shape.V1_37)
 
 
-def _decision_log(config: Config) -> DecisionLog | None:
+def _build_decision_log(config: Config) -> DecisionLog | None:
     """Return the decision log, if enabled."""
     section = config.state
     return DecisionLog(Path(section.directory), section.decisionBytes) if section.decisionBytes else None

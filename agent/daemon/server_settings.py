@@ -14,7 +14,7 @@ def sockets(config: Config) -> list[SocketAccess]:
     """Return all sockets that the agent creates."""
     found = [each.access for each in endpoints(config)]
     if config.nodeService.socket:
-        found.append(node_access(config))
+        found.append(node_service_socket_access(config))
     if config.queues.enabled and config.queues.socket:
         queues = config.queues
         found.append(SocketAccess(Path(queues.socket), int(queues.socketMode, 8), queues.socketGroup or None))
@@ -27,10 +27,13 @@ def sockets(config: Config) -> list[SocketAccess]:
 def endpoints(config: Config) -> list[Endpoint]:
     """Return the PodResources endpoints: the default socket, and one for each client group."""
     section = config.podResources
-    return [_endpoint("default", section), *(_endpoint(name, group) for name, group in section.clients.items())]
+    return [
+        _build_endpoint("default", section),
+        *(_build_endpoint(name, group) for name, group in section.clients.items()),
+    ]
 
 
-def node_access(config: Config) -> SocketAccess:
+def node_service_socket_access(config: Config) -> SocketAccess:
     """Return the path and permissions of the node service socket."""
     section = config.nodeService
     return SocketAccess(Path(section.socket), int(section.mode, 8), section.group or None)
@@ -54,7 +57,7 @@ def http_tls(config: Config) -> ServerTLS | None:
     return ServerTLS(Path(section.certificate), Path(section.key), Path(section.clientCA) if section.clientCA else None)
 
 
-def _endpoint(name: str, section: PodResourcesSection | ClientGroup) -> Endpoint:
+def _build_endpoint(name: str, section: PodResourcesSection | ClientGroup) -> Endpoint:
     access = SocketAccess(Path(section.socket), int(section.mode, 8), section.group or None)
     limit = RateLimit(section.qps, section.burst) if section.qps else None
     return Endpoint(access, name, limit)

@@ -18,7 +18,7 @@ from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon
 from agent.daemon.observe import any_pod_awaits_devices
 from agent.daemon.report import origin
-from agent.daemon.server_settings import endpoints, http_tls, node_access
+from agent.daemon.server_settings import endpoints, http_tls, node_service_socket_access
 from agent.daemon.source_settings import node_name
 from agent.daemon.state import Snapshot
 from agent.model.machine import Machine
@@ -71,7 +71,7 @@ class AgentServers:
         self._counters = counters
         self._health_checks = health_checks
         self.resources = PodResourcesServer(loop, endpoints(config))
-        self.devices = _upstream(config, loop, snapshot, inbox.notify)
+        self.devices = _build_upstream_client(config, loop, snapshot, inbox.notify)
         self.views = NodeSnapshots()
         self._control = ControlServer(Path(config.control.socket), inbox.call)
         self._listening = LocalServers(())
@@ -81,18 +81,23 @@ class AgentServers:
         return self._listening.recreate_missing()
 
     def start(self, daemon: Daemon, listening: HTTPSockets, stack: ExitStack) -> None:
-        """Run the first iteration, then serve until the stack is closed."""
+        """Run the first reconcile iteration, then start all servers.
+
+        stack: stops the servers when it is closed.
+        """
         self.resources.start(daemon.prepare())
         stack.callback(self.resources.stop)
         if self.devices is not None:
             self.devices.start()
             stack.callback(self.devices.stop)
-        service = self._node_service(stack)
+        service = self._start_node_service(stack)
         # Metrics and the status page are loaded at their first request: containers may be waiting for the agent's start.
 
         def metrics(*, is_private: bool) -> Mapping[str, Route]:
             pod_names = is_private or self._config.metrics.podNames
-            return _lazy_routes(("/metrics",), partial(self._metrics_routes, daemon, service, pod_names=pod_names))
+            return _lazy_routes(
+                ("/metrics",), partial(self._build_metrics_routes, daemon, service, pod_names=pod_names)
+            )
 
         if listening.http is not None:
             # with TLS it may listen on any address, and /metrics needs no client certificate
@@ -102,13 +107,15 @@ class AgentServers:
         stack.enter_context(self._control)
         self._listening = LocalServers([self.resources, self._control, *([service] if service is not None else [])])
 
-    def _node_service(self, stack: ExitStack) -> NodeService | None:
+    def _start_node_service(self, stack: ExitStack) -> NodeService | None:
         config = self._config
         if not config.nodeService.socket:
             return None
         from agent.serve.node_service import NodeService
 
-        service = NodeService(self._loop, node_access(config), self.views, node_name(config), origin(config))
+        service = NodeService(
+            self._loop, node_service_socket_access(config), self.views, node_name(config), origin(config)
+        )
         service.start()
         stack.callback(service.stop)
         return service
@@ -121,7 +128,7 @@ class AgentServers:
         from agent.serve.routes import health_routes
 
         config, health_checks = self._config, self._health_checks
-        page = _lazy_routes(("/", "/live", "/explain"), partial(self._page_routes, daemon))
+        page = _lazy_routes(("/", "/live", "/explain"), partial(self._build_status_page_routes, daemon))
         routes = {**health_routes(health_checks), **metrics, **page}
         tls = http_tls(config)
         if tls is not None:
@@ -149,27 +156,29 @@ class AgentServers:
         http.start()
         stack.callback(http.stop)
 
-    def _metrics_routes(self, daemon: Daemon, service: NodeService | None, *, pod_names: bool) -> Mapping[str, Route]:
+    def _build_metrics_routes(
+        self, daemon: Daemon, service: NodeService | None, *, pod_names: bool
+    ) -> Mapping[str, Route]:
         from prometheus_client import CollectorRegistry, ProcessCollector
 
         from agent.serve.metrics import NodeCollector, metrics_route
 
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        observed, names = partial(self._gauge_inputs, daemon, service), self._config.http.kubeletMetrics
+        observed, names = partial(self._collect_metrics_input, daemon, service), self._config.http.kubeletMetrics
         registry.register(
             NodeCollector(observed, self._counters, self.resources.calls, kubelet_names=names, pod_names=pod_names)
         )
         return {"/metrics": metrics_route(registry)}
 
-    def _page_routes(self, daemon: Daemon) -> Mapping[str, Route]:
+    def _build_status_page_routes(self, daemon: Daemon) -> Mapping[str, Route]:
         from agent.serve.status_page import StatusPage
 
         machine = _cached_topology_reader(self._config, self._snapshot)
         return StatusPage(self.views, node_name(self._config), machine, daemon.interference).routes()
 
-    def _gauge_inputs(self, daemon: Daemon, service: NodeService | None) -> NodeMetricsInput:
-        """Return the current inputs of the gauges."""
+    def _collect_metrics_input(self, daemon: Daemon, service: NodeService | None) -> NodeMetricsInput:
+        """Return the current node data from which the Prometheus gauges are computed."""
         from agent.serve.metrics import NodeMetricsInput
 
         _, view = self.views.read()
@@ -216,7 +225,7 @@ def _bind_if_enabled(section: HTTPSection | MetricsSection, stack: ExitStack) ->
     return stack.enter_context(bind_socket(section.address, section.port))
 
 
-def _upstream(
+def _build_upstream_client(
     config: Config, loop: ServingLoop, snapshot: Callable[[], Snapshot], changed: Callable[[], None]
 ) -> Upstream | None:
     """Return the client of the upstream PodResources server whose devices are passed through, if configured."""
@@ -240,10 +249,10 @@ def _cached_topology_reader(config: Config, snapshot: Callable[[], Snapshot]) ->
     """Return a reader of the topology for the status page, cached until the machine changes."""
     known: list[tuple[Machine, Topology]] = []
 
-    def facts() -> Topology:
+    def read_cached_topology() -> Topology:
         machine = snapshot().rules.managers.machine
         if not known or known[0][0] is not machine:
             known[:] = [(machine, read_topology(Path(config.node.root)))]
         return known[0][1]
 
-    return facts
+    return read_cached_topology

@@ -44,9 +44,10 @@ def capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
 
 
 def reserved(machine: Machine, config: Config) -> dict[str, Quantity]:
-    """Return kubeReserved + systemReserved per resource, for memory plus the hard eviction threshold.
+    """Return the reserved amount of each resource: kubeReserved + systemReserved.
 
-    An explicit reservedSystemCPUs list replaces the CPU sum, as in the kubelet. Raises ConfigError.
+    Memory also includes the hard eviction threshold. An explicit reservedSystemCPUs list replaces the CPU sum, as in the
+    kubelet. Raises ConfigError.
     """
     sums: dict[str, Fraction] = {}
     for source in (config.kubeReserved, config.systemReserved):
@@ -151,7 +152,7 @@ def _supported_options(options: Mapping[str, str], config: Config) -> Mapping[st
 
 
 def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepages | None:
-    """Read the free hugepage counts and the rule for a shortage; None if `node.freeHugepages` is `ignore`.
+    """Read the free hugepage counts, with the configured action on a shortage; None if `node.freeHugepages` is `ignore`.
 
     root: overrides `node.root`.
     """
@@ -171,5 +172,5 @@ def _warn_hugepages_unknown(error: str) -> None:
 
 
 def hugepages_for_report(config: Config) -> FreeHugepages | None:
-    """Read the free hugepage counts only if `node.freeHugepages` is `refuse`, because every report calls this."""
+    """Return the free hugepages for an occupancy report; None unless `node.freeHugepages` is `refuse`, to save reads."""
     return read_free_hugepages(config) if config.node.freeHugepages == "refuse" else None

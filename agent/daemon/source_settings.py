@@ -41,21 +41,25 @@ def sources(config: Config, loop: EventLoop, environment: Mapping[str, str] = os
     if pods is not None:
         from agent.kube.sources.pods_api import PodsAccess, PodsSource
 
-        found.append(PodsSource(PodsAccess(_pods_socket(config, pods), pods.timeoutSeconds), loop).feed)
+        found.append(PodsSource(PodsAccess(_pods_api_socket_path(config, pods), pods.timeoutSeconds), loop).feed)
     if kubelet is not None:
         from agent.kube.sources.kubelet import KubeletSource
 
-        found.append(KubeletSource(_kubelet_access(config, kubelet, environment), kubelet.periodSeconds).feed)
+        found.append(
+            KubeletSource(_kubelet_connection_settings(config, kubelet, environment), kubelet.periodSeconds).feed
+        )
     if apiserver is not None:
         from agent.kube.sources.apiserver import APIServerSource
 
-        found.append(APIServerSource(_apiserver_access(apiserver, environment), node_name(config, environment)).feed)
+        found.append(
+            APIServerSource(_apiserver_connection_settings(apiserver, environment), node_name(config, environment)).feed
+        )
     return found
 
 
 def apiserver_access(config: Config, environment: Mapping[str, str] = os.environ) -> Access:
     """Return the connection settings of `sources.apiserver`, or the in-cluster settings. Raises ConfigError."""
-    return _apiserver_access(config.sources.apiserver or APIServerSourceSection(), environment)
+    return _apiserver_connection_settings(config.sources.apiserver or APIServerSourceSection(), environment)
 
 
 def access(section: ServerSource, url: str = "", account: Path | None = None) -> Access:
@@ -100,7 +104,7 @@ def accountant_access(section: ServerSource, environment: Mapping[str, str] = os
     return replace(found, url=url._replace(netloc=netloc).geturl(), tls_server_name=name)
 
 
-def _pods_socket(config: Config, section: PodsSourceSection) -> Path:
+def _pods_api_socket_path(config: Config, section: PodsSourceSection) -> Path:
     """Return the path of the Pods API socket: the configured one, or the one in the kubelet's root directory."""
     if "socket" in section.model_fields_set:
         return Path(section.socket)
@@ -110,12 +114,12 @@ def _pods_socket(config: Config, section: PodsSourceSection) -> Path:
     )
 
 
-def _kubelet_access(config: Config, section: ServerSource, environment: Mapping[str, str]) -> Access:
+def _kubelet_connection_settings(config: Config, section: ServerSource, environment: Mapping[str, str]) -> Access:
     """Return the connection settings for the kubelet, whose certificate contains the node name, not its address."""
     return replace(access(section), other_name=node_name(config, environment))
 
 
-def _apiserver_access(section: APIServerSourceSection, environment: Mapping[str, str]) -> Access:
+def _apiserver_connection_settings(section: APIServerSourceSection, environment: Mapping[str, str]) -> Access:
     if section.kubeconfig:
         from agent.kube.kubeconfig import read_kubeconfig
 
@@ -150,7 +154,9 @@ def kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ)
     from agent.kube.client import Server
 
     try:
-        found = replace(_kubelet_access(config, section, environment), timeout_seconds=min(section.timeoutSeconds, 2.0))
+        found = replace(
+            _kubelet_connection_settings(config, section, environment), timeout_seconds=min(section.timeoutSeconds, 2.0)
+        )
         return Server(found).get("/configz", limit=1 << 20)
     except AgentError:
         return b""  # the kubelet may be down, the account may lack permission, or the port is the read-only one
@@ -164,14 +170,16 @@ def probe_sources(
     if pods is not None:
         from agent.kube.sources.pods_api import probe
 
-        yield "pods", _catch_error(lambda: probe(_pods_socket(config, pods), pods.timeoutSeconds))
+        yield "pods", _catch_error(lambda: probe(_pods_api_socket_path(config, pods), pods.timeoutSeconds))
     if kubelet is not None:
         from agent.kube.client import Server
         from agent.kube.sources.kubelet import MAX_BYTES
 
         yield (
             "kubelet",
-            _catch_error(lambda: Server(_kubelet_access(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)),
+            _catch_error(
+                lambda: Server(_kubelet_connection_settings(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)
+            ),
         )
     if apiserver is not None:
         from agent.kube.client import Server
@@ -181,7 +189,9 @@ def probe_sources(
         yield (
             "apiserver",
             _catch_error(
-                lambda: Server(_apiserver_access(apiserver, environment)).get(PATH, query, limit=MAX_PAGE_BYTES)
+                lambda: Server(_apiserver_connection_settings(apiserver, environment)).get(
+                    PATH, query, limit=MAX_PAGE_BYTES
+                )
             ),
         )
 

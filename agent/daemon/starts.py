@@ -1,4 +1,4 @@
-"""Containers that wait to start until the loop has pinned them. `agent.daemon.gate` submits them."""
+"""Container starts that wait until the reconcile loop has applied their cpuset. `agent.daemon.gate` submits them."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class PendingStarts:
         self._waiting: list[StartRequest] = []
 
     def add(self, request: StartRequest) -> None:
-        """Queue a request for `respond`."""
+        """Queue a container start until `respond` handles it."""
         self._waiting.append(request)
 
     def respond(self) -> bool:
@@ -98,7 +98,7 @@ class PendingStarts:
             # use half of the remaining time; the rest is for the response and for other containers
             self._host.wait((request.due - time.monotonic()) / 2)
         if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:
-            self._enforcement.mark_pinned_in_time(request.container)
+            self._enforcement.mark_pinned_before_start(request.container)
         if request.response.set_running_or_notify_cancel():
             request.response.set_result(outcome)
         return True
@@ -126,14 +126,16 @@ def is_decided(state: State, uid: str) -> bool:
 
 
 def start_outcome(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcome:
-    """Return the start outcome of a container under the given snapshot."""
-    if exclusive_settings(snapshot, container) is not None:
+    """Return whether a container starts pinned, shared or unplaced, according to the snapshot."""
+    if exclusive_cgroup_settings(snapshot, container) is not None:
         return StartOutcome.PINNED
     record = snapshot.state.pods.get(container.pod)
     return StartOutcome.UNPLACED if record is not None and record.unplaced is not None else StartOutcome.SHARED
 
 
-def exclusive_settings(snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False) -> Settings | None:
+def exclusive_cgroup_settings(
+    snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False
+) -> Settings | None:
     """Return a container's CPUs, memory nodes and quota; None if it has no exclusive resources or the node is released.
 
     shared_too: also return them for a shared container in a pod with exclusive resources, whose cgroup spans those CPUs.

@@ -37,7 +37,7 @@ _SLOW_WRITE_SECONDS = 10.0  # a busy disk may take this long before it counts as
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopOptions:
-    """The reloadable settings that do not affect which states are valid."""
+    """The reloadable settings of the reconcile loop that do not affect allocations already saved in the state."""
 
     manifests: Path | None = None  # the directory of static pods, if configured
     poll_seconds: float = 3600.0  # interval between reads of the manifest directory
@@ -52,7 +52,7 @@ class LoopOptions:
 
 @dataclass(frozen=True, slots=True)
 class NodeRules:
-    """Everything that a reload or a hotplug event can change: the configuration as it applies to the machine."""
+    """The configuration as it applies to this machine. A reload or a hotplug event replaces it."""
 
     managers: Managers
     node: NodeCapacity
@@ -63,11 +63,14 @@ class NodeRules:
     options: LoopOptions = field(default_factory=LoopOptions)
 
     def change_of(self, state: State) -> Change:
-        """Return the change from the policy that `state` was saved under; a new state has no previous policy."""
+        """Return the policy change since `state` was saved. A new state has no previous policy."""
         return self.change_from(state.policy if state.generation else None)
 
     def change_from(self, was: PolicyInForce | None) -> Change:
-        """Return the change from the policy `was`, which is None for kubelet checkpoints because they do not record it."""
+        """Return the change from a previous policy to the current one.
+
+        was: the previous policy; None for kubelet checkpoints, which do not record it.
+        """
         return Change(was, self.policy, self.tolerance_bytes, self.confirm_added)
 
 
@@ -81,7 +84,7 @@ class Snapshot:
 
     @property
     def target(self) -> Target:
-        """The target that the cgroups must match."""
+        """The desired state of the cgroups."""
         return Target(
             self.state,
             self.rules.managers.machine,
@@ -181,7 +184,7 @@ class StateManager:
 
     @property
     def needs_reconcile(self) -> bool:
-        """Whether a decision may change something although the observation is the same."""
+        """Whether allocations must be reconciled again even if no pod has changed."""
         return self.snapshot is not self._decided or not self._stored
 
     @property
@@ -195,11 +198,11 @@ class StateManager:
         return self._write is not None and self._write.call.seconds < _SLOW_WRITE_SECONDS
 
     def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
-        """Make the allocation decisions for an observation and commit the result.
+        """Make the allocation decisions for the observed pods, and save the result.
 
         running: the cpusets of running containers, used to adopt those missing from the state; None after adoption.
         """
-        self._check_not_frozen()
+        self._check_state_writable()
         state, repair = (self.state, self.repair) if self._is_repaired else self._apply_safe_repairs(self.rules)
         steps = () if self._is_repaired else repair.steps
         retry = self.snapshot is not self._decided  # any other commit may have freed resources for rejected pods
@@ -235,11 +238,14 @@ class StateManager:
 
     def started(self, uid: str, container: str) -> None:
         """Record a container start in the state. If this raises, the container must not start."""
-        self._check_not_frozen()
+        self._check_state_writable()
         self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, tuple)
 
     def apply_rules(self, rules: NodeRules) -> None:
-        """Commit new rules together with the safe repair steps that they need. Running pods keep their grants."""
+        """Save and apply new rules, together with the automatic state repairs that they need.
+
+        Running pods keep their allocations.
+        """
         state, repair = self._apply_safe_repairs(rules)
 
         def on_commit() -> tuple[Decision, ...]:
@@ -271,7 +277,7 @@ class StateManager:
 
     def apply_repair(self) -> RepairPlan:
         """Commit all repair steps, including those that need an administrator's confirmation, and return them."""
-        self._check_not_frozen()
+        self._check_state_writable()
         repair = self.plan_repair()
 
         def on_commit() -> tuple[Decision, ...]:
@@ -284,12 +290,12 @@ class StateManager:
         return repair.applied()
 
     def drain_repairs(self) -> tuple[RepairStep, ...]:
-        """Return the safe repair steps that were committed since the last call."""
+        """Return the automatic repair steps that were applied since the last call."""
         steps, self._repaired = self._repaired, ()
         return steps
 
     def mark_unsaved(self) -> None:
-        """Make the next iteration rewrite the files, which may have been removed."""
+        """Make the next iteration rewrite the state and mode files, which may have been removed."""
         self._stored = False
         if self.mode is not Mode.RUNNING:
             self.saved_mode = None
@@ -307,12 +313,12 @@ class StateManager:
         try:
             write.call.result.result()
         except StateWriteError as error:
-            self._record_failure(error)
+            self._record_write_failure(error)
             raise
-        return self._finish(write.snapshot, write.on_commit, write.call.seconds), write.call.seconds
+        return self._finish_commit(write.snapshot, write.on_commit, write.call.seconds), write.call.seconds
 
     def _apply_safe_repairs(self, rules: NodeRules) -> tuple[State, RepairPlan]:
-        """Return the state with the safe repair steps applied, and the full repair plan."""
+        """Return the state with the automatic repair steps applied, and the full repair plan."""
         repair = _plan_repair(rules, self.state)
         after = with_safe_steps(replace(self.state, boot_id=rules.boot_id), repair, rules.change_of(self.state))
         if after == self.state:
@@ -339,13 +345,13 @@ class StateManager:
     def _commit(
         self, snapshot: Snapshot, path: Path, write: Callable[[], None] | None, on_commit: _OnCommit
     ) -> tuple[Decision, ...]:
-        """Write, replace the snapshot, and return the result of `on_commit`.
+        """Save a change to disk, make `snapshot` the current one, and return the result of `on_commit`.
 
         Whatever belongs to a change must be in `snapshot` or `on_commit`: code after this call is skipped by a timeout.
         write: saves the change to `path`; None if no file changes.
         """
         if write is None:
-            return self._finish(snapshot, on_commit, None)
+            return self._finish_commit(snapshot, on_commit, None)
         started = time.perf_counter()
         try:
             if self.calls is None:
@@ -361,17 +367,19 @@ class StateManager:
             self.write_error = StateWriteError(path, "write the new state", error)
             raise self.write_error from error
         except StateWriteError as error:
-            self._record_failure(error)
+            self._record_write_failure(error)
             raise
-        return self._finish(snapshot, on_commit, time.perf_counter() - started)
+        return self._finish_commit(snapshot, on_commit, time.perf_counter() - started)
 
-    def _finish(self, snapshot: Snapshot, on_commit: _OnCommit, write_seconds: float | None) -> tuple[Decision, ...]:
+    def _finish_commit(
+        self, snapshot: Snapshot, on_commit: _OnCommit, write_seconds: float | None
+    ) -> tuple[Decision, ...]:
         if write_seconds is not None:
             self._observe_write(write_seconds)
         self.snapshot, self.write_error = snapshot, None
         return on_commit()
 
-    def _record_failure(self, error: StateWriteError) -> None:
+    def _record_write_failure(self, error: StateWriteError) -> None:
         self.write_error = error
         if error.errno == errno.ENOENT:  # the directory was removed, with the other file too
             self.mark_unsaved()
@@ -381,7 +389,7 @@ class StateManager:
             assert self.write_error is not None
             raise self.write_error.with_traceback(None)
 
-    def _check_not_frozen(self) -> None:
+    def _check_state_writable(self) -> None:
         if self.frozen is not None:
             raise self.frozen.with_traceback(None)  # otherwise the traceback would grow with every iteration
 

@@ -28,7 +28,7 @@ class Verifier:
         self.verification = Verification(disabled=self._disabled)
 
     def update(self, snapshot: Snapshot, unreachable: Collection[str]) -> None:
-        """Recompute `verification`.
+        """Recompute the verification status of all containers.
 
         unreachable: the pod sources whose pod statuses may be stale.
         """

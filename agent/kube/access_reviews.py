@@ -96,7 +96,7 @@ class AccessReviews:
         if user is None:
             self._rejected.put(key, True, now, REJECTED_SECONDS)
         else:
-            self._users.put(key, user, now, min(_accepted_seconds(), token_expiry(token) - now))
+            self._users.put(key, user, now, min(_jittered_cache_ttl(), token_expiry(token) - now))
         return user
 
     async def allows(self, user: User, action: Action) -> bool:
@@ -105,7 +105,7 @@ class AccessReviews:
         if (cached := self._allowed.get(key, now)) or self._rejected.get(key, now):
             return bool(cached)
         if allowed := decode_access_review(await self._post(ACCESS_REVIEWS, encode_access_review(*key))):
-            self._allowed.put(key, True, now, _accepted_seconds())
+            self._allowed.put(key, True, now, _jittered_cache_ttl())
         else:
             self._rejected.put(key, True, now, REJECTED_SECONDS)
         return allowed
@@ -133,5 +133,5 @@ class AccessReviews:
         return server.send("POST", path, body, "application/json", limit=MAX_BYTES)
 
 
-def _accepted_seconds() -> float:
+def _jittered_cache_ttl() -> float:
     return ACCEPTED_SECONDS * random.uniform(0.5, 1.0)

@@ -15,7 +15,7 @@ from agent.errors import AgentError
 from agent.formats.occupancy import encode_changes, encode_occupancy
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
-from agent.kube.newest_report import NewestReport
+from agent.kube.newest_report import ReportMailbox
 from agent.model.occupancy import Occupancy
 from agent.worker import Worker, backoff
 
@@ -40,7 +40,7 @@ class AccountantClient:
         self._delivered = delivered
         self._beat_seconds = beat_seconds
         self._requested_beat_seconds = 0  # the heartbeat interval that the accountant last requested
-        self._reports = NewestReport()
+        self._reports = ReportMailbox()
         self._acknowledged: Occupancy | None = None
         self.worker = Worker("accountant", self._run, self._wake)
 
@@ -59,9 +59,9 @@ class AccountantClient:
         quiet: float | None = None
         while (report := self._reports.next(self._acknowledged, wait=wait, quiet=quiet)) is not None:
             try:
-                if not self._push(report):
+                if not self._push_report(report):
                     self._acknowledged = None  # the accountant lacks the base report, so send the full report
-                    self._push(report)
+                    self._push_report(report)
             except AccessError as error:
                 self._failed(error)
                 retry_after = error.retry_after if isinstance(error, StatusError) else None
@@ -73,7 +73,7 @@ class AccountantClient:
                 self._delivered()
             wait, failures, quiet = 0.0, 0, max(self._beat_seconds, self._requested_beat_seconds)
 
-    def _push(self, report: Occupancy) -> bool:
+    def _push_report(self, report: Occupancy) -> bool:
         """Send a report and return whether the accountant accepted it. Raises AccessError."""
         base = self._acknowledged
         text = encode_occupancy(report) if base is None else encode_changes(base, report)

@@ -32,10 +32,12 @@ def is_rolled_out(daemonset: Object) -> bool:
 def unready_nodes(server: Server, namespace: str) -> Mapping[str, str]:
     """Return the reason why each cleanup pod is not ready, keyed by node name. Raises AccessError."""
     pods = list_items(server, f"/api/v1/namespaces/{quote(namespace)}/pods", {"labelSelector": CLEANUP})
-    return {_node_of(pod): _unready_reason(pod) for pod in pods if pod.get("status", {}).get("phase") != "Running"}
+    return {
+        _node_name_of_pod(pod): _unready_reason(pod) for pod in pods if pod.get("status", {}).get("phase") != "Running"
+    }
 
 
-def _node_of(pod: Object) -> str:
+def _node_name_of_pod(pod: Object) -> str:
     """Return the node of a DaemonSet pod, which is only in its node affinity until the pod is scheduled."""
     spec = pod["spec"]
     required = (
@@ -60,11 +62,13 @@ def remove_reports(server: Server, node: str) -> Iterator[str]:
     Raises AccessError.
     """
     path = f"/apis/{API_VERSION}/{PLURAL}/{quote(node)}"
-    if _has_own_topology(server, path) and _write_if_exists(server, "DELETE", path, {}, "application/json"):
+    if _is_topology_written_by_pinfold(server, path) and _write_if_exists(
+        server, "DELETE", path, {}, "application/json"
+    ):
         yield f"NodeResourceTopology {node}"
     for pod in list(list_items(server, "/api/v1/pods", {"fieldSelector": f"spec.nodeName={node}"})):
         metadata = pod["metadata"]
-        own = [fields.get("f:metadata", {}).get("f:annotations", {}) for fields in _own_fields(pod)]
+        own = [fields.get("f:metadata", {}).get("f:annotations", {}) for fields in _fields_managed_by_pinfold(pod)]
         keys = [field.removeprefix("f:") for written in own for field in written if field.startswith("f:")]
         path = f"/api/v1/namespaces/{quote(metadata['namespace'])}/pods/{quote(metadata['name'])}"
         patch = {"metadata": {"annotations": dict.fromkeys(keys)}}
@@ -72,16 +76,16 @@ def remove_reports(server: Server, node: str) -> Iterator[str]:
             yield f"{', '.join(keys)} of pod {metadata['namespace']}/{metadata['name']}"
 
 
-def _has_own_topology(server: Server, path: str) -> bool:
+def _is_topology_written_by_pinfold(server: Server, path: str) -> bool:
     try:
-        return bool(_own_fields(decode_json(server.get(path, limit=MAX_LIST), path)))
+        return bool(_fields_managed_by_pinfold(decode_json(server.get(path, limit=MAX_LIST), path)))
     except StatusError as error:
         if error.status == HTTPStatus.NOT_FOUND:  # the object, or its CRD
             return False
         raise
 
 
-def _own_fields(found: Object) -> list[Object]:
+def _fields_managed_by_pinfold(found: Object) -> list[Object]:
     entries = found["metadata"].get("managedFields") or ()
     return [each.get("fieldsV1", {}) for each in entries if each.get("manager") == MANAGER]
 

@@ -188,7 +188,7 @@ class Server:
                 self._close()
                 response = self._send_request(target, current_timeout, sent)
             if not any_status and response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
-                failure = _status_error(where, response)
+                failure = _build_status_error(where, response)
                 # after a server error, a new connection may reach a healthier server behind the same address
                 complete = response.isclosed() and response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
                 if response.status == HTTPStatus.UNAUTHORIZED and (fault := self._credentials.certificate_error()):
@@ -199,7 +199,7 @@ class Server:
             yield response
             complete = response.isclosed()
         except (OSError, HTTPError, HTTPException) as error:
-            raise self._connection_error(error, where, current_timeout) from error
+            raise self._to_access_error(error, where, current_timeout) from error
         finally:
             if not complete:
                 self._close()
@@ -264,7 +264,7 @@ class Server:
             HTTPSConnection,
             timeout=timeout,
             socket_options=_SOCKET_OPTIONS,
-            ssl_context=(context := self._context()),
+            ssl_context=(context := self._create_tls_context()),
             server_hostname=name,
         )
         if not (address := proxy_url(self._access)):
@@ -295,7 +295,7 @@ class Server:
         connection.set_tunnel(host, port, headers, proxy.scheme)
         return connection
 
-    def _context(self) -> ssl.SSLContext:
+    def _create_tls_context(self) -> ssl.SSLContext:
         """Create a TLS context. Each connection gets a new one, because certificate files are renewed."""
         access = self._access
         for path in (access.ca_file, access.client_certificate, access.client_key):
@@ -320,7 +320,7 @@ class Server:
         if connection is not None:
             connection.close()
 
-    def _connection_error(self, error: Exception, where: str, seconds: float) -> AccessError:
+    def _to_access_error(self, error: Exception, where: str, seconds: float) -> AccessError:
         """Convert a connection error to an AccessError with a readable message.
 
         seconds: the timeout that applied to the request.
@@ -344,19 +344,19 @@ class _ResponseReader(io.RawIOBase):
     """A raw stream over a response body, whose reads return the bytes received so far."""
 
     def __init__(self, response: HTTPResponse) -> None:
-        self._open_response = response
+        self._response = response
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         view = memoryview(buffer)
-        data = self._open_response.read1(len(view))
+        data = self._response.read1(len(view))
         view[: len(data)] = data
         return len(data)
 
 
-def _status_error(where: str, response: HTTPResponse) -> StatusError:
+def _build_status_error(where: str, response: HTTPResponse) -> StatusError:
     """Build a StatusError from the message of a Kubernetes Status, or else from the start of the response body."""
     body = response.read(_MAX_ERROR_TEXT)
     text = body.decode("utf-8", "replace").strip()

@@ -56,8 +56,8 @@ class Credentials:
         plugin = self._access.plugin
         if plugin is not None and (self._issued is _NO_CREDENTIALS or time.time() >= self._issued.expires):
             where = f"{self._access.account}: exec {plugin.command}"
-            self._issued = _decode(self._run_plugin(plugin, where), plugin, where)
-        token = self._issued.token or self._token()
+            self._issued = _parse_exec_credential(self._run_plugin(plugin, where), plugin, where)
+        token = self._issued.token or self._get_bearer_token()
         return (*self._access.headers, *([("Authorization", f"Bearer {token}")] if token else []))
 
     def certificates(self) -> object:
@@ -77,7 +77,7 @@ class Credentials:
                     context, certificate or _read_pem(access.client_certificate), key or _read_pem(access.client_key)
                 )
             elif access.client_certificate is not None:
-                context.load_cert_chain(access.client_certificate, access.client_key, password=_no_password)
+                context.load_cert_chain(access.client_certificate, access.client_key, password=_empty_password)
         except ssl.SSLError as error:
             why = "the key does not match the certificate" if error.reason == "KEY_VALUES_MISMATCH" else "not PEM"
             raise AccessError(
@@ -126,7 +126,7 @@ class Credentials:
         """Return the file or kubeconfig entry that the client certificate comes from, for error messages."""
         return str(self._access.client_certificate or self._access.account)
 
-    def _token(self) -> str:
+    def _get_bearer_token(self) -> str:
         """Return the token from the token file, or the kubeconfig's inline token if the file cannot be read."""
         access = self._access
         if access.token_file is None:
@@ -174,7 +174,7 @@ class Credentials:
         return output
 
 
-def _decode(output: str, plugin: ExecPlugin, where: str) -> _PluginCredentials:
+def _parse_exec_credential(output: str, plugin: ExecPlugin, where: str) -> _PluginCredentials:
     """Parse the ExecCredential that a plugin printed. Raises AccessError."""
     try:
         credential = json.loads(output)
@@ -224,19 +224,19 @@ def _load_pem(context: ssl.SSLContext, certificate: str, key: str) -> None:
 
     Python's ssl module can load certificates only from files.
     """
-    with _memory_file() as stream:
+    with _open_memory_file() as stream:
         stream.write(f"{certificate}\n{key}\n".encode())
         stream.flush()
-        context.load_cert_chain(f"/proc/self/fd/{stream.fileno()}", password=_no_password)
+        context.load_cert_chain(f"/proc/self/fd/{stream.fileno()}", password=_empty_password)
 
 
-def _memory_file() -> IO[bytes]:
+def _open_memory_file() -> IO[bytes]:
     if hasattr(os, "memfd_create"):  # missing from builds for an old C library, such as conda's
         return os.fdopen(os.memfd_create("client-certificate", os.MFD_CLOEXEC), "wb")
     return tempfile.TemporaryFile(dir="/dev/shm")
 
 
-def _no_password() -> str:
+def _empty_password() -> str:
     """Return an empty password, so that OpenSSL does not prompt on the terminal for an encrypted key."""
     return ""
 

@@ -81,12 +81,12 @@ class EventWriter:
                     stopping.wait(backoff(failures, self._rng, getattr(error, "retry_after", None)))
                     continue
             except Exception:
-                self._discard(event, when)  # otherwise the restarted worker would crash on it again
+                self._remove_from_queue(event, when)  # otherwise the restarted worker would crash on it again
                 raise
-            self._discard(event, when)
+            self._remove_from_queue(event, when)
             stopping.wait(self._interval)
 
-    def _discard(self, event: PodEvent, when: float) -> None:
+    def _remove_from_queue(self, event: PodEvent, when: float) -> None:
         if self._waiting and self._waiting[0] == (event, when):  # otherwise it was dropped as the oldest
             self._waiting.popleft()
 

@@ -79,15 +79,15 @@ class Evictor:
     def _request_eviction(self, pod: Pod) -> EvictionResult:
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}/eviction"
         try:
-            self._server.send("POST", path, _encode(pod), "application/json", limit=_MAX_ANSWER)
+            self._server.send("POST", path, _encode_eviction(pod), "application/json", limit=_MAX_ANSWER)
         except StatusError as error:
-            return _result_of_error(pod, error)
+            return _error_to_eviction_result(pod, error)
         except AgentError as error:
             return EvictionResult(pod, EvictionOutcome.FAILED, str(error), error.hint)
         return EvictionResult(pod, EvictionOutcome.EVICTED)
 
 
-def _result_of_error(pod: Pod, error: StatusError) -> EvictionResult:
+def _error_to_eviction_result(pod: Pod, error: StatusError) -> EvictionResult:
     match error.status:
         case 404:
             return EvictionResult(pod, EvictionOutcome.GONE, str(error))
@@ -99,7 +99,7 @@ def _result_of_error(pod: Pod, error: StatusError) -> EvictionResult:
             return EvictionResult(pod, EvictionOutcome.FAILED, str(error), error.hint, error.retry_after)
 
 
-def _encode(pod: Pod) -> bytes:
+def _encode_eviction(pod: Pod) -> bytes:
     return json.dumps(
         {
             "apiVersion": "policy/v1",

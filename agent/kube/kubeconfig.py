@@ -32,14 +32,16 @@ def read_kubeconfig(path: Path) -> Access:
         raise AccessConfigError(f"{path}:{error.line}: {error.why}") from error
     if config is None:
         raise AccessConfigError(f"{path}: is empty", hint="regenerate it with `kubectl config view --raw`")
-    if not _string_field(config, "current-context"):
+    if not _get_string_field(config, "current-context"):
         raise AccessConfigError(f"{path}: no current-context", hint="select one with `kubectl config use-context NAME`")
-    context = _Entry(path, config, "context", _string_field(config, "current-context"))
-    cluster = _Entry(path, config, "cluster", context.text("cluster", needed=True))
-    return _access(cluster, _Entry(path, config, "user", context.text("user", needed=True)))
+    context = _KubeconfigEntry(path, config, "context", _get_string_field(config, "current-context"))
+    cluster = _KubeconfigEntry(path, config, "cluster", context.text("cluster", needed=True))
+    return _build_connection_settings(
+        cluster, _KubeconfigEntry(path, config, "user", context.text("user", needed=True))
+    )
 
 
-class _Entry:
+class _KubeconfigEntry:
     """A named context, cluster or user of a kubeconfig. Raises AccessConfigError if it is missing."""
 
     def __init__(self, path: Path, config: object, kind: str, name: str) -> None:
@@ -55,9 +57,9 @@ class _Entry:
         )
 
     def text(self, key: str, *, needed: bool = False) -> str:
-        if needed and not _string_field(self.value, key):
+        if needed and not _get_string_field(self.value, key):
             raise AccessConfigError(f"{self.where}: has no {key}", hint="check it with `kubectl config view --minify`")
-        return _string_field(self.value, key)
+        return _get_string_field(self.value, key)
 
     def file(self, key: str) -> Path | None:
         """Return the path in `key`; None if it is unset or overridden by the corresponding `-data` key."""
@@ -81,7 +83,7 @@ class _Entry:
         return str(self._path.parent / name) if "/" in name else name
 
 
-def _access(cluster: _Entry, user: _Entry) -> Access:
+def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry) -> Access:
     if user.value.get("auth-provider"):
         hint = "replace auth-provider with your provider's exec credential plugin"
         raise AccessConfigError(f"{user.where}: credentials from an auth-provider cannot be used", hint=hint)
@@ -100,8 +102,8 @@ def _access(cluster: _Entry, user: _Entry) -> Access:
             client_key_data=user.data("client-key-data"),
             token_file=user.file("tokenFile"),
             token=user.text("token"),
-            plugin=_plugin(cluster, user) if user.value.get("exec") else None,
-            headers=tuple(_headers(user)),
+            plugin=_parse_exec_plugin(cluster, user) if user.value.get("exec") else None,
+            headers=tuple(_build_auth_headers(user)),
             verify=cluster.value.get("insecure-skip-tls-verify") is not True,
             tls_server_name=cluster.text("tls-server-name"),
             proxy=cluster.text("proxy-url") or None,
@@ -113,7 +115,7 @@ def _access(cluster: _Entry, user: _Entry) -> Access:
         raise AccessConfigError(f"{cluster.where}: {error}", hint=error.hint) from error
 
 
-def _headers(user: _Entry) -> Iterator[tuple[str, str]]:
+def _build_auth_headers(user: _KubeconfigEntry) -> Iterator[tuple[str, str]]:
     """Yield the HTTP headers for basic authentication and impersonation."""
     if name := user.text("username"):
         yield "Authorization", make_headers(basic_auth=f"{name}:{user.text('password')}")["authorization"]
@@ -129,34 +131,34 @@ def _headers(user: _Entry) -> Iterator[tuple[str, str]]:
             yield f"Impersonate-Extra-{quote(str(key), safe='')}", str(value)
 
 
-def _plugin(cluster: _Entry, user: _Entry) -> ExecPlugin:
+def _parse_exec_plugin(cluster: _KubeconfigEntry, user: _KubeconfigEntry) -> ExecPlugin:
     found = user.value["exec"]
     where = f"{user.where}: exec"
-    if not isinstance(found, dict) or not _string_field(found, "command"):
+    if not isinstance(found, dict) or not _get_string_field(found, "command"):
         raise AccessConfigError(f"{where} has no command")
-    version = _string_field(found, "apiVersion")
+    version = _get_string_field(found, "apiVersion")
     if version not in _PLUGIN_APIS:
         hint = f"upgrade the credential plugin to support {_PLUGIN_APIS[0]}, then regenerate the kubeconfig"
         problem = f"apiVersion {version} is not supported" if version else "apiVersion is missing"
         raise AccessConfigError(f"{where}: {problem}", hint=hint)
-    if _string_field(found, "interactiveMode") == "Always":
+    if _get_string_field(found, "interactiveMode") == "Always":
         hint = "use credentials that need no interactive input"
-        raise AccessConfigError(f"{where}: {_string_field(found, 'command')} requires a terminal", hint=hint)
+        raise AccessConfigError(f"{where}: {_get_string_field(found, 'command')} requires a terminal", hint=hint)
     environment = found.get("env") or []
     arguments = found.get("args") or []
     if not isinstance(arguments, list) or not isinstance(environment, list):
         raise AccessConfigError(f"{where}: args and env must be lists")
     return ExecPlugin(
-        user.command(_string_field(found, "command")),
+        user.command(_get_string_field(found, "command")),
         version,
         tuple(map(str, arguments)),
-        tuple((_string_field(each, "name"), _string_field(each, "value")) for each in environment),
-        _string_field(found, "installHint").strip(),
+        tuple((_get_string_field(each, "name"), _get_string_field(each, "value")) for each in environment),
+        _get_string_field(found, "installHint").strip(),
         json.dumps(_cluster_info(cluster)) if found.get("provideClusterInfo") is True else "",
     )
 
 
-def _cluster_info(cluster: _Entry) -> Mapping[str, object]:
+def _cluster_info(cluster: _KubeconfigEntry) -> Mapping[str, object]:
     """Return the cluster information that is passed to an exec plugin (client.authentication.k8s.io Cluster)."""
     keys = ("server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data", "proxy-url")
     found = {key: cluster.value[key] for key in keys if cluster.value.get(key)}
@@ -172,6 +174,6 @@ def _cluster_info(cluster: _Entry) -> Mapping[str, object]:
     return found
 
 
-def _string_field(holder: object, key: str) -> str:
+def _get_string_field(holder: object, key: str) -> str:
     value = holder.get(key) if isinstance(holder, Mapping) else None
     return value if isinstance(value, str) else ""

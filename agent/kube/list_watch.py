@@ -104,7 +104,7 @@ class ListWatch:
         return self._version
 
     def silent_seconds(self) -> float:
-        """Return the number of seconds for which changes may have been missed.
+        """Return for how many seconds the server has been out of contact, during which changes may have been missed.
 
         It is 0 while a watch is open, because TCP keepalive breaks the watch within a minute if the server is gone.
         """
@@ -119,9 +119,9 @@ class ListWatch:
         self._record_contact()
 
     def follow(self) -> float:
-        """List the objects if needed, then run one watch until it closes.
+        """List the objects if needed, run one watch until it closes, and return the seconds to wait before the next call.
 
-        Returns the seconds to wait before the next call. Raises AccessError.
+        Raises AccessError.
         """
         began = time.monotonic()
         got_events = False
@@ -151,11 +151,11 @@ class ListWatch:
         """List all objects with a consistent read, not from a cache that may be stale."""
         self._lists += 1
         versions: list[str] = []
-        self._replace(self._pages(versions))
+        self._replace(self._iter_listed_objects(versions))
         self._version = versions[-1]
         self._record_contact()
 
-    def _pages(self, versions: list[str]) -> Iterator[object]:
+    def _iter_listed_objects(self, versions: list[str]) -> Iterator[object]:
         """Yield the objects of all pages, then append the list's resourceVersion to `versions`."""
         more = ""
         for _ in range(self._bounds.pages):
@@ -199,7 +199,7 @@ class ListWatch:
                 self._path, query, limit=_MAX_EVENT_BYTES, quiet_seconds=quiet, on_open=self._on_watch_open
             ):
                 kind, obj, version = self._parse_event(decode_json(without_managed_fields(line), self._where))
-                if _is_newer(version, self._version):
+                if _is_newer_resource_version(version, self._version):
                     yield kind, obj
                     self._version = version
         except StatusError as error:
@@ -210,27 +210,32 @@ class ListWatch:
             raise
 
     def _parse_event(self, event: Object) -> tuple[str, Object, str]:
-        """Return the type, object and resourceVersion of a watch event. Raises AccessError and forces a relist if invalid."""
+        """Return the type, object and resourceVersion of a watch event.
+
+        An invalid event forces a relist and raises AccessError.
+        """
         kind, obj = event.get("type"), event.get("object")
         if not isinstance(obj, dict):
-            raise self._relist_error("watch event has no object")
+            raise self._force_relist_with_error("watch event has no object")
         if kind == "ERROR" and obj.get("code") == HTTPStatus.GONE:
             raise _GoneError(obj.get("message"))
         if kind == "ERROR":
-            raise self._relist_error(f"the watch failed: {obj.get('code')}: {str(obj.get('message', ''))[:300]}")
+            raise self._force_relist_with_error(
+                f"the watch failed: {obj.get('code')}: {str(obj.get('message', ''))[:300]}"
+            )
         version = metadata_text(obj, "resourceVersion")
         if not version:
-            raise self._relist_error("watch event has no resourceVersion")
+            raise self._force_relist_with_error("watch event has no resourceVersion")
         if kind not in _KINDS:
-            raise self._relist_error(f"watch event has unknown type {str(kind)[:40]!r}")
+            raise self._force_relist_with_error(f"watch event has unknown type {str(kind)[:40]!r}")
         return str(kind), obj, version
 
-    def _relist_error(self, what: str) -> AccessError:
+    def _force_relist_with_error(self, what: str) -> AccessError:
         self._version = ""
         return AccessError(f"{self._where}: {what}", hint="the objects are relisted automatically")
 
 
-def _is_newer(version: str, than: str) -> bool:
+def _is_newer_resource_version(version: str, than: str) -> bool:
     """Return whether `version` is newer than `than`.
 
     Numeric resourceVersions increase monotonically (KEP-5504); any other version counts as newer if it differs.

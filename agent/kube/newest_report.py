@@ -7,7 +7,7 @@ import threading
 from agent.model.occupancy import Occupancy
 
 
-class NewestReport:
+class ReportMailbox:
     """A one-slot mailbox for reports: a newer report replaces an undelivered one, so no backlog builds up.
 
     Any thread may call `submit` and `stop`; only the delivery thread calls the other methods.
@@ -31,7 +31,7 @@ class NewestReport:
             self._changed.notify()
 
     def next(self, done: Occupancy | None, *, wait: float = 0.0, quiet: float | None = None) -> Occupancy | None:
-        """Wait, then return the newest report; None after `stop`.
+        """Wait for a new report or a timeout, and return the newest report; None after `stop`.
 
         done: the last delivered report; the wait ends as soon as there is a different one.
         wait: if nonzero, wait exactly this many seconds instead, as a backoff.

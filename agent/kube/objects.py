@@ -15,7 +15,10 @@ _MANAGED_FIELDS = re.compile(rb'"managedFields": ?\[[^"\[\]]*+(?:"[^"\\]*+(?:\\.
 
 
 def without_managed_fields(data: bytes) -> bytes:
-    """Empty every `managedFields` in a JSON text. Decoding their hundreds of small objects is most of the cost of a list."""
+    """Return a JSON text with every `managedFields` array emptied.
+
+    Decoding their hundreds of small objects would be most of the cost of a list.
+    """
     return _MANAGED_FIELDS.sub(b'"managedFields":[]', data)
 
 

@@ -18,7 +18,7 @@ from agent.errors import AgentError
 from agent.formats.occupancy import OBSERVED, encode_placement
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
-from agent.kube.newest_report import NewestReport
+from agent.kube.newest_report import ReportMailbox
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
 from agent.model.derived import Derived
 from agent.model.occupancy import STATUS_ANNOTATION, Occupancy
@@ -42,7 +42,7 @@ PLACEMENT = Annotation(OBSERVED, lambda report, uid: encode_placement(report.pod
 NOT_PINNED = Annotation(
     "pinfold.dev/not-pinned", lambda report, uid: report.pods[uid].unplaced or None, outlives_pod=True
 )
-STATUS = Annotation(STATUS_ANNOTATION, lambda report, uid: _statuses(report).get(uid))
+STATUS = Annotation(STATUS_ANNOTATION, lambda report, uid: _status_annotations_by_uid(report).get(uid))
 
 
 class PodAnnotations:
@@ -56,7 +56,7 @@ class PodAnnotations:
         annotation: Annotation,
         server: Server,
         options: WriterOptions,
-        reports: NewestReport,
+        reports: ReportMailbox,
         clock: Callable[[], float],
         foreign: Callable[[AgentError], None],
     ) -> None:
@@ -89,32 +89,38 @@ class PodAnnotations:
 
     def check(self, node: str) -> None:
         """Read the current annotations of the node's pods from the API server. Raises AccessError."""
-        for uid, (name, value, managers) in self._list(node).items():
+        for uid, (name, value, managers) in self._list_pod_annotations(node).items():
             if uid in self._values and self._values[uid] != value:
-                self._record_foreign_change(uid, f"pod {name[0]}/{name[1]}", managers)
+                self._record_change_by_other_writer(uid, f"pod {name[0]}/{name[1]}", managers)
             self._values[uid], self._names[uid] = value, name
         self._absent.clear()
         self._retries.clear()
 
     def write(self, report: Occupancy) -> None:
         """Update the annotations to match a report. Raises AccessError."""
-        wanted = self._wanted.update(lambda uid: self._annotation.value(report, uid), report.pods, _statuses(report))
+        wanted = self._wanted.update(
+            lambda uid: self._annotation.value(report, uid), report.pods, _status_annotations_by_uid(report)
+        )
         for uid, value in wanted.items():
             if value != self._values.get(uid) or uid in self._retries:
                 self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
-                self._annotate(uid, value)
+                self._patch_annotation(uid, value)
         for uid in [uid for uid in self._names if uid not in report.pods]:
-            if uid in self._ours and not self._annotation.outlives_pod and _may_exist(report, *self._names[uid]):
-                self._annotate(uid, None)  # the pod has terminated, or pinfold no longer manages it
-            self._forget(uid)
+            if (
+                uid in self._ours
+                and not self._annotation.outlives_pod
+                and _pod_may_still_exist(report, *self._names[uid])
+            ):
+                self._patch_annotation(uid, None)  # the pod has terminated, or pinfold no longer manages it
+            self._forget_pod(uid)
 
-    def _forget(self, uid: str) -> None:
+    def _forget_pod(self, uid: str) -> None:
         for known in (self._values, self._names, self._changed, self._retries, self._denied):
             known.pop(uid, None)
         for uids in (self._absent, self._ours, self._given_up):
             uids.discard(uid)
 
-    def _list(self, node: str) -> dict[str, tuple[tuple[str, str], str | None, str]]:
+    def _list_pod_annotations(self, node: str) -> dict[str, tuple[tuple[str, str], str | None, str]]:
         """List the node's pods; return each pod's name, annotation value and annotation writers, keyed by UID."""
         query = {"fieldSelector": f"spec.nodeName={node}"}
         try:
@@ -123,14 +129,14 @@ class PodAnnotations:
                 str(each["metadata"]["uid"]): (
                     (str(each["metadata"]["namespace"]), str(each["metadata"]["name"])),
                     (each["metadata"].get("annotations") or {}).get(self._annotation.key),
-                    _writers(each["metadata"].get("managedFields") or [], self._annotation.key),
+                    _other_field_managers(each["metadata"].get("managedFields") or [], self._annotation.key),
                 )
                 for each in items
             }
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise AccessError(f"pods of node {node}: the response is not a list of pods") from error
 
-    def _record_foreign_change(self, uid: str, what: str, managers: str) -> None:
+    def _record_change_by_other_writer(self, uid: str, what: str, managers: str) -> None:
         """Record that another program changed the annotation.
 
         The first change is reverted. After a second change within ten minutes, the annotation is left to that program.
@@ -144,7 +150,7 @@ class PodAnnotations:
                 ForeignWriterError(f"{what}: annotation {self._annotation.key} is also written by {managers}")
             )
 
-    def _annotate(self, uid: str, wanted: str | None) -> None:
+    def _patch_annotation(self, uid: str, wanted: str | None) -> None:
         if wanted == self._values.get(uid) or uid in self._absent or uid in self._given_up:
             self._retries.pop(uid, None)
             self._denied.pop(uid, None)
@@ -163,7 +169,7 @@ class PodAnnotations:
             if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
                 raise
             if error.status == HTTPStatus.UNPROCESSABLE_ENTITY and _DENIED in str(error):
-                self._retry_denied(uid, error, tries)
+                self._schedule_retry_after_denial(uid, error, tries)
                 return
             self._retries.pop(uid, None)
             if error.status == HTTPStatus.CONFLICT and tries < _TRIES:  # a concurrent update of the pod won
@@ -176,7 +182,7 @@ class PodAnnotations:
         self._values[uid] = wanted
         self._ours.add(uid)
 
-    def _retry_denied(self, uid: str, error: StatusError, tries: int) -> None:
+    def _schedule_retry_after_denial(self, uid: str, error: StatusError, tries: int) -> None:
         """Schedule a retry with backoff for this pod only, and report the first of consecutive denials."""
         if not self._denied:
             error.hint = f"allow the annotation {self._annotation.key} in that policy"
@@ -185,16 +191,16 @@ class PodAnnotations:
         self._retries[uid] = (self._clock() + backoff(tries, longest_seconds=60.0, first_seconds=1.0), tries + 1)
 
 
-def _statuses(report: Occupancy) -> Mapping[str, str | None]:
+def _status_annotations_by_uid(report: Occupancy) -> Mapping[str, str | None]:
     return report.status.pods if report.status is not None else {}
 
 
-def _may_exist(report: Occupancy, namespace: str, name: str) -> bool:
+def _pod_may_still_exist(report: Occupancy, namespace: str, name: str) -> bool:
     """Return whether the pod may still exist in the API server: a terminated pod stays bound, a deleted one does not."""
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 
-def _writers(managed_fields: Any, key: str) -> str:
+def _other_field_managers(managed_fields: Any, key: str) -> str:
     """Return the other field managers that own the annotation, according to metadata.managedFields."""
     names = [
         str(each.get("manager"))

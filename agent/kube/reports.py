@@ -17,7 +17,7 @@ from math import inf
 from agent.errors import AgentError
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
-from agent.kube.newest_report import NewestReport
+from agent.kube.newest_report import ReportMailbox
 from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS, PodAnnotations
 from agent.kube.report_parts import WriterOptions
 from agent.kube.topology_object import TopologyObject
@@ -29,8 +29,8 @@ _PERSISTENT_BACKOFF_SECONDS = 600.0  # maximum backoff after a failure caused by
 
 
 @dataclass(slots=True)
-class _Part:
-    """One part of the report, with its retry state."""
+class _ReportPart:
+    """One independently written part of the report (the topology object or a pod annotation), with its retry state."""
 
     content: TopologyObject | PodAnnotations
     check_at: float = -inf
@@ -64,9 +64,9 @@ class ReportWriter:
         self._failed = failed
         self._written = written
         self._clock = clock
-        self._reports = reports = NewestReport()
+        self._reports = reports = ReportMailbox()
         foreign = foreign or failed
-        self._parts: list[_Part] = []
+        self._parts: list[_ReportPart] = []
         if options.topology:
             parts = TopologyObject(
                 server,
@@ -78,13 +78,13 @@ class ReportWriter:
                 rewritten=rewritten,
                 outdated=self._staleness_reasons,
             )
-            self._parts.append(_Part(parts))
+            self._parts.append(_ReportPart(parts))
         for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
             if enabled:
-                self._parts.append(_Part(PodAnnotations(annotation, server, options, reports, clock, foreign)))
+                self._parts.append(_ReportPart(PodAnnotations(annotation, server, options, reports, clock, foreign)))
         self._stalled = stalled
         self._pod_statuses = PodAnnotations(STATUS, server, options, reports, clock, foreign)
-        self._status_part = _Part(self._pod_statuses)
+        self._status_part = _ReportPart(self._pod_statuses)
         if options.status:
             self._parts.append(self._status_part)
         self.worker = Worker("report-writer", self._run, self._wake)
@@ -110,7 +110,7 @@ class ReportWriter:
         delivered: Occupancy | None = None
         while (report := self._reports.next(seen, quiet=self._seconds_until_due(seen))) is not None:
             seen = report
-            results = [self._attempt(part, report) for part in self._parts]
+            results = [self._try_write_part(part, report) for part in self._parts]
             if all(results) and report is not delivered:
                 delivered = report
                 self._written()
@@ -123,7 +123,7 @@ class ReportWriter:
         )
         return max(due - self._clock(), 0.0) if seen is not None and due < inf else None
 
-    def _attempt(self, part: _Part, report: Occupancy) -> bool:
+    def _try_write_part(self, part: _ReportPart, report: Occupancy) -> bool:
         """Write one part of a report unless it is backing off; return whether the API server is up to date."""
         if part.failures and self._clock() < part.due:
             return False

@@ -28,7 +28,7 @@ from agent.formats.node_resource_topology import (
     offers_less,
 )
 from agent.kube.client import Server, StatusError
-from agent.kube.newest_report import NewestReport
+from agent.kube.newest_report import ReportMailbox
 from agent.kube.objects import decode_json, metadata_text, uid_of
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
 from agent.model.occupancy import Occupancy
@@ -63,7 +63,7 @@ class TopologyObject:
         self,
         server: Server,
         options: WriterOptions,
-        reports: NewestReport,
+        reports: ReportMailbox,
         clock: Callable[[], float],
         *,
         omitted: Callable[[AgentError], None],
@@ -106,7 +106,7 @@ class TopologyObject:
         return min(self._settle_at, self._owner_at if waits_for_owner else inf)
 
     def check(self, node: str) -> None:
-        """Force the next write. Server-side apply is a no-op if the object is unchanged."""
+        """Make the next `write` apply the object even if the report is unchanged. Applying it again is harmless."""
         self._needs_write = True
 
     def write(self, report: Occupancy) -> None:
@@ -115,10 +115,10 @@ class TopologyObject:
             if not self._options.sparse_numa_ids:
                 check_schedulers(report)
         except SparseNUMAIdsError as reason:
-            self._omit(report.node, reason)
+            self._skip_and_delete_object(report.node, reason)
             return
         self._is_omitted = False
-        self._find_owner(report.node)
+        self._look_up_node_uid(report.node)
         if settling := self._clock() >= self._settle_at:
             self._settled, self._settle_at = self._settled + 1, inf
         wanted = self._encode(report, renewed=self._renewed)
@@ -161,7 +161,7 @@ class TopologyObject:
             self._send(node, wanted, force=self._options.force)
         except StatusError as error:
             if error.status != HTTPStatus.CONFLICT:
-                error.hint = _crd_hint(error) or error.hint
+                error.hint = _hint_for_crd_error(error) or error.hint
                 raise
             if not self._may_take_ownership(node, error):
                 self._needs_write = False  # until the next check
@@ -177,7 +177,9 @@ class TopologyObject:
             wanted = {**wanted, "metadata": {**wanted["metadata"], "annotations": annotations}}
         query = {"fieldManager": MANAGER, "force": str(force).lower()}
         kind = "application/apply-patch+yaml"
-        response = self._server.send("PATCH", _path(node), encode_body(wanted), kind, query, limit=MAX_ANSWER)
+        response = self._server.send(
+            "PATCH", _topology_api_path(node), encode_body(wanted), kind, query, limit=MAX_ANSWER
+        )
         try:
             uid = uid_of(json.loads(response))
         except ValueError:  # the response was truncated
@@ -194,7 +196,7 @@ class TopologyObject:
             return True
         current: Mapping[str, object] = {}  # stays empty if reading the object is forbidden
         try:
-            current = decode_json(self._server.get(_path(node), limit=MAX_LIST), _path(node))
+            current = decode_json(self._server.get(_topology_api_path(node), limit=MAX_LIST), _topology_api_path(node))
         except StatusError as error:
             if error.status == HTTPStatus.NOT_FOUND:
                 return True
@@ -207,7 +209,7 @@ class TopologyObject:
             self._foreign_version = version, now
         return now - self._foreign_version[1] >= _EXPORTER_IDLE_SECONDS
 
-    def _find_owner(self, node: str) -> None:
+    def _look_up_node_uid(self, node: str) -> None:
         """Look up the Node's UID for the owner reference, so that the object is deleted with the Node. Retries with backoff."""
         if self._owner_uid or self._clock() < self._owner_at:
             return
@@ -221,16 +223,21 @@ class TopologyObject:
         self._owner_at = self._clock() + backoff(self._owner_attempts, longest_seconds=longest, first_seconds=first)
         self._owner_attempts += 1
 
-    def _omit(self, node: str, reason: AgentError) -> None:
-        """Write no object: delete one that pinfold wrote earlier, but keep another exporter's."""
+    def _skip_and_delete_object(self, node: str, reason: AgentError) -> None:
+        """Skip writing the NodeResourceTopology object, and delete it if pinfold wrote it earlier.
+
+        Another exporter's object is kept.
+        """
         if self._needs_write or self._written is not None:
             try:
-                current = decode_json(self._server.get(_path(node), limit=MAX_LIST), _path(node))
+                current = decode_json(
+                    self._server.get(_topology_api_path(node), limit=MAX_LIST), _topology_api_path(node)
+                )
                 metadata = current.get("metadata")
                 fields = metadata.get("managedFields") if isinstance(metadata, dict) else None
                 if any(each.get("manager") == MANAGER for each in fields or () if isinstance(each, dict)):
                     body = encode_body({"preconditions": {"uid": uid_of(current)}})
-                    self._server.send("DELETE", _path(node), body, "application/json", limit=MAX_ANSWER)
+                    self._server.send("DELETE", _topology_api_path(node), body, "application/json", limit=MAX_ANSWER)
             except StatusError as error:
                 if error.status == HTTPStatus.FORBIDDEN:
                     self._omitted(error)
@@ -242,11 +249,11 @@ class TopologyObject:
             self._omitted(reason)
 
 
-def _path(node: str) -> str:
+def _topology_api_path(node: str) -> str:
     return f"/apis/{API_VERSION}/{PLURAL}/{quote(node)}"
 
 
-def _crd_hint(error: StatusError) -> str:
+def _hint_for_crd_error(error: StatusError) -> str:
     """Return a hint for an error caused by a missing or outdated CRD; empty for other errors."""
     if error.status == HTTPStatus.NOT_FOUND:
         return f"install {_CRD}, or set reports.kubernetes.nodeResourceTopology to false"

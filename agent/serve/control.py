@@ -131,19 +131,21 @@ class ControlServer:
                 if not full:
                     self._clients.add(client)
             if full:
-                _reject(client, ControlBusyError(f"too many control connections: the limit is {MAX_CONNECTIONS}"))
+                _reject_client(
+                    client, ControlBusyError(f"too many control connections: the limit is {MAX_CONNECTIONS}")
+                )
             else:
                 self._start_client_thread(client)
 
     def _start_client_thread(self, client: socket.socket) -> None:
         try:
-            threading.Thread(target=self._serve, args=(client,), name="control-client", daemon=True).start()
+            threading.Thread(target=self._serve_client, args=(client,), name="control-client", daemon=True).start()
         except RuntimeError:  # no memory, or too many processes
             with self._clients_lock:
                 self._clients.discard(client)
-            _reject(client, ControlBusyError("cannot start a thread for the control connection"))
+            _reject_client(client, ControlBusyError("cannot start a thread for the control connection"))
 
-    def _serve(self, client: socket.socket) -> None:
+    def _serve_client(self, client: socket.socket) -> None:
         try:
             uid = _PEER.unpack(client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))[1]
             if uid not in (0, os.geteuid()):
@@ -165,7 +167,7 @@ class ControlServer:
 
     def _handle_request(self, request: bytes) -> Mapping[str, Any]:
         try:
-            method, params = _decode(request)
+            method, params = _decode_request(request)
             with self._one_at_a_time:
                 return {"result": self._handler(method, params)}
         except AgentError as error:
@@ -177,12 +179,12 @@ class ControlServer:
             )
 
 
-def _reject(client: socket.socket, error: AgentError) -> None:
+def _reject_client(client: socket.socket, error: AgentError) -> None:
     with client, contextlib.suppress(OSError):  # the client may be gone already
         client.sendall(_encode_line(_error_response(error)))
 
 
-def _decode(request: bytes) -> tuple[str, Mapping[str, Any]]:
+def _decode_request(request: bytes) -> tuple[str, Mapping[str, Any]]:
     if not request.endswith(b"\n"):
         raise ControlRequestError(f"control request is truncated or exceeds {MAX_REQUEST_BYTES} bytes")
     try:

@@ -87,9 +87,9 @@ class ControlClient:
             raise ControlSocketError(
                 f"{self._path}: {error}", hint="check whether the agent is hung or has just exited"
             ) from error
-        return self._result(response)
+        return self._parse_response(response)
 
-    def _result(self, response: bytes) -> Mapping[str, Any]:
+    def _parse_response(self, response: bytes) -> Mapping[str, Any]:
         try:
             decoded = json.loads(response)
             if "error" not in decoded:

@@ -75,7 +75,7 @@ def _count_admission(
     source = "pod" if pod_level else "node"
     for placed in placements(grants, decision.pod, managers.gates):
         if placed.assigned is not None:
-            _count_cpus(counters, managers, placed.assigned, placed.isolation, source)
+            _count_cpu_assignment(counters, managers, placed.assigned, placed.isolation, source)
         if placed.memory:
             own = not pod_level or placed.container in requested.memory
             kind = ("pod_exclusive" if pod_level else "node_exclusive") if own else "pod_shared"
@@ -84,7 +84,9 @@ def _count_admission(
                 counters.add("resource_manager_allocations_total", resource_name="memory", source=source)
 
 
-def _count_cpus(counters: Counters, managers: Managers, cpus: CPUSet, isolation: Isolation, source: str) -> None:
+def _count_cpu_assignment(
+    counters: Counters, managers: Managers, cpus: CPUSet, isolation: Isolation, source: str
+) -> None:
     kind = "pod_shared" if isolation is Isolation.POD else f"{source}_exclusive"
     counters.add("resource_manager_container_assignments", resource_name="cpu", assignment_type=kind)
     if isolation is not Isolation.CONTAINER or managers.cpu is None:
@@ -93,15 +95,17 @@ def _count_cpus(counters: Counters, managers: Managers, cpus: CPUSet, isolation:
     topology = managers.cpu.topology
     if managers.cpu.options.full_pcpus_only:
         _count_alignment(
-            counters, "physical_cpu", aligned=_spans(topology, cpus, "core") * topology.cpus_per_core <= len(cpus)
+            counters,
+            "physical_cpu",
+            aligned=_count_topology_units(topology, cpus, "core") * topology.cpus_per_core <= len(cpus),
         )
     if managers.topology.name in _GUARANTEED:
-        _count_alignment(counters, "numa_node", aligned=_spans(topology, cpus, "numa") == 1)
+        _count_alignment(counters, "numa_node", aligned=_count_topology_units(topology, cpus, "numa") == 1)
     if managers.cpu.options.prefer_uncore:
-        _count_alignment(counters, "uncore_cache", aligned=_spans(topology, cpus, "uncore") == 1)
+        _count_alignment(counters, "uncore_cache", aligned=_count_topology_units(topology, cpus, "uncore") == 1)
 
 
-def _spans(topology: CPUTopology, cpus: CPUSet, level: str) -> int:
+def _count_topology_units(topology: CPUTopology, cpus: CPUSet, level: str) -> int:
     """Return the number of cores, NUMA nodes or uncore caches that the CPUs span."""
     return len({getattr(topology.by_id[cpu], level) for cpu in cpus})
 
@@ -126,7 +130,7 @@ class ResizeCounts:
         uid = decision.pod.uid
         match decision.event:
             case DecisionKind.RESIZE_REQUESTED if decision.before is not None:
-                for resource, requirement, operation in _changes(decision.before, decision.pod):
+                for resource, requirement, operation in _iter_resource_changes(decision.before, decision.pod):
                     self._counters.add(
                         "kubelet_container_requested_resizes_total",
                         resource=resource,
@@ -150,7 +154,7 @@ class ResizeCounts:
                 self._started.pop(uid, None)
 
 
-def _changes(before: Pod, after: Pod) -> Iterator[tuple[str, str, str]]:
+def _iter_resource_changes(before: Pod, after: Pod) -> Iterator[tuple[str, str, str]]:
     """Yield (resource, requirement, operation) for each changed request or limit of a pod's containers."""
     sizes = {container.name: container.resources for container in before.containers}
     for container in after.containers:
@@ -162,12 +166,12 @@ def _changes(before: Pod, after: Pod) -> Iterator[tuple[str, str, str]]:
                 ("limits", had.limits, container.resources.limits),
                 ("requests", had.requests, container.resources.requests),
             ):
-                operation = _operation(resource, old, new)
+                operation = _classify_resize_operation(resource, old, new)
                 if operation:
                     yield resource, requirement, operation
 
 
-def _operation(resource: str, old: ResourceList, new: ResourceList) -> str:
+def _classify_resize_operation(resource: str, old: ResourceList, new: ResourceList) -> str:
     had, has = old.get(resource), new.get(resource)
     if had == has:
         return ""

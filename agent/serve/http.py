@@ -64,7 +64,7 @@ class Limits:
     large_bodies: int = 8  # bodies above 64 KiB that are read concurrently
 
 
-class _RejectedError(Exception):
+class _RequestRejectedError(Exception):
     """A request is rejected with an error response, after which its connection is closed."""
 
     def __init__(self, status: int, text: str, headers: Mapping[str, str] | None = None) -> None:
@@ -72,7 +72,7 @@ class _RejectedError(Exception):
         self.response = Response(f"{text}\n", status=status, headers=headers or {})
 
 
-class _Site:
+class _Router:
     """The routes of one server, and the rules for which clients may use them."""
 
     def __init__(
@@ -99,33 +99,33 @@ class _Site:
     def admit(self, head: h11.Request, peer: str, groups: tuple[str, ...]) -> tuple[Request, int]:
         """Validate the request line and headers; return the request without its body, and the body length.
 
-        Raises _RejectedError.
+        Raises _RequestRejectedError.
         """
         method, target = head.method.decode("latin-1"), head.target.decode("latin-1")
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers}
         if head.http_version not in (b"1.0", b"1.1") or not target.startswith("/"):
-            raise _RejectedError(HTTPStatus.BAD_REQUEST, "not an HTTP/1.1 request for a path")
+            raise _RequestRejectedError(HTTPStatus.BAD_REQUEST, "not an HTTP/1.1 request for a path")
         path, _, query = target.partition("?")
         post = self._posts.get(path)
         if method not in ("GET", "HEAD") and not (method == "POST" and post is not None):
             allowed = {"Allow": "GET, HEAD" if post is None else "POST"}
             text = "only GET and HEAD are allowed" if post is None else "only POST is allowed"
-            raise _RejectedError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
+            raise _RequestRejectedError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
         length = _body_length(headers, post.max_bytes if method == "POST" and post is not None else None)
         if not self._any_host and not _is_local_host(headers.get("host", "localhost")):
             # A web page could point its own host name at 127.0.0.1 (DNS rebinding) and read any response.
-            raise _RejectedError(
+            raise _RequestRejectedError(
                 HTTPStatus.MISDIRECTED_REQUEST, "the Host header must be localhost or a loopback address"
             )
         if method == "POST" and "origin" in headers:
             # A web page can send a POST without reading the response; other clients send no Origin header.
-            raise _RejectedError(HTTPStatus.FORBIDDEN, "POST requests with an Origin header are not allowed")
+            raise _RequestRejectedError(HTTPStatus.FORBIDDEN, "POST requests with an Origin header are not allowed")
         if self._requires_certificate and not peer and path not in self._open_paths:
-            raise _RejectedError(HTTPStatus.FORBIDDEN, "a client certificate is required for this path")
+            raise _RequestRejectedError(HTTPStatus.FORBIDDEN, "a client certificate is required for this path")
         try:
             values = parse_qs(query, keep_blank_values=True, max_num_fields=16)
         except ValueError as error:
-            raise _RejectedError(HTTPStatus.BAD_REQUEST, "too many query parameters") from error
+            raise _RequestRejectedError(HTTPStatus.BAD_REQUEST, "too many query parameters") from error
         token = bearer_token(headers.get("authorization", ""))
         last = {name: found[-1] for name, found in values.items()}
         return Request(path, last, method, b"", peer, groups, token, VIA in headers.get("via", "")), length
@@ -161,12 +161,14 @@ def _body_length(headers: Mapping[str, str], max_bytes: int | None) -> int:
     length = headers.get("content-length")
     if max_bytes is None:
         if "transfer-encoding" in headers or length not in (None, "0"):
-            raise _RejectedError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "GET and HEAD requests must not have a body")
+            raise _RequestRejectedError(
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "GET and HEAD requests must not have a body"
+            )
         return 0
     if length is None:
-        raise _RejectedError(HTTPStatus.LENGTH_REQUIRED, "a Content-Length header is required")
+        raise _RequestRejectedError(HTTPStatus.LENGTH_REQUIRED, "a Content-Length header is required")
     if int(length) > max_bytes:
-        raise _RejectedError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the request body exceeds {max_bytes} bytes")
+        raise _RequestRejectedError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the request body exceeds {max_bytes} bytes")
     return int(length)
 
 
@@ -186,7 +188,7 @@ def is_loopback(address: str) -> bool:
 class _Connection:
     """One client connection, whose requests are served sequentially."""
 
-    def __init__(self, stream: Stream, site: _Site) -> None:
+    def __init__(self, stream: Stream, site: _Router) -> None:
         self._stream = stream
         self._method = b""  # of the current request
         self._site = site
@@ -200,13 +202,13 @@ class _Connection:
 
         Raises TimeoutError, ConnectionError or h11.RemoteProtocolError.
         """
-        while await self._exchange():
+        while await self._serve_one_request():
             self._http.start_next_cycle()
 
-    async def _exchange(self) -> bool:
+    async def _serve_one_request(self) -> bool:
         """Serve one request, and return whether another may follow. No request data is retained while idle."""
         try:
-            if (head := await self._read_head()) is None:
+            if (head := await self._read_request_head()) is None:
                 return False
             request, length = self._site.admit(head, self._peer, self._groups)
             guarded = request if self._site.guard is None else await self._site.guard(request)
@@ -215,13 +217,13 @@ class _Connection:
                 return False
             async with self._site.large if length > _LARGE_BODY else nullcontext():
                 response = await self._site.dispatch(await self._read_body(guarded, length))
-        except _RejectedError as rejection:
+        except _RequestRejectedError as rejection:
             await self._reject(rejection.response)
             return False
         await self._send(response, last=response.last or self._site.draining, with_body=request.method != "HEAD")
         return self._http.our_state is h11.DONE
 
-    async def _read_head(self) -> h11.Request | None:
+    async def _read_request_head(self) -> h11.Request | None:
         """Read the next request line and headers; return None if the client has closed the connection."""
         self._method = b""
         try:
@@ -237,10 +239,12 @@ class _Connection:
                 text = f"the request headers exceed {self._limits.head_bytes} bytes"
             else:
                 text = f"not an HTTP/1.1 request: {visible(str(error))[:200]}"
-            raise _RejectedError(error.error_status_hint, text) from error
+            raise _RequestRejectedError(error.error_status_hint, text) from error
         except TimeoutError as error:
             if self._http.trailing_data[0]:
-                raise _RejectedError(HTTPStatus.REQUEST_TIMEOUT, "timed out reading the request headers") from error
+                raise _RequestRejectedError(
+                    HTTPStatus.REQUEST_TIMEOUT, "timed out reading the request headers"
+                ) from error
             raise
         if not isinstance(event, h11.Request):
             return None
@@ -265,7 +269,7 @@ class _Connection:
                     else:
                         await self._receive()
         except TimeoutError as error:
-            raise _RejectedError(HTTPStatus.REQUEST_TIMEOUT, "timed out reading the request body") from error
+            raise _RequestRejectedError(HTTPStatus.REQUEST_TIMEOUT, "timed out reading the request body") from error
         return replace(request, body=b"".join(parts))
 
     async def _reject(self, response: Response) -> None:
@@ -274,7 +278,7 @@ class _Connection:
         Closing with unread input would send a TCP reset, and the client could lose the response (RFC 9112).
         """
         await self._send(response, last=True, with_body=self._method != b"HEAD")
-        self._stream.end_writing()
+        self._stream.half_close()
         with suppress(TimeoutError):
             async with asyncio.timeout(_LINGER_SECONDS):
                 left = _LINGER_BYTES
@@ -369,7 +373,7 @@ class HTTPServer:
         self.port = port
         self._held = held
         self._loop = loop
-        self._site = _Site(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths), guard, public)
+        self._site = _Router(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths), guard, public)
         self._public = public
         self._limits = self._site.limits
         self._tls = tls
@@ -385,7 +389,7 @@ class HTTPServer:
         """Start serving. Raises HTTPAddressError, SocketInUseError or SocketPathError."""
         if self._file is not None:
             path = self._file.claim()
-            self._loop.run(self._listen_at(os.fspath(path)))
+            self._loop.run(self._listen_on_unix_socket(os.fspath(path)))
             self._file.expose()
             return
         if self._tls is None and not self._public and not is_loopback(self.address):
@@ -408,16 +412,16 @@ class HTTPServer:
 
     async def _listen(self) -> None:
         tls = None if self._tls is None else self._tls.context()
-        sockets = [self._held] if self._held is not None else await _bind_all(self.address, self.port)
-        self._accept_on(sockets, tls)
+        sockets = [self._held] if self._held is not None else await _bind_all_addresses(self.address, self.port)
+        self._start_accepting(sockets, tls)
         self.port = sockets[0].getsockname()[1]
 
-    async def _listen_at(self, path: str) -> None:
+    async def _listen_on_unix_socket(self, path: str) -> None:
         with socket.socket(socket.AF_UNIX) as listening:
             listening.bind(path)
-            self._accept_on([listening.dup()], None)
+            self._start_accepting([listening.dup()], None)
 
-    def _accept_on(self, sockets: list[socket.socket], tls: ssl.SSLContext | None) -> None:
+    def _start_accepting(self, sockets: list[socket.socket], tls: ssl.SSLContext | None) -> None:
         for each in sockets:
             each.listen(self._limits.connections)
         self._handshakes = ThreadPoolExecutor(_HANDSHAKE_THREADS, "tls")
@@ -437,7 +441,7 @@ class HTTPServer:
             await _Connection(stream, self._site).serve()
 
 
-async def _bind_all(address: str, port: int) -> list[socket.socket]:
+async def _bind_all_addresses(address: str, port: int) -> list[socket.socket]:
     """Bind a socket for each IP address that `address` resolves to."""
     server = await asyncio.get_running_loop().create_server(asyncio.Protocol, address, port, start_serving=False)
     async with server:

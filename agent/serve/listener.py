@@ -32,7 +32,7 @@ class Listener:
         self._connections: dict[asyncio.Task[None], None] = {}  # oldest first
         for listening in sockets:
             listening.setblocking(False)
-            self._watch(listening)
+            self._watch_for_connections(listening)
 
     async def close(self) -> None:
         """Close the sockets and every connection."""
@@ -44,7 +44,7 @@ class Listener:
             task.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
-    def _watch(self, listening: socket.socket) -> None:
+    def _watch_for_connections(self, listening: socket.socket) -> None:
         if listening in self._sockets:
             self._loop.add_reader(listening, self._accept, listening)
 
@@ -59,7 +59,7 @@ class Listener:
                 return
             except OSError:  # out of descriptors or memory
                 self._loop.remove_reader(listening)
-                self._loop.call_later(_RETRY_SECONDS, self._watch, listening)
+                self._loop.call_later(_RETRY_SECONDS, self._watch_for_connections, listening)
                 return
             task = self._loop.create_task(self._serve(client))
             self._connections[task] = None

@@ -168,17 +168,17 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     yield gauge(
         "pinfold_numa_cpus",
         "Online CPUs per NUMA node, by state: held (exclusively allocated), reserved or free.",
-        _numa_cpus(observed, held),
+        _numa_cpu_samples(observed, held),
     )
     yield gauge(
         "pinfold_numa_memory_bytes",
         "Memory and hugepages per NUMA node under the Static memory policy, by state: held (allocated), free or system_reserved.",
-        _numa_memory(state),
+        _numa_memory_samples(state),
     )
     yield gauge(
         "pinfold_bubble_idle_cpus",
         "CPUs of pod-level allocations that no container of the pod can use.",
-        [({}, _idle_pod_cpus(state))],
+        [({}, _count_idle_pod_level_cpus(state))],
     )
     leaked = observed.machine.topology.all - grants.cpu.default - held - state.policy.reserved_cpus
     leaks = len(leaked - observed.machine.isolated) if state.policy.cpu_policy == "static" else 0
@@ -196,7 +196,7 @@ _INTERFERENCE_HELP = {
 }
 
 
-def _interference(observed: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:
+def _interference_metrics(observed: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:
     """Yield the interference metrics of running containers and pods with exclusive CPUs. Unknown values are omitted."""
     owners: dict[tuple[tuple[str, str], ...], Reading] = {}  # keyed by label set, which must be unique
     if not observed.released:
@@ -237,7 +237,7 @@ def _source_gauges(sources: Mapping[str, SourceHealth]) -> Iterator[Metric]:
     )
 
 
-def _numa_cpus(observed: NodeMetricsInput, held: CPUSet) -> Iterator[tuple[Labels, float]]:
+def _numa_cpu_samples(observed: NodeMetricsInput, held: CPUSet) -> Iterator[tuple[Labels, float]]:
     reserved = observed.state.policy.reserved_cpus - held
     for node, mask in observed.machine.topology.numa_masks.items():
         cpus = CPUSet(mask)
@@ -246,7 +246,7 @@ def _numa_cpus(observed: NodeMetricsInput, held: CPUSet) -> Iterator[tuple[Label
             yield {"numa_node": str(node), "state": part}, len(ids)
 
 
-def _numa_memory(state: State) -> Iterator[tuple[Labels, float]]:
+def _numa_memory_samples(state: State) -> Iterator[tuple[Labels, float]]:
     for node, tables in sorted(state.grants.memory.machine.items()):
         for kind, table in sorted(tables.memory.items()):
             parts = {"held": table.reserved, "free": table.free, "system_reserved": table.system_reserved}
@@ -254,7 +254,7 @@ def _numa_memory(state: State) -> Iterator[tuple[Labels, float]]:
                 yield {"numa_node": str(node), "type": kind, "state": part}, size
 
 
-def _idle_pod_cpus(state: State) -> int:
+def _count_idle_pod_level_cpus(state: State) -> int:
     idle = CPUSet()
     for uid, pod_cpus in state.grants.cpu.pod_entries.items():
         record, entries = state.pods.get(uid), state.grants.cpu.entries.get(uid, {})
@@ -299,16 +299,16 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         observed, calls = self._observe(), self._calls()
         yield from _pinfold_gauges(observed)
-        yield from _interference(observed, pod_names=self._pod_names)
-        yield _calls(calls)
+        yield from _interference_metrics(observed, pod_names=self._pod_names)
+        yield _podresources_calls_counter(calls)
         yield from (family for family in counter_families(self._counters) if family.name.startswith("pinfold_"))
         if self._kubelet_names:
             yield from _kubelet_gauges(observed)
-            yield from _kubelet_calls(calls)
+            yield from _kubelet_podresources_counters(calls)
             yield from (family for family in counter_families(self._counters) if not family.name.startswith("pinfold_"))
 
 
-def _calls(calls: Mapping[CallKind, int]) -> Metric:
+def _podresources_calls_counter(calls: Mapping[CallKind, int]) -> Metric:
     samples = [
         (
             {
@@ -328,7 +328,7 @@ def _calls(calls: Mapping[CallKind, int]) -> Metric:
     )
 
 
-def _kubelet_calls(calls: Mapping[CallKind, int]) -> Iterator[Metric]:
+def _kubelet_podresources_counters(calls: Mapping[CallKind, int]) -> Iterator[Metric]:
     """Yield the kubelet's PodResources counters. As in the kubelet, rate-limited calls are not counted."""
     served = [(kind, count) for kind, count in calls.items() if kind.code != "RESOURCE_EXHAUSTED"]
 
@@ -353,16 +353,16 @@ def counter_families(counters: Counters) -> Iterator[Metric]:
     """Yield the metric families of all counters and histograms."""
     for series, values in counters.totals():
         for name in filter(None, (series.name, series.alias)):
-            yield counter(name, series.help, [(_label_set(series, key), count) for key, count in values.items()])
+            yield counter(name, series.help, [(_zip_labels(series, key), count) for key, count in values.items()])
     for series, histograms in counters.histograms():
-        yield _histogram(series, histograms)
+        yield _build_histogram_family(series, histograms)
 
 
-def _label_set(series: Series, values: LabelValues) -> Labels:
+def _zip_labels(series: Series, values: LabelValues) -> Labels:
     return dict(zip(series.labels, values, strict=True))
 
 
-def _histogram(series: Series, values: Mapping[LabelValues, Histogram]) -> Metric:
+def _build_histogram_family(series: Series, values: Mapping[LabelValues, Histogram]) -> Metric:
     family = HistogramMetricFamily(series.name, series.help, labels=list(series.labels))
     bounds = [f"{bound:g}" for bound in series.buckets] + ["+Inf"]
     for key, histogram in values.items():
@@ -396,16 +396,16 @@ def write_metrics(families: Iterable[Metric]) -> str:
 
     prometheus-client's own writer appends `_total` to every counter, but several of the kubelet's counters lack that suffix.
     """
-    return "".join(line + "\n" for family in families for line in _lines(family))
+    return "".join(line + "\n" for family in families for line in _format_family_lines(family))
 
 
-def _lines(family: Metric) -> Iterator[str]:
+def _format_family_lines(family: Metric) -> Iterator[str]:
     name = family.samples[0].name if family.type == "counter" and family.samples else family.name
-    yield f"# HELP {name} {_escape(family.documentation)}"
+    yield f"# HELP {name} {_escape_text(family.documentation)}"
     yield f"# TYPE {name} {family.type}"
     for sample in family.samples:
         if not sample.name.endswith("_created"):  # an OpenMetrics sample that prometheus-client's own collectors add
-            yield f"{sample.name}{_labels(sample)} {_number(sample.value)}"
+            yield f"{sample.name}{_format_sample_labels(sample)} {_format_number(sample.value)}"
 
 
 def family_text(name: str, kind: str, text: str, samples: Iterable[tuple[str, float]]) -> str:
@@ -415,15 +415,15 @@ def family_text(name: str, kind: str, text: str, samples: Iterable[tuple[str, fl
 
 def family_head(name: str, kind: str, text: str) -> str:
     """Format the HELP and TYPE lines of a metric family."""
-    return f"# HELP {name} {_escape(text)}\n# TYPE {name} {kind}\n"
+    return f"# HELP {name} {_escape_text(text)}\n# TYPE {name} {kind}\n"
 
 
 def sample_text(name: str, labels: str, value: float) -> str:
     """Format one sample line, given its formatted labels."""
-    return f"{name}{labels} {_number(value)}\n"
+    return f"{name}{labels} {_format_number(value)}\n"
 
 
-def _labels(sample: Sample) -> str:
+def _format_sample_labels(sample: Sample) -> str:
     return label_text(sample.labels)
 
 
@@ -431,15 +431,15 @@ def label_text(labels: Mapping[str, str]) -> str:
     """Format a label set as {name="value",...}; an empty set gives an empty string."""
     if not labels:
         return ""
-    pairs = (f'{name}="{_escape(value, quoted=True)}"' for name, value in labels.items())
+    pairs = (f'{name}="{_escape_text(value, quoted=True)}"' for name, value in labels.items())
     return "{" + ",".join(pairs) + "}"
 
 
-def _escape(text: str, *, quoted: bool = False) -> str:
+def _escape_text(text: str, *, quoted: bool = False) -> str:
     text = text.replace("\\", "\\\\").replace("\n", "\\n")
     return text.replace('"', '\\"') if quoted else text
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     value = float(value)
     return str(int(value)) if value.is_integer() else repr(value)

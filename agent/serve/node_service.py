@@ -49,7 +49,7 @@ KEPT_BYTES = 256 << 10
 
 @dataclass(frozen=True, slots=True)
 class _RetainedChange:
-    """A retained change event, for watchers that have received the previous one."""
+    """A node change event, stored for watchers that have not received it yet."""
 
     number: int  # counts from 1 in this process
     position: tuple[str, int]
@@ -65,7 +65,7 @@ class _CachedPod:
 
 
 class NodeFeed:
-    """A feed of node changes for watchers. Used on one event loop; call `show` before any other method.
+    """A feed of node changes for watchers. Used on one event loop; call `set_view` before any other method.
 
     Events are built lazily when a watcher reads, so several views between two reads merge into one event.
 
@@ -96,7 +96,7 @@ class NodeFeed:
         if view is None:
             return
         before = self._pods
-        self._pods = _pods(view, before)
+        self._pods = _build_pod_messages(view, before)
         status = view.status(pods=False)
         self._node = node_message(status, self._name, view.state.boot_id, __version__)
         self._position = position_message(view.state)
@@ -111,9 +111,9 @@ class NodeFeed:
             order=list(self._pods) if moved else (),
         )
         self._number += 1
-        self._retain(_RetainedChange(self._number, self.position, event.SerializeToString()))
+        self._retain_change(_RetainedChange(self._number, self.position, event.SerializeToString()))
 
-    def _retain(self, change: _RetainedChange) -> None:
+    def _retain_change(self, change: _RetainedChange) -> None:
         """Append a change, and drop the oldest ones if the count or size limit is exceeded."""
         changes = self._changes
         self._bytes += len(change.event)
@@ -152,7 +152,10 @@ class NodeFeed:
         return next((change.number for change in self._changes if change.position == position), None)
 
     def after(self, number: int) -> _RetainedChange | None:
-        """Return the change after `number`, which must exist; None if it is no longer retained."""
+        """Return the change that follows sequence number `number`; None if it is no longer retained.
+
+        `number` must be lower than that of the newest change.
+        """
         self._build_pending_event()
         first = self._changes[0].number
         return self._changes[number + 1 - first] if number + 1 >= first else None
@@ -173,13 +176,13 @@ def _is_same_message(before: _CachedPod | None, now: _CachedPod) -> bool:
     return before is not None and before.message is now.message
 
 
-def _pods(view: NodeView, known: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
+def _build_pod_messages(view: NodeView, known: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
     """Return the message of every pod, reusing the cached messages of unchanged pods."""
     pods: dict[str, _CachedPod] = {}
     state, gates = view.state, view.managers.gates
     for uid, record in state.pods.items():
         misaligned_devices, verdicts = view.misaligned.get(uid), view.verification.of_pod(record.pod)
-        sources = (*_message_inputs(uid, record, state.grants), gates, misaligned_devices, verdicts)
+        sources = (*_pod_message_inputs(uid, record, state.grants), gates, misaligned_devices, verdicts)
         cached = known.get(uid)
         if cached is None or cached.sources != sources:
             message = pod_message(record, state.grants, gates, misaligned_devices, verdicts)
@@ -192,7 +195,7 @@ def _pods(view: NodeView, known: Mapping[str, _CachedPod]) -> dict[str, _CachedP
     return pods
 
 
-def _message_inputs(uid: str, record: PodRecord, grants: Grants) -> tuple[object, ...]:
+def _pod_message_inputs(uid: str, record: PodRecord, grants: Grants) -> tuple[object, ...]:
     cpu, memory = grants.cpu, grants.memory
     entries = (cpu.entries.get(uid), cpu.pod_entries.get(uid), memory.entries.get(uid), memory.pod_entries.get(uid))
     return (record, *entries)
@@ -235,17 +238,17 @@ class OccupancyFeed:
         return self._text[1]
 
 
-def _position_of(report: Occupancy) -> v1.Position:
+def _report_position(report: Occupancy) -> v1.Position:
     """Return the epoch and generation of a report as a Position message."""
     return v1.Position(epoch=str(report.epoch), generation=report.generation)
 
 
-def _change_event(base: Occupancy, report: Occupancy) -> v1.OccupancyEvent:
+def _build_change_event(base: Occupancy, report: Occupancy) -> v1.OccupancyEvent:
     """Build the event that contains the delta from `base` to `report`."""
     return v1.OccupancyEvent(
         kind=v1.OccupancyEvent.CHANGE,
-        position=_position_of(report),
-        base=_position_of(base),
+        position=_report_position(report),
+        base=_report_position(base),
         report_json=encode_changes(base, report),
     )
 
@@ -310,17 +313,17 @@ class NodeService:
         self._loop.run(self._start())
         if not self._is_subscribed:
             self._is_subscribed = True
-            self._snapshots.listen(lambda view: self._loop.call(lambda: self._on_view(view)))
+            self._snapshots.listen(lambda view: self._loop.call(lambda: self._on_new_view(view)))
 
     def stop(self) -> None:
         """Remove the socket file, close all streams and stop the server."""
         self._loop.run(self._stop())
 
     async def _start(self) -> None:
-        self._on_view(self._snapshots.read()[1])
+        self._on_new_view(self._snapshots.read()[1])
         path = self._file.claim()
         server = bounded_server(BOUNDS, self._loop.budget)
-        server.add_generic_rpc_handlers((self._handlers(),))
+        server.add_generic_rpc_handlers((self._build_rpc_handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
@@ -338,13 +341,13 @@ class NodeService:
             await self._server.stop(_STOP_SECONDS)
             self._server = None
 
-    def _on_view(self, view: NodeView) -> None:
+    def _on_new_view(self, view: NodeView) -> None:
         self._feed.set_view(view)
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if view.ready else serving.NOT_SERVING
         self._tasks = [asyncio.ensure_future(self._health.set(name, status)) for name in ("", SERVICE)]
 
-    def _handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
+    def _build_rpc_handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
         # Without serializers the methods get raw bytes, so that malformed requests cannot flood the log.
         handlers = {
             "Status": grpc.unary_unary_rpc_method_handler(self._status),
@@ -356,13 +359,15 @@ class NodeService:
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
     async def _status(self, data: bytes, context: Context) -> bytes:
-        await _decode(v1.StatusRequest, data, context)
+        await _decode_request(v1.StatusRequest, data, context)
         return await self._serialize_response(v1.StatusResponse(state=self._feed.full_state()), context)
 
     async def _watch(self, data: bytes, context: Context) -> None:
-        await self._send(self._events(await _decode(v1.WatchRequest, data, context)), context)
+        await self._stream_events(
+            self._iter_watch_events(await _decode_request(v1.WatchRequest, data, context)), context
+        )
 
-    async def _send(self, events: AsyncIterator[bytes], context: Context) -> None:
+    async def _stream_events(self, events: AsyncIterator[bytes], context: Context) -> None:
         if self._watchers >= MAX_WATCHERS:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many watchers: the limit is {MAX_WATCHERS}")
         self._watchers += 1
@@ -376,14 +381,14 @@ class NodeService:
         finally:
             self._watchers -= 1
 
-    async def _events(self, request: v1.WatchRequest) -> AsyncIterator[bytes]:
+    async def _iter_watch_events(self, request: v1.WatchRequest) -> AsyncIterator[bytes]:
         feed = self._feed
         beat = min(request.beat_seconds or _HEARTBEAT_SECONDS, _MAX_BEAT_SECONDS)
         resume = (request.resume.epoch, request.resume.generation)
         at = feed.find(resume) if request.HasField("resume") else None
         if at is None:
             at = feed.number
-            yield _full_state_event(feed, 0)
+            yield _encode_full_state_event(feed, 0)
         elif feed.number == at:
             yield v1.WatchEvent(kind=v1.WatchEvent.CHANGE, state=feed.state_without_pods()).SerializeToString()
         while True:
@@ -395,21 +400,21 @@ class NodeService:
                 yield change.event
             else:
                 lost, at = feed.number - at, feed.number
-                yield _full_state_event(feed, lost)
+                yield _encode_full_state_event(feed, lost)
 
     async def _get_occupancy(self, data: bytes, context: Context) -> bytes:
-        await _decode(v1.GetOccupancyRequest, data, context)
+        await _decode_request(v1.GetOccupancyRequest, data, context)
         report = self._occupancy.of(self._snapshots.read()[1])
         text = self._occupancy.full_state(report)
         return await self._serialize_response(
-            v1.GetOccupancyResponse(position=_position_of(report), report_json=text), context
+            v1.GetOccupancyResponse(position=_report_position(report), report_json=text), context
         )
 
     async def _watch_occupancy(self, data: bytes, context: Context) -> None:
-        request = await _decode(v1.WatchOccupancyRequest, data, context)
-        await self._send(self._occupancy_events(request), context)
+        request = await _decode_request(v1.WatchOccupancyRequest, data, context)
+        await self._stream_events(self._iter_occupancy_events(request), context)
 
-    async def _occupancy_events(self, request: v1.WatchOccupancyRequest) -> AsyncIterator[bytes]:
+    async def _iter_occupancy_events(self, request: v1.WatchOccupancyRequest) -> AsyncIterator[bytes]:
         feed, reports = self._feed, self._occupancy
         beat = min(request.beat_seconds or _HEARTBEAT_SECONDS, _MAX_BEAT_SECONDS)
         at = feed.number
@@ -418,26 +423,26 @@ class NodeService:
         if sent is None:
             kind, sent = v1.OccupancyEvent.WHOLE, report
             text = reports.full_state(report)
-            yield v1.OccupancyEvent(kind=kind, position=_position_of(report), report_json=text).SerializeToString()
+            yield v1.OccupancyEvent(kind=kind, position=_report_position(report), report_json=text).SerializeToString()
         while True:
             report = reports.of(self._snapshots.read()[1])
             if report is not sent:
-                yield _change_event(sent, report).SerializeToString()
+                yield _build_change_event(sent, report).SerializeToString()
                 sent = report
             elif not await feed.wait(at, beat):
                 kind = v1.OccupancyEvent.BEAT
-                yield v1.OccupancyEvent(kind=kind, position=_position_of(sent)).SerializeToString()
+                yield v1.OccupancyEvent(kind=kind, position=_report_position(sent)).SerializeToString()
             at = feed.number
 
     async def _explain(self, data: bytes, context: Context) -> bytes:
-        request = await _decode(v1.ExplainRequest, data, context)
+        request = await _decode_request(v1.ExplainRequest, data, context)
         if self._waiting >= MAX_WAITING:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent Explain requests")
         self._waiting += 1
         try:
             async with self._explaining:  # one at a time: each costs at least as much as a decision
                 view = self._snapshots.read()[1]
-                explained = await asyncio.to_thread(_explanations, view, request)
+                explained = await asyncio.to_thread(_explain_requested_pods, view, request)
         except LookupError as error:
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error.args[0]))
         except AgentError as error:
@@ -458,7 +463,7 @@ class NodeService:
         return response
 
 
-async def _decode(kind: type[_M], data: bytes, context: Context) -> _M:
+async def _decode_request(kind: type[_M], data: bytes, context: Context) -> _M:
     """Decode a request message. Aborts the call if it is malformed."""
     try:
         return kind.FromString(data)
@@ -467,7 +472,7 @@ async def _decode(kind: type[_M], data: bytes, context: Context) -> _M:
         raise AssertionError from error  # abort has raised
 
 
-def _full_state_event(feed: NodeFeed, lost: int) -> bytes:
+def _encode_full_state_event(feed: NodeFeed, lost: int) -> bytes:
     event = v1.WatchEvent(kind=v1.WatchEvent.WHOLE, state=feed.full_state(), lost_changes=lost)
     return event.SerializeToString()
 
@@ -476,7 +481,7 @@ class _TooManyManifestsError(AgentError):
     """An Explain request contains too many pods."""
 
 
-def _explanations(view: NodeView, request: v1.ExplainRequest) -> list[Explanation]:
+def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest) -> list[Explanation]:
     """Explain a pod by name, or the pods of a manifest.
 
     Raises LookupError if the name is unknown, or AgentError if the manifest is invalid.

@@ -86,7 +86,7 @@ class NodeView:
         return replace(report, epoch=epoch, generation=generation)
 
     def same_report_as(self, other: NodeView) -> bool:
-        """Return whether every input of `report`, except the stamp, is unchanged."""
+        """Return whether both views would produce the same occupancy report, apart from its epoch and generation."""
         return (
             self.state is other.state
             and self.managers is other.managers

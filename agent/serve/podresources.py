@@ -94,7 +94,7 @@ class CallKind:
     code: str  # the name of the response's gRPC StatusCode
 
 
-class _RejectedError(Exception):
+class _CallRejectedError(Exception):
     """A PodResources call fails with a gRPC error status."""
 
     def __init__(self, code: grpc.StatusCode, text: str) -> None:
@@ -109,23 +109,23 @@ class Method:
     api_version: str
     name: str
     request: type[Message]
-    response: Callable[[Answers, Message], bytes]  # returns the serialized response, or raises _RejectedError
+    response: Callable[[Answers, Message], bytes]  # returns the serialized response, or raises _CallRejectedError
 
 
-def _get(answers: Answers, request: Message) -> bytes:
+def _get_pod_response(answers: Answers, request: Message) -> bytes:
     assert isinstance(request, v1.GetPodResourcesRequest)
     response = answers.get.get((request.pod_namespace, request.pod_name))
     if response is None:
         # The kubelet returns a plain Go error here, which gRPC sends as UNKNOWN.
         text = f"pod {request.pod_name} in namespace {request.pod_namespace} not found"
-        raise _RejectedError(grpc.StatusCode.UNKNOWN, text)
+        raise _CallRejectedError(grpc.StatusCode.UNKNOWN, text)
     return response
 
 
 METHODS = (
     Method("v1", "List", v1.ListPodResourcesRequest, lambda answers, _: answers.list),
     Method("v1", "GetAllocatableResources", v1.AllocatableResourcesRequest, lambda answers, _: answers.allocatable),
-    Method("v1", "Get", v1.GetPodResourcesRequest, _get),
+    Method("v1", "Get", v1.GetPodResourcesRequest, _get_pod_response),
     Method("v1alpha1", "List", v1alpha1.ListPodResourcesRequest, lambda answers, _: answers.list_v1alpha1),
 )
 
@@ -166,7 +166,10 @@ class PodResourcesServer:
             self._loop.run(serving.stop())
 
     def calls(self) -> Mapping[CallKind, int]:
-        """Return the number of calls since startup by kind. Every method of every endpoint has an entry for OK."""
+        """Return the number of calls since startup, by client group, API version, method and status code.
+
+        The OK count of every method is always present, even if it is zero.
+        """
         copies = [dict(serving.calls) for serving in self._servers]  # each copy is atomic; calls continue meanwhile
         return {kind: count for copy in copies for kind, count in copy.items()}
 
@@ -181,7 +184,9 @@ class _EndpointServer:
         self._bucket = TokenBucket(endpoint.limit) if endpoint.limit else None
         self._unread = UnreadResponses(endpoint.unread_bytes)
         self._server: grpc.aio.Server | None = None
-        self.calls: Counter[CallKind] = Counter({self._kind(method, grpc.StatusCode.OK): 0 for method in METHODS})
+        self.calls: Counter[CallKind] = Counter(
+            {self._call_labels(method, grpc.StatusCode.OK): 0 for method in METHODS}
+        )
 
     @property
     def is_lost(self) -> bool:
@@ -190,7 +195,7 @@ class _EndpointServer:
     async def start(self, budget: ConnectionBudget) -> None:
         path = self._file.claim()
         server = bounded_server(BOUNDS, budget, _OPTIONS)
-        server.add_generic_rpc_handlers(tuple(self._services()))
+        server.add_generic_rpc_handlers(tuple(self._build_services()))
         try:
             server.add_insecure_port(f"unix:{quote(str(path))}")
         except RuntimeError as error:
@@ -205,22 +210,22 @@ class _EndpointServer:
             await self._server.stop(_STOP_SECONDS)
             self._server = None
 
-    def _services(self) -> list[grpc.GenericRpcHandler[bytes, bytes]]:
+    def _build_services(self) -> list[grpc.GenericRpcHandler[bytes, bytes]]:
         services: dict[str, dict[str, grpc.RpcMethodHandler[bytes, bytes]]] = {}
         for method in METHODS:
             handlers = services.setdefault(f"{method.api_version}.PodResourcesLister", {})
             # Without serializers the handler gets and returns the message bytes as they are.
-            handlers[method.name] = grpc.unary_unary_rpc_method_handler(self._handler(method))
+            handlers[method.name] = grpc.unary_unary_rpc_method_handler(self._build_method_handler(method))
         return [grpc.method_handlers_generic_handler(service, handlers) for service, handlers in services.items()]
 
-    def _handler(self, method: Method) -> _Handler:
-        ok = self._kind(method, grpc.StatusCode.OK)
+    def _build_method_handler(self, method: Method) -> _Handler:
+        ok = self._call_labels(method, grpc.StatusCode.OK)
 
         async def handle(request: bytes, context: _Context) -> bytes:
             try:
                 response = self._respond(method, request, context)
-            except _RejectedError as rejection:
-                self.calls[self._kind(method, rejection.code)] += 1
+            except _CallRejectedError as rejection:
+                self.calls[self._call_labels(method, rejection.code)] += 1
                 await context.abort(rejection.code, str(rejection))
             self.calls[ok] += 1
             return response
@@ -229,16 +234,16 @@ class _EndpointServer:
 
     def _respond(self, method: Method, request: bytes, context: _Context) -> bytes:
         if self._bucket is not None and not self._bucket.take():
-            raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, RATE_LIMITED)
+            raise _CallRejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, RATE_LIMITED)
         try:
             message = method.request.FromString(request)
         except DecodeError as error:
             text = f"grpc: error unmarshalling request: {error}"
-            raise _RejectedError(grpc.StatusCode.INTERNAL, text) from error
+            raise _CallRejectedError(grpc.StatusCode.INTERNAL, text) from error
         response = method.response(self._responses(), message)
         if not self._unread.take(len(response), context):
-            raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
+            raise _CallRejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
         return response
 
-    def _kind(self, method: Method, code: grpc.StatusCode) -> CallKind:
+    def _call_labels(self, method: Method, code: grpc.StatusCode) -> CallKind:
         return CallKind(self._endpoint.client_group, method.api_version, method.name, code.name)

@@ -1,4 +1,4 @@
-"""A PodResources client for pinfold's or a kubelet's socket. It calls like a monitoring agent and explains the results."""
+"""A PodResources client that queries pinfold's or a kubelet's socket, and explains empty fields in the responses."""
 
 from __future__ import annotations
 
@@ -76,10 +76,10 @@ def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Po
                 if "not found" not in (error.details() or ""):
                     raise
                 listed = call(stub.List, v1.ListPodResourcesRequest()).pod_resources
-                raise _not_found(path, namespace, name, listed) from error
+                raise _pod_not_found_error(path, namespace, name, listed) from error
             return PodResourcesResponses((response.pod_resources,), allocatable)
         except grpc.RpcError as error:
-            raise _call_error(path, error) from error
+            raise _convert_rpc_error(path, error) from error
 
 
 def cpu_set(ids: Iterable[int]) -> CPUSet:
@@ -139,7 +139,9 @@ def _try_connect(path: Path) -> None:
         ) from error
     except PermissionError as error:
         hint = "join the group that owns the socket, or run as root; podResources.group and mode configure it"
-        raise PodResourcesConnectError(f"{path}: permission denied{_ownership(path)}", hint=hint) from error
+        raise PodResourcesConnectError(
+            f"{path}: permission denied{_describe_file_ownership(path)}", hint=hint
+        ) from error
     except ConnectionRefusedError as error:
         hint = "the socket is stale; start the agent (systemctl start pinfold)"
         raise PodResourcesConnectError(
@@ -150,7 +152,7 @@ def _try_connect(path: Path) -> None:
         raise PodResourcesConnectError(f"{path}: {error.strerror or error}", hint=hint) from error
 
 
-def _ownership(path: Path) -> str:
+def _describe_file_ownership(path: Path) -> str:
     try:
         found = path.stat()
         owner, group = pwd.getpwuid(found.st_uid).pw_name, grp.getgrgid(found.st_gid).gr_name
@@ -159,7 +161,7 @@ def _ownership(path: Path) -> str:
     return f" (owner {owner}, group {group}, mode {stat.S_IMODE(found.st_mode):04o})"
 
 
-def _not_found(path: Path, namespace: str, name: str, listed: Iterable[v1.PodResources]) -> PodNotFoundError:
+def _pod_not_found_error(path: Path, namespace: str, name: str, listed: Iterable[v1.PodResources]) -> PodNotFoundError:
     elsewhere = sorted(pod.namespace for pod in listed if pod.name == name)
     hint = "only active pods are listed, not rejected, terminated or pending ones; see `pinfold status`"
     if elsewhere:
@@ -167,7 +169,7 @@ def _not_found(path: Path, namespace: str, name: str, listed: Iterable[v1.PodRes
     return PodNotFoundError(f"{path}: pod {name} in namespace {namespace} not found", hint=hint)
 
 
-def _call_error(path: Path, error: grpc.RpcError) -> PodResourcesCallError:
+def _convert_rpc_error(path: Path, error: grpc.RpcError) -> PodResourcesCallError:
     code = error.code()
     hints = {
         grpc.StatusCode.RESOURCE_EXHAUSTED: "other clients have exhausted the rate limit; try again, or raise podResources.qps",

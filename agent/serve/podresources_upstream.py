@@ -135,7 +135,7 @@ class Upstream:
                     has_changed = await self._poll_once(stub)
                 except Exception as error:  # noqa: BLE001 - a bug must not stop polling silently
                     has_changed, self._is_unreachable = False, True
-                    self._failed(f"internal error: {type(error).__name__}: {error}")
+                    self._record_failure(f"internal error: {type(error).__name__}: {error}")
                 awaited = self._awaited()
                 quiet = FIRST_QUIET_SECONDS if due or has_changed or awaited else 2 * quiet
                 quiet = min(quiet, self._access.period_seconds, _RETRY_SECONDS if self._last_error else math.inf)
@@ -153,9 +153,9 @@ class Upstream:
                     continue
 
     async def _poll_once(self, stub: PodResourcesListerStub) -> bool:
-        """Poll the server once; return whether the response has changed or is the first after a failure.
+        """Poll the server once; return whether the response has changed.
 
-        The latter counts as a change because a restarted kubelet discovers its devices one by one.
+        The first response after a failure counts as a change, because a restarted kubelet discovers its devices one by one.
         """
         uids = self._uids()
         try:
@@ -165,17 +165,17 @@ class Upstream:
                 allocatable = await stub.GetAllocatableResources(v1.AllocatableResourcesRequest())  # type: ignore[misc]
         except TimeoutError:
             self._is_unreachable = True
-            self._failed(f"timed out after {self._access.timeout_seconds:g} s")
+            self._record_failure(f"timed out after {self._access.timeout_seconds:g} s")
             return False
         except grpc.aio.AioRpcError as error:
             self._is_unreachable = error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED
-            self._failed(f"{error.code().name}: {error.details()}")
+            self._record_failure(f"{error.code().name}: {error.details()}")
             return False
         # gRPC returns None for a response that it cannot decode
         read = isinstance(listed, v1.ListPodResourcesResponse)
         if not read or not isinstance(allocatable, v1.AllocatableResourcesResponse):
             self._is_unreachable = True
-            self._failed("cannot decode the response")
+            self._record_failure("cannot decode the response")
             return False
         recovered = bool(self._last_error)
         if recovered:
@@ -195,7 +195,7 @@ class Upstream:
         self._changed()
         return True
 
-    def _failed(self, why: str) -> None:
+    def _record_failure(self, why: str) -> None:
         if not self._last_error:  # logged once; the age metric shows how long the failure lasts
             facts = {"socket": self._access.path, "error": why}
             _log.warning("upstream PodResources does not answer", extra={"facts": facts})
@@ -231,15 +231,15 @@ def extract_devices(
         }
         if containers:
             pods[key] = containers
-        if held := {each.name: _device_nodes(each.devices) for each in pod.containers if each.devices}:
+        if held := {each.name: _device_numa_nodes(each.devices) for each in pod.containers if each.devices}:
             nodes[key] = held
     kept = v1.AllocatableResourcesResponse(devices=allocatable.devices)
     return PassedDevices(
-        pods, kept.SerializeToString(deterministic=True), uids, nodes, _device_nodes(allocatable.devices)
+        pods, kept.SerializeToString(deterministic=True), uids, nodes, _device_numa_nodes(allocatable.devices)
     )
 
 
-def _device_nodes(devices: Iterable[v1.ContainerDevices]) -> DeviceNodes:
+def _device_numa_nodes(devices: Iterable[v1.ContainerDevices]) -> DeviceNodes:
     """Return the NUMA nodes of every device, by resource. A device may appear in several entries, one per node."""
     found: dict[str, dict[str, NodeMask]] = {}
     for each in devices:

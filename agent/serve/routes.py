@@ -113,10 +113,10 @@ def _health_response(request: Request, checks: Mapping[str, Check]) -> Response:
     if ok and "verbose" not in request.query:
         return Response("ok")
     verdict = f"{request.path.lstrip('/')} check {'passed' if ok else 'failed'}"
-    return Response("\n".join([*_check_lines(checks.items()), verdict, ""]), status=200 if ok else 503)
+    return Response("\n".join([*_format_check_results(checks.items()), verdict, ""]), status=200 if ok else 503)
 
 
-def _check_lines(checks: Iterable[tuple[str, Check]]) -> Iterable[str]:
+def _format_check_results(checks: Iterable[tuple[str, Check]]) -> Iterable[str]:
     for name, check in checks:
         reason = f": {visible(check.reason)}" if check.reason else ""  # some reasons quote untrusted manifests
         yield f"[{'+' if check.ok else '-'}]{name} {'ok' if check.ok else 'failed'}{reason}"

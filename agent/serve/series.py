@@ -209,7 +209,7 @@ class Counters:
 
         Raises KeyError if the metric, a label or a label value is not defined.
         """
-        key = self._key(name, labels)
+        key = self._resolve_label_values(name, labels)
         with self._lock:
             self._counters[name][key] += count
 
@@ -218,7 +218,7 @@ class Counters:
 
         Raises KeyError if the metric, a label or a label value is not defined.
         """
-        key, bucket = self._key(name, labels), bisect_left(self._series[name].buckets, value)
+        key, bucket = self._resolve_label_values(name, labels), bisect_left(self._series[name].buckets, value)
         with self._lock:
             old = self._histograms[name][key]
             counts = (*old.counts[:bucket], old.counts[bucket] + 1, *old.counts[bucket + 1 :])
@@ -234,7 +234,7 @@ class Counters:
         with self._lock:
             return [(self._series[name], dict(values)) for name, values in self._histograms.items()]
 
-    def _key(self, name: str, labels: Mapping[str, str]) -> LabelValues:
+    def _resolve_label_values(self, name: str, labels: Mapping[str, str]) -> LabelValues:
         known = self._series[name].labels
         if labels.keys() != known.keys():
             raise KeyError(f"{name}: labels {sorted(labels)}, must be {sorted(known)}")

@@ -61,7 +61,7 @@ def check_sockets_not_in_use(paths: Iterable[Path]) -> None:
         try:
             _check_not_in_use(path)
         except OSError as error:
-            raise _path_error(path, error) from error
+            raise _to_socket_path_error(path, error) from error
 
 
 class SocketFile:
@@ -78,7 +78,7 @@ class SocketFile:
         if len(os.fsencode(self._bound)) > _MAX_PATH_BYTES:
             limit = _MAX_PATH_BYTES - len(".new") - 1
             raise SocketPathError(path, f"longer than {limit} bytes", "configure a shorter socket path")
-        self._gid()
+        self._resolve_group_id()
         ancestor = next(each for each in path.parents if os.path.lexists(each))
         if not ancestor.is_dir():
             raise SocketPathError(path, f"{ancestor} is not a directory", "remove it, or configure another socket path")
@@ -92,26 +92,26 @@ class SocketFile:
         be created.
         """
         self.check()
-        path, gid = self.access.path, self._gid()
+        path, gid = self.access.path, self._resolve_group_id()
         try:
             _make_directory(path.parent, gid)
             _check_not_in_use(path)
             self._bound.unlink(missing_ok=True)  # left by a process that died between bind and expose
         except OSError as error:
-            raise _path_error(path, error) from error
+            raise _to_socket_path_error(path, error) from error
         return self._bound
 
     def expose(self) -> None:
         """Set the bound socket's group and mode, then rename it to its final path. Raises SocketPathError."""
         try:
-            gid = self._gid()
+            gid = self._resolve_group_id()
             if gid is not None:
                 os.chown(self._bound, -1, gid)
             self._bound.chmod(self.access.mode)
-            self._identity = _identity(self._bound)
+            self._identity = _device_and_inode(self._bound)
             self._bound.rename(self.access.path)
         except OSError as error:
-            raise _path_error(self.access.path, error) from error
+            raise _to_socket_path_error(self.access.path, error) from error
 
     @property
     def is_lost(self) -> bool:
@@ -122,11 +122,11 @@ class SocketFile:
         """Remove the socket file, unless another process has replaced it."""
         self._bound.unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):  # it was removed already
-            if self._identity is not None and _identity(self.access.path) == self._identity:
+            if self._identity is not None and _device_and_inode(self.access.path) == self._identity:
                 self.access.path.unlink()
         self._identity = None
 
-    def _gid(self) -> int | None:
+    def _resolve_group_id(self) -> int | None:
         group = self.access.group
         if group is None or isinstance(group, int):
             return group
@@ -173,7 +173,7 @@ class LocalServers:
         return "; ".join(problems)
 
 
-def _identity(path: Path) -> tuple[int, int]:
+def _device_and_inode(path: Path) -> tuple[int, int]:
     found = path.lstat()
     return found.st_dev, found.st_ino
 
@@ -222,7 +222,7 @@ def _describe_process(pid: int) -> str:
     return f"process {pid} ({name})"
 
 
-def _path_error(path: Path, error: OSError) -> SocketPathError:
+def _to_socket_path_error(path: Path, error: OSError) -> SocketPathError:
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         hint = "run the agent as a user with write access to that directory, or configure another socket path or group"
     else:

@@ -44,19 +44,19 @@ class StatusPage:
 
     def routes(self) -> Mapping[str, Route]:
         """Return the handler for each path."""
-        return {"/": self._page, "/live": self._live, "/explain": self._explain}
+        return {"/": self._serve_page, "/live": self._serve_live_update, "/explain": self._serve_explanation}
 
-    def _page(self, request: Request) -> Response:
-        number, body = self._body()
-        return Response(render_page(self._name, body, self._tag(number)), HTML, headers=HEADERS)
+    def _serve_page(self, request: Request) -> Response:
+        number, body = self._get_cached_body()
+        return Response(render_page(self._name, body, self._format_version_tag(number)), HTML, headers=HEADERS)
 
-    def _live(self, request: Request) -> Response:
-        number, body = self._body()
-        if request.query.get("seen") == self._tag(number):
+    def _serve_live_update(self, request: Request) -> Response:
+        number, body = self._get_cached_body()
+        if request.query.get("seen") == self._format_version_tag(number):
             return Response("", HTML, status=204)
-        return Response(body, HTML, headers={**HEADERS, "X-Pinfold-Tag": self._tag(number)})
+        return Response(body, HTML, headers={**HEADERS, "X-Pinfold-Tag": self._format_version_tag(number)})
 
-    def _explain(self, request: Request) -> Response:
+    def _serve_explanation(self, request: Request) -> Response:
         name = request.query.get("pod", "")
         _, view = self._snapshots.read()
         pod = find_pod(view, name)
@@ -71,19 +71,19 @@ class StatusPage:
                 self._explaining.release()
         return Response(render_explanation(self._name, name, text), HTML, status, HEADERS)
 
-    def _tag(self, number: int) -> str:
+    def _format_version_tag(self, number: int) -> str:
         return f"{self._process_id}-{number}"
 
-    def _body(self) -> tuple[int, str]:
+    def _get_cached_body(self) -> tuple[int, str]:
         with self._lock:
             number, view = self._snapshots.read()
             if (inputs := (number, self._interference())) != self._inputs:
-                body, self._inputs = _render(view, self._machine(), inputs[1]), inputs
+                body, self._inputs = _render_page_body(view, self._machine(), inputs[1]), inputs
                 if body != self._rendered[1]:
                     self._rendered = (self._rendered[0] + 1, body)
             return self._rendered
 
 
-def _render(view: NodeView, machine: Topology, interference: Interference) -> str:
+def _render_page_body(view: NodeView, machine: Topology, interference: Interference) -> str:
     owners = cpu_owners(view.state, view.managers)
     return render_body(PageContent(view.status(interference=interference), machine, owners, pod_colours(view.state)))

@@ -21,7 +21,7 @@ _WRITE_BYTES = 256 * 1024
 
 
 class Stream:
-    """Takes ownership of an accepted socket; `close` releases it. Methods raise OSError."""
+    """A non-blocking client socket, with or without TLS. Call `close` to release it. Methods raise OSError."""
 
     def __init__(self, client: socket.socket) -> None:
         self._socket = client
@@ -30,7 +30,10 @@ class Stream:
         self._handshake: Future[None] | None = None
 
     async def start(self, tls: ssl.SSLContext | None, threads: Executor, timeout_seconds: float) -> None:
-        """Prepare the socket, and run the TLS handshake in `threads`. Only time spent waiting for the client counts."""
+        """Prepare the socket, and run the TLS handshake in `threads`.
+
+        timeout_seconds: the limit on the total time spent waiting for the client.
+        """
         self._socket.setblocking(False)
         if self._socket.family != socket.AF_UNIX:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -41,7 +44,7 @@ class Stream:
         while True:
             began = self._loop.time()
             async with asyncio.timeout(timeout_seconds):
-                await self._ready(writing=writing)
+                await self._wait_until_ready(writing=writing)
             timeout_seconds -= self._loop.time() - began
             self._handshake = threads.submit(secured.do_handshake)
             try:
@@ -62,29 +65,29 @@ class Stream:
         if self._reads > _READS_BEFORE_YIELD:  # a client that never pauses must not monopolize the loop
             self._reads = 0
             await asyncio.sleep(0)
-        return await self._retry(lambda: self._socket.recv(max_bytes), writing=False)
+        return await self._retry_until_ready(lambda: self._socket.recv(max_bytes), writing=False)
 
     async def write(self, data: bytes) -> None:
-        """Return once the kernel has accepted all of `data`."""
+        """Send all of `data`, waiting until the kernel has accepted it."""
         left = memoryview(data)
         while left:
-            left = left[await self._retry(partial(self._socket.send, left[:_WRITE_BYTES]), writing=True) :]
+            left = left[await self._retry_until_ready(partial(self._socket.send, left[:_WRITE_BYTES]), writing=True) :]
 
-    def end_writing(self) -> None:
+    def half_close(self) -> None:
         """Half-close the connection; a no-op with TLS, which does not support it."""
         if not isinstance(self._socket, ssl.SSLSocket):
             with suppress(OSError):  # the client has disconnected
                 self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        """Close the socket, as soon as no thread uses it."""
+        """Close the socket; if a TLS handshake is running in another thread, close it when that finishes."""
         handshake, self._handshake, client = self._handshake, None, self._socket
         if handshake is None:
             client.close()
         else:
             handshake.add_done_callback(lambda _: client.close())
 
-    async def _retry(self, call: Callable[[], _T], *, writing: bool) -> _T:
+    async def _retry_until_ready(self, call: Callable[[], _T], *, writing: bool) -> _T:
         while True:
             try:
                 return call()
@@ -92,9 +95,9 @@ class Stream:
                 wants_write = isinstance(error, ssl.SSLWantWriteError)
             except BlockingIOError:
                 wants_write = writing
-            await self._ready(writing=wants_write)
+            await self._wait_until_ready(writing=wants_write)
 
-    async def _ready(self, *, writing: bool) -> None:
+    async def _wait_until_ready(self, *, writing: bool) -> None:
         loop, descriptor = self._loop, self._socket.fileno()
         ready: asyncio.Future[None] = loop.create_future()
         add, remove = (loop.add_writer, loop.remove_writer) if writing else (loop.add_reader, loop.remove_reader)

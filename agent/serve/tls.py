@@ -57,8 +57,8 @@ class ServerTLS:
     def context(self) -> ssl.SSLContext:
         """Return the TLS context for the listening socket. Raises CertificateError."""
         self._signature = self._file_signature()
-        self._current = self._load()
-        outer = self._load()
+        self._current = self._load_context()
+        outer = self._load_context()
         outer.sni_callback = self._select_context
         return outer
 
@@ -75,7 +75,7 @@ class ServerTLS:
             if signature == self._signature:
                 return
             try:
-                self._current = self._load()
+                self._current = self._load_context()
             except CertificateError as error:
                 self._set_problem(str(error))
                 return
@@ -104,13 +104,13 @@ class ServerTLS:
                 found.append((facts.st_ino, facts.st_size, facts.st_mtime_ns))
         return tuple(found)
 
-    def _load(self) -> ssl.SSLContext:
+    def _load_context(self) -> ssl.SSLContext:
         certificate, key = self._files[:2]
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.num_tickets = 0  # clients keep their connections instead of resuming sessions
         try:
-            context.load_cert_chain(certificate, key, password=_no_password)
+            context.load_cert_chain(certificate, key, password=_empty_password)
             if self._client_ca is not None:
                 context.load_verify_locations(self._client_ca)
                 context.verify_mode = ssl.CERT_OPTIONAL
@@ -129,22 +129,22 @@ def _load_error_message(error: OSError | ValueError) -> str:
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)
 
 
-def _no_password() -> str:
+def _empty_password() -> str:
     """Return an empty password, so that OpenSSL does not prompt on the terminal for an encrypted key."""
     return ""
 
 
 def peer_name(certificate: Mapping[str, Any] | None) -> str:
     """Return the common name in a client's verified certificate; empty without a certificate."""
-    return next(_subject(certificate, "commonName"), "")
+    return next(_get_subject_values(certificate, "commonName"), "")
 
 
 def peer_groups(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
     """Return the organizations in a client's verified certificate, which Kubernetes treats as groups."""
-    return tuple(_subject(certificate, "organizationName"))
+    return tuple(_get_subject_values(certificate, "organizationName"))
 
 
-def _subject(certificate: Mapping[str, Any] | None, wanted: str) -> Iterator[str]:
+def _get_subject_values(certificate: Mapping[str, Any] | None, wanted: str) -> Iterator[str]:
     return (str(value) for part in (certificate or {}).get("subject", ()) for name, value in part if name == wanted)
 
 
@@ -175,22 +175,22 @@ class GRPCCertificates:
         """Return the server credentials for the listening port. Raises CertificateError."""
         self._tls.context()
         return grpc.dynamic_ssl_server_credentials(
-            self._read(),
-            self._fetch,  # type: ignore[arg-type] # the stubs do not know that it may return None
+            self._read_certificates(),
+            self._fetch_if_changed,  # type: ignore[arg-type] # the stubs do not know that it may return None
             require_client_authentication=self.requests_client_certificates,
         )
 
-    def _fetch(self) -> grpc.ServerCertificateConfiguration | None:
+    def _fetch_if_changed(self) -> grpc.ServerCertificateConfiguration | None:
         """Return the reloaded certificates, or None to keep the current ones. Called at every handshake."""
         with self._lock:
             self._tls.refresh()
             if self._tls.reloads == self._reloads:
                 return None
-            found = self._read()
+            found = self._read_certificates()
             self._reloads = self._tls.reloads
             return found
 
-    def _read(self) -> grpc.ServerCertificateConfiguration:
+    def _read_certificates(self) -> grpc.ServerCertificateConfiguration:
         certificate, key, client_ca = self._files
         roots = None if client_ca is None else client_ca.read_bytes()
         return grpc.ssl_server_certificate_configuration([(key.read_bytes(), certificate.read_bytes())], roots)

@@ -63,7 +63,7 @@ class FakeKubelet:
 
 
 @dataclass
-class Beside:
+class KubeletNode:
     agent: Agent
     kubelet: FakeKubelet
     server: HTTPPart
@@ -76,7 +76,7 @@ class Beside:
 
 
 @pytest.fixture
-def beside(tmp_path: Path) -> Iterator[Beside]:
+def beside(tmp_path: Path) -> Iterator[KubeletNode]:
     with real_parent(frozenset({"cpuset", "cpu", "memory"})) as (hierarchy, parent):
         need_cpus(2, hierarchy)
         if len(os.sched_getaffinity(0)) < 2:
@@ -97,13 +97,13 @@ def beside(tmp_path: Path) -> Iterator[Beside]:
             }
             try:
                 with running(tmp_path, **config) as agent:
-                    yield Beside(agent, kubelet, server)
+                    yield KubeletNode(agent, kubelet, server)
             finally:
                 for name in kubelet.processes:
                     kubelet.stop(name)
 
 
-def test_kubelet_pods_are_pinned_and_later_pods_avoid_exclusive_cpus(beside: Beside) -> None:
+def test_kubelet_pods_are_pinned_and_later_pods_avoid_exclusive_cpus(beside: KubeletNode) -> None:
     shared = beside.kubelet.run("web")
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
@@ -116,7 +116,7 @@ def test_kubelet_pods_are_pinned_and_later_pods_avoid_exclusive_cpus(beside: Bes
     assert affinity(late) == {0}
 
 
-def test_unplaced_pod_is_pinned_when_a_cpu_becomes_free(beside: Beside) -> None:
+def test_unplaced_pod_is_pinned_when_a_cpu_becomes_free(beside: KubeletNode) -> None:
     first = beside.kubelet.run("a", "1")
     beside.until_affinity(first, {1})
     second = beside.kubelet.run("b", "1")
@@ -133,7 +133,7 @@ def test_unplaced_pod_is_pinned_when_a_cpu_becomes_free(beside: Beside) -> None:
     beside.agent.until(lambda status: not any(each["unplaced"] for each in status["pods"]))
 
 
-def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(beside: Beside) -> None:
+def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(beside: KubeletNode) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.kubelet.broken = True
@@ -150,7 +150,7 @@ def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(beside
     assert beside.agent.cpus() == {"db": "1"}
 
 
-def test_quota_rewritten_by_kubelet_is_reverted(beside: Beside) -> None:
+def test_quota_rewritten_by_kubelet_is_reverted(beside: KubeletNode) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid-db", beside.kubelet.root)
@@ -161,7 +161,7 @@ def test_quota_rewritten_by_kubelet_is_reverted(beside: Beside) -> None:
     beside.agent.until_logged('"kubelet"')
 
 
-def test_release_unpins_across_restart_and_resume_pins_again(beside: Beside) -> None:
+def test_release_command_unpins_pods_across_restart_and_resume_pins_them_again(beside: KubeletNode) -> None:
     shared, pinned = beside.kubelet.run("web"), beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.until_affinity(shared, {0})
@@ -190,7 +190,7 @@ def pinfold(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
-def test_offline_release_unpins_all_and_persists_after_agent_start(beside: Beside) -> None:
+def test_release_without_agent_unpins_all_pods_and_persists_after_agent_start(beside: KubeletNode) -> None:
     shared, pinned = beside.kubelet.run("web"), beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.until_affinity(shared, {0})
@@ -217,7 +217,7 @@ def test_offline_release_unpins_all_and_persists_after_agent_start(beside: Besid
     assert affinity(pinned) == {0, 1}
 
 
-def test_doctor_names_processes_of_the_host_that_may_run_on_exclusive_cpus(beside: Beside) -> None:
+def test_doctor_names_processes_of_the_host_that_may_run_on_exclusive_cpus(beside: KubeletNode) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     config = str(beside.agent.directory / "config.yaml")

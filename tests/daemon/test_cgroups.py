@@ -56,7 +56,7 @@ def node(tmp_path, monkeypatch):
     node.kill()
 
 
-def test_exec_starts_only_after_the_start_is_saved(node):
+def test_exec_command_starts_only_after_its_container_start_is_saved(node):
     assert node.state.pods["db"].phase is PodPhase.RUNNING
     node.apply("web")
     node.disk.fault = "full"
@@ -133,7 +133,7 @@ def test_parent_cgroup_weight_matches_allocatable_cpus(node):
     assert node.kernel.read(weight) == "100"  # the kubelet's 39 would be below the default
 
 
-def test_parent_weight_that_cannot_be_written_is_a_problem_until_it_is_repaired(node):
+def test_failure_to_write_parent_cpu_weight_is_reported_until_fixed(node):
     weight = node.kernel.root / "pinfold/cpu.weight"
     node.kernel.write(weight, "1")
     node.kernel.fail["cpu.weight"] = errno.EACCES

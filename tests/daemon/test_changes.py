@@ -1,4 +1,4 @@
-"""Every write operation on a failing disk, and the effects of reloads, hotplug and modes on a healthy one."""
+"""Reloads, hotplug, pause and release, both on a healthy disk and on one whose writes fail or hang."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from tests.policy.nodes import pod
 from tests.waiting import wait_until
 
 
-def failing(node: Simulation) -> list[str]:
+def failing_checks(node: Simulation) -> list[str]:
     return [name for name, check in node.health.ready().items() if not check.ok]
 
 
-def logged(caplog, event: str) -> list[dict]:
+def logged_facts(caplog, event: str) -> list[dict]:
     return [record.facts for record in caplog.records if record.message == event]
 
 
@@ -76,15 +76,15 @@ OPERATIONS = {
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_memory_disk_and_restarted_agent_agree_after_a_failed_write(node, name, fault):
+def test_in_memory_and_saved_state_agree_after_failed_write(node, name, fault):
     operation = OPERATIONS[name]
     operation.prepare(node)
     node.disk.fault = fault
     with pytest.raises(operation.raises) if operation.raises else nullcontext():
         operation.run(node)
     assert not operation.applied(node)
-    assert ("pending" in failing(node), "state" in failing(node)) == (operation.desired, fault != "slow")
-    assert node.views.read()[1].ready == node.call("status")["ready"] == (not failing(node))
+    assert ("pending" in failing_checks(node), "state" in failing_checks(node)) == (operation.desired, fault != "slow")
+    assert node.views.read()[1].ready == node.call("status")["ready"] == (not failing_checks(node))
     assert node.offered_cpus() == 0
     node.heal()
     if name == "repair" and fault != "slow":  # it moves running pods, so it is never retried without the operator
@@ -92,7 +92,7 @@ def test_memory_disk_and_restarted_agent_agree_after_a_failed_write(node, name, 
         node.assert_disk_agrees()
         operation.run(node)
     assert operation.applied(node)
-    assert failing(node) == []
+    assert failing_checks(node) == []
     assert (node.offered_cpus() > 0) or name in ("pause", "release")
     node.assert_disk_agrees()
     node.assert_restart_agrees()
@@ -113,7 +113,7 @@ def test_failed_write_is_retried_without_any_event(node, name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["sighup", "hotplug"])
-def test_late_state_write_is_repaired_to_match_newer_rules(node, name, caplog):
+def test_delayed_state_write_is_repaired_to_match_newer_configuration(node, name, caplog):
     caplog.set_level("INFO")
     node.disk.fault = "slow"
     node.apply("web")
@@ -121,7 +121,7 @@ def test_late_state_write_is_repaired_to_match_newer_rules(node, name, caplog):
     node.heal()
     assert node.granted()["web"] == "2"
     assert node.state.pods["web"].degraded.reason == {"sighup": "CPUsReserved", "hotplug": "CPUsOffline"}[name]
-    assert [each["uid"] for each in logged(caplog, "admitted")] == ["web"]
+    assert [each["uid"] for each in logged_facts(caplog, "admitted")] == ["web"]
 
 
 @pytest.mark.parametrize("fault", ["", *FAULTS])
@@ -142,20 +142,20 @@ def test_disk_that_stays_slow_still_makes_progress(node):
     for _ in range(3):  # the rules, the resize, its completion
         node.complete_writes()
         node.run()
-    assert (node.cgroup_cpus("db"), failing(node), node.disk.blocked) == ("1,3", [], [])
+    assert (node.cgroup_cpus("db"), failing_checks(node), node.disk.blocked) == ("1,3", [], [])
     assert node.state.pods["db"].resize.state is ResizeState.NONE
 
 
-def test_slow_write_that_fails_is_reported_and_not_applied(node):
+def test_slow_write_that_fails_is_reported_and_not_applied_to_state(node):
     node.disk.fault = "slow"
     node.apply("web")
     node.complete_writes(fail=True)
     node.run()
-    assert (node.granted(), failing(node)) == ({"db": "1"}, ["state"])
+    assert (node.granted(), failing_checks(node)) == ({"db": "1"}, ["state"])
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_pending_release_can_be_withdrawn(node, fault):
+def test_pending_release_command_can_be_cancelled(node, fault):
     node.disk.fault = fault
     with pytest.raises(ChangePendingError, match="not applied yet: mode released"):
         node.call("release", apply=True)
@@ -167,7 +167,7 @@ def test_pending_release_can_be_withdrawn(node, fault):
 
 
 @pytest.mark.parametrize("noticed_by", ["resync", "write"])
-def test_removed_state_directory_is_rewritten_with_the_mode(node, noticed_by):
+def test_removed_state_directory_is_recreated_with_state_and_mode_files(node, noticed_by):
     node.call("pause", on=True)
     shutil.rmtree(node.directory)
     if noticed_by == "write":
@@ -179,7 +179,7 @@ def test_removed_state_directory_is_rewritten_with_the_mode(node, noticed_by):
     node.assert_disk_agrees()
 
 
-def test_late_write_of_the_kubelet_files_is_not_repeated(node):
+def test_delayed_write_of_kubelet_format_files_is_not_repeated(node):
     class SlowFiles(KubeletFiles):
         def write(self, contents):
             with (node.directory / NAME).open() as file:
@@ -230,13 +230,13 @@ def test_reload_logs_only_sections_that_need_a_restart(node, caplog):
     assert (rules.confirm_added, rules.tolerance_bytes, rules.options.resync_seconds) == (True, GIB, 99.0)
     assert node.manager.snapshot.target.strict_pod_quota
     assert node.views.read()[1].hugepages is not None
-    assert logged(caplog, "needs a restart") == []
+    assert logged_facts(caplog, "needs a restart") == []
     for _ in range(2):
         node.sighup(node={"name": "other"}, http={"port": 1})
-    assert [each["section"] for each in logged(caplog, "needs a restart")] == ["node", "http"] * 2
+    assert [each["section"] for each in logged_facts(caplog, "needs a restart")] == ["node", "http"] * 2
 
 
-def test_reload_follows_another_manifest_directory(node):
+def test_reload_switches_to_new_manifest_directory(node):
     (node.folder / "empty").mkdir()
     node.sighup(sources={"manifests": {"path": str(node.folder / "empty")}})
     assert node.granted() == {}
@@ -250,9 +250,9 @@ def test_hotplug_uses_last_valid_configuration_after_invalid_reload(node, reserv
         node.call("reload")
     node.hotplug(3)
     node.apply("web")
-    assert (node.granted()["web"], failing(node)) == ("4", ["configuration"])
+    assert (node.granted()["web"], failing_checks(node)) == ("4", ["configuration"])
     node.sighup(reservedSystemCPUs="0")
-    assert failing(node) == []
+    assert failing_checks(node) == []
 
 
 @pytest.mark.parametrize(
@@ -263,20 +263,24 @@ def test_nothing_is_allocated_while_the_machine_does_not_fit_the_configuration(n
     node.hotplug(7)
     node.hotplug(2)
     node.apply("web")
-    assert (node.granted(), sorted(failing(node)), node.offered_cpus()) == ({"db": "1"}, ["machine", "pending"], 0)
+    assert (node.granted(), sorted(failing_checks(node)), node.offered_cpus()) == (
+        {"db": "1"},
+        ["machine", "pending"],
+        0,
+    )
     with pytest.raises(AgentError, match="cannot repair"):
         node.repair()
     fix(node)
     node.run()
-    assert (node.granted()["web"], failing(node)) == ("3", [])
+    assert (node.granted()["web"], failing_checks(node)) == ("3", [])
 
 
-def test_kernel_event_makes_the_loop_read_the_machine(node, monkeypatch):
+def test_hotplug_event_triggers_topology_rediscovery(node, monkeypatch):
     events = Injected()
     monkeypatch.setattr(run, "KernelEvents", lambda: events)
     monkeypatch.setattr(run, "handle_signals", lambda actions: None)  # leave pytest's signal handlers alone
     with ExitStack() as stack:
-        run._connect_inbox(node.inbox, PodSources((), node.health), stack)
+        run._connect_event_sources_to_inbox(node.inbox, PodSources((), node.health), stack)
         node.hotplug(2, event=False)
         events.queue.put("offline cpu2")
         wait_until(lambda: node.inbox.has_changes)
@@ -304,7 +308,7 @@ def test_idle_node_writes_and_reports_nothing(node):
 # --- modes ---
 
 
-def test_release_survives_pause_restart_and_hotplug_until_resumed(node):
+def test_released_mode_survives_pause_restart_and_hotplug_until_resumed(node):
     node.hotplug(7)
     planned = node.call("release", apply=False)["changes"]
     assert "0-6" in {each["settings"].get("cpus") for each in planned}
@@ -345,7 +349,7 @@ def test_pause_keeps_pinning_and_reports_no_available_cpus(node):
 
 
 @pytest.mark.parametrize(("fault", "clock_step"), [("", 0), ("", -3600), ("full", 0), ("slow", -3600)])
-def test_changed_report_has_a_greater_stamp_across_crashes(node, fault, clock_step):
+def test_report_generation_keeps_increasing_across_crashes(node, fault, clock_step):
     node.disk.fault = fault
     for gib in (1, 3, 5):
         node.sighup(kubeReserved={"memory": f"{gib}Gi"})
@@ -358,14 +362,14 @@ def test_changed_report_has_a_greater_stamp_across_crashes(node, fault, clock_st
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff" * 99])
-def test_report_stamps_increase_after_upgrade_with_unreadable_epoch(node, content):
+def test_report_generation_increases_after_upgrade_with_unreadable_epoch(node, content):
     (node.directory / "report_epoch").write_bytes(content)
     node.now = 0
     node.restart()
     assert node.reports[-1].stamp > node.state.stamp
 
 
-def test_node_service_numbers_reports_like_the_other_targets(node):
+def test_node_service_uses_same_report_generation_as_other_targets(node):
     feed = OccupancyFeed(NodeIdentity("node"))
     feed.of(node.views.read()[1])
     node.call("pause", on=True)
@@ -386,7 +390,7 @@ class Kubelet:
         return self.current
 
 
-def test_pod_of_a_kubelet_gets_one_event_per_change_and_is_reported_as_bound(node):
+def test_kubelet_pod_gets_one_event_per_change_and_is_reported_as_bound(node):
     node.sources = [kubelet := Kubelet()]
     kubelet.current = SourceView((DesiredPod(pod("api", cpu="1"), "kubelet"),), synced=True, heard=1.0)
     node.events.clear()
@@ -415,7 +419,7 @@ def test_running_container_is_adopted_when_its_source_responds_late(node):
     set_cpus(node, "old", "6-7")
     set_cpus(node, "small", "0,2-5", mems=0b10)
     node.restart()
-    assert failing(node) == ["source-kubelet"]
+    assert failing_checks(node) == ["source-kubelet"]
     wanted = tuple(DesiredPod(each, "kubelet", running="app") for each in (pod("old"), pod("small", cpu="500m")))
     kubelet.current = SourceView(wanted, synced=True, heard=1.0)
     node.notify()
@@ -425,7 +429,7 @@ def test_running_container_is_adopted_when_its_source_responds_late(node):
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("lost", [NAME, f"{NAME}*"], ids=["newest", "all"])
-def test_lost_state_on_a_failing_disk_unpins_nothing(node, fault, lost):
+def test_containers_stay_pinned_when_state_is_lost_on_failing_disk(node, fault, lost):
     set_cpus(node, "db", "6")
     for path in node.directory.glob(lost):
         path.unlink()
@@ -452,6 +456,6 @@ def test_failed_enforcement_is_retried_by_the_next_iteration(node):
     node.groups.observe = crash_once(node.groups.observe)
     set_cpus(node, "db", "0-7")
     node.notify(Changed.CGROUPS)
-    assert failing(node) == ["enforcement"]
+    assert failing_checks(node) == ["enforcement"]
     node.run()
-    assert (node.cgroup_cpus("db"), failing(node)) == ("1", [])
+    assert (node.cgroup_cpus("db"), failing_checks(node)) == ("1", [])

@@ -55,7 +55,7 @@ def test_exec_finished_requires_one_integer_exit_status(ended: dict[str, object]
         ExecFinished.decode({"uid": "u", "container": "c", **ended})
 
 
-def test_explains_largest_manifest_even_if_fully_escaped(agent: Agent, tmp_path: Path) -> None:
+def test_explain_accepts_largest_manifest_even_if_fully_json_escaped(agent: Agent, tmp_path: Path) -> None:
     text = pod_text("web", "2")
     rest = MAX_BYTES - len(text) - len("# \n")
     path = tmp_path / "web.yaml"
@@ -86,7 +86,7 @@ def test_command_exits_quietly_on_broken_pipe(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("option", ["--plan", "--apply"])
-def test_repair_without_state_reports_it_and_creates_nothing(tmp_path: Path, option: str) -> None:
+def test_repair_reports_missing_state_file_and_creates_nothing(tmp_path: Path, option: str) -> None:
     directory = tmp_path / "none"
     sets = (f"state.directory={directory}", f"node.root={TWO_SOCKETS}", f"control.socket={tmp_path}/no.sock")
     command = [sys.executable, "-m", "agent", "checkpoint", "repair", option]

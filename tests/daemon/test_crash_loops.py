@@ -41,13 +41,13 @@ def test_state_is_consistent_after_every_kill(tmp_path: Path, rounds: int) -> No
             status = agent.until(lambda status: {pod["name"] for pod in status["pods"]} == wanted)
             now = {(pod["name"], pod["uid"]): pod["containers"][0]["cpus"] for pod in status["pods"]}
             assert all(now[key] == cpus for key, cpus in held.items() if key in now)
-            owned = [cpu for cpus in now.values() for cpu in expand(cpus)]
+            owned = [cpu for cpus in now.values() for cpu in parse_cpu_list(cpus)]
             assert len(owned) == len(set(owned))
-            assert not set(owned) & set(expand(status["cpus"]["shared"]))
+            assert not set(owned) & set(parse_cpu_list(status["cpus"]["shared"]))
             held = now
 
 
-def expand(cpus: str) -> list[int]:
+def parse_cpu_list(cpus: str) -> list[int]:
     """Return the CPU IDs in a cpuset list."""
     ids: list[int] = []
     for part in filter(None, cpus.split(",")):

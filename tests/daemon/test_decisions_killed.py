@@ -31,7 +31,7 @@ GROWN = replace(A, containers=(replace(A.containers[0], resources=pod("a", memor
 ON_7 = Running({"x": {"app": EffectiveCpuset(CPUSet.parse("6-7"), 1)}}, {"x": "test/pod-x"})
 
 
-def damage(directory: Path) -> None:
+def corrupt_state_file(directory: Path) -> None:
     """Corrupt one byte of the state file."""
     path = directory / "pinfold_state"
     path.write_bytes(path.read_bytes()[:-1])
@@ -75,7 +75,7 @@ CASES: Mapping[str, Case] = {
         lambda state_manager: state_manager.apply_repair(), under=lambda: rules(managers(machine({0: "0,2-7"})))
     ),
     "what runs is taken over": Case(lambda state_manager: reconcile(state_manager, A, B, pod("x"), running=ON_7)),
-    "the file was damaged": Case(lambda state_manager: reconcile(state_manager, A, B, C), prepare=damage),
+    "the file was damaged": Case(lambda state_manager: reconcile(state_manager, A, B, C), prepare=corrupt_state_file),
 }
 
 
@@ -100,7 +100,7 @@ def decide(directory: Path, case: Case, files: StruckOps) -> None:
         case.act(state_manager)
 
 
-def comparable(state: State) -> State:
+def normalize_state(state: State) -> State:
     """Return the state without its random values and counters."""
     return replace(content(state), epoch=EPOCH)
 
@@ -108,9 +108,9 @@ def comparable(state: State) -> State:
 def test_kill_at_any_file_operation_leaves_old_or_new_state(tmp_path: Path, case: Case) -> None:
     counting = StruckOps(nothing)
     decide(set_up(tmp_path / "undisturbed", case), case, counting)
-    after = comparable(stored(tmp_path / "undisturbed"))
+    after = normalize_state(stored(tmp_path / "undisturbed"))
     origin = set_up(tmp_path / "origin", case)
-    before = comparable(stored(shutil.copytree(origin, tmp_path / "before")))
+    before = normalize_state(stored(shutil.copytree(origin, tmp_path / "before")))
     assert counting.count > 8
     seen = set()
     for place in range(counting.count):
@@ -118,11 +118,11 @@ def test_kill_at_any_file_operation_leaves_old_or_new_state(tmp_path: Path, case
         with in_child() as child:
             if child:
                 decide(directory, case, StruckOps(kill_at(place)))
-        found = comparable(stored(directory))
+        found = normalize_state(stored(directory))
         assert found in (before, after), f"killed before operation {place}"
         seen.add(found == after)
         decide(directory, case, StruckOps(nothing))
-        assert comparable(stored(directory)) == after, f"on after a kill before operation {place}"
+        assert normalize_state(stored(directory)) == after, f"on after a kill before operation {place}"
     assert seen == {False, True}
 
 
@@ -136,7 +136,7 @@ def test_error_at_any_file_operation_rolls_back_and_recovers(tmp_path: Path, cas
     """The error types rotate over the operations; with --exhaustive, every error is tried at every operation."""
     counting = StruckOps(nothing)
     decide(set_up(tmp_path / "undisturbed", case), case, counting)
-    after = comparable(stored(tmp_path / "undisturbed"))
+    after = normalize_state(stored(tmp_path / "undisturbed"))
     origin = set_up(tmp_path / "origin", case)
     refused = 0
     # errors of reading: tests/node/state/test_store.py
@@ -154,7 +154,7 @@ def test_error_at_any_file_operation_rolls_back_and_recovers(tmp_path: Path, cas
                 assert state_manager.state in (state, state_on_disk(directory, tmp_path / f"copy-{place}"))
                 case.act(state_manager)  # the disk is well again: only this one operation failed
             assert state_manager.write_error is None
-        assert comparable(stored(directory)) == after
+        assert normalize_state(stored(directory)) == after
     assert refused >= 5
 
 

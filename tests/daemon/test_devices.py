@@ -79,7 +79,7 @@ class Node:
 
 
 @contextmanager
-def beside(tmp_path: Path, *, wait: float = 20.0, up: bool = True, period: float = 0.2) -> Iterator[Node]:
+def agent_with_kubelet(tmp_path: Path, *, wait: float = 20.0, up: bool = True, period: float = 0.2) -> Iterator[Node]:
     """Run the agent with a fake kubelet.
 
     up: whether the kubelet's PodResources socket exists.
@@ -107,7 +107,7 @@ def beside(tmp_path: Path, *, wait: float = 20.0, up: bool = True, period: float
             node.over.set()
 
 
-def placed(pod: Mapping[str, Any]) -> bool:
+def has_exclusive_cpus(pod: Mapping[str, Any]) -> bool:
     return bool(pod["containers"][0]["isolation"] == "container")
 
 
@@ -116,13 +116,13 @@ def cpus(pod: Mapping[str, Any]) -> CPUSet:
 
 
 def test_cpus_align_with_device_reported_after_the_pod(tmp_path: Path) -> None:
-    with beside(tmp_path) as node:
+    with agent_with_kubelet(tmp_path) as node:
         node.pods["a"] = pod_with_device("a")
         waiting = node.until("a", lambda pod: bool(pod["unplaced"]))
         assert "waiting for the kubelet to report the pod's devices: example.com/gpu" in waiting["unplaced"]
-        assert not placed(waiting)
+        assert not has_exclusive_cpus(waiting)
         node.resources.pods = [holding("a", device(GPU, "gpu-1", numa=1))]
-        pod = node.until("a", placed)
+        pod = node.until("a", has_exclusive_cpus)
         assert cpus(pod) <= NODES[1]
         assert (pod["unplaced"], pod["misaligned"]) == ("", "")
         assert node.events == []
@@ -130,27 +130,29 @@ def test_cpus_align_with_device_reported_after_the_pod(tmp_path: Path) -> None:
 
 
 def test_cpus_align_with_device_whose_plugin_registered_after_last_poll(tmp_path: Path) -> None:
-    with beside(tmp_path, period=3600.0) as node:
+    with agent_with_kubelet(tmp_path, period=3600.0) as node:
         node.resources.devices = []
         node.pods["first"] = listed("first", 1, "2")
-        node.until("first", placed)
+        node.until("first", has_exclusive_cpus)
         asked = node.resources.asked
         wait_until(lambda: node.resources.asked > asked)  # by now the agent knows that there are no devices
         node.resources.devices = ALL
         node.resources.pods = [holding("a", device(GPU, "gpu-1", numa=1))]
         node.pods["a"] = pod_with_device("a")
-        assert cpus(node.until("a", placed)) <= NODES[1]
+        assert cpus(node.until("a", has_exclusive_cpus)) <= NODES[1]
 
 
 def test_pod_is_unplaced_when_its_devices_numa_node_has_no_free_cpus(tmp_path: Path) -> None:
-    with beside(tmp_path) as node:
+    with agent_with_kubelet(tmp_path) as node:
         node.pods["big"] = listed("big", 1, "16")
-        node.until("big", placed)
+        node.until("big", has_exclusive_cpus)
         node.pods["a"] = pod_with_device("a")
-        where = next(index for index, cpus_there in enumerate(NODES) if cpus(node.until("big", placed)) <= cpus_there)
+        where = next(
+            index for index, cpus_there in enumerate(NODES) if cpus(node.until("big", has_exclusive_cpus)) <= cpus_there
+        )
         node.resources.pods = [holding("a", device(GPU, f"gpu-{where}", numa=where))]
         pod = node.until("a", lambda pod: "cannot be allocated" in pod["unplaced"])
-        assert not placed(pod)
+        assert not has_exclusive_cpus(pod)
         started = {"name": "main", "state": {"running": {}}}
         node.pods["a"] = {**node.pods["a"], "status": {"phase": "Running", "containerStatuses": [started]}}
         wait_until(lambda: ("Unplaced", "a") in node.events)
@@ -158,13 +160,13 @@ def test_pod_is_unplaced_when_its_devices_numa_node_has_no_free_cpus(tmp_path: P
         explained = node.agent.control.call("explain", {"pod": "a"})["pods"][0]["text"]
         assert "example.com/gpu and cpu have no preferred hint in common" in explained
         node.pods["big"] = {**node.pods["big"], "status": {"phase": "Succeeded"}}
-        assert cpus(node.until("a", placed)) <= NODES[where]
+        assert cpus(node.until("a", has_exclusive_cpus)) <= NODES[where]
 
 
 def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> None:
-    with beside(tmp_path, wait=0.0) as node:
+    with agent_with_kubelet(tmp_path, wait=0.0) as node:
         node.pods["a"] = pod_with_device("a")
-        before = cpus(node.until("a", placed))
+        before = cpus(node.until("a", has_exclusive_cpus))
         far = next(index for index, there in enumerate(NODES) if not before <= there)
         node.resources.pods = [holding("a", device(GPU, f"gpu-{far}", numa=far))]
         pod = node.until("a", lambda pod: bool(pod["misaligned"]))
@@ -180,44 +182,44 @@ def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> 
         assert [each.misaligned for each in now.pods.values()] == [pod["misaligned"]]
 
 
-def test_missing_upstream_socket_gives_no_hint_and_is_logged_once(tmp_path: Path) -> None:
-    with beside(tmp_path, wait=300.0, up=False) as node:
+def test_missing_upstream_socket_yields_no_topology_hint_and_is_logged_once(tmp_path: Path) -> None:
+    with agent_with_kubelet(tmp_path, wait=300.0, up=False) as node:
         node.pods["a"], node.pods["b"] = pod_with_device("a"), pod_with_device("b")
         for name in node.pods:
-            assert placed(node.until(name, placed))
+            assert has_exclusive_cpus(node.until(name, has_exclusive_cpus))
         assert node.agent is not None
         node.agent.until_logged("upstream PodResources does not answer")
         assert node.agent.log().count("upstream PodResources does not answer") == 1
 
 
 def test_waits_for_rate_limited_kubelet(tmp_path: Path) -> None:
-    with beside(tmp_path) as node:
+    with agent_with_kubelet(tmp_path) as node:
         node.resources.refusal = grpc.StatusCode.RESOURCE_EXHAUSTED
         node.pods["a"] = pod_with_device("a")
         node.until("a", lambda pod: bool(pod["unplaced"]))
         node.resources.pods = [holding("a", device(GPU, "gpu-1", numa=1))]
         node.resources.refusal = None
-        assert cpus(node.until("a", placed)) <= NODES[1]
+        assert cpus(node.until("a", has_exclusive_cpus)) <= NODES[1]
 
 
 def test_wait_for_unreported_devices_times_out(tmp_path: Path) -> None:
-    with beside(tmp_path, wait=0.5) as node:
+    with agent_with_kubelet(tmp_path, wait=0.5) as node:
         node.pods["a"] = pod_with_device("a")
-        assert node.until("a", placed)["unplaced"] == ""
+        assert node.until("a", has_exclusive_cpus)["unplaced"] == ""
 
 
 def test_does_not_wait_for_resource_that_is_not_a_device_on_this_node(tmp_path: Path) -> None:
-    with beside(tmp_path, wait=300.0) as node:
+    with agent_with_kubelet(tmp_path, wait=300.0) as node:
         node.pods["first"] = pod_with_device("first")
         node.until("first", lambda pod: bool(pod["unplaced"]))
         node.resources.pods = [holding("first", device(GPU, "gpu-0", numa=0))]
-        node.until("first", placed)  # by now all devices of the node are known
+        node.until("first", has_exclusive_cpus)  # by now all devices of the node are known
         node.pods["a"] = pod_with_device("a", "example.com/licence")
-        assert node.until("a", placed)["unplaced"] == ""
+        assert node.until("a", has_exclusive_cpus)["unplaced"] == ""
 
 
 def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
-    with beside(tmp_path) as node:
+    with agent_with_kubelet(tmp_path) as node:
         for number, name in enumerate("abcd"):
             node.pods[name] = pod_with_device(name)
             node.until(name, lambda pod: bool(pod["unplaced"]))
@@ -225,7 +227,7 @@ def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
                 *node.resources.pods,
                 holding(name, device(GPU, f"gpu-{number % 2}", numa=number % 2)),
             ]
-            node.until(name, placed)
+            node.until(name, has_exclusive_cpus)
         assert node.agent is not None
         node.agent.stop()
     decisions = tmp_path / "state" / "decisions.jsonl"
@@ -235,7 +237,7 @@ def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
 
 
 @pytest.mark.shared
-def test_recorded_kubelet_without_devices_has_no_effect(shared_dir: Path) -> None:
+def test_recorded_kubelet_response_without_devices_does_not_affect_allocation(shared_dir: Path) -> None:
     folder = shared_dir / "samples" / "kubelet" / "vm-v2-2numa-smt"
     listing = v1.ListPodResourcesResponse.FromString(recorded(folder / "podresources-List.txt"))
     all_of_it = v1.AllocatableResourcesResponse.FromString(

@@ -33,7 +33,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", str(disk)], check=True)
 
 
-def fill(disk: Path) -> Path:
+def fill_disk(disk: Path) -> Path:
     ballast = disk / "ballast"
     with contextlib.suppress(OSError), ballast.open("wb", buffering=0) as stream:
         while True:
@@ -45,7 +45,7 @@ def remount(disk: Path, mode: str) -> None:
     subprocess.run(["mount", "-o", f"remount,{mode}", str(disk)], check=True)
 
 
-def pods(agent: Agent) -> list[str]:
+def pod_names(agent: Agent) -> list[str]:
     return [pod["name"] for pod in agent.status()["pods"]]
 
 
@@ -53,7 +53,7 @@ def test_full_disk_rejects_decision_and_recovers_when_space_is_freed(tmp_path: P
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
-        ballast = fill(small_disk)
+        ballast = fill_disk(small_disk)
         agent.manifest("b", pod_text("b", "2"))
         agent.remove("a")
         status = agent.until(lambda status: not status["ready"])
@@ -65,7 +65,7 @@ def test_full_disk_rejects_decision_and_recovers_when_space_is_freed(tmp_path: P
         agent.until(lambda status: status["ready"] and [pod["name"] for pod in status["pods"]] == ["b"])
         agent.kill()
         agent.start()
-        assert pods(agent) == ["b"]
+        assert pod_names(agent) == ["b"]
 
 
 def test_read_only_disk_rejects_decision_and_recovers(tmp_path: Path, small_disk: Path) -> None:
@@ -84,7 +84,7 @@ def test_persistent_disk_error_is_logged_once(tmp_path: Path, small_disk: Path) 
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
-        fill(small_disk)
+        fill_disk(small_disk)
         agent.manifest("b", pod_text("b", "2"))
         agent.until(lambda status: not status["ready"])
         for _ in range(20):
@@ -104,4 +104,4 @@ def test_idle_node_is_not_ready_while_state_cannot_be_saved(tmp_path: Path, smal
         state = small_disk / "state" / "pinfold_state"
         state.unlink()
         agent.until(lambda status: state.exists())
-        assert pods(agent) == ["a"]
+        assert pod_names(agent) == ["a"]

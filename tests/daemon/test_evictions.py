@@ -76,7 +76,7 @@ def test_evictions_are_separated_by_the_interval() -> None:
     assert [bench.update(now) for now in (101, 109, 110)] == [[], [], ["b"]]
 
 
-def test_disruption_budget_backs_off_only_its_own_pods() -> None:
+def test_disruption_budget_delays_eviction_only_of_pods_it_covers() -> None:
     bench = EvictionHarness()
     bench.update(0)
     assert bench.update(100) == ["a"]
@@ -110,7 +110,7 @@ def test_unready_agent_evicts_no_pod_and_resets_the_timer() -> None:
 # --- a running agent ------------------------------------------------------------------------------------------------------
 
 
-def owned(name: str, kind: str = "ReplicaSet", cpu: str = "20") -> dict[str, Any]:
+def controller_owned_pod(name: str, kind: str = "ReplicaSet", cpu: str = "20") -> dict[str, Any]:
     """Return a controller-owned pod; two pods of 20 CPUs do not fit on a machine with 32."""
     owner = {"apiVersion": "apps/v1", "kind": kind, "name": "it", "uid": "o", "controller": True}
     return listed(name, 1, cpu, metadata={"ownerReferences": [owner]} if kind else {})
@@ -158,7 +158,7 @@ class APIServer:
 
 
 @contextmanager
-def beside(tmp_path: Path, server: APIServer, **eviction: float) -> Iterator[tuple[Agent, int]]:
+def agent_with_api_server(tmp_path: Path, server: APIServer, **eviction: float) -> Iterator[tuple[Agent, int]]:
     port = free_port()
     with served(server.answer) as part:
         config: dict[str, Any] = {
@@ -175,19 +175,22 @@ def beside(tmp_path: Path, server: APIServer, **eviction: float) -> Iterator[tup
             server.over.set()
 
 
-def unplaced(agent: Agent) -> set[str]:
+def unplaced_pod_names(agent: Agent) -> set[str]:
     return {each["name"] for each in agent.status()["pods"] if each["unplaced"]}
 
 
 def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
-    pods = {name: owned(name, kind) for name, kind in (("a-first", "Job"), ("web", "ReplicaSet"), ("bare", ""))}
-    pods["daemon"] = owned("daemon", "DaemonSet")
+    pods = {
+        name: controller_owned_pod(name, kind)
+        for name, kind in (("a-first", "Job"), ("web", "ReplicaSet"), ("bare", ""))
+    }
+    pods["daemon"] = controller_owned_pod("daemon", "DaemonSet")
     server = APIServer(pods)
-    with beside(tmp_path, server, afterSeconds=0.5, intervalSeconds=0.2) as (agent, port):
+    with agent_with_api_server(tmp_path, server, afterSeconds=0.5, intervalSeconds=0.2) as (agent, port):
         agent.until(lambda status: len(status["pods"]) == 3 and server.evictions == ["web"])
         wait_until(lambda: ("EvictedUnplaced", "web") in server.events)
         agent.until(lambda status: {each["name"] for each in status["pods"]} == {"a-first", "bare", "daemon"})
-        assert unplaced(agent) == {"bare", "daemon"}
+        assert unplaced_pod_names(agent) == {"bare", "daemon"}
         assert {each.labels["outcome"]: each.value for each in samples(port, "pinfold_evictions_total")} == {
             "evicted": 1.0,
             "gone": 0.0,
@@ -199,8 +202,11 @@ def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
 
 
 def test_retries_after_disruption_budget_and_backs_off_after_error(tmp_path: Path) -> None:
-    server = APIServer({"first": owned("first"), "web": owned("web")}, [(429, {"Retry_After": "1"}), (500, {})])
-    with beside(tmp_path, server, afterSeconds=0.2, intervalSeconds=0.1) as (agent, port):
+    server = APIServer(
+        {"first": controller_owned_pod("first"), "web": controller_owned_pod("web")},
+        [(429, {"Retry_After": "1"}), (500, {})],
+    )
+    with agent_with_api_server(tmp_path, server, afterSeconds=0.2, intervalSeconds=0.1) as (agent, port):
         agent.until(lambda status: len(status["pods"]) == 1)
         assert server.evictions == ["web", "web", "web"]
         counts = {each.labels["outcome"]: each.value for each in samples(port, "pinfold_evictions_total")}
@@ -209,9 +215,9 @@ def test_retries_after_disruption_budget_and_backs_off_after_error(tmp_path: Pat
 
 @pytest.mark.long
 def test_a_paused_agent_evicts_no_pod(tmp_path: Path) -> None:
-    server = APIServer({"first": owned("first"), "web": owned("web")})
-    with beside(tmp_path, server, afterSeconds=2.0, intervalSeconds=0.1) as (agent, _):
-        agent.until(lambda status: unplaced(agent) == {"web"})
+    server = APIServer({"first": controller_owned_pod("first"), "web": controller_owned_pod("web")})
+    with agent_with_api_server(tmp_path, server, afterSeconds=2.0, intervalSeconds=0.1) as (agent, _):
+        agent.until(lambda status: unplaced_pod_names(agent) == {"web"})
         agent.control.call("pause", {"on": True})
         for _ in range(60):  # looks, well beyond the time
             agent.control.call("look", {})

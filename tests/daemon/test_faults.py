@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 
 
 @contextmanager
-def faulty(directory: Path) -> Iterator[tuple[Agent, Path]]:
+def agent_with_faulty_disk(directory: Path) -> Iterator[tuple[Agent, Path]]:
     """Run an agent with one pod, and return it with the file that controls its disk faults."""
     faults = directory / "faults"
     launcher = ("-m", "tests.faulty_agent", str(faults))
@@ -47,7 +47,7 @@ def set_disk_fault(faults: Path, text: str) -> None:
     ],
 )
 def test_unsaved_decision_is_rolled_back(tmp_path: Path, fault: str, shown: str) -> None:
-    with faulty(tmp_path) as (agent, faults):
+    with agent_with_faulty_disk(tmp_path) as (agent, faults):
         before = agent.status()
         stored = (agent.state / "pinfold_state").read_bytes()
         set_disk_fault(faults, fault)
@@ -66,7 +66,7 @@ def test_unsaved_decision_is_rolled_back(tmp_path: Path, fault: str, shown: str)
 
 
 def test_sighup_and_release_on_a_hung_disk_are_applied_when_it_recovers(tmp_path: Path) -> None:
-    with faulty(tmp_path) as (agent, faults):
+    with agent_with_faulty_disk(tmp_path) as (agent, faults):
         set_disk_fault(faults, "fsync hang")
         agent.config["reservedSystemCPUs"] = "0,2"
         agent.write_config()
@@ -98,7 +98,7 @@ def test_deleted_state_directory_is_reported_and_reused_once_recreated(tmp_path:
 
 
 def test_agent_starts_despite_failing_disk(tmp_path: Path) -> None:
-    with faulty(tmp_path) as (agent, faults):
+    with agent_with_faulty_disk(tmp_path) as (agent, faults):
         held = agent.cpus()
         agent.kill()
         agent.config["reservedSystemCPUs"] = "0-1"  # the state would have to be fitted to it
@@ -117,7 +117,7 @@ def test_agent_starts_despite_failing_disk(tmp_path: Path) -> None:
     [pytest.param(range(0, 17, 4), id="some"), pytest.param(range(17), id="all", marks=pytest.mark.exhaustive)],
 )
 def test_agent_killed_during_a_write_resumes_from_old_or_new_state(tmp_path: Path, places: range) -> None:
-    with faulty(tmp_path) as (agent, faults):
+    with agent_with_faulty_disk(tmp_path) as (agent, faults):
         names = {"a"}
         for place in places:
             before = stored(agent)

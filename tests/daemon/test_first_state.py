@@ -35,20 +35,20 @@ def memory_rules(node0: int, node1: int, *, reserved: int = GIB, policy: str = "
     return rules(of, **others)
 
 
-def held(state_manager: StateManager) -> str:
+def format_cpu_allocations(state_manager: StateManager) -> str:
     cpu = state_manager.state.grants.cpu
     sets = [f"{uid}={entries['app']}" for uid, entries in sorted(cpu.entries.items())]
     return " ".join([*sets, f"shared={cpu.default}"])
 
 
-def begin(directory: Path, *pods: Pod, under: NodeRules | None = None) -> None:
+def create_initial_state(directory: Path, *pods: Pod, under: NodeRules | None = None) -> None:
     with started(directory, under) as state_manager:
         reconcile(state_manager, *pods)
         assert list(state_manager.state.pods) == [each.uid for each in pods]
 
 
 @dataclass(frozen=True)
-class Row:
+class RestartScenario:
     """One change made while pods a and b are running.
 
     made: the rules of the safe steps.
@@ -69,23 +69,25 @@ class Row:
 
 
 ROWS = {
-    "nothing changed": Row(rules()),
-    "more CPUs": Row(rules(managers(machine({0: "0-15"}))), [RepairRule.CPUS_ADDED], after="a=1-2 b=3-5 shared=0,6-15"),
-    "more CPUs, to be confirmed": Row(
+    "nothing changed": RestartScenario(rules()),
+    "more CPUs": RestartScenario(
+        rules(managers(machine({0: "0-15"}))), [RepairRule.CPUS_ADDED], after="a=1-2 b=3-5 shared=0,6-15"
+    ),
+    "more CPUs, to be confirmed": RestartScenario(
         rules(managers(machine({0: "0-15"})), confirm_added=True),
         waits=[RepairRule.CPUS_ADDED],
         applied="a=1-2 b=3-5 shared=0,6-15",
     ),
-    "a shared CPU gone": Row(
+    "a shared CPU gone": RestartScenario(
         rules(managers(machine({0: "0-6"}))), [RepairRule.CPUS_GONE], after="a=1-2 b=3-5 shared=0,6"
     ),
-    "a CPU of a pod gone": Row(
+    "a CPU of a pod gone": RestartScenario(
         rules(managers(machine({0: "0-4,6-7"}))),
         waits=[RepairRule.CPUS_LOST],
         applied="a=1-2 b=3-4,6 shared=0,7",
         marks=[("b", "CPUsOffline")],
     ),
-    "a CPU of a pod gone and no other free": Row(
+    "a CPU of a pod gone and no other free": RestartScenario(
         rules(managers(machine({0: "0-4"}))),
         made=[RepairRule.CPUS_GONE],
         waits=[RepairRule.CPUS_LOST],
@@ -94,42 +96,44 @@ ROWS = {
         marks=[("b", "CPUsOffline")],
         marks_applied=[("b", "CPUsMissing")],
     ),
-    "reservation grown into the pool": Row(
+    "reservation grown into the pool": RestartScenario(
         rules(managers(T8, reserved="0,6")), [RepairRule.RESERVATION_CHANGED], applied="a=1-2 b=3-5 shared=0,6-7"
     ),
-    "reservation grown over a pod": Row(
+    "reservation grown over a pod": RestartScenario(
         rules(managers(T8, reserved="0-1")),
         [RepairRule.RESERVATION_CHANGED],
         [RepairRule.RESERVED_HELD],
         applied="a=2,6 b=3-5 shared=0-1,7",
         marks=[("a", "CPUsReserved")],
     ),
-    "strict reservation over an old state": Row(
+    "strict reservation over an old state": RestartScenario(
         rules(managers(T8, options=STRICT)),
         [RepairRule.OPTIONS_CHANGED, RepairRule.RESERVATION_CHANGED],
         after="a=1-2 b=3-5 shared=6-7",
     ),
-    "strict reservation no more": Row(
+    "strict reservation no more": RestartScenario(
         rules(),
         [RepairRule.OPTIONS_CHANGED, RepairRule.RESERVATION_CHANGED],
         was=rules(managers(T8, options=STRICT)),
     ),
-    "static to none": Row(
+    "static to none": RestartScenario(
         rules(managers(T8, cpu_policy="none")), waits=[RepairRule.POLICY_CHANGED], applied="shared=0-7"
     ),
-    "none to static": Row(
+    "none to static": RestartScenario(
         rules(), [RepairRule.POLICY_CHANGED], after="shared=0-7", was=rules(managers(T8, cpu_policy="none"))
     ),
 }
 
 
 @pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
-def test_repairs_state_after_change_with_running_pods(tmp_path: Path, row: Row) -> None:
-    begin(tmp_path, A, B, under=row.was)
+def test_state_is_repaired_after_machine_or_config_change_with_running_pods(
+    tmp_path: Path, row: RestartScenario
+) -> None:
+    create_initial_state(tmp_path, A, B, under=row.was)
     for _ in range(2):  # the second start finds the same: what waits still waits, and nothing is made twice
         with started(tmp_path, row.under) as state_manager:
             reconcile(state_manager, A, B)
-            assert held(state_manager) == row.after
+            assert format_cpu_allocations(state_manager) == row.after
             assert [step.rule for step in state_manager.repair.waiting] == list(row.waits)
             assert marks(state_manager) == list(row.marks)
             assert bool(describe_waiting_steps(state_manager.repair)) == bool(row.waits)
@@ -140,7 +144,7 @@ def test_repairs_state_after_change_with_running_pods(tmp_path: Path, row: Row) 
         reconcile(state_manager, A, B)
         state_manager.apply_repair()
         reconcile(state_manager, A, B)
-        assert held(state_manager) == (row.applied or row.after)
+        assert format_cpu_allocations(state_manager) == (row.applied or row.after)
         assert not state_manager.repair.waiting
         assert marks(state_manager) == list(row.marks_applied)
     with started(tmp_path, row.under) as state_manager:  # and it stays so
@@ -154,51 +158,51 @@ def marks(state_manager: StateManager) -> list[tuple[str, str]]:
 
 
 def test_pending_repair_step_is_dropped_when_its_pod_terminates(tmp_path: Path) -> None:
-    begin(tmp_path, A, B)
+    create_initial_state(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
         assert state_manager.repair.waiting
         reconcile(state_manager, A)
         assert not state_manager.repair.waiting
-        assert held(state_manager) == "a=1-2 shared=0,3-4,6-7"
+        assert format_cpu_allocations(state_manager) == "a=1-2 shared=0,3-4,6-7"
 
 
 def test_pending_repair_resolves_when_cpu_comes_back_online(tmp_path: Path) -> None:
-    begin(tmp_path, A, B)
+    create_initial_state(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
         assert marks(state_manager) == [("b", "CPUsOffline")]
         state_manager.apply_rules(rules())
         assert marks(state_manager) == []
-        assert held(state_manager) == "a=1-2 b=3-5 shared=0,6-7"
+        assert format_cpu_allocations(state_manager) == "a=1-2 b=3-5 shared=0,6-7"
 
 
 def test_new_pods_are_admitted_but_avoid_cpus_with_pending_repairs(tmp_path: Path) -> None:
-    begin(tmp_path, A, B)
+    create_initial_state(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B, pod("c"))
-        assert held(state_manager) == "a=1-2 b=3-5 c=6-7 shared=0"
+        assert format_cpu_allocations(state_manager) == "a=1-2 b=3-5 c=6-7 shared=0"
         assert state_manager.repair.waiting
 
 
 def test_toggling_cpu_policy_keeps_allocations(tmp_path: Path) -> None:
-    begin(tmp_path, A, B)
+    create_initial_state(tmp_path, A, B)
     off = rules(managers(T8, cpu_policy="none"))
     with started(tmp_path, off) as state_manager:
         reconcile(state_manager, A, B, pod("late"))
-        assert held(state_manager) == "a=1-2 b=3-5 shared=0,6-7", (
+        assert format_cpu_allocations(state_manager) == "a=1-2 b=3-5 shared=0,6-7", (
             "the late pod gets nothing of its own, no pod loses anything"
         )
         reconcile(state_manager, B, pod("late"))
-        assert held(state_manager) == "b=3-5 shared=0-2,6-7"
+        assert format_cpu_allocations(state_manager) == "b=3-5 shared=0-2,6-7"
     with started(tmp_path) as state_manager:
         reconcile(state_manager, B, pod("late"))
-        assert held(state_manager) == "b=3-5 shared=0-2,6-7"
+        assert format_cpu_allocations(state_manager) == "b=3-5 shared=0-2,6-7"
         assert not state_manager.repair.steps
 
 
 def test_switch_to_policy_none_completes_when_last_exclusive_pod_terminates(tmp_path: Path) -> None:
-    begin(tmp_path, A)
+    create_initial_state(tmp_path, A)
     off = rules(managers(T8, cpu_policy="none"))
     with started(tmp_path, off) as state_manager:
         reconcile(state_manager, A)
@@ -206,11 +210,11 @@ def test_switch_to_policy_none_completes_when_last_exclusive_pod_terminates(tmp_
         reconcile(state_manager)
         assert not state_manager.repair.waiting
         assert state_manager.state.policy.cpu_policy == "none"
-        assert held(state_manager) == "shared=0-7", "everybody is let out of the narrower pool"
+        assert format_cpu_allocations(state_manager) == "shared=0-7", "everybody is let out of the narrower pool"
 
 
-def test_first_admission_cpusets_are_updated_after_cpu_replacement(tmp_path: Path) -> None:
-    begin(tmp_path, A, B)
+def test_originally_allocated_cpusets_are_updated_after_cpu_replacement(tmp_path: Path) -> None:
+    create_initial_state(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
         state_manager.apply_repair()
@@ -222,14 +226,14 @@ def test_first_admission_cpusets_are_updated_after_cpu_replacement(tmp_path: Pat
 
 def test_cpu_assigned_to_two_pods_in_state_file_is_not_allocated_again(tmp_path: Path) -> None:
     """When one of the two pods terminates, the other keeps the CPU."""
-    begin(tmp_path, A, B)
+    create_initial_state(tmp_path, A, B)
     twice = replace(stored(tmp_path), grants=Grants(cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})))
     put(tmp_path, twice)
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         assert [step.rule for step in state_manager.repair.waiting] == [RepairRule.TWO_OWNERS]
         reconcile(state_manager, B)
-        assert held(state_manager) == "b=2-3 shared=0-1,4-7"
+        assert format_cpu_allocations(state_manager) == "b=2-3 shared=0-1,4-7"
         assert not state_manager.repair.waiting
 
 
@@ -252,7 +256,7 @@ def memory_held(state_manager: StateManager) -> dict[str, int]:
 def test_memory_drift_between_boots_becomes_new_baseline(tmp_path: Path) -> None:
     """kubernetes#131253: the first start after the NUMA memory sizes have changed."""
     big = pod("big", memory="10Gi")
-    begin(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))
+    create_initial_state(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))
     with started(tmp_path, memory_rules(68676485120, 68762468352)) as state_manager:
         reconcile(state_manager, big)
         assert not state_manager.repair.waiting
@@ -265,7 +269,7 @@ def test_memory_drift_between_boots_becomes_new_baseline(tmp_path: Path) -> None
 def test_missing_memory_degrades_pod_until_repair_is_applied(tmp_path: Path) -> None:
     """kubernetes#131253, when the pod no longer fits: the message names the pod, the NUMA node and the missing bytes."""
     big = pod("big", memory="10Gi")
-    begin(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))
+    create_initial_state(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))
     missing = 10 * GIB - 7 * GIB
     for _ in range(2):
         with started(tmp_path, memory_rules(8 * GIB, 64 * GIB)) as state_manager:
@@ -288,7 +292,7 @@ def test_missing_memory_degrades_pod_until_repair_is_applied(tmp_path: Path) -> 
 @pytest.mark.parametrize(("tolerance", "waits"), [(64 * MIB, 0), (16 * MIB, 1)])
 def test_memory_tolerance_is_configurable(tmp_path: Path, tolerance: int, waits: int) -> None:
     big = pod("big", memory="7Gi")
-    begin(tmp_path, big, under=memory_rules(8 * GIB, 8 * GIB))
+    create_initial_state(tmp_path, big, under=memory_rules(8 * GIB, 8 * GIB))
     with started(tmp_path, memory_rules(8 * GIB - 32 * MIB, 8 * GIB, tolerance_bytes=tolerance)) as state_manager:
         reconcile(state_manager, big)
         assert len(state_manager.repair.waiting) == waits
@@ -297,7 +301,7 @@ def test_memory_tolerance_is_configurable(tmp_path: Path, tolerance: int, waits:
 def test_toggling_memory_policy_keeps_allocations(tmp_path: Path) -> None:
     big = pod("big", memory="5Gi")
     on, off = memory_rules(8 * GIB, 8 * GIB), memory_rules(8 * GIB, 8 * GIB, policy="None")
-    begin(tmp_path, big, under=on)
+    create_initial_state(tmp_path, big, under=on)
     before = stored(tmp_path).grants.memory
     with started(tmp_path, off) as state_manager:
         reconcile(state_manager, big)
@@ -310,7 +314,7 @@ def test_toggling_memory_policy_keeps_allocations(tmp_path: Path) -> None:
 
 def test_removal_of_numa_node_in_use_needs_confirmation(tmp_path: Path) -> None:
     big = pod("big", memory="5Gi")
-    begin(tmp_path, big, under=memory_rules(8 * GIB, 8 * GIB))
+    create_initial_state(tmp_path, big, under=memory_rules(8 * GIB, 8 * GIB))
     one = machine({1: "4-7"})
     gone = rules(managers(one, reserved="4", memory_policy="Static", reserved_memory={1: {"memory": GIB}}))
     with started(tmp_path, gone) as state_manager:

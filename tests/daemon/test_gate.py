@@ -179,7 +179,7 @@ def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
     assert node.gate.instances == {ID: ContainerCgroup("db", "app", ID)}
 
 
-def test_shared_containers_do_not_wait_while_every_cpu_is_shared(node: Node) -> None:
+def test_shared_containers_start_without_waiting_if_no_cpu_is_exclusive(node: Node) -> None:
     del node.kubelet.pods[0]
     node.inbox.call("look", {})
     node.block_loop()
@@ -217,7 +217,7 @@ def test_cri_backend_creates_shared_container_of_pinned_pod_in_shared_pool(tmp_p
         assert (cpu.cpus, cpu.quota.value) == ("0,4-7", 20_000)
 
 
-def test_after_a_release_no_container_waits(node: Node) -> None:
+def test_containers_start_without_waiting_on_released_node(node: Node) -> None:
     node.inbox.call("release", {"apply": True})
     node.runtime.call("StartContainer", request("db"))
     assert (node.cgroups.pinned, node.started()) == ([], {"shared": 1})
@@ -237,13 +237,13 @@ def test_a_container_waits_until_its_pod_is_known(node: Node) -> None:
     assert node.started() == {"pinned": 1}
 
 
-def test_a_cgroup_that_cannot_be_written_lets_the_container_start(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+def test_container_starts_even_if_its_cgroup_cannot_be_written(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     assert node.runtime.call("StartContainer", request("db")).status.code == 0
     assert node.started() == {"failed": 1}
     assert "a container starts unpinned" in caplog.text
 
 
-def test_a_stuck_loop_delays_two_containers_at_most(tmp_path: Path) -> None:
+def test_stuck_reconcile_loop_delays_at_most_two_containers(tmp_path: Path) -> None:
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.create_cgroup("db")
@@ -318,7 +318,7 @@ def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> Non
         assert (node.cgroups.pinned, node.started()) == ([], {"pinned": 1})
 
 
-def test_a_missing_connection_is_a_problem_that_is_logged_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_nri_connection_is_reported_and_logged_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     assert node.gate.problem == ""
     node.runtime.close()
     wait_until(lambda: "connection refused" in node.gate.problem)
@@ -331,7 +331,9 @@ def test_a_missing_connection_is_a_problem_that_is_logged_once(node: Node, caplo
     ("memory_policy", "cpus", "uid", "outcome"),
     [("Static", 0.5, "small", "pinned"), ("None", 0.5, "small", "shared"), ("None", 1, "db", "pinned")],
 )
-def test_container_waits_if_one_manager_may_pin_it(tmp_path: Path, memory_policy, cpus, uid, outcome) -> None:
+def test_container_start_waits_if_either_cpu_or_memory_manager_may_pin_it(
+    tmp_path: Path, memory_policy, cpus, uid, outcome
+) -> None:
     two_nodes = machine({0: "0-3", 1: "4-7"})
     config = replace(managers_of(two_nodes, memory_policy=memory_policy).config, feature_gates={})
     with gated(tmp_path, rules(start(two_nodes, config))) as node:
@@ -341,7 +343,7 @@ def test_container_waits_if_one_manager_may_pin_it(tmp_path: Path, memory_policy
         assert node.kernel.read(group / "cpuset.mems.effective") == ("0" if memory_policy == "Static" else "0-1")
 
 
-def test_container_created_during_a_release_plan_gets_its_cpuset(tmp_path: Path, monkeypatch) -> None:
+def test_container_created_during_release_dry_run_gets_its_cpuset(tmp_path: Path, monkeypatch) -> None:
     with gated(tmp_path, in_creation=True) as node:
         node.create_cgroup("db")
         read, payloads = node.kernel.read, []
@@ -356,13 +358,13 @@ def test_container_created_during_a_release_plan_gets_its_cpuset(tmp_path: Path,
         assert {each.adjust.linux.resources.cpu.cpus for each in created} == {"1"}
 
 
-def test_deadline_is_at_most_half_of_the_runtimes_timeout(tmp_path: Path) -> None:
+def test_start_deadline_is_at_most_half_of_runtime_request_timeout(tmp_path: Path) -> None:
     with gated(tmp_path, wait=3600) as node:
         node.runtime.call("StartContainer", request("db"))
         assert node.requests[0].due <= time.monotonic() + 30
 
 
-def test_write_that_has_no_effect_is_not_counted_as_pinned(node: Node, monkeypatch) -> None:
+def test_container_is_not_counted_as_pinned_if_cgroup_write_has_no_effect(node: Node, monkeypatch) -> None:
     node.create_cgroup("db")
     monkeypatch.setattr(node.kernel, "write", lambda path, text: None)
     node.runtime.call("StartContainer", request("db"))
@@ -377,7 +379,7 @@ def test_container_waits_for_its_numa_nodes_without_the_cpu_manager(tmp_path):
         assert node.kernel.read(group / "cpuset.mems.effective") == "0"
 
 
-def test_start_in_an_unknown_pod_writes_nothing_while_the_state_cannot_be_saved(tmp_path):
+def test_container_of_unknown_pod_is_not_pinned_while_state_cannot_be_saved(tmp_path):
     with gated(tmp_path, wait=0.05) as node:
         shutil.rmtree(tmp_path / "state")
         (tmp_path / "state").touch()

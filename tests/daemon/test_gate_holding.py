@@ -19,32 +19,32 @@ LARGE = pod("large", cpu="7")  # db holds one of the seven
 VALIDATION = 1 << 13
 
 
-def create(node, uid="large", **fields):
+def create_container(node, uid="large", **fields):
     return node.runtime.call("CreateContainer", request(uid, 7, **fields)).status
 
 
-def test_container_is_rejected_with_the_reason_until_its_cpus_are_free(tmp_path):
+def test_container_creation_is_rejected_with_reason_until_cpus_are_free(tmp_path):
     with gated(tmp_path, unplaced="wait") as node:
         node.list_pod(LARGE)
         for _ in range(2):
-            status = create(node)
+            status = create_container(node)
             assert status.code == 2
         assert "requested=7, available=6" in status.message
         assert "at most 6 CPUs" in status.message
         assert ([each.reason for each in node.events], node.started()) == (["Unplaced"], {"held": 2})
         del node.kubelet.pods[0]
         node.inbox.notify()
-        assert create(node).code == 0
+        assert create_container(node).code == 0
         group = node.create_cgroup("large")
         node.runtime.call("StartContainer", request("large", 7))
         assert node.kernel.read(group / "cpuset.cpus.effective") == "1-7"
         assert [each.reason for each in node.events] == ["Unplaced", "Placed"]
 
 
-def test_container_starts_in_the_shared_pool_by_default_and_its_owner_is_warned(tmp_path):
+def test_unplaced_container_starts_in_shared_pool_by_default_with_warning(tmp_path):
     with gated(tmp_path) as node:
         node.list_pod(LARGE)
-        assert create(node).code == 0
+        assert create_container(node).code == 0
         group = node.create_cgroup("large")
         node.runtime.call("StartContainer", request("large", 7))
         assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
@@ -59,11 +59,11 @@ def test_container_starts_in_the_shared_pool_by_default_and_its_owner_is_warned(
     ("default", "annotation", "code"),
     [("share", "wait", 2), ("wait", "share", 0), ("wait", "Share", 2), ("share", "", 0)],
 )
-def test_annotation_overrides_the_default_also_if_it_is_added_later(tmp_path, default, annotation, code, in_creation):
+def test_pod_annotation_overrides_unplaced_policy_even_if_added_later(tmp_path, default, annotation, code, in_creation):
     with gated(tmp_path, unplaced=default, in_creation=in_creation) as node:
         node.list_pod(LARGE)
         node.list_pod(replace(LARGE, annotations={ANNOTATION: annotation}))
-        assert create(node).code == code
+        assert create_container(node).code == code
 
 
 @pytest.mark.parametrize(
@@ -78,25 +78,25 @@ def test_annotation_overrides_the_default_also_if_it_is_added_later(tmp_path, de
         pytest.param({}, {}, {"annotations": {"io.kubernetes.container.restartCount": "1"}}, id="restart"),
     ],
 )
-def test_exempt_containers_are_never_held(tmp_path, changes, listed, container):
+def test_creation_of_exempt_containers_is_never_blocked(tmp_path, changes, listed, container):
     with gated(tmp_path, unplaced="wait") as node:
         node.list_pod(replace(LARGE, **changes), **listed)
         node.list_pod(replace(LARGE, **changes))
-        assert create(node, **container).code == 0
+        assert create_container(node, **container).code == 0
 
 
-def test_release_lets_held_containers_start(tmp_path):
+def test_release_command_unblocks_waiting_containers(tmp_path):
     with gated(tmp_path, unplaced="wait") as node:
         node.list_pod(LARGE)
         node.inbox.call("release", {"apply": True})
-        assert create(node).code == 0
+        assert create_container(node).code == 0
 
 
-def test_without_a_decision_only_listed_pods_that_request_exclusive_cpus_are_held(tmp_path):
+def test_undecided_pod_is_blocked_only_if_listed_and_requesting_exclusive_cpus(tmp_path):
     with gated(tmp_path, unplaced="wait", wait=0.05) as node:
         node.block_loop()
         node.kubelet.pods += [pod("new", cpu="1"), pod("fraction", cpu="300m")]
-        assert [create(node, uid).code for uid in ("new", "fraction", "unlisted", "db")] == [2, 0, 0, 0]
+        assert [create_container(node, uid).code for uid in ("new", "fraction", "unlisted", "db")] == [2, 0, 0, 0]
 
 
 # --- required plugins ---
@@ -119,7 +119,7 @@ def test_detects_runtimes_that_support_validation(name, version, nri_version, ex
     assert Runtime(name, version, nri_version, 2.0).validates is expected
 
 
-def test_required_plugin_validates_and_creates_containers_with_their_cpus(tmp_path):
+def test_required_nri_plugin_subscribes_to_validation_and_sets_cpuset_at_creation(tmp_path):
     with gated(tmp_path, required=True, connect=False) as node:
         node.runtime.version = "v2.2.7"
         node.runtime.shake_hands(timeout_millis=60_000)
@@ -130,13 +130,13 @@ def test_required_plugin_validates_and_creates_containers_with_their_cpus(tmp_pa
         assert (approved.status.code, approved.payload) == (0, b"")
 
 
-def test_status_reports_that_old_runtime_cannot_require_the_plugin(tmp_path):
+def test_status_reports_runtime_too_old_for_required_nri_plugins(tmp_path):
     with gated(tmp_path, required=True) as node:
         assert not node.runtime.events & VALIDATION
         assert "containerd 2.1.9 does not support required plugins" in node.inbox.call("status", {})["problems"][0]
 
 
-def test_runtime_that_rejects_the_validation_event_is_connected_without_it(tmp_path):
+def test_gate_reconnects_without_validation_if_runtime_rejects_that_event(tmp_path):
     with gated(tmp_path, connect=False) as node:
         node.runtime.version = "2.2.0"
         node.runtime.accept()
@@ -153,7 +153,7 @@ def test_runtime_that_rejects_the_validation_event_is_connected_without_it(tmp_p
 
 
 @pytest.mark.parametrize(("startup_seconds", "connects"), [(3600, True), (0.1, False)])
-def test_systemd_is_notified_once_nri_is_connected_or_the_wait_has_passed(tmp_path, startup_seconds, connects):
+def test_systemd_is_notified_once_nri_is_connected_or_wait_times_out(tmp_path, startup_seconds, connects):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.setblocking(False)

@@ -50,7 +50,7 @@ class Node(Simulation):
         return wait_until(lambda: done(status := self.call("status")) and status, lambda: str(self.call("status")))
 
     def settled(self):
-        return self.until(lambda status: "pending" not in states(status).values())
+        return self.until(lambda status: "pending" not in isolation_states(status).values())
 
     def until_restored(self):
         wait_until(lambda: not (self.host.state / NAME).exists(), "the restore")
@@ -64,7 +64,7 @@ class Node(Simulation):
         return request.response.result()
 
 
-def states(status):
+def isolation_states(status):
     return {name: part["state"] for name, part in status["hostIsolation"]["parts"].items()}
 
 
@@ -85,7 +85,7 @@ def test_host_isolation_key_accepts_boolean_or_section(value, is_on):
     assert (section is not None and section.services and section.interrupts and section.workqueues) == is_on
 
 
-def test_host_cpus_follow_exclusive_allocations(node):
+def test_host_cpuset_is_updated_when_exclusive_allocations_change(node):
     assert node.host.values()["system.slice"] == WITHOUT_1
     node.apply("cache", cpu="2")
     status = node.settled()
@@ -99,7 +99,7 @@ def test_host_cpus_follow_exclusive_allocations(node):
     node.until_restored()
 
 
-def test_the_host_does_not_get_the_cpus_of_isolcpus(node):
+def test_host_cpuset_excludes_isolcpus(node):
     node.host.put("sys/devices/system/cpu/isolated", "6-7")
     node.restart()
     node.settled()
@@ -107,7 +107,7 @@ def test_the_host_does_not_get_the_cpus_of_isolcpus(node):
 
 
 @pytest.mark.parametrize("how", ["reload", "restart", "observe"])
-def test_the_host_is_restored_when_the_agent_no_longer_isolates(node, how):
+def test_host_settings_are_restored_when_isolation_is_disabled(node, how):
     node.enforces = how != "observe"
     node.configure(enforcement={"hostIsolation": how == "observe"})
     node.call("reload") if how == "reload" else node.restart()
@@ -135,19 +135,19 @@ def test_release_waits_for_host_restore_and_reports_failures(node):
     assert node.host.values() == node.original
 
 
-def test_a_failed_write_is_a_problem_but_the_agent_stays_ready_and_the_pod_starts(node):
+def test_failed_host_write_is_reported_but_agent_stays_ready_and_pod_starts(node):
     node.host.fail["default_smp_affinity"] = errno.EROFS
     node.apply("cache", cpu="2")
     assert node.start_container("cache", 60) is StartOutcome.PINNED
     status = node.settled()
-    assert states(status) == {"services": "isolated", "interrupts": "not isolated", "workqueues": "isolated"}
+    assert isolation_states(status) == {"services": "isolated", "interrupts": "not isolated", "workqueues": "isolated"}
     (problem,) = status["problems"]
     assert "default IRQ affinity" in problem
     assert "BindPaths=" in problem
     assert status["ready"]
 
 
-def test_unsaved_host_record_is_one_problem_and_no_part_is_reported_isolated(node):
+def test_failure_to_save_host_settings_is_reported_once_and_nothing_is_shown_as_isolated(node):
     def full(name, number):
         if name == "write":
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -155,7 +155,7 @@ def test_unsaved_host_record_is_one_problem_and_no_part_is_reported_isolated(nod
     node.host.strike = full
     node.apply("cache", cpu="2")
     status = node.settled()
-    assert set(states(status).values()) == {"not isolated"}
+    assert set(isolation_states(status).values()) == {"not isolated"}
     assert ["No space left" in each for each in status["problems"]] == [True]
 
 
@@ -176,7 +176,7 @@ def test_hung_write_blocks_neither_container_nor_loop(node, monkeypatch):
         assert node.start_container("cache", 0.2) is StartOutcome.PINNED
         node.apply("third")
         status = node.until(lambda status: status["problems"])
-        assert (set(states(status).values()), status["ready"]) == ({"pending"}, True)
+        assert (set(isolation_states(status).values()), status["ready"]) == ({"pending"}, True)
         assert "is hanging" in status["problems"][0]
     finally:
         node.host.strike = nothing
@@ -184,7 +184,7 @@ def test_hung_write_blocks_neither_container_nor_loop(node, monkeypatch):
     assert node.settled()["hostIsolation"]["cpus"] == "1-4"
 
 
-def test_a_cgroup_that_is_reset_or_new_is_restricted_without_an_iteration_of_the_loop(node, monkeypatch):
+def test_new_or_reset_host_cgroup_is_restricted_without_reconcile_iteration(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 3600.0)
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
     for name, cpus, expected in (("user.slice", "1-4", "2-4"), ("machine.slice", "", WITHOUT_1)):
@@ -203,7 +203,7 @@ def test_irqs_moved_back_by_another_program_are_reverted_and_reported(node, monk
     assert "another program" in node.until(lambda status: status["problems"])["problems"][0]
 
 
-def test_release_restores_the_host_without_an_agent_and_without_the_key(tmp_path):
+def test_release_restores_host_settings_without_agent_or_host_isolation_config(tmp_path):
     node = Node(tmp_path)
     node.start()
     node.apply("db")
@@ -227,7 +227,7 @@ def test_release_restores_the_host_without_an_agent_and_without_the_key(tmp_path
         ("hostIsolation: {services: false}", ""),
     ],
 )
-def test_a_configuration_that_cannot_isolate_gets_a_warning(tmp_path, keys, expected):
+def test_warns_if_host_isolation_cannot_work_with_configuration(tmp_path, keys, expected):
     (tmp_path / "config.yaml").write_text(f"enforcement: {{cgroupRoot: {tmp_path}, {keys}}}")
     warnings = list(config_warnings(load(tmp_path / "config.yaml")))
     assert [expected in each for each in warnings] == [True] * bool(expected)

@@ -143,7 +143,7 @@ class SlowKernel(ScriptedV2):
         super().write(path, text)
 
 
-def test_hung_cgroup_write_blocks_no_other_and_is_corrected_on_completion(tmp_path: Path, disk: CallGate) -> None:
+def test_hung_cgroup_write_does_not_block_other_writes_and_is_corrected_later(tmp_path: Path, disk: CallGate) -> None:
     kernel = SlowKernel(tmp_path / "cgroup", disk)
     inbox = Inbox()
     calls = BoundedCalls(SOON, lambda: inbox.notify(Changed.CGROUPS))

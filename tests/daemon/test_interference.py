@@ -29,32 +29,36 @@ def node(tmp_path):
         yield node
 
 
-def series(node, **options):
+def interference_metrics(node, **options):
     lines = (line.rsplit(" ", 1) for line in node.metrics(**options).splitlines() if line.startswith("pinfold_interf"))
     return {name.removeprefix("pinfold_interference_"): float(value) for name, value in lines}
 
 
-def text(node, **options):
+def render_status_text(node, **options):
     return click.unstyle("\n".join(render(node.call("status"), **options)))
 
 
 def test_single_sample_gives_unknown_reading_and_no_metrics(node):
     assert node.shares() == UNKNOWN
-    assert series(node) == {'owners{state="quiet"}': 0, 'owners{state="disturbed"}': 0, 'owners{state="unknown"}': 1}
+    assert interference_metrics(node) == {
+        'owners{state="quiet"}': 0,
+        'owners{state="disturbed"}': 0,
+        'owners{state="unknown"}': 1,
+    }
 
 
-def test_contention_between_own_threads_is_not_interference(node):
+def test_contention_within_a_container_is_not_reported_as_interference(node):
     node.elapse(own=20.0)  # `some` of cpu.pressure is 100 %
     assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
 
 
-def test_a_shared_container_has_no_reading(node):
+def test_shared_container_is_not_measured(node):
     node.elapse()
     assert list(node.readings()) == [("db", "main")]
     assert selected(node.call("status"), ["web"])["interference"] == []
 
 
-def test_a_redacted_status_names_no_pod(node):
+def test_redacted_status_contains_no_pod_names(node):
     (reading,) = Redaction(b"salt").status(node.call("status"))["interference"]
     assert not {"db", "main"} & set(reading.values())
 
@@ -62,25 +66,25 @@ def test_a_redacted_status_names_no_pod(node):
 def test_reports_lost_time_foreign_usage_and_steal_time(node):
     node.elapse(own=14.0, others=5.6, full=2.5, steal=0.4)
     assert node.shares() == ("disturbed", 0.25, 0.28, 0.02)
-    found = series(node)
+    found = interference_metrics(node)
     totals = [found[f"{name}_seconds_total{LABELS}"] for name in ("lost", "others", "steal")]
     assert totals == pytest.approx([2.5, 5.6, 0.4])
     assert found[f"disturbed{LABELS}"] == found['owners{state="disturbed"}'] == 1
-    assert "  lost 25%\n" in text(node)
-    assert "default/db disturbed: `pinfold explain default/db` shows the cause" in text(node)
-    assert ["25%", "28%", "2%"] in [line.split()[-3:] for line in text(node, wide=True).splitlines()]
+    assert "  lost 25%\n" in render_status_text(node)
+    assert "default/db disturbed: `pinfold explain default/db` shows the cause" in render_status_text(node)
+    assert ["25%", "28%", "2%"] in [line.split()[-3:] for line in render_status_text(node, wide=True).splitlines()]
 
 
 @pytest.mark.parametrize(("seconds", "shown"), [({"others": 4.0}, "others 20%"), ({"steal": 2.0}, "steal 10%")])
 def test_interference_is_reported_for_idle_container(node, seconds, shown):
     node.elapse(**seconds)
-    assert shown in text(node)
+    assert shown in render_status_text(node)
 
 
 def test_metrics_can_omit_the_names_of_pods(node):
     node.elapse()
-    assert 'disturbed{cpus="1-2",level="container"}' in series(node, pod_names=False)
-    assert "db" not in "".join(series(node, pod_names=False))
+    assert 'disturbed{cpus="1-2",level="container"}' in interference_metrics(node, pod_names=False)
+    assert "db" not in "".join(interference_metrics(node, pod_names=False))
 
 
 def test_interference_expires_after_a_minute_but_stays_in_the_counter(node):
@@ -90,10 +94,10 @@ def test_interference_expires_after_a_minute_but_stays_in_the_counter(node):
         node.elapse(own=20.0)
         levels.append(node.reading()["level"])
     assert levels == ["disturbed"] * 5 + ["quiet"]
-    assert series(node)[f"lost_seconds_total{LABELS}"] == pytest.approx(5.0)
+    assert interference_metrics(node)[f"lost_seconds_total{LABELS}"] == pytest.approx(5.0)
 
 
-def test_samples_publish_no_view_and_do_not_affect_readiness(node):
+def test_sampling_does_not_publish_node_view_or_affect_readiness(node):
     before, pods = node.views.read(), node.call("status")["pods"]
     for others in (2.0, 10.0, 6.0):
         node.elapse(own=10.0, others=others, full=others / 2)
@@ -103,33 +107,33 @@ def test_samples_publish_no_view_and_do_not_affect_readiness(node):
     assert (node.reading()["level"], status["ready"], status["problems"]) == ("disturbed", True, [])
 
 
-def test_without_psi_only_the_lost_time_is_unknown(node):
+def test_missing_psi_makes_only_lost_time_unknown(node):
     node.has_psi = False
     node.elapse(own=10.0, others=10.0)
     assert node.shares() == ("disturbed", None, 0.5, 0.0)
     assert "PSI" in node.reading()["reason"]
-    assert f"lost_seconds_total{LABELS}" not in series(node)
+    assert f"lost_seconds_total{LABELS}" not in interference_metrics(node)
 
 
-def test_throttling_is_not_lost_time(node):
+def test_cpu_throttling_is_not_counted_as_lost_time(node):
     node.elapse(own=10.0, full=5.0, throttled=50)
     assert node.shares() == ("quiet", None, 0.0, 0.0)
     assert "throttled" in node.reading()["reason"]
 
 
-def test_throttling_by_the_pods_quota_is_not_lost_time(tmp_path):
+def test_pod_level_throttling_is_not_counted_as_lost_time(tmp_path):
     with metered(tmp_path, strict_pod_quota=True) as node:
         node.elapse(own=10.0, others=1.0, full=5.0, pod_throttled=50)
         assert node.shares() == ("quiet", None, 0.05, 0.0)
 
 
-def test_no_time_is_lost_on_cpus_that_nobody_else_used(node):
+def test_lost_time_is_zero_if_no_other_task_used_the_cpus(node):
     node.elapse(own=10.0, full=5.0)  # the workload has set a quota on a cgroup of its own
     assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
 
 
 @pytest.mark.parametrize("name", ["proc/stat", "cpu.stat"])
-def test_a_missing_file_is_unknown(node, name):
+def test_missing_counter_file_gives_unknown_measurement(node, name):
     node.elapse()
     (node.folder / name if name == "proc/stat" else node.kernel.root / node.group / name).unlink()
     node.now += 10
@@ -153,7 +157,7 @@ def test_counter_reset_restarts_the_measurement(node):
     assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
 
 
-def test_a_cgroup_that_is_recreated_under_its_name_restarts_the_measurement(node):
+def test_recreated_cgroup_restarts_the_measurement(node):
     node.elapse(own=8.0)
     directory = node.kernel.root / node.group
     shutil.copytree(directory.rename(node.folder / "old"), directory)
@@ -172,22 +176,22 @@ def test_a_changed_cpuset_restarts_the_measurement(node):
     assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
 
 
-def test_another_pods_arrival_does_not_restart_the_measurement(node):
+def test_admitting_another_pod_does_not_restart_the_measurement(node):
     node.elapse()
     node.run_pod("cache", main="1")
     node.elapse()
     assert node.reading()["windowSeconds"] == 20
 
 
-def test_a_released_node_has_no_readings(node):
+def test_released_node_has_no_interference_measurements(node):
     node.elapse()
     node.call("release", apply=True)
     assert node.readings() == {}
-    assert set(series(node).values()) == {0}
+    assert set(interference_metrics(node).values()) == {0}
     assert node.call("interference", pod="default/db")["owners"] == []
 
 
-def test_a_pod_level_allocation_is_measured_as_a_whole_and_by_slice(tmp_path):
+def test_pod_level_allocation_is_measured_per_pod_and_per_container(tmp_path):
     node = MeteredNode(tmp_path)
     node.pods.pop("web")
     spec = node.pods["db"]["spec"]
@@ -197,7 +201,7 @@ def test_a_pod_level_allocation_is_measured_as_a_whole_and_by_slice(tmp_path):
         node.elapse(own=10.0, others=10.0, full=5.0)
         found = {key: (each["cpus"], each["others"]) for key, each in node.readings().items()}
         assert found == {("db", ""): ("1-2", 0.5), ("db", "main"): ("1", 0.0)}
-        assert series(node, pod_names=False)['disturbed{cpus="1-2",level="pod"}'] == 1
+        assert interference_metrics(node, pod_names=False)['disturbed{cpus="1-2",level="pod"}'] == 1
 
 
 def test_status_page_marks_disturbed_cpus_and_updates_only_on_visible_change(node):

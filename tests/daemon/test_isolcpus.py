@@ -26,7 +26,7 @@ def status(node):
     return node.views.read()[1].status()
 
 
-def test_status_and_config_check_warn_until_the_key_is_set(node):
+def test_status_and_config_check_warn_until_isolated_cpus_option_is_set(node):
     def warnings():
         lines = (*summary_lines(load(node.folder / "config.yaml"), node.folder / "root"), *status(node)["problems"])
         return [line for line in lines if "set node.isolatedCPUs: exclusive" in line]
@@ -36,7 +36,7 @@ def test_status_and_config_check_warn_until_the_key_is_set(node):
     assert warnings() == []
 
 
-def test_reload_keeps_a_mixed_allocation_and_marks_it(node):
+def test_reload_keeps_allocation_of_isolated_and_normal_cpus_and_warns(node):
     node.apply("db", "5")
     node.apply("web", "")
     before = node.granted()

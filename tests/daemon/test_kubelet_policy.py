@@ -11,7 +11,7 @@ import pytest
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.schema import Config
 from agent.daemon import backends
-from agent.daemon.kubelet_policy import KubeletConflictError, PolicyWatch, kubelet_policy
+from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, kubelet_policy
 from agent.daemon.node_kubelet import node_kubelet
 from tests.kube.servers import Answer, Asked, served
 from tests.shared import SHARED
@@ -120,7 +120,7 @@ def test_queries_configz_when_kubelet_directory_is_missing(tmp_path: Path, share
 
 
 def test_detects_kubelet_that_enables_pinning_later(tmp_path: Path) -> None:
-    state, watch = tmp_path / "cpu_manager_state", PolicyWatch(lambda: Kubelet(tmp_path))
+    state, watch = tmp_path / "cpu_manager_state", KubeletPolicyWatch(lambda: Kubelet(tmp_path))
     assert watch.problem() == ""
     state.write_text('{"policyName":"none"}')
     assert watch.problem() == ""

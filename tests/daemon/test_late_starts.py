@@ -35,7 +35,7 @@ def connect(node, uid="db", instance=ID, state=RUNNING):
     )
 
 
-def marked(node):
+def pods_started_unpinned(node):
     node.inbox.call("look", {})
     return [each["uid"] for each in node.inbox.call("status", {})["pods"] if each["startedUnpinned"]]
 
@@ -43,43 +43,43 @@ def marked(node):
 def test_container_that_started_while_the_agent_was_down_is_reported_until_it_exits(tmp_path):
     with gated(tmp_path, connect=False) as node:
         connect(node)
-        assert marked(node) == marked(node) == ["db"]
+        assert pods_started_unpinned(node) == pods_started_unpinned(node) == ["db"]
         assert [(each.reason, each.warning, each.pod.uid) for each in node.events] == [("StartedUnpinned", True, "db")]
         assert "started unpinned: container app started before" in click.unstyle(
             "\n".join(render(node.inbox.call("status", {})))
         )
         node.runtime.call("StopContainer", request("db"))
-        assert marked(node) == []
+        assert pods_started_unpinned(node) == []
 
 
-def test_report_survives_a_restart_of_the_agent_without_a_second_event(tmp_path):
+def test_late_start_stays_reported_after_agent_restart_without_second_event(tmp_path):
     reasons = []
     for _ in range(2):
         with gated(tmp_path, connect=False) as node:
             node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
             connect(node)
-            assert marked(node) == ["db"]
+            assert pods_started_unpinned(node) == ["db"]
             reasons += [each.reason for each in node.events]
     assert reasons == ["StartedUnpinned"]
 
 
-def test_container_that_the_gate_pinned_is_not_reported_even_if_an_iteration_saw_it_first(tmp_path):
+def test_container_pinned_by_start_gate_is_never_reported_as_late(tmp_path):
     with gated(tmp_path, connect=False) as node:
         connect(node, state=CREATED)
-        assert marked(node) == []
+        assert pods_started_unpinned(node) == []
         node.runtime.call("StartContainer", request("db"))
         node.runtime.call("PostStartContainer", request("db"))
-        assert (marked(node), node.events) == ([], [])
+        assert (pods_started_unpinned(node), node.events) == ([], [])
 
 
-def test_container_whose_start_had_begun_before_the_connection_is_reported(tmp_path):
+def test_container_that_began_starting_before_nri_connected_is_reported(tmp_path):
     with gated(tmp_path, connect=False) as node:
         connect(node, state=CREATED)
         node.runtime.call("PostStartContainer", request("db"))
-        assert marked(node) == ["db"]
+        assert pods_started_unpinned(node) == ["db"]
 
 
-def test_shared_container_for_which_the_gate_timed_out_counts_as_late(tmp_path):
+def test_shared_container_counts_as_late_start_after_gate_timeout(tmp_path):
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}"))
@@ -87,13 +87,13 @@ def test_shared_container_for_which_the_gate_timed_out_counts_as_late(tmp_path):
         assert node.started() == {"late": 1}
 
 
-def test_container_for_which_the_gate_timed_out_is_reported(tmp_path):
+def test_container_is_reported_as_late_start_after_gate_timeout(tmp_path):
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.create_cgroup("db")
         node.runtime.call("StartContainer", request("db"))
         node.kubelet.free.set()
-        assert marked(node) == ["db"]
+        assert pods_started_unpinned(node) == ["db"]
 
 
 def test_container_whose_cgroup_was_written_after_the_deadline_is_reported(tmp_path, monkeypatch):
@@ -103,7 +103,7 @@ def test_container_whose_cgroup_was_written_after_the_deadline_is_reported(tmp_p
         monkeypatch.setattr(node.kernel, "write", lambda path, text: started.wait(60) and write(path, text))
         node.runtime.call("StartContainer", request("db"))
         started.set()
-        assert marked(node) == ["db"]
+        assert pods_started_unpinned(node) == ["db"]
 
 
 def test_late_start_appears_in_metrics_and_status_page(node):
@@ -111,24 +111,24 @@ def test_late_start_appears_in_metrics_and_status_page(node):
     assert node.views.read()[1].status()["pods"][0]["startedUnpinned"].startswith("container app started before")
 
 
-def test_unplaced_container_is_reported_once_it_gets_its_cpus(tmp_path):
+def test_unplaced_container_is_reported_as_late_start_once_allocated_cpus(tmp_path):
     with gated(tmp_path) as node:
         node.list_pod(pod("large", cpu="7"))
         node.create_cgroup("large")
         node.runtime.call("StartContainer", request("large", 7))
-        assert marked(node) == []
+        assert pods_started_unpinned(node) == []
         del node.kubelet.pods[0]
-        assert marked(node) == ["large"]
+        assert pods_started_unpinned(node) == ["large"]
 
 
-def test_release_and_resume_report_nothing(tmp_path):
+def test_release_and_resume_are_not_reported_as_late_starts(tmp_path):
     with gated(tmp_path) as node:
         node.inbox.call("release", {"apply": True})
         node.create_cgroup("db")
         node.runtime.call("StartContainer", request("db"))
         node.inbox.call("look", {})
         node.inbox.call("pause", {"on": False})
-        assert marked(node) == []
+        assert pods_started_unpinned(node) == []
 
 
 @pytest.mark.parametrize(
@@ -154,13 +154,13 @@ def test_detects_unpinned_start_from_kernel_cpuset(container, of_pod, expected):
 # --- restarts ---
 
 
-def test_container_is_restarted_once_even_if_it_starts_unpinned_again(tmp_path):
+def test_container_is_restarted_only_once_even_if_it_starts_unpinned_again(tmp_path):
     stopped = []
     for instance in (ID, OTHER_ID):
         with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
             node.list_pod(DB, restartable=("app",))
             connect(node, instance=instance)
-            assert marked(node) == marked(node) == ["db"]
+            assert pods_started_unpinned(node) == pods_started_unpinned(node) == ["db"]
     assert stopped == [ContainerCgroup("db", "app", ID)]
 
 
@@ -170,13 +170,13 @@ def test_container_is_not_restarted_before_the_gate_can_pin_it(tmp_path):
         node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
         node.create_cgroup("db")
         node.list_pod(DB, restartable=("app",))
-        assert (marked(node), stopped) == (["db"], [])
+        assert (pods_started_unpinned(node), stopped) == (["db"], [])
         connect(node)
-        assert (marked(node), len(stopped)) == (["db"], 1)
+        assert (pods_started_unpinned(node), len(stopped)) == (["db"], 1)
 
 
 @pytest.mark.parametrize("obstacle", ["restart policy", "terminating", "unsaved"])
-def test_container_is_not_restarted_if_it_may_not_come_back_or_could_loop(tmp_path, obstacle):
+def test_container_is_not_restarted_if_it_could_stay_down_or_restart_forever(tmp_path, obstacle):
     stopped = []
     with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
         listed = replace(DB, deletion_timestamp="2026-01-01T00:00:00Z") if obstacle == "terminating" else DB
@@ -184,7 +184,7 @@ def test_container_is_not_restarted_if_it_may_not_come_back_or_could_loop(tmp_pa
         if obstacle == "unsaved":
             (tmp_path / "state/late_starts").mkdir()
         connect(node)
-        assert (marked(node), stopped) == (["db"], [])
+        assert (pods_started_unpinned(node), stopped) == (["db"], [])
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_damaged_file_is_logged_and_causes_no_second_restart(tmp_path, caplog, c
         with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
             node.list_pod(DB, restartable=("app",))
             connect(node, instance=instance)
-            assert marked(node) == ["db"]
+            assert pods_started_unpinned(node) == ["db"]
         (tmp_path / "state/late_starts").write_text(content)
     assert stopped == [ContainerCgroup("db", "app", ID)]
     assert "earlier unpinned starts are unknown" in caplog.text

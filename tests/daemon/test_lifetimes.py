@@ -61,7 +61,7 @@ def test_pod_lifecycle_from_admission_to_release(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("phase", ["admitted", "running", "terminating"])
-def test_every_phase_survives_a_restart(tmp_path: Path, phase: str) -> None:
+def test_every_pod_phase_survives_agent_restart(tmp_path: Path, phase: str) -> None:
     alive = [("a", "app")] if phase == "terminating" else []
     wanted = [] if phase == "terminating" else [A]
     with started(tmp_path) as state_manager:
@@ -87,7 +87,7 @@ def test_the_last_pod_is_released_without_another_event(tmp_path: Path) -> None:
     assert str(stored(tmp_path).grants.cpu.default) == "0-7"
 
 
-def test_restarted_container_keeps_grant_in_either_event_order(tmp_path: Path) -> None:
+def test_restarted_container_keeps_allocation_regardless_of_event_order(tmp_path: Path) -> None:
     """kubernetes#90303: the grant belongs to the pod and container name, not to a container instance."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
@@ -103,7 +103,7 @@ def test_restarted_container_keeps_grant_in_either_event_order(tmp_path: Path) -
             assert intent(key, state_manager.state.grants, {"a": A}, cgroups).settings.cpus == CPUSet.parse("1-2")
 
 
-def test_a_crash_loop_writes_nothing(tmp_path: Path) -> None:
+def test_container_crash_loop_causes_no_state_write(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
         state_manager.started("a", "app")
@@ -127,7 +127,7 @@ def test_finished_init_container_does_not_release_reused_cpus(tmp_path: Path) ->
         assert str(state_manager.state.grants.cpu.default) == "0-7"
 
 
-def test_memory_of_a_finished_init_container_is_counted_once_over_restarts(tmp_path: Path) -> None:
+def test_memory_of_finished_init_container_is_counted_once_across_restarts(tmp_path: Path) -> None:
     under = rules(managers(machine({0: "0-7"}), memory_policy="Static"))
     with started(tmp_path, under) as state_manager:
         reconcile(state_manager, with_init("a"))
@@ -160,7 +160,7 @@ def test_recreated_pod_waits_for_predecessor_with_same_name(tmp_path: Path) -> N
         assert cpus_of(state_manager.state, "a2") == "app=1-2"
 
 
-def test_restored_manifest_without_uid_is_a_new_pod(tmp_path: Path) -> None:
+def test_recreated_manifest_without_uid_is_a_new_pod(tmp_path: Path) -> None:
     nameless = replace(A, uid="")
     with started(tmp_path) as state_manager:
         reconcile(state_manager, nameless)
@@ -198,7 +198,7 @@ def test_finished_job_releases_its_cpus_and_is_no_longer_listed(tmp_path: Path) 
         assert [(each.name, str(each.containers[0].cpus)) for each in view.pods] == [("pod-b", "1-3")]
 
 
-def test_a_job_that_is_done_keeps_its_cpus_until_its_containers_have_stopped(tmp_path: Path) -> None:
+def test_completed_job_keeps_its_cpus_until_its_containers_have_stopped(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         seen_beside(state_manager, DesiredPod(A, "apiserver"))
         done = DesiredPod(A, "apiserver", terminal=True)
@@ -241,7 +241,7 @@ def test_pod_moves_to_another_source_that_lists_it(tmp_path: Path) -> None:
         assert not state_manager.state.pods
 
 
-def test_grant_without_pod_record_is_kept_while_the_pod_has_processes(tmp_path: Path) -> None:
+def test_allocation_without_pod_record_is_kept_while_pod_has_processes(tmp_path: Path) -> None:
     """This is the state after an import without the kubelet's pod list."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
@@ -257,7 +257,7 @@ def test_grant_without_pod_record_is_kept_while_the_pod_has_processes(tmp_path: 
         assert str(state_manager.state.grants.cpu.default) == "0-2,6-7"
 
 
-def test_grant_without_pod_record_is_adopted_when_a_source_lists_the_pod(tmp_path: Path) -> None:
+def test_allocation_without_pod_record_is_adopted_when_source_lists_the_pod(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         before = state_manager.state.grants

@@ -47,7 +47,7 @@ def test_status_page_is_only_on_the_private_listener(agent: Agent, path: str) ->
     assert "payroll" in get(agent, "http", path)[1]
 
 
-def test_failed_check_is_named_without_its_reason(tmp_path: Path) -> None:
+def test_failed_health_check_is_listed_without_its_reason(tmp_path: Path) -> None:
     with running(tmp_path, http={"port": free_port()}, metrics={"port": free_port()}) as agent:
         agent.manifests.rmdir()
         agent.manifests.write_text("not a directory")

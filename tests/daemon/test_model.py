@@ -45,7 +45,7 @@ def requests(pod) -> Counter:
     return Counter({name: amount.number for name, amount in container.resources.requests.items()}, pods=1)
 
 
-def owned(state) -> set[tuple[str, int]]:
+def allocated_cpus(state) -> set[tuple[str, int]]:
     return {(uid, cpu) for uid, entries in state.grants.cpu.entries.items() for cpu in entries["app"]}
 
 
@@ -222,12 +222,12 @@ class NodeModel(RuleBasedStateMachine):
         """Check every state that the loop tried to save, against the model at that time."""
         while self.node.writes:
             before, after = self.node.writes.pop(0)
-            cpus = [cpu for _, cpu in owned(after)] + list(after.grants.cpu.default)
+            cpus = [cpu for _, cpu in allocated_cpus(after)] + list(after.grants.cpu.default)
             assert len(cpus) == len(set(cpus)), "a CPU has two owners"
-            for uid, cpu in owned(after) - owned(before):
+            for uid, cpu in allocated_cpus(after) - allocated_cpus(before):
                 assert cpu in self.node.online - self.reserved, "a reserved or offline CPU was allocated"
                 assert uid in before.pods or self.mode is Mode.RUNNING, "a CPU was allocated during a pause"
-            for uid, _ in owned(before) - owned(after):
+            for uid, _ in allocated_cpus(before) - allocated_cpus(after):
                 if uid in self.manifests and not may_move:
                     shrunk = requests(before.pods[uid].pod) - requests(after.pods[uid].pod)
                     assert "cpu" in shrunk, "a running pod lost a CPU"

@@ -11,7 +11,7 @@ from tests.kube.servers import pod_list, served
 from tests.waiting import wait_until
 
 
-def test_kubelet_that_starts_later_is_located_when_its_pods_can_be_read(tmp_path):
+def test_kubelet_started_after_agent_is_discovered_once_it_lists_pods(tmp_path):
     settings = {}
 
     def kubelet(asked, to):
@@ -33,7 +33,7 @@ def test_kubelet_that_starts_later_is_located_when_its_pods_can_be_read(tmp_path
         wait_until(lambda: [each["json"]["admitted"] for each in capacity()] == [True, False])
 
 
-def test_settings_that_cannot_be_read_any_more_are_kept(tmp_path):
+def test_last_kubelet_settings_are_kept_when_they_become_unreadable(tmp_path):
     host, changes = Host(tmp_path), []
     layouts.talos(host)
     config = load(host.file()).config

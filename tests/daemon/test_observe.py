@@ -28,7 +28,7 @@ from tests.pods import guaranteed
 from tests.state_managers import started
 
 
-class Unreadable(Enforcement):
+class UnreadableEnforcer(Enforcement):
     """An enforcement backend whose cgroups cannot be read."""
 
     def alive(self, uid: str) -> tuple[str, ...]:
@@ -40,7 +40,7 @@ def test_failed_observation_is_retried(tmp_path: Path) -> None:
         health_checks = HealthChecks()
         observer = Observer(
             state_manager,
-            Unreadable(enforcer=ObserveOnly()),
+            UnreadableEnforcer(enforcer=ObserveOnly()),
             PodSources((), health_checks),
             DeviceWatch(state_manager),
             health_checks,
@@ -57,7 +57,7 @@ def test_failed_observation_is_retried(tmp_path: Path) -> None:
         assert not observer.is_unchanged(listing)
 
 
-def test_observation_leaves_only_changed_pods_to_reconcile(tmp_path: Path) -> None:
+def test_only_changed_pods_are_reconciled(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         checks, enforcement = HealthChecks(), Enforcement(enforcer=ObserveOnly())
         observer = Observer(
@@ -139,10 +139,10 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
     ],
     ids=str,
 )
-def test_only_a_relevant_update_causes_a_decision(watched: WatchedNode, update, decides: bool) -> None:
+def test_only_relevant_pod_update_triggers_reconcile(watched: WatchedNode, update, decides: bool) -> None:
     assert watched.decides_after(pod("db", **{"cpu": "1", "status": container(), **update})) is decides
 
 
-def test_ignored_update_is_visible_to_the_next_decision(watched: WatchedNode) -> None:
+def test_ignored_pod_update_is_seen_by_next_reconcile(watched: WatchedNode) -> None:
     assert not watched.decides_after(pod("db", cpu="1", status=container(), metadata={"labels": {"version": "2"}}))
     assert watched.feed.view().wanted[0].pod.labels == {"version": "2"}

@@ -16,7 +16,7 @@ from agent.proto import podresources_v1_pb2 as v1
 from tests.daemon.test_state_files import newer_copy
 
 
-def test_podresources_follow_pods_and_rules(node):
+def test_podresources_reflect_pod_and_configuration_changes(node):
     node.apply("web")
     assert node.answers[-1].get.keys() == {("default", "db"), ("default", "web")}
     node.sighup(reservedSystemCPUs="0-1")
@@ -36,14 +36,14 @@ def test_agent_with_newer_state_file_writes_nothing_and_offers_no_cpus(node):
     assert {path: path.read_bytes() for path in node.directory.iterdir()} == files
 
 
-def test_observing_agent_reports_no_policy(node):
+def test_observe_only_agent_reports_no_policy(node):
     assert node.reports[-1].policies.cpu == "static"
     node.observes = True
     node.restart()
     assert node.reports[-1].policies.cpu == "none"
 
 
-def test_failed_report_is_delivered_without_another_change(node, monkeypatch):
+def test_failed_report_is_retried_without_another_change(node, monkeypatch):
     def fail(report, since):
         raise AgentError("the spool is full")
 
@@ -55,7 +55,7 @@ def test_failed_report_is_delivered_without_another_change(node, monkeypatch):
     node.assert_reports_ordered()
 
 
-def test_decision_that_is_written_late_reaches_the_decision_log(node):
+def test_decision_is_recorded_in_decision_log_after_delayed_state_write(node):
     (log := node.folder / "log").mkdir()
     node.outputs = {"decision_log": DecisionLog(log, 1 << 20)}
     node.restart()
@@ -66,7 +66,7 @@ def test_decision_that_is_written_late_reaches_the_decision_log(node):
     assert any('"web"' in path.read_text() for path in log.iterdir())
 
 
-def test_evictions_learn_that_the_agent_is_not_ready(node):
+def test_eviction_controller_is_notified_when_agent_is_not_ready(node):
     seen = []
     node.outputs = {"evictions": SimpleNamespace(update=lambda *_, ready: seen.append(ready))}
     node.restart()
@@ -74,7 +74,7 @@ def test_evictions_learn_that_the_agent_is_not_ready(node):
     assert (seen[0], seen[-1]) == (True, False)
 
 
-def test_repair_needs_apply_and_the_agents_own_directory(node):
+def test_repair_requires_apply_flag_and_matching_state_directory(node):
     node.hotplug(1)
     assert node.call("repair", directory=str(node.folder), apply=True)["steps"] is None
     assert node.call("repair", directory=str(node.directory.resolve()))["steps"]

@@ -17,7 +17,7 @@ from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet, serving
 
 
-def allocated(name: str, cpu: str, wanted: str = "", phase: str = "Running") -> dict[str, Any]:
+def pod_with_allocated_resources(name: str, cpu: str, wanted: str = "", phase: str = "Running") -> dict[str, Any]:
     """Return a Guaranteed pod with the resources that its kubelet has allocated; `wanted` is the request in its spec."""
     found = pod(name, 1, wanted or cpu)
     limits = {"cpu": cpu, "memory": "64Mi"}
@@ -55,20 +55,20 @@ def test_pods_are_admitted_resized_and_released_from_kubelet_events(
     tmp_path: Path, agent_config: dict[str, Any]
 ) -> None:
     kubelet = Kubelet()
-    kubelet.add(allocated("db", "2"), pod("web"))
+    kubelet.add(pod_with_allocated_resources("db", "2"), pod("web"))
     with serving(tmp_path / "pods.sock", kubelet), running(tmp_path, **agent_config) as agent:
         before = until_cpus(agent, db=2)
         assert {each["name"] for each in agent.until_pod("web")["pods"]} == {"db", "web"}
-        kubelet.add(allocated("job", "4"))
+        kubelet.add(pod_with_allocated_resources("job", "4"))
         until_cpus(agent, db=2, job=4)
-        kubelet.add(allocated("db", "2", wanted="4"))  # asked for, not yet accepted
-        kubelet.add(allocated("last", "2"))
+        kubelet.add(pod_with_allocated_resources("db", "2", wanted="4"))  # asked for, not yet accepted
+        kubelet.add(pod_with_allocated_resources("last", "2"))
         until_cpus(agent, db=2, job=4, last=2)
         assert agent.cpus()["db"] == before["db"]
-        kubelet.add(allocated("db", "4"))
+        kubelet.add(pod_with_allocated_resources("db", "4"))
         after = until_cpus(agent, db=4, job=4, last=2)
         assert CPUSet.parse(before["db"]) <= CPUSet.parse(after["db"])
-        kubelet.add(allocated("job", "4", phase="Succeeded"))
+        kubelet.add(pod_with_allocated_resources("job", "4", phase="Succeeded"))
         until_cpus(agent, db=4, last=2)
         kubelet.remove("uid-last")
         until_cpus(agent, db=4)
@@ -77,10 +77,10 @@ def test_pods_are_admitted_resized_and_released_from_kubelet_events(
 
 def test_pod_that_does_not_fit_runs_unplaced(tmp_path: Path, agent_config: dict[str, Any]) -> None:
     kubelet = Kubelet()
-    kubelet.add(allocated("large", "24"))
+    kubelet.add(pod_with_allocated_resources("large", "24"))
     with serving(tmp_path / "pods.sock", kubelet), running(tmp_path, **agent_config) as agent:
         until_cpus(agent, large=24)
-        kubelet.add(allocated("more", "20"))
+        kubelet.add(pod_with_allocated_resources("more", "20"))
         status = agent.until(lambda status: any(each["unplaced"] for each in status["pods"]))
         assert not status["refused"]
         kubelet.remove("uid-large")
@@ -99,7 +99,7 @@ def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(
             return 'pinfold_source_readable{source="pods"} 1' in answer.read().decode()
 
     kubelet = Kubelet()
-    kubelet.add(allocated("db", "2"), allocated("job", "4"))
+    kubelet.add(pod_with_allocated_resources("db", "2"), pod_with_allocated_resources("job", "4"))
     with ExitStack() as server:
         server.enter_context(serving(tmp_path / "pods.sock", kubelet))
         with running(tmp_path, **agent_config, http={"port": port}) as agent:

@@ -166,7 +166,7 @@ def test_feature_gates_in_kubelet_config_are_not_checked(place: AgentDirectory) 
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_captured_machine_skips_socket_and_group_checks(place: AgentDirectory) -> None:
+def test_check_against_captured_machine_skips_socket_and_group_checks(place: AgentDirectory) -> None:
     place.values["podResources"]["group"] = "no-such-group"
     done = place.call("config", "check", "--sysroot", str(TWO_SOCKETS))
     assert (done.returncode, done.stderr) == (0, "")

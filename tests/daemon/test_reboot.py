@@ -1,4 +1,4 @@
-"""After a reboot no pod has processes, and the kubelet's list fills up slowly. Allocations are kept until it is complete."""
+"""Allocations after a reboot: no pod has processes yet, so they are kept until the kubelet's pod list is complete."""
 
 from __future__ import annotations
 
@@ -19,15 +19,20 @@ from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policy.nodes import pod
 
 
-def api(uid, cpu, day):
+def api_server_pod(uid, cpu, day):
     return replace(pod(uid, cpu=cpu), creation_timestamp=f"2026-01-{day:02}T00:00:00Z")
 
 
-def static(uid, cpu):
+def static_pod(uid, cpu):
     return replace(pod(uid, cpu=cpu), annotations={"kubernetes.io/config.source": "file"})
 
 
-ETCD, A, B, C = static("etcd", "1"), api("a", "2", 1), api("b", "2", 2), api("c", "2", 3)
+ETCD, A, B, C = (
+    static_pod("etcd", "1"),
+    api_server_pod("a", "2", 1),
+    api_server_pod("b", "2", 2),
+    api_server_pod("c", "2", 3),
+)
 
 
 class Source:
@@ -96,17 +101,17 @@ def test_incomplete_pod_list_releases_nothing(node):
 
 
 @pytest.mark.parametrize("day", [3, 4])
-def test_pod_that_was_deleted_meanwhile_does_not_block_a_new_one(node, day):
-    node.lists(ETCD, A, B, api("new", "2", day))
+def test_pod_deleted_during_reboot_does_not_block_new_pod(node, day):
+    node.lists(ETCD, A, B, api_server_pod("new", "2", day))
     assert (node.lost(), node.granted()["new"]) == (["c"], node.before["c"])
 
 
-def test_deleted_pod_is_released_at_once_if_a_younger_one_is_listed(node):
+def test_unlisted_pod_is_released_immediately_if_newer_pod_is_listed(node):
     node.lists(ETCD, A, C)
     assert node.lost() == ["b"]
 
 
-def test_youngest_pod_is_released_once_the_list_has_stopped_growing(node):
+def test_unlisted_newest_pod_is_released_once_pod_list_stops_growing(node):
     node.lists(ETCD, A, B)
     assert node.lost() == []
     node.lists(ETCD, A, B, after=SETTLE_SECONDS)
@@ -116,8 +121,8 @@ def test_youngest_pod_is_released_once_the_list_has_stopped_growing(node):
 @pytest.mark.parametrize(
     ("listed", "after", "lost"),
     [
-        pytest.param([static("other", "500m")], 0, [], id="more may follow"),
-        pytest.param([static("other", "500m")], SETTLE_SECONDS, ["etcd"], id="none has followed"),
+        pytest.param([static_pod("other", "500m")], 0, [], id="more may follow"),
+        pytest.param([static_pod("other", "500m")], SETTLE_SECONDS, ["etcd"], id="none has followed"),
         pytest.param([replace(ETCD, uid="edited")], 0, ["etcd"], id="its manifest was edited"),
         pytest.param([A], 0, ["etcd"], id="files are read before the API server"),
     ],
@@ -128,20 +133,20 @@ def test_missing_static_pod_is_released_only_when_list_is_complete(node, listed,
     assert node.lost() == lost
 
 
-def test_kubelet_that_restarts_before_it_has_started_the_pods_releases_nothing(node):
+def test_allocations_are_kept_if_kubelet_restarts_before_starting_pods(node):
     node.lists(ETCD, A, B, C)
     node.lists(ETCD, A, B, C, fault="connection refused")
     node.lists()
     assert node.lost() == []
 
 
-def test_last_pods_of_a_running_kubelet_are_released(node):
+def test_all_pods_are_released_when_running_kubelet_lists_none(node):
     node.lists(ETCD, A, B, C)
     node.lists()
     assert node.granted() == {}
 
 
-def test_api_server_proves_deletion_except_for_static_pods(tmp_path):
+def test_pod_missing_from_api_server_is_released_unless_static(tmp_path):
     node = Node(tmp_path, "kubelet", "apiserver")
     node.reboot()
     node.lists(source="kubelet")
@@ -153,7 +158,7 @@ def test_api_server_proves_deletion_except_for_static_pods(tmp_path):
 @pytest.mark.parametrize("end", ["finished", "deleted"])
 def test_watched_pod_termination_frees_cpus_before_the_next_poll(tmp_path, end):
     node = Node(tmp_path, "kubelet", "apiserver")
-    new = api("new", "2", 4)
+    new = api_server_pod("new", "2", 4)
     if end == "finished":
         node.lists(ETCD, A, B, C, new, source="apiserver", terminal=(ETCD, C))  # a mirror pod may be outdated
     else:

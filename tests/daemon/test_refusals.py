@@ -12,17 +12,17 @@ from tests.serve.browser import free_port
 from tests.waiting import wait_until
 
 
-def refusals(agent: Agent) -> list[str]:
+def logged_rejection_reasons(agent: Agent) -> list[str]:
     """Return the logged rejection reasons of pod c, in order."""
     lines = [json.loads(line) for line in agent.log().splitlines()]
     return [each["reason"] for each in lines if each["event"] == "refused" and each["pod"] == "default/c"]
 
 
 def until_refused(agent: Agent, reasons: list[str]) -> None:
-    wait_until(lambda: refusals(agent) == reasons, lambda: refusals(agent))
+    wait_until(lambda: logged_rejection_reasons(agent) == reasons, lambda: logged_rejection_reasons(agent))
 
 
-def counted(agent: Agent) -> dict[str, float]:
+def rejection_counts(agent: Agent) -> dict[str, float]:
     """Return the rejection counts from the agent's metrics, by reason."""
     url = f"http://127.0.0.1:{agent.config['http']['port']}/metrics"
     with urllib.request.urlopen(url, timeout=PATIENCE_SECONDS) as answer:
@@ -56,7 +56,7 @@ def test_alternating_rejection_reasons_are_logged_once_and_status_shows_newest(t
             agent.until(lambda status: [pod["name"] for pod in status["pods"]] == ["own"])
             uids.add(until_reason(agent, "UnexpectedAdmissionError"))
         until_refused(agent, ["UnexpectedAdmissionError", "OutOfcpu"])
-        assert counted(agent) == {"UnexpectedAdmissionError": 1, "OutOfcpu": 1}
+        assert rejection_counts(agent) == {"UnexpectedAdmissionError": 1, "OutOfcpu": 1}
         assert len(uids) == 1
 
         agent.manifest("c", pod_text("c", "21"))

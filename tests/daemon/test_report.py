@@ -6,7 +6,7 @@ from agent.daemon.report import DeliveryStatus
 from agent.serve.series import Counters
 
 
-def delays(counters: Counters) -> tuple[int, float]:
+def observed_report_delays(counters: Counters) -> tuple[int, float]:
     """Return the count and the sum in seconds of the delays observed for the target `kubernetes`."""
     (values,) = [values for series, values in counters.histograms() if series.name == "pinfold_report_delay_seconds"]
     histogram = values["kubernetes",]
@@ -19,13 +19,13 @@ def test_remote_report_delay_is_measured_from_oldest_change() -> None:
     told.queued(10.0)
     told.queued(12.0)  # a newer report takes the older one's place before it has arrived
     told.delivered()
-    assert delays(counters) == (1, 4.0)
+    assert observed_report_delays(counters) == (1, 4.0)
     told.queued(20.0)
     told.delivered()
-    assert delays(counters) == (2, 5.0)
+    assert observed_report_delays(counters) == (2, 5.0)
 
 
 def test_delivery_without_a_change_records_no_delay() -> None:
     counters = Counters()
     DeliveryStatus("kubernetes", counters).delivered()  # a resync, or a beat
-    assert delays(counters) == (0, 0.0)
+    assert observed_report_delays(counters) == (0, 0.0)

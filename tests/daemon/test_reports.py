@@ -15,7 +15,7 @@ from tests.kube.test_reports import Cluster, serving
 from tests.waiting import wait_until
 
 
-def spooled(tmp_path: Path, **more: Any) -> dict[str, Any]:
+def spool_config(tmp_path: Path, **more: Any) -> dict[str, Any]:
     return {"reports": {"spool": {"directory": str(tmp_path / "spool"), **more}}}
 
 
@@ -49,7 +49,7 @@ class Reader:
 
 
 def test_spool_reader_sees_every_change_in_order(tmp_path: Path) -> None:
-    with running(tmp_path, **spooled(tmp_path), resize={"exclusive": True}) as agent:
+    with running(tmp_path, **spool_config(tmp_path), resize={"exclusive": True}) as agent:
         reader = Reader(tmp_path / "spool")
         agent.manifest("db", pod_text("db", "2"))
         reader.until({"db": 2.0})
@@ -69,24 +69,24 @@ def test_spool_reader_sees_every_change_in_order(tmp_path: Path) -> None:
 
 
 def test_unread_reports_are_limited_and_newest_is_kept(tmp_path: Path) -> None:
-    with running(tmp_path, **spooled(tmp_path, keep=3)) as agent:
+    with running(tmp_path, **spool_config(tmp_path, keep=3)) as agent:
         for number in range(4):
-            add(agent, number)
+            add_pod(agent, number)
         files = sorted((tmp_path / "spool").glob("*.json"))
         assert len(files) == 3
         assert len(decode_report(files[-1].read_bytes()).pods) == 4
 
 
-def add(agent: Agent, number: int) -> None:
+def add_pod(agent: Agent, number: int) -> None:
     agent.manifest(f"p{number}", pod_text(f"p{number}", "2"))
     agent.until_pod(f"p{number}")
 
 
 def test_unwritable_spool_is_reported_once_and_affects_nothing_else(tmp_path: Path) -> None:
     (tmp_path / "spool").write_text("in the way")
-    with running(tmp_path, **spooled(tmp_path)) as agent:
-        add(agent, 0)
-        add(agent, 1)
+    with running(tmp_path, **spool_config(tmp_path)) as agent:
+        add_pod(agent, 0)
+        add_pod(agent, 1)
         agent.until_logged("report not delivered")
         assert agent.log().count("report not delivered") == 1
         (tmp_path / "spool").unlink()
@@ -97,12 +97,12 @@ def test_unwritable_spool_is_reported_once_and_affects_nothing_else(tmp_path: Pa
 def test_accountant_receives_reports_across_agent_kills(tmp_path: Path) -> None:
     accountant = Accountant()
     with listening(accountant) as url, running(tmp_path, reports={"accountant": {"url": url}}) as agent:
-        add(agent, 0)
+        add_pod(agent, 0)
         wait_until(lambda: [pod.name for pod in accountant.pods.values()] == ["p0"])
         agent.kill()
         accountant.fault = "before"
         agent.start()
-        add(agent, 1)
+        add_pod(agent, 1)
         wait_until(lambda: "report not delivered" in agent.log())
         accountant.fault = ""
         wait_until(lambda: sorted(pod.name for pod in accountant.pods.values()) == ["p0", "p1"])
@@ -120,11 +120,11 @@ def test_topology_object_is_written_although_api_server_lacks_manifest_pods(tmp_
             "reports": {"kubernetes": {}},
         }
         with running(tmp_path, **config) as agent:
-            add(agent, 0)
-            wait_until(lambda: available(cluster) == "13", lambda: available(cluster))
+            add_pod(agent, 0)
+            wait_until(lambda: available_cpus(cluster) == "13", lambda: available_cpus(cluster))
 
 
-def available(cluster: Cluster) -> str:
+def available_cpus(cluster: Cluster) -> str:
     """Return the available CPUs in the first zone of the only topology object."""
     found: str = (
         next(iter(cluster.topologies.values()))["zones"][0]["resources"][0]["available"] if cluster.topologies else ""

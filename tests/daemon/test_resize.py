@@ -44,7 +44,7 @@ def test_a_pinned_pod_keeps_its_size_unless_exclusive_resize_is_on(tmp_path: Pat
         assert agent.status()["pods"][0]["uid"] == uid
 
 
-def test_first_admission_sets_survive_restarts(tmp_path: Path) -> None:
+def test_originally_allocated_cpus_are_preserved_across_resizes_and_restarts(tmp_path: Path) -> None:
     with running(tmp_path, **EXCLUSIVE) as agent:
         agent.manifest("db", pod_text("db", "2"))
         agent.until_pod("db")

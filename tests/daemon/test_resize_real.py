@@ -62,7 +62,7 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
     running.wait()
 
 
-def test_a_running_process_grows_and_shrinks_with_its_container(
+def test_running_process_follows_container_scale_up_and_scale_down(
     agent: Agent, tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
     """The fixture's agent only provides its cgroup; this test decides, saves and applies the resize itself."""

@@ -67,7 +67,7 @@ def no_writes(name: str, number: int) -> None:
 @pytest.mark.parametrize(
     "reboots", [pytest.param(5, id="short"), pytest.param(200, id="long", marks=pytest.mark.exhaustive)]
 )
-def test_reboots_with_drifting_memory_move_nothing(tmp_path: Path, reboots: int) -> None:
+def test_allocations_survive_reboots_with_slightly_different_memory_size(tmp_path: Path, reboots: int) -> None:
     """Each boot has a new boot ID, and a few MiB of memory move to the other NUMA node (kubernetes#131253)."""
     rng = random.Random(reboots)
     pods, under = workload(60), large_rules()
@@ -140,7 +140,7 @@ def test_epoch_and_generation_never_decrease_despite_file_damage(
     for number in range(60):
         now += rng.choice([0, 10**6, 10**9, -(10**15)])
         monkeypatch.setattr(time, "time_ns", lambda: now)  # noqa: B023 - of this round
-        files = StruckOps(lambda name, place: strike(name, rng) if failing else None)  # noqa: B023 - of this round
+        files = StruckOps(lambda name, place: maybe_inject_fault(name, rng) if failing else None)  # noqa: B023 - of this round
         failing = False
         with started(tmp_path, files=files) as state_manager:
             for _ in range(rng.randrange(1, 4)):
@@ -160,12 +160,12 @@ def test_epoch_and_generation_never_decrease_despite_file_damage(
                 path.write_bytes(path.read_bytes()[:-1])
 
 
-def strike(name: str, rng: random.Random) -> None:
+def maybe_inject_fault(name: str, rng: random.Random) -> None:
     if rng.random() < 0.1 and name != "close":
         raise OSError(5, "Input/output error")
 
 
-def test_an_epoch_is_taken_from_a_damaged_file_when_the_clock_was_set_back(
+def test_epoch_is_recovered_from_damaged_file_when_clock_was_set_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with started(tmp_path) as state_manager:

@@ -98,7 +98,7 @@ def test_running_pod_is_unchanged_after_repeated_restarts(
             assert [each.pod.uid for each in decisions] == []
 
 
-def test_the_memory_of_a_pod_level_allocation_with_two_containers_is_reproduced(tmp_path: Path) -> None:
+def test_pod_level_memory_allocation_with_two_containers_is_restored(tmp_path: Path) -> None:
     """kubernetes#141069: a container's memory blocks do not determine its pod's request."""
     nodes = machine({0: "0-3", 1: "4-7"})
     kept: Mapping[int, Mapping[str, int]] = {0: {"memory": GIB}, 1: {"memory": GIB}}

@@ -102,7 +102,7 @@ def test_restart_restores_identical_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_random_kills_lose_and_move_no_allocation(tmp_path: Path) -> None:
+def test_allocations_are_unchanged_by_random_agent_kills(tmp_path: Path) -> None:
     """A short form of the kill loop; the long one is in tests/daemon/test_crash_loops.py."""
     rng = random.Random(7)
     with running(tmp_path) as agent:
@@ -252,7 +252,7 @@ def test_exec_reports_why_it_cannot_run(tmp_path: Path) -> None:
             agent.control.call("make-coffee", {})
 
 
-def test_non_resize_edit_replaces_the_pod(tmp_path: Path) -> None:
+def test_manifest_edit_other_than_resize_replaces_the_pod(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         (old,) = agent.until(lambda status: len(status["pods"]) == 1)["pods"]

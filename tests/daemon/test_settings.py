@@ -45,7 +45,7 @@ STATIC = Config.model_validate({"cpuManagerPolicy": "static", "reservedSystemCPU
         pytest.param({"1Gi": 7}, {"kubeReserved": {"memory": "3Gi"}}, 0, id="never negative"),
     ],
 )
-def test_allocatable_memory(hugepages: dict[str, int], config: dict[str, Any], mib: int) -> None:
+def test_computes_allocatable_memory(hugepages: dict[str, int], config: dict[str, Any], mib: int) -> None:
     node = node_capacity(machine(CPUS, 8, hugepages=hugepages), Config.model_validate(config))
     assert (node.capacity["memory"].value(), node.allocatable["memory"].value()) == (16 * GIB, mib * MIB)
     for size, gib in hugepages.items():
@@ -59,7 +59,7 @@ def test_allocatable_memory_equals_that_of_a_recorded_kubelet() -> None:
     assert node.allocatable["memory"].value() == 1801515008 + 2110885888
 
 
-def test_each_zone_subtracts_its_own_hugepages() -> None:
+def test_each_numa_zone_subtracts_its_hugepages_from_allocatable_memory() -> None:
     memory = {0: {"memory": 8 * GIB, "hugepages-1Gi": 5 * GIB, "hugepages-2Mi": GIB}, 1: {"memory": 8 * GIB}}
     rules = build_rules(replace(DPDK, numa_memory=memory), STATIC)
     state = State(EPOCH, grants=fresh(rules.managers))

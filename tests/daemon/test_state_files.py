@@ -206,7 +206,7 @@ def same_as_state(agent: Agent) -> bool:
     return cpu_state(reading) == decode((agent.state / "pinfold_state").read_bytes()).grants.cpu
 
 
-def test_unwritable_kubelet_format_files_reject_no_pod(tmp_path: Path) -> None:
+def test_failure_to_write_kubelet_format_files_does_not_reject_pods(tmp_path: Path) -> None:
     directory = tmp_path / "agent" / "state"
     (directory / CPU_FILE).mkdir(parents=True)
     with running(tmp_path / "agent", state={"directory": str(directory), "kubeletFiles": True}) as agent:

@@ -48,7 +48,7 @@ def status(cluster: Cluster, pod: str) -> str:
     return cluster.pods[pod]["annotations"].get(STATUS_ANNOTATION, "")
 
 
-def test_pod_annotation_is_updated_when_only_the_verdict_changes() -> None:
+def test_pod_annotation_is_updated_when_only_verification_result_changes() -> None:
     cluster, node = Cluster("db", "cache", "web"), worker()
     with writing(cluster, status=True, placement=False) as running:
         running.writer.submit(node.reports[-1])
@@ -100,6 +100,6 @@ def test_denied_annotation_is_reported_and_retried_and_delays_no_other_pod() -> 
         assert [error.hint for error in running.errors] == [f"allow the annotation {STATUS_ANNOTATION} in that policy"]
 
 
-def test_status_without_the_topology_object_is_rejected() -> None:
+def test_rejects_status_reporting_without_topology_object() -> None:
     with pytest.raises(ValidationError, match="set nodeResourceTopology: true"):
         Config.model_validate({"reports": {"kubernetes": {"status": True, "nodeResourceTopology": False}}})

@@ -1,4 +1,4 @@
-"""The real loop on a scripted cgroup v2 kernel: verdicts follow the tasks, whatever the runtime's layout."""
+"""Verification that containers run on their allocated CPUs, for each runtime's cgroup layout, on a fake cgroup v2 kernel."""
 
 from __future__ import annotations
 
@@ -164,27 +164,27 @@ def test_container_without_cgroup_is_shown_as_not_applied_in_every_view(node, ca
     assert (message.containers[0].enforcement, message.containers[0].enforcement_reason) == ("not applied", "why")
 
 
-def test_support_archive_has_the_outcome_without_the_names_in_its_reason(node):
+def test_support_archive_contains_verification_result_with_names_redacted(node):
     node.list_pod("db", secret="2")
     with node.agent():
         redacted = Redaction(b"key").status(node.status())
     assert (redacted["pods"][0]["containers"][0]["enforcement"], "secret" in str(redacted)) == ("not applied", False)
 
 
-def test_missing_tasks_are_unknown_while_the_container_may_have_just_exited(node):
+def test_result_is_unknown_if_container_without_tasks_may_have_just_exited(node):
     node.list_pod("db", main="2")
     with node.agent(resync_seconds=3600):
         assert node.verdict() == ("unknown", "its tasks were not found; it may have just exited")
 
 
-def test_missing_tasks_are_unknown_while_the_status_is_outdated(node):
+def test_result_is_unknown_for_container_without_tasks_while_pod_status_is_stale(node):
     node.list_pod("db", main="2")
     with node.agent():
         node.fault = "connection refused"
         assert node.verdict()[0] == "unknown"
 
 
-def test_container_that_is_not_running_has_no_verdict(node):
+def test_stopped_container_is_not_verified(node):
     node.list_pod("db", main="2")
     node.pods["db"]["status"]["containerStatuses"][0]["state"] = {"waiting": {}}
     with node.agent():
@@ -202,7 +202,7 @@ def test_tasks_that_leave_their_cgroup_are_noticed(node):
 @pytest.mark.parametrize(
     ("cpus", "millis", "expected"), [("", 0, "not applied"), ("1-2", 2000, "not applied"), ("1-2", 0, "applied")]
 )
-def test_container_outside_its_pods_cgroup_is_found_and_compared(node, cpus, millis, expected):
+def test_container_outside_its_pod_cgroup_is_found_and_verified(node, cpus, millis, expected):
     (instance,), around = node.list_pod("db", main="2"), node.pod_cgroup("db")
     node.cgroup(f"system.slice/crio-conmon-{instance}.scope", cpus="1-2", tasks=True)
     stray = node.cgroup(
@@ -213,7 +213,7 @@ def test_container_outside_its_pods_cgroup_is_found_and_compared(node, cpus, mil
     assert (outcome, str(stray) in reason) == (expected, expected != "applied")
 
 
-def test_failed_write_is_reported_as_the_reason(node, monkeypatch):
+def test_failed_cgroup_write_is_reported_as_verification_failure_reason(node, monkeypatch):
     def write(path, text):
         raise OSError(errno.EROFS, "Read-only file system")
 
@@ -228,7 +228,7 @@ def test_failed_write_is_reported_as_the_reason(node, monkeypatch):
     assert "read-only" in reason
 
 
-def test_verdicts_are_unknown_while_the_hierarchy_cannot_be_read(node, monkeypatch):
+def test_results_are_unknown_while_cgroup_hierarchy_is_unreadable(node, monkeypatch):
     def children(path):
         raise OSError(errno.EIO, "I/O error")
 
@@ -240,7 +240,7 @@ def test_verdicts_are_unknown_while_the_hierarchy_cannot_be_read(node, monkeypat
 
 
 @pytest.mark.parametrize("name", ["cgroup.procs", "cpuset.cpus.effective"])
-def test_unreadable_tasks_are_unknown_and_other_containers_are_still_pinned(node, monkeypatch, name):
+def test_unreadable_task_list_gives_unknown_result_and_other_containers_stay_pinned(node, monkeypatch, name):
     def read(path):
         if str(path).endswith(f"{inner}/{name}"):
             raise OSError(errno.EIO, "I/O error")
@@ -255,7 +255,7 @@ def test_unreadable_tasks_are_unknown_and_other_containers_are_still_pinned(node
         assert (node.verdict()[0], node.allowed(db)) == ("applied", ("1-2", None))
 
 
-def test_container_without_allocation_is_applied_only_if_found(node):
+def test_container_without_allocation_is_verified_only_if_its_cgroup_is_found(node):
     node.run_pod("db", main="2")
     node.list_pod("web", main="1")
     with node.agent(managers=start(rules().managers.machine, ManagerConfig())):
@@ -280,7 +280,7 @@ def test_inner_cgroup_of_crun_is_pinned_widened_and_released(node):
         assert (node.allowed(db), node.allowed(web)) == (("0-7", 200_000), ("0-7", 150_000))
 
 
-def test_unknown_subgroup_is_left_unchanged_and_not_reported_applied(node):
+def test_unknown_child_cgroup_is_left_unchanged_and_not_reported_as_applied(node):
     db = run_with_crun(node, "db", "2", subgroup="custom")
     with node.agent():
         outcome, reason = node.verdict()
@@ -311,7 +311,7 @@ def run_in_sandbox(node, runtime, cpu="2", pod_millis=2000):
 
 @pytest.mark.parametrize("pod_millis", [2000, 0], ids=["as the kubelet set it", "lifted earlier"])
 @pytest.mark.parametrize("runtime", ["gvisor", "kata"])
-def test_sandbox_keeps_its_cpu_limit_and_is_not_applied(node, runtime, pod_millis):
+def test_sandboxed_container_keeps_cpu_limit_and_is_reported_as_not_applied(node, runtime, pod_millis):
     sandbox = run_in_sandbox(node, runtime, pod_millis=pod_millis)
     with node.agent():
         outcome, reason = node.verdict()
@@ -327,13 +327,13 @@ def test_pod_keeps_its_cpu_limit_until_a_container_has_tasks(node):
         assert (node.verdict()[0], node.allowed(sandbox)) == (None, ("0-7", 200_000))
 
 
-def test_sandbox_that_is_confined_to_its_cpus_loses_its_quota(node):
+def test_cfs_quota_is_removed_from_sandbox_confined_to_its_cpus(node):
     sandbox = node.cgroup(run_in_sandbox(node, "kata"), cpus="1-2")
     with node.agent():
         assert (node.verdict()[0], node.allowed(sandbox)) == ("unknown", ("1-2", None))
 
 
-def test_sandbox_is_confined_by_a_pod_level_allocation_and_then_loses_its_quota(node):
+def test_cfs_quota_is_removed_from_sandbox_confined_by_pod_level_allocation(node):
     sandbox = run_in_sandbox(node, "gvisor")
     spec = node.pods["db"]["spec"]
     spec["resources"] = spec["containers"][0]["resources"]
@@ -347,7 +347,7 @@ def test_sandbox_is_confined_by_a_pod_level_allocation_and_then_loses_its_quota(
         assert (node.verdict()[0], node.allowed(sandbox)) == ("unknown", ("1-2", None))
 
 
-def test_restart_of_the_agent_does_not_bring_a_quota_back_before_the_kubelet_responds(node):
+def test_agent_restart_does_not_restore_cfs_quota_before_kubelet_responds(node):
     (db,) = node.run_pod("db", main="2")
     with node.agent():
         node.status()
@@ -360,7 +360,7 @@ def test_restart_of_the_agent_does_not_bring_a_quota_back_before_the_kubelet_res
 # --- partitions ---
 
 
-def test_partition_of_a_container_is_neither_drift_nor_an_error(node, caplog):
+def test_cpuset_partition_in_container_is_neither_drift_nor_error(node, caplog):
     main, proxy = node.run_pod("db", main="2", proxy="0.5")
     with node.agent():
         node.status()
@@ -381,7 +381,7 @@ def test_partition_of_a_container_is_neither_drift_nor_an_error(node, caplog):
 
 
 @pytest.mark.parametrize(("taken", "exclusive"), [("7", "applied"), ("2", "not applied"), ("1-2", "not applied")])
-def test_partition_outside_the_pods_only_matters_to_the_owner_of_its_cpus(node, taken, exclusive):
+def test_external_cpuset_partition_affects_only_container_allocated_those_cpus(node, taken, exclusive):
     node.run_pod("db", main="2")
     node.run_pod("web", main="0.5")
     with node.agent():
@@ -391,7 +391,7 @@ def test_partition_outside_the_pods_only_matters_to_the_owner_of_its_cpus(node, 
         assert ("partition" in node.verdict()[1]) is (exclusive != "applied")
 
 
-def test_partition_that_prevents_a_resize_is_reported(node):
+def test_cpuset_partition_that_prevents_resize_is_reported(node):
     (db,), base = node.run_pod("db", main="2"), rules().managers
     gates = {"InPlacePodVerticalScalingExclusiveCPUs": True}
     with node.agent(managers=start(base.machine, replace(base.config, feature_gates=gates))):
@@ -405,7 +405,7 @@ def test_partition_that_prevents_a_resize_is_reported(node):
 # --- the kubelet's settings ---
 
 
-def test_no_quota_is_written_if_the_kubelet_has_them_off(node):
+def test_no_cfs_quota_is_written_if_kubelet_disables_quotas(node):
     ids, around = node.list_pod("db", main="2", proxy="0.2"), node.pod_cgroup("db", 0)
     groups = [node.cgroup(around / f"crio-{each}.scope", tasks=True) for each in ids]
     with node.agent(cfs_quota=False):
@@ -415,7 +415,7 @@ def test_no_quota_is_written_if_the_kubelet_has_them_off(node):
         assert [node.allowed(each) for each in groups] == [("0-7", None)] * 2
 
 
-def test_quotas_stay_if_their_feature_gate_is_off(node):
+def test_cfs_quotas_are_kept_if_quota_removal_feature_gate_is_off(node):
     (db,) = node.run_pod("db", main="2")
     with node.agent(gates={"DisableCPUQuotaWithExclusiveCPUs": False}):
         assert node.verdict() == ("applied", "")

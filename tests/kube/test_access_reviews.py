@@ -31,7 +31,7 @@ def site():
         reviews.close()
 
 
-def test_each_token_is_reviewed_once_and_each_account_once(site):
+def test_token_and_access_reviews_are_cached(site):
     api, _, may_read = site
     api.rules["agent"] = {"get queues"}
     assert all(may_read(token("agent", node)) for node in ("n1", "n2", "n3") * 3)
@@ -39,7 +39,7 @@ def test_each_token_is_reviewed_once_and_each_account_once(site):
     assert (api.count("/tokenreviews"), api.count("/subjectaccessreviews")) == (4, 1)
 
 
-def test_a_granted_and_a_revoked_permission_take_effect(site):
+def test_permission_grant_and_revocation_take_effect(site):
     api, clock, may_read = site
     assert not may_read(token("agent"))
     api.rules["agent"] = {"get queues"}

@@ -100,7 +100,9 @@ def listening(accountant: Accountant) -> Iterator[str]:
 
 
 @contextmanager
-def pushing(accountant: Accountant, beat_seconds: float = 60.0) -> Iterator[tuple[AccountantClient, list[AgentError]]]:
+def running_client(
+    accountant: Accountant, beat_seconds: float = 60.0
+) -> Iterator[tuple[AccountantClient, list[AgentError]]]:
     errors: list[AgentError] = []
     with listening(accountant) as url:
         client = AccountantClient(Server(Access(url)), errors.append, lambda: None, beat_seconds)
@@ -117,16 +119,16 @@ def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accountant_client, "_LONGEST_WAIT", 0.01)
 
 
-def has(accountant: Accountant, node: Node) -> bool:
+def accountant_matches_report(accountant: Accountant, node: Node) -> bool:
     """Return whether the accountant's state matches the node's report exactly."""
     report = report_of(node)
-    wanted = {uid: spelt(pod.terms.effective) for uid, pod in report.pods.items()}
+    wanted = {uid: to_nano_units(pod.terms.effective) for uid, pod in report.pods.items()}
     return accountant.stamp == report.stamp and wanted == {
         uid: {"cpu": pod.allocated.cpu, "memory": pod.allocated.memory} for uid, pod in accountant.pods.items()
     }
 
 
-def spelt(resources: Any) -> dict[str, int]:
+def to_nano_units(resources: Any) -> dict[str, int]:
     return {name: int(resources[name].number * 10**9) if name in resources else 0 for name in ("cpu", "memory")}
 
 
@@ -136,32 +138,32 @@ def burstable(name: str, cpu: str) -> Any:
 
 def test_sends_full_report_then_deltas() -> None:
     accountant, node = Accountant(), small_node()
-    with pushing(accountant) as (client, errors):
+    with running_client(accountant) as (client, errors):
         for cpu in ("1", "2", "500m"):
             node.want(burstable("a", "1"))
             node.want(sizes(burstable("a", "1"), f"cpu={cpu} memory=1Gi", "cpu=8 memory=8Gi"))
             node.kernel()
             client.submit(report_of(node))
-            wait_until(lambda: has(accountant, node))
+            wait_until(lambda: accountant_matches_report(accountant, node))
         assert (accountant.whole, errors) == (1, [])
 
 
 def test_resends_full_report_after_accountant_loses_state() -> None:
     accountant, node = Accountant(), small_node()
-    with pushing(accountant) as (client, _):
+    with running_client(accountant) as (client, _):
         node.want(burstable("a", "1"))
         client.submit(report_of(node))
-        wait_until(lambda: has(accountant, node))
+        wait_until(lambda: accountant_matches_report(accountant, node))
         accountant.stamp, accountant.pods = None, {}
         node.want(burstable("b", "1"))
         client.submit(report_of(node))
-        wait_until(lambda: has(accountant, node))
+        wait_until(lambda: accountant_matches_report(accountant, node))
         assert accountant.taken[-2:] == ["gap", "applied"]
 
 
 def test_heartbeats_keep_idle_node_from_going_stale() -> None:
     accountant, node = Accountant(), small_node()
-    with pushing(accountant, beat_seconds=0.02) as (client, _):
+    with running_client(accountant, beat_seconds=0.02) as (client, _):
         node.want(burstable("a", "1"))
         client.submit(report_of(node))
         wait_until(lambda: accountant.taken.count("old") > 2)
@@ -171,19 +173,19 @@ def test_heartbeats_keep_idle_node_from_going_stale() -> None:
 def test_heartbeat_interval_honors_accountants_request() -> None:
     accountant, began = Accountant(), time.monotonic()
     accountant.more = {"beatSeconds": 1}
-    with pushing(accountant, beat_seconds=0.001) as (client, _):
+    with running_client(accountant, beat_seconds=0.001) as (client, _):
         client.submit(report_of(small_node()))
         wait_until(lambda: "old" in accountant.taken)
     assert time.monotonic() - began >= 1
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_nothing_is_lost_or_counted_twice_through_faults_and_restarts_on_either_side(seed: int) -> None:
+def test_reports_are_counted_exactly_once_despite_faults_and_restarts(seed: int) -> None:
     chance = random.Random(seed)
     accountant, node = Accountant(), small_node()
     accountant.chance = random.Random(seed + 100)
     for _ in range(3):  # each round is another agent process on the same state
-        with pushing(accountant) as (client, _):
+        with running_client(accountant) as (client, _):
             for _ in range(chance.randint(3, 12)):
                 name = chance.choice("abcd")
                 if name in node.wanted and chance.random() < 0.3:
@@ -195,6 +197,6 @@ def test_nothing_is_lost_or_counted_twice_through_faults_and_restarts_on_either_
                     node.kernel()
                 client.submit(report_of(node))
     accountant.chance = None
-    with pushing(accountant) as (client, _):
+    with running_client(accountant) as (client, _):
         client.submit(report_of(node))
-        wait_until(lambda: has(accountant, node))
+        wait_until(lambda: accountant_matches_report(accountant, node))

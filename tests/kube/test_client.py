@@ -14,7 +14,7 @@ from tests.certificates import Pair, make_ca, make_pair, sign
 from tests.kube.servers import Answer, Asked, proxy_to, served
 
 
-def ask(url: str, ca: Path) -> bytes:
+def send_get(url: str, ca: Path) -> bytes:
     return Server(Access(url, ca_file=ca)).get("/", limit=100)
 
 
@@ -23,7 +23,7 @@ def test_intermediate_certificate_is_a_trust_anchor(tmp_path: Path) -> None:
     between = sign(root, tmp_path, "between", "between", "basicConstraints=critical,CA:TRUE\n")
     server = make_pair(between, tmp_path, "server", "server")
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part:
-        assert ask(part.url, between.certificate) == b"{}"
+        assert send_get(part.url, between.certificate) == b"{}"
 
 
 @pytest.mark.parametrize("identifiers", ["", "subjectKeyIdentifier=none\nauthorityKeyIdentifier=none\n"])
@@ -31,30 +31,35 @@ def test_a_certificate_without_key_identifiers_is_accepted(tmp_path: Path, ident
     ca = make_ca(tmp_path)
     server = sign(ca, tmp_path, "server", "server", f"subjectAltName=IP:127.0.0.1\n{identifiers}")
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part:
-        assert ask(part.url, ca.certificate) == b"{}"
+        assert send_get(part.url, ca.certificate) == b"{}"
 
 
-def expired(ca: Pair, directory: Path) -> Pair:
+def expired_certificate(ca: Pair, directory: Path) -> Pair:
     return sign(ca, directory, "expired", "server", "subjectAltName=IP:127.0.0.1\n", days=-1)
 
 
-def foreign(ca: Pair, directory: Path) -> Pair:
+def certificate_from_other_ca(ca: Pair, directory: Path) -> Pair:
     return make_pair(make_ca(directory, "other"), directory, "foreign", "server")
 
 
-def misnamed(ca: Pair, directory: Path) -> Pair:
+def certificate_for_other_name(ca: Pair, directory: Path) -> Pair:
     return sign(ca, directory, "misnamed", "server", "subjectAltName=DNS:elsewhere\n")
 
 
 @pytest.mark.parametrize(
-    ("make", "why"), [(expired, "expired"), (foreign, "issuer certificate"), (misnamed, "not valid for '127.0.0.1'")]
+    ("make", "why"),
+    [
+        (expired_certificate, "expired"),
+        (certificate_from_other_ca, "issuer certificate"),
+        (certificate_for_other_name, "not valid for '127.0.0.1'"),
+    ],
 )
 def test_rejects_invalid_certificate(tmp_path: Path, make: Callable[[Pair, Path], Pair], why: str) -> None:
     ca = make_ca(tmp_path)
     server = make(ca, tmp_path)
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part:
         with pytest.raises(AccessError, match=why):
-            ask(part.url, ca.certificate)
+            send_get(part.url, ca.certificate)
         assert not part.asked
 
 
@@ -106,10 +111,10 @@ def test_environment_proxy_is_used_and_named_in_errors(tmp_path: Path, monkeypat
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=DNS:api.invalid\n")
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part, proxy_to(part) as proxy:
         monkeypatch.setenv("HTTPS_PROXY", proxy.url)
-        assert ask("https://api.invalid:6443", ca.certificate) == b"{}"
+        assert send_get("https://api.invalid:6443", ca.certificate) == b"{}"
         assert proxy.targets == ["api.invalid:6443"]
     with pytest.raises(AccessError, match=f"through proxy {proxy.url.removeprefix('http://')}: Connection refused"):
-        ask("https://api.invalid:6443", ca.certificate)
+        send_get("https://api.invalid:6443", ca.certificate)
 
 
 def test_timeout_error_reports_elapsed_timeout(tmp_path: Path) -> None:
@@ -125,7 +130,7 @@ def test_timeout_error_reports_elapsed_timeout(tmp_path: Path) -> None:
         done.set()
 
 
-def test_an_ipv6_address_is_reached(tmp_path: Path) -> None:
+def test_connects_to_ipv6_address(tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=IP:::1\n")
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part, proxy_to(part) as proxy:

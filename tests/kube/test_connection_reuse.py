@@ -1,4 +1,4 @@
-"""A client keeps its connection, and replaces it when that is needed."""
+"""The HTTP client reuses its connection, and reconnects after an error or a certificate change."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_unread_response_body_does_not_leak_into_next_response():
         assert server.get("/b", limit=100) == b'{"path": "/b"}'
 
 
-def test_a_renewed_token_needs_no_new_connection_and_a_renewed_certificate_gets_one(tmp_path):
+def test_reconnects_after_certificate_renewal_but_not_token_renewal(tmp_path):
     ca = make_ca(tmp_path)
     own, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "client", "first")
     token = tmp_path / "token"

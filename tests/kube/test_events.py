@@ -23,7 +23,7 @@ def pod_event(number: int) -> PodEvent:
 
 
 @contextmanager
-def writing(statuses: list[int]) -> Iterator[tuple[EventWriter, HTTPPart, list[AgentError | None]]]:
+def running_writer(statuses: list[int]) -> Iterator[tuple[EventWriter, HTTPPart, list[AgentError | None]]]:
     """Run a writer and a server that responds with these statuses, then with 201."""
     faults: list[AgentError | None] = []
 
@@ -40,12 +40,12 @@ def writing(statuses: list[int]) -> Iterator[tuple[EventWriter, HTTPPart, list[A
             writer.worker.stop()
 
 
-def messages(part: HTTPPart) -> list[Any]:
+def event_messages(part: HTTPPart) -> list[Any]:
     return [asked.body["message"] for asked in part.asked]
 
 
 def test_event_contains_pod_and_reason() -> None:
-    with writing([]) as (writer, part, faults):
+    with running_writer([]) as (writer, part, faults):
         writer.enqueue(pod_event(1))
         part.until(lambda: faults == [None])
         (asked,) = part.asked
@@ -64,11 +64,11 @@ def test_event_contains_pod_and_reason() -> None:
 
 
 def test_retries_undelivered_events_but_not_rejected_ones() -> None:
-    with writing([403, 500, 429]) as (writer, part, faults):
+    with running_writer([403, 500, 429]) as (writer, part, faults):
         writer.enqueue(pod_event(1))
         writer.enqueue(pod_event(2))
         part.until(lambda: bool(faults) and faults[-1] is None)
-        assert messages(part) == ["no room 1", "no room 2", "no room 2", "no room 2"]
+        assert event_messages(part) == ["no room 1", "no room 2", "no room 2", "no room 2"]
         assert [str(each).split(": ")[1] for each in faults if each is not None] == ["HTTP 403", "HTTP 500", "HTTP 429"]
 
 
@@ -87,13 +87,13 @@ def test_full_queue_drops_oldest_events() -> None:
         hold.set()
         wait_until(lambda: len(part.asked) == MAX_WAITING)
         writer.worker.stop()
-        assert messages(part)[0] == "no room 50"
+        assert event_messages(part)[0] == "no room 50"
 
 
 def test_event_that_crashes_the_worker_is_dropped(monkeypatch) -> None:
     monkeypatch.setattr(Server, "send", crash_once(Server.send))
-    with writing([]) as (writer, part, faults):
+    with running_writer([]) as (writer, part, faults):
         writer.enqueue(pod_event(1))
         writer.enqueue(pod_event(2))
         wait_until(lambda: faults == [None])
-        assert messages(part) == ["no room 2"]
+        assert event_messages(part) == ["no room 2"]

@@ -21,7 +21,7 @@ POD = replace(named("web-1"), uid="u-1", namespace="shop")
 
 
 @contextmanager
-def evicting(
+def running_evictor(
     status: int, headers: Mapping[str, str] | None = None, slow: threading.Event | None = None
 ) -> Iterator[tuple[Evictor, HTTPPart, list[EvictionResult]]]:
     """Run an evictor and a server that sends this response, immediately or once `slow` is set."""
@@ -44,7 +44,7 @@ def evicting(
 
 
 def test_an_eviction_names_the_pod_and_its_uid() -> None:
-    with evicting(201) as (evictor, part, answers):
+    with running_evictor(201) as (evictor, part, answers):
         evictor.evict(POD)
         part.until(lambda: bool(answers))
         assert answers == [EvictionResult(POD, EvictionOutcome.EVICTED)]
@@ -73,7 +73,7 @@ def test_an_eviction_names_the_pod_and_its_uid() -> None:
 def test_maps_error_statuses_to_outcomes(
     status: int, headers: dict[str, str], outcome: EvictionOutcome, retry_after: float | None
 ) -> None:
-    with evicting(status, headers) as (evictor, part, answers):
+    with running_evictor(status, headers) as (evictor, part, answers):
         evictor.evict(POD)
         part.until(lambda: bool(answers))
         (answer,) = answers
@@ -84,7 +84,7 @@ def test_maps_error_statuses_to_outcomes(
 
 def test_slow_server_times_out_and_retry_sends_same_request() -> None:
     slow = threading.Event()
-    with evicting(201, slow=slow) as (evictor, part, answers):
+    with running_evictor(201, slow=slow) as (evictor, part, answers):
         evictor.evict(POD)
         part.until(lambda: bool(answers))
         assert answers[0].outcome is EvictionOutcome.FAILED
@@ -97,7 +97,7 @@ def test_slow_server_times_out_and_retry_sends_same_request() -> None:
 
 
 def test_unreachable_server_fails_eviction() -> None:
-    with evicting(201) as (_, part, _answers):
+    with running_evictor(201) as (_, part, _answers):
         away = part.url
     answers: list[EvictionResult] = []
     evictor = Evictor(Server(Access(away)), answers.append)
@@ -110,7 +110,7 @@ def test_unreachable_server_fails_eviction() -> None:
 
 def test_eviction_that_crashes_the_worker_fails_and_the_next_succeeds(monkeypatch) -> None:
     monkeypatch.setattr(Server, "send", crash_once(lambda *_, **__: b"{}"))
-    with evicting(201) as (evictor, _, answers):
+    with running_evictor(201) as (evictor, _, answers):
         evictor.evict(POD)
         evictor.evict(POD)
         wait_until(lambda: len(answers) == 2)

@@ -19,7 +19,7 @@ from tests.kube.servers import Answer, Asked, certificate, proxy_to, served
 API = "client.authentication.k8s.io/v1"
 
 
-def written(directory: Path, cluster: dict[str, Any], user: dict[str, Any], **parts: Any) -> Path:
+def write_kubeconfig(directory: Path, cluster: dict[str, Any], user: dict[str, Any], **parts: Any) -> Path:
     config = {
         "apiVersion": "v1",
         "kind": "Config",
@@ -38,7 +38,9 @@ def test_connects_with_inline_ca_and_token(tmp_path: Path) -> None:
     tls = certificate(tmp_path)
     authority = base64.b64encode(tls[0].read_bytes()).decode()
     with served(lambda asked, to: to.json({}), tls) as part:
-        path = written(tmp_path, {"server": part.url, "certificate-authority-data": authority}, {"token": "secret"})
+        path = write_kubeconfig(
+            tmp_path, {"server": part.url, "certificate-authority-data": authority}, {"token": "secret"}
+        )
         access = read_kubeconfig(path)
         assert Server(access).get("/api", limit=100) == b"{}"
         assert part.asked[0].token == "secret"
@@ -47,7 +49,7 @@ def test_connects_with_inline_ca_and_token(tmp_path: Path) -> None:
 
 def test_paths_are_relative_to_kubeconfig(tmp_path: Path) -> None:
     user = {"client-certificate": "pki/client.pem", "client-key": "/abs/key.pem"}
-    path = written(tmp_path, {"server": "https://10.0.0.1:6443", "certificate-authority": "ca.crt"}, user)
+    path = write_kubeconfig(tmp_path, {"server": "https://10.0.0.1:6443", "certificate-authority": "ca.crt"}, user)
     assert read_kubeconfig(path) == Access(
         "https://10.0.0.1:6443",
         ca_file=tmp_path / "ca.crt",
@@ -104,7 +106,7 @@ def test_rejects_unsupported_kubeconfig(
     tmp_path: Path, cluster: dict[str, Any], user: dict[str, Any], parts: dict[str, Any], expected: str
 ) -> None:
     with pytest.raises(AccessConfigError, match=expected):
-        read_kubeconfig(written(tmp_path, cluster, user, **parts))
+        read_kubeconfig(write_kubeconfig(tmp_path, cluster, user, **parts))
 
 
 @pytest.mark.parametrize("content", [b"\xff\xfe", b"a: [", b"- 1", b""])
@@ -121,7 +123,7 @@ def test_invalid_ca_certificate_fails_on_first_use() -> None:
         Server(Access("https://127.0.0.1:1", ca_data="not a certificate")).get("/", limit=1)
 
 
-def encoded(path: Path) -> str:
+def encode_base64_lines(path: Path) -> str:
     """Encode as base64 in lines of 76 characters, as some tools do."""
     return base64.encodebytes(path.read_bytes()).decode()
 
@@ -129,10 +131,13 @@ def encoded(path: Path) -> str:
 def test_accepts_multiline_inline_certificates(tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "admin", "kubernetes-admin")
-    cluster = {"certificate-authority": "absent", "certificate-authority-data": encoded(ca.certificate)}
-    user = {"client-certificate-data": encoded(client.certificate), "client-key-data": encoded(client.key)}
+    cluster = {"certificate-authority": "absent", "certificate-authority-data": encode_base64_lines(ca.certificate)}
+    user = {
+        "client-certificate-data": encode_base64_lines(client.certificate),
+        "client-key-data": encode_base64_lines(client.key),
+    }
     with served(lambda asked, to: to.json({}), (server.certificate, server.key), ca.certificate) as part:
-        access = read_kubeconfig(written(tmp_path, {"server": part.url, **cluster}, user))
+        access = read_kubeconfig(write_kubeconfig(tmp_path, {"server": part.url, **cluster}, user))
         assert Server(access).get("/api", limit=100) == b"{}"
         assert [asked.peer for asked in part.asked] == ["kubernetes-admin"]
         assert "PRIVATE" not in repr(access)
@@ -144,7 +149,7 @@ def test_reports_expired_client_certificate(tmp_path: Path) -> None:
     client = sign(ca, tmp_path, "old", "admin", "extendedKeyUsage=clientAuth\n", days=-1)
     user = {"client-certificate": client.certificate.name, "client-key": client.key.name}
     with served(lambda asked, to: to.json({}, 401), (server.certificate, server.key)) as part:
-        path = written(tmp_path, {"server": part.url, "certificate-authority": ca.certificate.name}, user)
+        path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": ca.certificate.name}, user)
         with pytest.raises(StatusError) as caught:
             Server(read_kubeconfig(path)).get("/api", limit=100)
     assert "old.crt" in caught.value.hint
@@ -182,7 +187,7 @@ def test_plugin_token_is_cached_until_rejected(tmp_path: Path) -> None:
     user = plugin(tmp_path, token())
     user["exec"]["provideClusterInfo"] = True
     with served(answer, tls) as part:
-        path = written(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
+        path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
         server = Server(read_kubeconfig(path))
         for asked in ("/a", "/b", "/late", "/c"):
             server.get(asked, limit=100)
@@ -196,7 +201,7 @@ def test_plugin_token_is_renewed_after_expiry(tmp_path: Path) -> None:
     tls = certificate(tmp_path)
     user = plugin(tmp_path, token(', \\"expirationTimestamp\\": \\"2020-01-01T00:00:00Z\\"'))
     with served(lambda asked, to: to.json({}), tls) as part:
-        path = written(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
+        path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
         server = Server(read_kubeconfig(path))
         server.get("/a", limit=100)
         server.get("/b", limit=100)
@@ -214,14 +219,14 @@ def test_plugin_token_is_renewed_after_expiry(tmp_path: Path) -> None:
 def test_plugin_failure_is_reported_with_reason(tmp_path: Path, change: dict[str, Any], why: str) -> None:
     user = plugin(tmp_path, token())
     user["exec"] |= change
-    server = Server(read_kubeconfig(written(tmp_path, {"server": "https://127.0.0.1:1"}, user)))
+    server = Server(read_kubeconfig(write_kubeconfig(tmp_path, {"server": "https://127.0.0.1:1"}, user)))
     with pytest.raises(AccessError, match=f"user 'u': exec .*{why}") as caught:
         server.get("/", limit=1)
     assert caught.value.hint == change.get("installHint", caught.value.hint)
 
 
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
-def test_proxy_url_and_tls_server_name_lead_to_a_server_behind_a_proxy(tmp_path: Path, scheme: str) -> None:
+def test_connects_through_proxy_url_with_tls_server_name(tmp_path: Path, scheme: str) -> None:
     ca = make_ca(tmp_path)
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=DNS:kubernetes\n")
     cluster = {"server": "https://api.cluster.invalid:6443", "tls-server-name": "kubernetes"}
@@ -229,18 +234,18 @@ def test_proxy_url_and_tls_server_name_lead_to_a_server_behind_a_proxy(tmp_path:
         served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part,
         proxy_to(part, scheme) as proxy,
     ):
-        path = written(
+        path = write_kubeconfig(
             tmp_path, {**cluster, "certificate-authority": ca.certificate.name, "proxy-url": proxy.url}, {"token": "t"}
         )
         assert Server(read_kubeconfig(path)).get("/api", limit=100) == b"{}"
         assert proxy.targets == ["api.cluster.invalid:6443"]
 
 
-def test_a_password_and_impersonation_are_sent(tmp_path: Path) -> None:
+def test_sends_basic_auth_and_impersonation_headers(tmp_path: Path) -> None:
     tls = certificate(tmp_path)
     user = {"username": "u", "password": "p", "as": "jane", "as-groups": ["a", "b"], "as-user-extra": {"x/y": ["1"]}}
     with served(lambda asked, to: to.json({}), tls) as part:
-        path = written(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
+        path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
         Server(read_kubeconfig(path)).get("/api", limit=100)
         headers = part.asked[0].headers
         assert ("Authorization", "Basic dTpw") in headers

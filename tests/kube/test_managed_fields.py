@@ -18,6 +18,6 @@ def test_only_the_managed_fields_are_removed(text, fields, separators):
     assert json.loads(without_managed_fields(data)) == [pod([])] * 2
 
 
-def test_an_unexpected_form_is_left_alone():
+def test_managed_fields_with_nested_arrays_are_left_unchanged():
     data = b'{"managedFields":[{"a":[1]}],"b":[2]}'
     assert without_managed_fields(data) == data

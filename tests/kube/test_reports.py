@@ -164,7 +164,7 @@ def serving(cluster: Cluster) -> Iterator[None]:
         server.server_close()
 
 
-class Running:
+class RunningWriter:
     """A running writer and its recorded callbacks; `past` is the number of seconds that its clock is ahead."""
 
     def __init__(self, cluster: Cluster, options: WriterOptions, omitted: Callable[[AgentError], None]) -> None:
@@ -196,9 +196,9 @@ class Running:
 @contextmanager
 def writing(
     cluster: Cluster, omitted: Callable[[AgentError], None] = lambda reason: None, **options: Any
-) -> Iterator[Running]:
+) -> Iterator[RunningWriter]:
     with serving(cluster):
-        running = Running(cluster, WriterOptions(**{"topology_interval_seconds": 0.0, **options}), omitted)
+        running = RunningWriter(cluster, WriterOptions(**{"topology_interval_seconds": 0.0, **options}), omitted)
         running.writer.worker.start()
         try:
             yield running
@@ -215,7 +215,7 @@ def busy_node() -> Node:
 VALUE = '[{"zone":"node-0","amount":{"cpu":"2","memory":"1073741824"}}]'
 
 
-def test_the_object_and_the_annotations_follow_the_node_without_any_further_read() -> None:
+def test_topology_object_and_annotations_are_updated_without_rereading() -> None:
     cluster, node = Cluster("db", "web"), busy_node()
     with writing(cluster) as running:
         running.show(node)
@@ -290,7 +290,7 @@ def test_request_aborted_by_shutdown_is_not_an_error() -> None:
     assert not running.errors
 
 
-def test_a_burst_is_written_without_a_wait() -> None:
+def test_burst_of_changes_is_written_without_rate_limit_delay() -> None:
     cluster, node = Cluster(), small_node()
     with writing(cluster, topology_interval_seconds=3600.0, placement=False) as running:
         for name in ("a", "b", "c"):
@@ -299,7 +299,7 @@ def test_a_burst_is_written_without_a_wait() -> None:
         assert cluster.writes() == 3
 
 
-def test_object_is_rewritten_once_after_node_settles() -> None:
+def test_topology_object_is_rewritten_once_after_changes_stop() -> None:
     """A caching scheduler retries pending pods only after such a change."""
     cluster, node = Cluster(), small_node()
     with writing(cluster, pods_fingerprint=True, settled_seconds=0.05, placement=False) as running:
@@ -361,7 +361,7 @@ def test_retries_until_api_server_is_reachable() -> None:
 
 
 @pytest.mark.parametrize(("manager", "left"), [("pinfold", 0), ("nfd-master", 1)])
-def test_a_machine_with_gaps_in_its_numa_ids_has_no_object(manager: str, left: int) -> None:
+def test_topology_object_is_not_written_for_sparse_numa_ids(manager: str, left: int) -> None:
     """An older pinfold has left a topology object behind; pod annotations are still written."""
     cluster = Cluster("db")
     cluster.topologies["worker-1"] = {"metadata": {"uid": "old", "managedFields": [{"manager": manager}]}}
@@ -391,7 +391,7 @@ def test_backs_off_while_api_server_is_down(monkeypatch: pytest.MonkeyPatch) -> 
     assert next(turns) < 20
 
 
-def count_iterations(running: Running, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
+def count_iterations(running: RunningWriter, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """Count the iterations of the writer's loop."""
     turns, quiet = itertools.count(), running.writer._seconds_until_due
 
@@ -471,7 +471,7 @@ def test_missing_crd_does_not_block_annotations_and_object_follows_once_installe
 
 
 @pytest.mark.parametrize("object_goes", [True, False])
-def test_an_object_is_written_once_its_other_owner_has_gone(object_goes: bool) -> None:
+def test_topology_object_is_written_once_other_exporter_is_gone(object_goes: bool) -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.own_topology("rte")
     with writing(cluster) as running:
@@ -526,7 +526,7 @@ def test_conflicting_patch_is_retried() -> None:
         assert not running.errors
 
 
-def test_the_object_gets_its_owner_once_the_node_can_be_read() -> None:
+def test_topology_object_gets_owner_reference_once_node_is_readable() -> None:
     cluster, node = Cluster(), busy_node()
     cluster.nodes_readable = False
     with writing(cluster) as running:

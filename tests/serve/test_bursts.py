@@ -52,7 +52,7 @@ def serving(loop: ServingLoop, *endpoints: Endpoint) -> Iterator[PodResourcesSer
         server.stop()
 
 
-def outcomes(opened: grpc.Channel, calls: int) -> Counter[str]:
+def concurrent_call_outcomes(opened: grpc.Channel, calls: int) -> Counter[str]:
     """Start many calls at once and return each outcome: "OK" or the error message."""
     list_pods = opened.unary_unary(LIST, request_serializer=bytes, response_deserializer=bytes)
     started = [list_pods.future(b"", timeout=SECONDS) for _ in range(calls)]
@@ -66,7 +66,7 @@ def outcomes(opened: grpc.Channel, calls: int) -> Counter[str]:
 def test_burst_of_1000_calls_is_rate_limited_like_kubelet(loop: ServingLoop, path: Path) -> None:
     with serving(loop, Endpoint(SocketAccess(path))), channel(path) as opened:
         for _ in range(3):
-            seen = outcomes(opened, 1000)
+            seen = concurrent_call_outcomes(opened, 1000)
             assert seen.keys() <= {"OK", f"RESOURCE_EXHAUSTED: {RATE_LIMITED}"}
             assert seen.total() == 1000
 
@@ -74,7 +74,7 @@ def test_burst_of_1000_calls_is_rate_limited_like_kubelet(loop: ServingLoop, pat
 def test_burst_of_1000_calls_succeeds_without_rate_limit(loop: ServingLoop, path: Path) -> None:
     with serving(loop, Endpoint(SocketAccess(path), limit=None)), channel(path) as opened:
         for _ in range(3):
-            assert outcomes(opened, 1000) == {"OK": 1000}
+            assert concurrent_call_outcomes(opened, 1000) == {"OK": 1000}
 
 
 def until(opened: grpc.Channel, method: str, wanted: str) -> None:
@@ -92,7 +92,7 @@ def outcome(call: Callable[..., bytes]) -> str:
     return "OK"
 
 
-def frames(stream: BinaryIO, until: Callable[[int, int], bool]) -> list[tuple[int, int, bytes]]:
+def read_frames(stream: BinaryIO, until: Callable[[int, int], bool]) -> list[tuple[int, int, bytes]]:
     """Return the server's frames as (kind, flags, payload), up to the first one that satisfies `until`."""
     seen: list[tuple[int, int, bytes]] = []
     while not seen or not until(*seen[-1][:2]):
@@ -104,7 +104,7 @@ def frames(stream: BinaryIO, until: Callable[[int, int], bool]) -> list[tuple[in
 
 def settings(stream: BinaryIO) -> dict[int, int]:
     """Return the server's HTTP/2 settings."""
-    *_, (_, _, payload) = frames(stream, lambda kind, flags: kind == SETTINGS and flags != ACK)
+    *_, (_, _, payload) = read_frames(stream, lambda kind, flags: kind == SETTINGS and flags != ACK)
     return dict(struct.iter_unpack(">HI", payload))
 
 
@@ -122,7 +122,7 @@ def test_rejects_calls_beyond_stream_limit(loop: ServingLoop, path: Path) -> Non
         for _ in range(10 * BOUNDS.streams):
             stranger.open_call(LIST)
         for _ in range(9 * BOUNDS.streams):
-            *_, (_, _, error) = frames(stream, lambda kind, _: kind == RST_STREAM)
+            *_, (_, _, error) = read_frames(stream, lambda kind, _: kind == RST_STREAM)
             assert error == struct.pack(">I", REFUSED_STREAM)
 
 

@@ -1,4 +1,4 @@
-"""Client connections never take the descriptors that the agent and the accountant need for their state."""
+"""Client connections cannot exhaust the file descriptors that the agent and the accountant need to save their state."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     return ca, make_pair(ca, directory, "server", "pinfold")
 
 
-def limited(soft: int, hard: int) -> tuple[str, str]:
+def launcher_with_fd_limits(soft: int, hard: int) -> tuple[str, str]:
     """Python arguments that run pinfold with these descriptor limits."""
     return "-c", f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, {soft, hard}); import agent.__main__"
 
@@ -60,7 +60,9 @@ def idle_clients(*addresses: Path | int, each: int = CLIENTS) -> Iterator[list[s
 
 
 @given(st.lists(st.integers(1, 2000), max_size=30), st.integers(256, 20_000))
-def test_connection_limits_leave_the_reserve_and_close_no_listener(listeners: list[int], descriptors: int) -> None:
+def test_connection_limits_keep_reserved_descriptors_and_allow_one_client_per_listener(
+    listeners: list[int], descriptors: int
+) -> None:
     allowed = [scale_to_limit(listeners, descriptors).allowed(usual) for usual in listeners]
     assert sum(allowed) + len(listeners) + RESERVED <= descriptors
     assert all(1 <= limit <= usual for limit, usual in zip(allowed, listeners, strict=True))
@@ -68,7 +70,7 @@ def test_connection_limits_leave_the_reserve_and_close_no_listener(listeners: li
 
 def test_agent_saves_its_state_while_clients_fill_every_socket(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     port, group, queues = free_port(), tmp_path / "group.sock", tmp_path / "q.sock"
-    agent = Agent(tmp_path, launcher=limited(LIMIT, LIMIT))
+    agent = Agent(tmp_path, launcher=launcher_with_fd_limits(LIMIT, LIMIT))
     agent.config = {
         "node": {"root": str(TWO_SOCKETS)},
         "podResources": {"socket": str(agent.socket), "clients": {"group": {"socket": str(group)}}},
@@ -90,7 +92,9 @@ def test_accountant_saves_its_ledger_while_clients_fill_every_socket(tmp_path: P
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     path, port = tmp_path / "grpc.sock", free_port()
     with (
-        serving(tmp_path, *pairs, launcher=limited(LIMIT, LIMIT), grpc={"socket": str(path), "port": port}) as served,
+        serving(
+            tmp_path, *pairs, launcher=launcher_with_fd_limits(LIMIT, LIMIT), grpc={"socket": str(path), "port": port}
+        ) as served,
         idle_clients(path, port, served.api_port, tmp_path / "q.sock", served.webhook_port),
     ):
         assert served.send(encode_report(report(1, {"p1": 4.0, "p2": 4.0}))) == "applied"
@@ -103,16 +107,16 @@ def test_accountant_saves_its_ledger_while_clients_fill_every_socket(tmp_path: P
 @pytest.mark.long
 def test_agent_raises_its_soft_limit_instead_of_reducing_connections(tmp_path: Path) -> None:
     config = {"node": {"root": str(TWO_SOCKETS)}}
-    with launched(Agent(tmp_path, config, launcher=limited(LIMIT, 1024))) as agent:
+    with launched(Agent(tmp_path, config, launcher=launcher_with_fd_limits(LIMIT, 1024))) as agent:
         with idle_clients(agent.socket, each=320) as clients:
             assert all(client.recv(1) for client in clients)
         agent.until_logged("started")
         assert "connection limits reduced" not in agent.log()
 
 
-def test_agent_rejects_a_limit_below_its_reserve(tmp_path: Path) -> None:
+def test_agent_rejects_file_descriptor_limit_below_minimum(tmp_path: Path) -> None:
     config = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}}).write_config()
-    command = [sys.executable, *limited(64, 64), "run", "--config", str(config)]
+    command = [sys.executable, *launcher_with_fd_limits(64, 64), "run", "--config", str(config)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
     assert done.returncode == 3
     assert "the limit of 64 open files is too low" in done.stderr
@@ -120,7 +124,7 @@ def test_agent_rejects_a_limit_below_its_reserve(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "before the TLS handshake"])
-def test_http_limit_holds_for_connections_that_arrive_together(
+def test_http_connection_limit_applies_to_simultaneous_connections(
     loop: ServingLoop, pairs: tuple[Pair, Pair], secure: bool
 ) -> None:
     tls = ServerTLS(pairs[1].certificate, pairs[1].key) if secure else None

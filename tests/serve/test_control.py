@@ -65,7 +65,7 @@ def connect(path: Path) -> socket.socket:
     return client
 
 
-def raw(path: Path, request: bytes) -> list[Any]:
+def send_raw_bytes(path: Path, request: bytes) -> list[Any]:
     """Send raw bytes and return the decoded responses until the server closes the connection."""
     with connect(path) as client:
         client.sendall(request)
@@ -112,8 +112,8 @@ def test_internal_error_is_logged_and_returned_without_details(path: Path, caplo
 @pytest.mark.usefixtures("server")
 def test_one_connection_serves_multiple_requests(path: Path) -> None:
     line = b'{"method": "echo", "params": {"n": %d}}\n'
-    assert raw(path, line % 1 + line % 2) == [{"result": {"params": {"n": n}}} for n in (1, 2)]
-    assert raw(path, b'{"method": "echo"}\n') == [{"result": {"params": {}}}]
+    assert send_raw_bytes(path, line % 1 + line % 2) == [{"result": {"params": {"n": n}}} for n in (1, 2)]
+    assert send_raw_bytes(path, b'{"method": "echo"}\n') == [{"result": {"params": {}}}]
 
 
 @pytest.mark.usefixtures("server")

@@ -15,29 +15,29 @@ def health_checks(**ready: bool) -> HealthChecks:
     return made
 
 
-def ask(made: HealthChecks, path: str, **query: str) -> Response:
+def get_health_response(made: HealthChecks, path: str, **query: str) -> Response:
     return health_routes(made)[path](Request(path, query))
 
 
 def test_returns_ok_when_all_checks_pass() -> None:
     for path in ("/livez", "/healthz", "/readyz"):
-        assert ask(health_checks(state=True), path) == Response("ok")
+        assert get_health_response(health_checks(state=True), path) == Response("ok")
 
 
 def test_verbose_lists_the_checks() -> None:
-    assert ask(health_checks(state=True), "/readyz", verbose="") == Response(
+    assert get_health_response(health_checks(state=True), "/readyz", verbose="") == Response(
         "[+]loop ok\n[+]state ok\nreadyz check passed\n"
     )
 
 
 def test_a_failed_check_shows_its_reason_without_verbose() -> None:
-    answer = ask(health_checks(state=False), "/readyz")
+    answer = get_health_response(health_checks(state=False), "/readyz")
     assert answer.status == 503
     assert answer.body == "[+]loop ok\n[-]state failed: the disk is full\nreadyz check failed\n"
 
 
 def test_readiness_only_check_does_not_affect_liveness() -> None:
-    assert ask(health_checks(state=False), "/livez") == Response("ok")
+    assert get_health_response(health_checks(state=False), "/livez") == Response("ok")
 
 
 def test_updated_check_keeps_its_position() -> None:
@@ -52,9 +52,9 @@ def test_probe_runs_on_each_health_request() -> None:
     made = HealthChecks()
     answers = iter([Check(True), Check(False, "stuck for 40 s")])
     made.watch("loop", lambda: next(answers), live=True)
-    assert ask(made, "/livez").status == 200
-    assert "stuck for 40 s" in str(ask(made, "/livez").body)
+    assert get_health_response(made, "/livez").status == 200
+    assert "stuck for 40 s" in str(get_health_response(made, "/livez").body)
 
 
 def test_agent_without_checks_is_healthy() -> None:
-    assert ask(HealthChecks(), "/readyz") == Response("ok")
+    assert get_health_response(HealthChecks(), "/readyz") == Response("ok")

@@ -52,7 +52,7 @@ def responds_normally(path: Path) -> bool:
 
 
 @pytest.mark.parametrize("preface", [b"", PREFACE, b"GET / HTTP/1.1\r\n\r\n"], ids=["none", "http2", "http1"])
-def test_garbage_closes_its_connection(server: PodResourcesServer, path: Path, seed: int, preface: bytes) -> None:
+def test_garbage_input_closes_the_connection(server: PodResourcesServer, path: Path, seed: int, preface: bytes) -> None:
     source = random.Random(seed)
     for _ in range(20):
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as stranger:
@@ -89,7 +89,7 @@ def test_random_requests_never_hang(server: PodResourcesServer, path: Path, seed
     assert responds_normally(path)
 
 
-def test_calls_without_request_do_not_block_others(server: PodResourcesServer, path: Path) -> None:
+def test_calls_that_never_send_a_request_do_not_block_others(server: PodResourcesServer, path: Path) -> None:
     with closing(RawClient(path)) as stranger:
         for _ in range(100):
             stranger.open_call(LIST)
@@ -124,7 +124,9 @@ def resident_kib() -> int:
     return int(line.split()[1])
 
 
-def test_non_reading_client_has_limited_cost_and_affects_only_its_group(server: PodResourcesServer, path: Path) -> None:
+def test_client_that_never_reads_uses_bounded_memory_and_affects_only_its_group(
+    server: PodResourcesServer, path: Path
+) -> None:
     assert responds_normally(path)
     before = resident_kib()
     strangers = [RawClient(path, window=0) for _ in range(8)]

@@ -23,15 +23,15 @@ def hello(request: Request) -> Response:
     return Response(f"hello {request.query.get('name', 'nobody')}\n")
 
 
-def broken(_: Request) -> Response:
+def failing_route(_: Request) -> Response:
     raise ZeroDivisionError
 
 
-def large(_: Request) -> Response:
+def large_response_route(_: Request) -> Response:
     return Response(bytes(32 << 20), "application/octet-stream")
 
 
-ROUTES = {"/hello": hello, "/broken": broken, "/large": large}
+ROUTES = {"/hello": hello, "/broken": failing_route, "/large": large_response_route}
 
 
 @pytest.fixture
@@ -53,14 +53,14 @@ def connect(server: HTTPServer) -> http.client.HTTPConnection:
     return http.client.HTTPConnection(server.address, server.port, timeout=20)
 
 
-def ask(server: HTTPServer, target: str, method: str = "GET", **headers: str) -> tuple[int, str]:
+def send_request(server: HTTPServer, target: str, method: str = "GET", **headers: str) -> tuple[int, str]:
     connection = connect(server)
     connection.request(method, target, headers=headers)
     answer = connection.getresponse()
     return answer.status, answer.read().decode()
 
 
-def raw(server: HTTPServer, data: bytes) -> bytes:
+def send_raw_bytes(server: HTTPServer, data: bytes) -> bytes:
     """Send raw bytes and return everything received until the server closes the connection."""
     with socket.create_connection((server.address, server.port), timeout=20) as connection:
         connection.sendall(data)
@@ -70,7 +70,7 @@ def raw(server: HTTPServer, data: bytes) -> bytes:
         return received
 
 
-def established(server: HTTPServer) -> int:
+def count_established_connections(server: HTTPServer) -> int:
     """Return the number of established connections to the server, according to the kernel (proc_pid_net(5))."""
     sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     return sum(int(local.partition(":")[2], 16) == server.port and state == "01" for _, local, _, state, *_ in sockets)
@@ -78,8 +78,8 @@ def established(server: HTTPServer) -> int:
 
 def test_serves_path_and_parses_query(start: Start) -> None:
     server = start()
-    assert ask(server, "/hello?name=me%20too&flag") == (200, "hello me too\n")
-    assert ask(server, "/hello") == (200, "hello nobody\n")
+    assert send_request(server, "/hello?name=me%20too&flag") == (200, "hello me too\n")
+    assert send_request(server, "/hello") == (200, "hello nobody\n")
 
 
 def test_one_connection_serves_many_requests(start: Start) -> None:
@@ -97,31 +97,31 @@ def test_head_returns_only_headers(start: Start) -> None:
 
 
 def test_not_found_response_lists_available_paths(start: Start) -> None:
-    assert ask(start(), "/") == (404, "not found; available paths: /broken /hello /large\n")
+    assert send_request(start(), "/") == (404, "not found; available paths: /broken /hello /large\n")
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "hello"])
 def test_rejects_write_methods(start: Start, method: str) -> None:
-    assert ask(start(), "/hello", method) == (405, "only GET and HEAD are allowed\n")
+    assert send_request(start(), "/hello", method) == (405, "only GET and HEAD are allowed\n")
 
 
 def test_route_exception_is_logged_and_returned_without_details(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     server = start()
-    assert ask(server, "/broken") == (500, "internal error; see the agent's log\n")
+    assert send_request(server, "/broken") == (500, "internal error; see the agent's log\n")
     assert "ZeroDivisionError" in caplog.text
-    assert ask(server, "/hello")[0] == 200
+    assert send_request(server, "/hello")[0] == 200
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1:9557", "LOCALHOST:1", "[::1]:9557", "127.8.8.8"])
 def test_accepts_loopback_host_headers(start: Start, host: str) -> None:
-    assert ask(start(), "/hello", Host=host)[0] == 200
+    assert send_request(start(), "/hello", Host=host)[0] == 200
 
 
 @pytest.mark.parametrize(
     "host", ["attacker.example", "attacker.example:9557", "localhost.attacker.example", "10.0.0.1", ""]
 )
 def test_rejects_dns_rebinding_host_header(start: Start, host: str) -> None:
-    assert ask(start(), "/hello", Host=host)[0] == 421
+    assert send_request(start(), "/hello", Host=host)[0] == 421
 
 
 @pytest.mark.parametrize(
@@ -145,15 +145,15 @@ def test_rejects_dns_rebinding_host_header(start: Start, host: str) -> None:
 )  # fmt: skip
 def test_malformed_request_is_rejected_and_connection_closed(start: Start, data: bytes, status: bytes) -> None:
     server = start()
-    assert raw(server, data).startswith(b"HTTP/1.1 " + status)
-    assert ask(server, "/hello")[0] == 200
+    assert send_raw_bytes(server, data).startswith(b"HTTP/1.1 " + status)
+    assert send_request(server, "/hello")[0] == 200
 
 
 @pytest.mark.parametrize("version", ["1.0", "1.1"])
 def test_connection_is_kept_alive_unless_client_requests_close(start: Start, version: str) -> None:
     server = start(idle_seconds=20.0)
     head = f"GET /hello HTTP/{version}\r\nHost: localhost\r\n".encode()
-    assert raw(server, head + b"Connection: close\r\n\r\n").endswith(b"hello nobody\n")
+    assert send_raw_bytes(server, head + b"Connection: close\r\n\r\n").endswith(b"hello nobody\n")
     with socket.create_connection((server.address, server.port), timeout=20) as client:
         client.sendall(2 * (head + b"\r\n"))
         received = b""
@@ -186,22 +186,22 @@ def test_slow_request_times_out(start: Start) -> None:
 
 def test_an_idle_connection_is_closed(start: Start) -> None:
     server = start(idle_seconds=0.1)
-    assert raw(server, b"") == b""
+    assert send_raw_bytes(server, b"") == b""
 
 
 def test_client_that_does_not_read_response_is_disconnected(start: Start, loop: ServingLoop) -> None:
     server = start(response_seconds=0.2)
     with socket.create_connection((server.address, server.port), timeout=20) as deaf:
         deaf.sendall(b"GET /large HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert established(server) == 1
-        wait_until(lambda: not established(server))
-    assert ask(server, "/hello")[0] == 200
+        assert count_established_connections(server) == 1
+        wait_until(lambda: not count_established_connections(server))
+    assert send_request(server, "/hello")[0] == 200
 
 
 def test_excess_connection_closes_the_oldest(start: Start) -> None:
     server = start(connections=4)
     idle = [socket.create_connection((server.address, server.port), timeout=20) for _ in range(4)]
-    assert ask(server, "/hello")[0] == 200
+    assert send_request(server, "/hello")[0] == 200
     assert idle[0].recv(1) == b""
     for one in idle:
         one.close()
@@ -234,7 +234,7 @@ def test_stop_closes_connections_and_the_port_can_be_used_again(start: Start) ->
     connection.request("GET", "/hello")
     connection.getresponse().read()
     server.stop()
-    assert ask(start(port=server.port), "/hello")[0] == 200
+    assert send_request(start(port=server.port), "/hello")[0] == 200
 
 
 def test_client_still_sending_rejected_body_receives_the_error(start: Start) -> None:

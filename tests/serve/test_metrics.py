@@ -96,7 +96,7 @@ def value(text: str, name: str, **labels: str) -> float:
     return samples(text)[name, frozenset(labels.items())]
 
 
-def test_shared_pool_and_exclusive_cpus_are_counted_from_the_sets() -> None:
+def test_shared_pool_and_exclusive_cpu_gauges_are_computed_from_cpusets() -> None:
     text = scrape(state("0-1,6-7", main="2-3", side="4-5"))
     assert value(text, "kubelet_cpu_manager_shared_pool_size_millicores") == 2000
     assert value(text, "kubelet_cpu_manager_exclusive_cpu_allocation_count") == 4
@@ -104,7 +104,7 @@ def test_shared_pool_and_exclusive_cpus_are_counted_from_the_sets() -> None:
     assert value(text, "kubelet_cpu_manager_allocation_per_numa", numa_node="1") == 2
 
 
-def test_cpus_that_an_app_reuses_from_an_init_container_count_once() -> None:
+def test_cpus_reused_from_init_container_are_counted_once() -> None:
     text = scrape(state("0-1,6-7", init="2-5", app="2-5"))
     assert value(text, "kubelet_cpu_manager_exclusive_cpu_allocation_count") == 4
 
@@ -132,12 +132,12 @@ def test_every_online_cpu_is_allocated_reserved_or_free(held: int, pod_cpus: int
         assert sum(parts) == 4
 
 
-def test_a_cpu_in_no_set_is_a_leak() -> None:
+def test_cpu_that_is_not_shared_reserved_or_allocated_is_counted_as_leaked() -> None:
     assert value(scrape(state("0-1,6-7", main="2-3")), "pinfold_leaked_cpus") == 2
     assert value(scrape(state("2-7", "0-1")), "pinfold_leaked_cpus") == 0  # strict reservation
 
 
-def test_cpus_of_a_pod_level_allocation_that_no_running_container_may_use_are_idle() -> None:
+def test_unusable_cpus_of_pod_level_allocation_are_counted_as_idle() -> None:
     containers = (Container("init", ContainerKind.INIT), Container("app"))
     held = state("0-1", pod_entries={"u1": "2-7"}, init="4-5", app="2-3")
     with_pod = State(
@@ -157,7 +157,7 @@ def test_memory_is_listed_per_node_and_type() -> None:
     assert value(text, "pinfold_numa_memory_bytes", numa_node="1", type="hugepages-2Mi", state="held") == 8
 
 
-def test_pods_resizes_and_marks_are_counted() -> None:
+def test_gauges_count_pods_resizes_and_unplaced_or_degraded_pods() -> None:
     records = {
         "a": PodRecord(Pod("a", "a"), resize=Resize(ResizeState.DEFERRED)),
         "b": PodRecord(Pod("b", "b"), resize=Resize(ResizeState.INFEASIBLE), phase=PodPhase.RUNNING),
@@ -208,7 +208,7 @@ def test_unknown_rejection_reason_is_counted_as_other() -> None:
         ("resource_manager_allocations_total", {"resource_name": "cpu", "source": "moon"}),
     ],
 )
-def test_rejects_metric_missing_from_table(name: str, labels: dict[str, str]) -> None:
+def test_rejects_undefined_metric(name: str, labels: dict[str, str]) -> None:
     with pytest.raises(KeyError):
         Counters().add(name, **labels)
 
@@ -271,12 +271,12 @@ def test_process_metrics_can_be_served_too() -> None:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     text = write_metrics(registry.collect())
-    assert declared(text)["process_cpu_seconds_total"][0] == "counter"
+    assert declared_metrics(text)["process_cpu_seconds_total"][0] == "counter"
     assert value(text, "process_resident_memory_bytes") > 0
 
 
 def test_names_and_help_pass_promtool_rules() -> None:
-    for name, (kind, help_text) in declared(scrape(state(), calls=CALLS)).items():
+    for name, (kind, help_text) in declared_metrics(scrape(state(), calls=CALLS)).items():
         assert help_text
         if name.startswith("pinfold_"):
             assert (kind == "counter") == name.endswith("_total")
@@ -284,7 +284,7 @@ def test_names_and_help_pass_promtool_rules() -> None:
             assert not re.search(r"_(milliseconds|ms|minutes|kb|counter|gauge)(_|$)", name)
 
 
-def declared(text: str) -> dict[str, tuple[str, str]]:
+def declared_metrics(text: str) -> dict[str, tuple[str, str]]:
     """Return the (type, help) of each metric by name."""
     types = dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.M))
     helps = dict(re.findall(r"^# HELP (\S+) (.*)$", text, re.M))
@@ -293,7 +293,7 @@ def declared(text: str) -> dict[str, tuple[str, str]]:
 
 
 @given(st.text(max_size=20), st.text(max_size=20))
-def test_no_label_or_help_breaks_a_line(label: str, help_text: str) -> None:
+def test_newlines_in_labels_and_help_text_are_escaped(label: str, help_text: str) -> None:
     text = write_metrics([gauge("x", help_text, [({"l": label}, 1.5)])])
     (family,) = text_string_to_metric_families(text)
     assert len(re.findall("\n", text)) == 3
@@ -311,15 +311,15 @@ RESOURCE_SERIES = re.compile(
 )
 
 
-def without(labels: Iterable[tuple[str, str]], *names: str) -> frozenset[str]:
+def label_names_except(labels: Iterable[tuple[str, str]], *names: str) -> frozenset[str]:
     return frozenset(name for name, _ in labels if name not in names)
 
 
 @pytest.mark.shared
 def test_real_kubelet_series_match_in_types_labels_and_buckets(shared_dir: Path) -> None:
     ours = scrape(state(), calls=CALLS)
-    our_types = {name: kind for name, (kind, _) in declared(ours).items()}
-    our_labels = {(name, without(labels)) for name, labels in samples(ours)}
+    our_types = {name: kind for name, (kind, _) in declared_metrics(ours).items()}
+    our_labels = {(name, label_names_except(labels)) for name, labels in samples(ours)}
     our_buckets = {(name, dict(labels).get("le")) for name, labels in samples(ours)}
     excerpts = list((shared_dir / "samples" / "kubelet").glob("*/metrics-excerpt.txt"))
     assert excerpts
@@ -328,7 +328,7 @@ def test_real_kubelet_series_match_in_types_labels_and_buckets(shared_dir: Path)
         for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", text, re.M):
             assert our_types[name] == kind, name
         for name, labels in samples(text):
-            assert (name, without(labels)) in our_labels
+            assert (name, label_names_except(labels)) in our_labels
             assert (name, dict(labels).get("le")) in our_buckets
 
 

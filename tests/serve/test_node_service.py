@@ -57,7 +57,7 @@ def served(loop: ServingLoop, tmp_path: Path) -> Iterator[Served]:
     service.stop()
 
 
-def names(state: v1.State) -> list[str]:
+def pod_names(state: v1.State) -> list[str]:
     return [pod.name for pod in state.pods]
 
 
@@ -87,22 +87,22 @@ def test_watch_sends_full_state_then_changes(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 2), shared("b")))
     events = served.events()
     first = next(events)
-    assert (first.kind, names(first.state)) == (v1.WatchEvent.WHOLE, ["a", "b"])
+    assert (first.kind, pod_names(first.state)) == (v1.WatchEvent.WHOLE, ["a", "b"])
 
     served.show(with_pods(served.view, exclusive("a", 2), shared("b"), exclusive("c", 1)))
     added = next(events)
-    assert (added.kind, names(added.state)) == (v1.WatchEvent.CHANGE, ["c"])
+    assert (added.kind, pod_names(added.state)) == (v1.WatchEvent.CHANGE, ["c"])
     assert (list(added.removed_uids), list(added.order)) == ([], ["a", "b", "c"])
     assert added.state.node.shared_cpus == "0,4-15"
 
     served.show(with_pods(served.view, shared("b"), exclusive("c", 1)))
     removed = next(events)
-    assert (names(removed.state), list(removed.removed_uids)) == ([], ["a"])
+    assert (pod_names(removed.state), list(removed.removed_uids)) == ([], ["a"])
 
     served.show(replace(served.view, ready=False, problems=("the disk is full",)))
     unready = next(events)
     assert (unready.state.node.ready, list(unready.state.node.problems)) == (False, ["the disk is full"])
-    assert (names(unready.state), list(unready.order)) == ([], [])
+    assert (pod_names(unready.state), list(unready.order)) == ([], [])
 
 
 def test_resumed_watch_sends_only_later_changes(served: Served) -> None:
@@ -112,22 +112,22 @@ def test_resumed_watch_sends_only_later_changes(served: Served) -> None:
     served.client.stub.Status(v1.StatusRequest())  # unread views are one change with the next
     served.show(with_pods(served.view, exclusive("b", 1)))
     events = served.events(seen)
-    assert [names(next(events).state), list(next(events).removed_uids)] == [["b"], ["a"]]
+    assert [pod_names(next(events).state), list(next(events).removed_uids)] == [["b"], ["a"]]
 
 
-def test_unread_views_merge_into_one_change(served: Served) -> None:
+def test_unread_node_updates_merge_into_one_change_event(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 1)))
     seen = served.client.stub.Status(v1.StatusRequest()).state.position  # a stream could still be reading
     served.show(with_pods(served.view, exclusive("a", 1), exclusive("b", 1), shared("c")))
     served.show(with_pods(served.view, exclusive("b", 1), shared("c")))
     event = next(served.events(seen))
-    assert (names(event.state), list(event.removed_uids)) == (["b", "c"], ["a"])
+    assert (pod_names(event.state), list(event.removed_uids)) == (["b", "c"], ["a"])
 
 
 def test_watch_resumed_at_newest_position_sends_node_state_immediately(served: Served) -> None:
     seen = next(served.events()).state.position
     event = next(served.events(seen))
-    assert (event.kind, event.state.node.name, names(event.state)) == (v1.WatchEvent.CHANGE, "node-1", [])
+    assert (event.kind, event.state.node.name, pod_names(event.state)) == (v1.WatchEvent.CHANGE, "node-1", [])
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_watch_from_unknown_epoch_starts_with_full_state(served: Served, unknown
     assert next(served.events(unknown)).kind == v1.WatchEvent.WHOLE
 
 
-def test_slow_watcher_gets_lost_count_and_blocks_no_other(served: Served) -> None:
+def test_slow_watcher_gets_count_of_missed_changes_and_does_not_block_others(served: Served) -> None:
     problems = tuple(f"{number} " + "x" * 4000 for number in range(25))  # 100 kB a change: more than a connection holds
     slow, quick = served.events(), served.events()
     assert next(slow).kind == next(quick).kind == v1.WatchEvent.WHOLE

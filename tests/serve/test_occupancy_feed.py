@@ -35,14 +35,14 @@ class Reader:
         assert (report["epoch"], report["generation"]) == (event.position.epoch, event.position.generation)
 
 
-def now(served: Served) -> tuple[v1.Position, dict[str, Any]]:
+def get_current_report(served: Served) -> tuple[v1.Position, dict[str, Any]]:
     answer = served.client.stub.GetOccupancy(v1.GetOccupancyRequest())
     return answer.position, json.loads(answer.report_json)
 
 
 def test_get_occupancy_returns_applied_state(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("db", 4), shared("web")))
-    position, report = now(served)
+    position, report = get_current_report(served)
     assert (report["node"], report["generation"]) == ("node-1", position.generation)
     held = {pod["name"]: pod["held"] for pod in report["pods"].values()}
     assert held["db"]["node-0"]["cpus"] == "1-4"
@@ -56,7 +56,7 @@ def test_applied_deltas_equal_full_report(served: Served) -> None:
     for pods in ((exclusive("a", 2),), (exclusive("b", 2), shared("c"))):
         served.show(with_pods(served.view, *pods))
         reader.take(next(events))
-        assert reader.pods == now(served)[1]["pods"]
+        assert reader.pods == get_current_report(served)[1]["pods"]
     assert reader.kinds == [v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.CHANGE, v1.OccupancyEvent.CHANGE]
 
 
@@ -70,13 +70,13 @@ def test_watch_resumes_with_delta_or_full_report_for_unknown_position(served: Se
     request = v1.WatchOccupancyRequest(resume=reader.position)
     reader.take(next(iter(served.client.stub.WatchOccupancy(request, timeout=PATIENCE_SECONDS))))
     assert reader.kinds == [v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.CHANGE]
-    assert reader.pods == now(served)[1]["pods"]
+    assert reader.pods == get_current_report(served)[1]["pods"]
     for index in range(KEPT_REPORTS + 1):
         served.show(with_pods(served.view, shared(f"s{index}")))
-        now(served)
+        get_current_report(served)
     reader.take(next(iter(served.client.stub.WatchOccupancy(request, timeout=PATIENCE_SECONDS))))
     assert reader.kinds[-1] == v1.OccupancyEvent.WHOLE
-    assert reader.pods == now(served)[1]["pods"]
+    assert reader.pods == get_current_report(served)[1]["pods"]
 
 
 def test_idle_watch_sends_heartbeats(served: Served) -> None:

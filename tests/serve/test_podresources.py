@@ -64,7 +64,7 @@ def start(loop: ServingLoop, path: Path) -> Iterator[Start]:
         server.stop()
 
 
-def test_every_method_sends_the_prepared_bytes(start: Start, path: Path) -> None:
+def test_every_method_returns_preserialized_response(start: Start, path: Path) -> None:
     start()
     with channel(path) as opened:
         call = {
@@ -98,7 +98,9 @@ def test_generated_clients_decode_responses(start: Start, path: Path) -> None:
 
 
 @pytest.mark.parametrize(("namespace", "name"), [("default", "db-0"), ("team-a", "nope"), ("", ""), ("ns", "näme")])
-def test_an_unknown_pod_gets_the_kubelets_code_and_text(start: Start, path: Path, namespace: str, name: str) -> None:
+def test_unknown_pod_error_matches_kubelet_code_and_message(
+    start: Start, path: Path, namespace: str, name: str
+) -> None:
     start()
     with client(path) as stub, pytest.raises(grpc.RpcError) as refusal:
         stub.Get(v1.GetPodResourcesRequest(pod_name=name, pod_namespace=namespace), timeout=SECONDS)
@@ -202,7 +204,7 @@ def test_calls_are_counted_by_method_version_and_status(start: Start, path: Path
     }
 
 
-def test_a_stopped_server_leaves_no_file_and_can_be_followed_by_another(start: Start, path: Path) -> None:
+def test_stopped_server_removes_socket_and_new_server_can_start(start: Start, path: Path) -> None:
     start().stop()
     assert list(path.parent.iterdir()) == []
     start(answers=pods("after"))

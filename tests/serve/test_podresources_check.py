@@ -106,7 +106,7 @@ def test_one_pod_is_shown_by_name_and_many_by_namespace(
     assert "trainer" not in shown
 
 
-def test_json_has_lists_in_kernel_syntax_and_bytes(server: PodResourcesServer, path: Path) -> None:
+def test_json_output_uses_cpuset_list_format_and_bytes(server: PodResourcesServer, path: Path) -> None:
     found: dict[str, Any] = json.loads(check(path, "-o", "json", "team-a/trainer"))
     assert found["socket"] == os.fspath(path)
     assert found["allocatable"] == {
@@ -126,7 +126,7 @@ def test_json_has_lists_in_kernel_syntax_and_bytes(server: PodResourcesServer, p
     assert logs["why_no_cpus"].startswith("runs in the node's shared pool")
 
 
-def test_disabled_policies_explain_empty_fields(server: PodResourcesServer, path: Path) -> None:
+def test_empty_fields_are_explained_when_policies_are_disabled(server: PodResourcesServer, path: Path) -> None:
     server.publish(AnswersEncoder().encode(PodResourcesView((PodView("web", "default", (ContainerView("c"),)),))))
     shown = check(path)
     assert "CPUs         none (CPU policy none)" in shown
@@ -161,7 +161,7 @@ def test_rejects_out_of_range_cpu_ids(server: PodResourcesServer, path: Path, cp
         check(path)
 
 
-def test_unknown_pod_is_a_negative_result(server: PodResourcesServer, path: Path) -> None:
+def test_unknown_pod_exits_with_status_1(server: PodResourcesServer, path: Path) -> None:
     with pytest.raises(PodNotFoundError, match="pod nope in namespace default not found") as refusal:
         check(path, "nope")
     assert refusal.value.exit_status == 1
@@ -189,7 +189,7 @@ def listener(path: Path) -> socket.socket:
     return made
 
 
-def refused(path: Path) -> AgentError:
+def expect_error(path: Path) -> AgentError:
     with pytest.raises(PodResourcesConnectError) as refusal:
         check(path)
     assert str(path) in str(refusal.value)
@@ -197,12 +197,12 @@ def refused(path: Path) -> AgentError:
 
 
 def test_reports_missing_socket(path: Path) -> None:
-    assert "no such socket" in str(refused(path))
+    assert "no such socket" in str(expect_error(path))
 
 
 def test_reports_stale_socket(path: Path) -> None:
     listener(path).close()
-    assert "no process is listening" in str(refused(path))
+    assert "no process is listening" in str(expect_error(path))
 
 
 @contextmanager
@@ -225,7 +225,7 @@ def test_permission_error_reports_socket_owner() -> None:
         path.chmod(0)
         owner = f"owner {pwd.getpwuid(os.geteuid()).pw_name}, group {grp.getgrgid(path.stat().st_gid).gr_name}"
         with as_nobody():
-            refusal = refused(path)
+            refusal = expect_error(path)
     assert str(refusal) == f"{path}: permission denied ({owner}, mode 0000)"
     assert "join the group that owns the socket" in refusal.hint
 

@@ -45,7 +45,7 @@ def pod(name: str, container: str = "main") -> v1.PodResources:
 
 
 @contextmanager
-def asking(agent: Agent) -> Iterator[v1_grpc.PodResourcesListerStub]:
+def podresources_stub(agent: Agent) -> Iterator[v1_grpc.PodResourcesListerStub]:
     with grpc.insecure_channel(f"unix:{agent.socket}") as channel:
         yield v1_grpc.PodResourcesListerStub(channel)
 
@@ -68,7 +68,7 @@ def test_only_devices_are_merged_per_container(tmp_path: Path) -> None:
         agent.manifest("a", pod_text("a", "2"))
         agent.manifest("b", pod_text("b"))
         agent.until(lambda status: len(status["pods"]) == 2)
-        with asking(agent) as stub:
+        with podresources_stub(agent) as stub:
             wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
             merged = container(stub, "a")
             assert list(merged.dynamic_resources) == [CLAIM]
@@ -94,7 +94,7 @@ def test_hung_upstream_keeps_last_response(tmp_path: Path) -> None:
     with serving(kubelet, path), running(tmp_path, podResources=section, http={"port": port}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
-        with asking(agent) as stub:
+        with podresources_stub(agent) as stub:
             wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
             wait_for_value(lambda: sample(port, "pinfold_source_readable"), 1.0)
             kubelet.hang = True
@@ -107,7 +107,7 @@ def test_hung_upstream_keeps_last_response(tmp_path: Path) -> None:
 def test_upstream_outage_keeps_last_response_and_reports_its_age(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
-    with running(tmp_path, podResources=section, http={"port": port}) as agent, asking(agent) as stub:
+    with running(tmp_path, podResources=section, http={"port": port}) as agent, podresources_stub(agent) as stub:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
         assert list(container(stub, "a").devices) == []
@@ -120,7 +120,7 @@ def test_upstream_outage_keeps_last_response_and_reports_its_age(tmp_path: Path)
         wait_for_value(lambda: sample(port, "pinfold_source_age_seconds") > before, expected=True)
 
 
-def test_a_new_pod_does_not_inherit_the_devices_of_its_name(tmp_path: Path) -> None:
+def test_new_pod_does_not_inherit_devices_of_old_pod_with_same_name(tmp_path: Path) -> None:
     answer = v1.ListPodResourcesResponse(pod_resources=[pod("a")])
     told = extract_devices(answer, v1.AllocatableResourcesResponse(), frozenset({"first"}))
     assert told.of("first", "default", "a")
@@ -134,7 +134,7 @@ def test_new_pod_triggers_immediate_poll(tmp_path: Path) -> None:
     with serving(kubelet, path), running(tmp_path, podResources=section) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
-        with asking(agent) as stub:
+        with podresources_stub(agent) as stub:
             wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
 
 
@@ -147,7 +147,7 @@ def test_resources_prepared_after_admission_are_picked_up_soon(tmp_path: Path) -
     with serving(kubelet, path), running(tmp_path, podResources=section) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
-        with asking(agent) as stub:
+        with podresources_stub(agent) as stub:
             wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
             assert list(container(stub, "a").dynamic_resources) == []
             kubelet.pods = [prepared]
@@ -163,7 +163,7 @@ def test_devices_discovered_gradually_after_kubelet_restart_are_all_picked_up(tm
     def allocatable(stub: v1_grpc.PodResourcesListerStub) -> list[v1.ContainerDevices]:
         return list(stub.GetAllocatableResources(v1.AllocatableResourcesRequest(), timeout=2).devices)
 
-    with running(tmp_path, podResources=section, http={"port": port}) as agent, asking(agent) as stub:
+    with running(tmp_path, podResources=section, http={"port": port}) as agent, podresources_stub(agent) as stub:
         with serving(kubelet, path):
             wait_for_value(lambda: allocatable(stub), [GPU])
         wait_for_value(lambda: sample(port, "pinfold_source_readable"), 0.0)
@@ -208,7 +208,7 @@ def test_devices_reported_after_wait_timeout_are_picked_up_soon(
         asker.stop()
 
 
-class Garbled(grpc.GenericRpcHandler):  # type: ignore[type-arg] # it is not generic when it runs
+class GarbledServer(grpc.GenericRpcHandler):  # type: ignore[type-arg] # it is not generic when it runs
     """A server that responds to every call with undecodable bytes until `well` is set."""
 
     well = False
@@ -218,7 +218,7 @@ class Garbled(grpc.GenericRpcHandler):  # type: ignore[type-arg] # it is not gen
 
 
 def test_undecodable_response_is_an_error_and_is_retried(tmp_path: Path) -> None:
-    server, garbled = grpc.server(ThreadPoolExecutor(2)), Garbled()
+    server, garbled = grpc.server(ThreadPoolExecutor(2)), GarbledServer()
     server.add_generic_rpc_handlers((garbled,))
     server.add_insecure_port(f"unix:{tmp_path / 'kubelet.sock'}")
     server.start()
@@ -251,7 +251,7 @@ def test_each_client_group_has_its_own_socket_and_rate_limit(tmp_path: Path) -> 
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "rejected by rate limit",
             )
-        with asking(agent) as stub:
+        with podresources_stub(agent) as stub:
             for _ in range(20):
                 stub.List(v1.ListPodResourcesRequest())
         calls = {

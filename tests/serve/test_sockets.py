@@ -29,7 +29,7 @@ def serve(file: SocketFile) -> socket.socket:
     return listener
 
 
-def connects(path: Path) -> bool:
+def can_connect(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
         return client.connect_ex(os.fspath(path)) == 0
 
@@ -59,7 +59,7 @@ def test_creates_directory_and_socket_with_configured_modes(path: Path) -> None:
     file = SocketFile(SocketAccess(path, mode=0o620))
     with serve(file):
         assert (mode_of(path.parent), mode_of(path)) == (0o750, 0o620)
-        assert connects(path)
+        assert can_connect(path)
 
 
 def test_existing_directory_keeps_its_mode(path: Path) -> None:
@@ -96,13 +96,13 @@ def test_replaces_stale_socket_of_dead_process(path: Path, other_process: subpro
     other_process.wait()
     assert path.is_socket()
     with serve(SocketFile(SocketAccess(path))):
-        assert connects(path)
+        assert can_connect(path)
 
 
 def test_socket_in_use_error_names_the_process(path: Path, other_process: subprocess.Popen[str]) -> None:
     with pytest.raises(SocketInUseError, match=rf"kubelet\.sock: in use by process {other_process.pid} \(python"):
         SocketFile(SocketAccess(path)).claim()
-    assert connects(path)
+    assert can_connect(path)
 
 
 def test_rejects_socket_of_unresponsive_process(path: Path) -> None:
@@ -154,12 +154,12 @@ def test_release_removes_our_socket(path: Path) -> None:
     assert list(path.parent.iterdir()) == []
 
 
-def test_release_keeps_socket_of_successor(path: Path) -> None:
+def test_release_keeps_socket_replaced_by_another_server(path: Path) -> None:
     ours, successors = SocketFile(SocketAccess(path)), SocketFile(SocketAccess(path))
     serve(ours).close()
     with serve(successors):
         ours.release()
-        assert connects(path)
+        assert can_connect(path)
 
 
 def test_leftover_temporary_socket_does_not_block_start(path: Path) -> None:

@@ -29,15 +29,24 @@ class APIServerSource:
         self._pods = ListedPods(NAME, node_name)
         items = partial(pod_list_items, where=where)
         objects = ListWatch(
-            server, where, PATH, items, _BOUNDS, self._replace, self._change, self._record_contact, selection, pace
+            server,
+            where,
+            PATH,
+            items,
+            _BOUNDS,
+            self._replace_pods,
+            self._apply_watch_event,
+            self._record_contact,
+            selection,
+            pace,
         )
         self.feed = Feed(NAME, objects.follow, server.abort)
 
-    def _replace(self, objects: Iterator[object]) -> None:
+    def _replace_pods(self, objects: Iterator[object]) -> None:
         self._pods.replace(list(objects))
         self._publish()
 
-    def _change(self, kind: str, obj: Mapping[str, object]) -> None:
+    def _apply_watch_event(self, kind: str, obj: Mapping[str, object]) -> None:
         if kind == "DELETED":
             self._pods.drop(uid_of(obj))
         else:

@@ -36,18 +36,18 @@ class KubeletSource:
 
     def _poll(self) -> float:
         body = self._server.get("/pods", limit=MAX_BYTES)
-        digest = _digest(body)
+        digest = _hash_pod_list(body)
         if digest == self._seen:  # the common case: nothing has changed, so skip parsing
             self.feed.record_contact()
             return self._period
         items = pod_list_items(decode_json(body, self._where), self._where)
-        self._check_node(items)
+        self._check_node_name_unchanged(items)
         self._pods.replace(items)
         self._seen = digest
         self.feed.publish(self._pods.view(time.monotonic()))
         return self._period
 
-    def _check_node(self, items: list[object]) -> None:
+    def _check_node_name_unchanged(self, items: list[object]) -> None:
         """Raise AccessError if the pods belong to a different node than in earlier responses."""
         specs = [each.get("spec") for each in items if isinstance(each, dict)]
         nodes = {str(spec.get("nodeName", ""))[:80] for spec in specs if isinstance(spec, dict)} - {""}
@@ -61,7 +61,7 @@ class KubeletSource:
         self._node = self._node or min(nodes, default="")
 
 
-def _digest(body: bytes) -> bytes:
+def _hash_pod_list(body: bytes) -> bytes:
     """Return a hash of a pod list that does not depend on the order of the pods."""
     pods = sorted(each.rstrip(b"}],\n") for each in body.split(b'{"metadata":'))
     return hashlib.sha256(b"\0".join(pods)).digest()

@@ -28,12 +28,12 @@ MAX_DELETED = 32  # the loop reads each view within a second; older deletions co
 
 
 @dataclass(frozen=True, slots=True)
-class _Entry:
+class _PodEntry:
     pod: NodePod | None = None
     problem: str = ""
 
 
-class _Index:
+class _PodIndex:
     """The contents of a source view, updated one pod at a time.
 
     Keys are object UIDs. For a mirror pod, the key differs from the UID of the static pod that it represents.
@@ -54,7 +54,7 @@ class _Index:
         if now is not None:
             position = bisect_left(self._order, rank := _sort_key(key, now))
             self._order.insert(position, rank)
-            self.wanted.insert(position, _desired_pod(now, source))
+            self.wanted.insert(position, _to_desired_pod(now, source))
             self._instances[key] = tuple(
                 (found, ContainerCgroup(now.pod.uid, name)) for found, name in now.instances.items()
             )
@@ -76,15 +76,15 @@ def _sort_key(key: str, found: NodePod) -> tuple[str, str, str]:
 
 @dataclass(slots=True)
 class ListedPods:
-    """The pods that one source lists now."""
+    """The pods that one pod source currently lists, by UID."""
 
     source: str  # the source's name, stored in the pod records
     node: str = ""  # pods bound to other nodes are ignored; empty if the source lists only this node's pods
-    _entries: dict[str, _Entry] = field(default_factory=dict)
+    _entries: dict[str, _PodEntry] = field(default_factory=dict)
     _deleted: tuple[str, ...] = ()  # UIDs, the newest last
     _problems: dict[str, str] = field(default_factory=dict, init=False)
     _digests: dict[str, bytes] = field(default_factory=dict, init=False)  # hashes of the objects in the last list
-    _index: _Index = field(default_factory=_Index, init=False)
+    _index: _PodIndex = field(default_factory=_PodIndex, init=False)
 
     def put(self, obj: object) -> None:
         """Add or update a pod. Raises AccessError if there are too many pods."""
@@ -92,19 +92,22 @@ class ListedPods:
         before = self._entries.get(uid)
         if before is None and len(self._entries) >= MAX_PODS:
             raise AccessError(f"source {self.source}: more than {MAX_PODS} pods on one node")
-        self._set(uid, _decode(obj, before, self.node))
+        self._store_or_remove_entry(uid, _decode_pod_entry(obj, before, self.node))
 
     def __contains__(self, uid: str) -> bool:
         """Return whether a pod with this UID is listed."""
         return uid in self._entries
 
     def unreadable(self, error: AgentError) -> None:
-        """Record an undecodable message that may concern any pod. It changes no pod and is reported until `replace`."""
-        self._set("", _Entry(problem=f"{error}; known pods keep their last valid version"))
+        """Record that a message from the source could not be decoded.
+
+        No pod is changed. The error is reported until the next `replace`.
+        """
+        self._store_or_remove_entry("", _PodEntry(problem=f"{error}; known pods keep their last valid version"))
 
     def drop(self, uid: str) -> None:
-        """Remove a pod and record its deletion, which is stronger evidence than its absence from a list."""
-        self._set(uid, None)
+        """Remove a pod and record that it was explicitly deleted, not merely missing from a list."""
+        self._store_or_remove_entry(uid, None)
         self._deleted = (*self._deleted[1 - MAX_DELETED :], uid)
 
     def replace(self, objects: Sequence[object], unreadable: Sequence[AgentError] = ()) -> None:
@@ -119,10 +122,10 @@ class ListedPods:
         incomplete = bool(unreadable) or "" in listed
         for uid in self._entries.keys() - listed.keys():
             if not incomplete or self._entries[uid].pod is None:
-                self._set(uid, None)
+                self._store_or_remove_entry(uid, None)
         for uid, obj in listed.items():
-            if not (digest := _digest(obj)) or digest != self._digests.get(uid):
-                self._set(uid, _decode(obj, self._entries.get(uid), self.node))
+            if not (digest := _hash_json(obj)) or digest != self._digests.get(uid):
+                self._store_or_remove_entry(uid, _decode_pod_entry(obj, self._entries.get(uid), self.node))
                 self._digests[uid] = digest
         for error in unreadable:
             self.unreadable(error)
@@ -140,10 +143,10 @@ class ListedPods:
             heard=heard,
         )
 
-    def _set(self, uid: str, entry: _Entry | None) -> None:
-        """Store or remove an entry. A pod that decodes to the same value stays the same object in the view."""
+    def _store_or_remove_entry(self, uid: str, entry: _PodEntry | None) -> None:
+        """Store a pod's entry, or remove it if `entry` is None. An unchanged pod keeps its object identity in the view."""
         self._digests.pop(uid, None)
-        before, now = self._entries.pop(uid, _Entry()), entry or _Entry()
+        before, now = self._entries.pop(uid, _PodEntry()), entry or _PodEntry()
         if before.pod != now.pod:
             self._index.update(uid, before.pod, now.pod, self.source)
         if entry is not None:
@@ -154,15 +157,15 @@ class ListedPods:
             self._problems.pop(uid, None)
 
 
-def _digest(obj: Any) -> bytes:
-    """Return a hash of a JSON value, which is much faster than decoding it; empty if it is nested too deeply."""
+def _hash_json(obj: Any) -> bytes:
+    """Return a hash of a JSON value, to skip decoding unchanged pods; empty if the value is nested too deeply."""
     try:
         return hashlib.sha256(marshal.dumps(obj, 2)).digest()  # later versions also encode which objects are shared
     except ValueError:
         return b""
 
 
-def _desired_pod(found: NodePod, source: str) -> DesiredPod:
+def _to_desired_pod(found: NodePod, source: str) -> DesiredPod:
     return DesiredPod(
         found.pod,
         source,
@@ -177,17 +180,17 @@ def _desired_pod(found: NodePod, source: str) -> DesiredPod:
     )
 
 
-def _decode(obj: object, before: _Entry | None, node: str) -> _Entry:
+def _decode_pod_entry(obj: object, before: _PodEntry | None, node: str) -> _PodEntry:
     try:
         if not isinstance(obj, dict) or not uid_of(obj):
             raise AccessError(f"pod {describe(obj)}: has no uid")
         found = decode_node_pod(obj)
         if node and found.pod.node_name not in ("", node):
-            return _Entry(None, f"pod {describe(obj)}: is bound to node {found.pod.node_name[:80]}; it is ignored")
-        return _Entry(found)
+            return _PodEntry(None, f"pod {describe(obj)}: is bound to node {found.pod.node_name[:80]}; it is ignored")
+        return _PodEntry(found)
     except AgentError as error:
         kept = before.pod if before is not None else None
-        return _Entry(kept, f"{error}; " + ("its last valid version is used" if kept else "it is ignored"))
+        return _PodEntry(kept, f"{error}; " + ("its last valid version is used" if kept else "it is ignored"))
 
 
 def pod_list_items(value: Mapping[str, object], where: str) -> list[object]:

@@ -39,7 +39,7 @@ class Listing:
 
 
 @dataclass(slots=True)
-class _File:
+class _CachedManifestFile:
     """The cached content of one manifest file."""
 
     signature: _Signature  # of the content that is in effect
@@ -55,7 +55,7 @@ class ManifestDirectory:
     path: Path
     gates: FeatureGates = field(default_factory=FeatureGates)  # for defaulting
     on_device: bool = False  # whether it was last seen on a local block device, not on a network file system
-    _files: dict[str, _File] = field(default_factory=dict)
+    _files: dict[str, _CachedManifestFile] = field(default_factory=dict)
     _last: Listing = field(default_factory=Listing)
     _skipped: tuple[str, ...] = ()
     _ignored: tuple[str, ...] = ()  # files that contain pods but are ignored because of their names
@@ -66,7 +66,7 @@ class ManifestDirectory:
         """Return the directory's pods in file name order. A bad file is reported as a problem and never raises."""
         passed_over, ignored = self._skipped, self._ignored
         try:
-            found = self._scan()
+            found = self._scan_directory()
         except OSError as error:
             make = " (create it, or change sources.manifests.path)" if error.errno == errno.ENOENT else ""
             problem = (
@@ -89,7 +89,7 @@ class ManifestDirectory:
         )
         return self._last
 
-    def _scan(self) -> Mapping[str, _Signature]:
+    def _scan_directory(self) -> Mapping[str, _Signature]:
         found: dict[str, _Signature] = {}
         passed_over: list[str] = []
         self.on_device = os.major(self.path.stat().st_dev) != 0
@@ -138,14 +138,14 @@ class ManifestDirectory:
                 if not each.is_file() or facts.st_size > MAX_BYTES:
                     continue
                 before = known.get(each.name)
-                holds_pods = before[1] if before and before[0] == signature else bool(_pods_in(path))
+                holds_pods = before[1] if before and before[0] == signature else bool(_read_pods_from_file(path))
             except OSError:
                 continue
             self._others[each.name] = (signature, holds_pods)
             if holds_pods:
                 yield f"{_display_path(path)}: contains a pod but is ignored; rename it to end in .yaml"
 
-    def _read(self, name: str, signature: _Signature) -> _File:
+    def _read(self, name: str, signature: _Signature) -> _CachedManifestFile:
         before = self._files.get(name)
         if before is not None and before.signature == signature:
             return before
@@ -155,7 +155,7 @@ class ManifestDirectory:
                 data = stream.read(MAX_BYTES + 1)
         except OSError as error:
             kept = before.pods if before is not None else ()
-            return _File(_UNREADABLE, kept, (f"{_display_path(path)}: {error.strerror}",))
+            return _CachedManifestFile(_UNREADABLE, kept, (f"{_display_path(path)}: {error.strerror}",))
         found = decode_manifests(data, _display_path(path), gates=self.gates)
         problems = tuple(f"{problem} ({problem.hint})" for problem in found.problems)
         if not found.pods and not problems:
@@ -164,14 +164,14 @@ class ManifestDirectory:
                 passed_over or f"{_display_path(path)}: contains no pod (remove the file to terminate its pods)",
             )
         if before is None:
-            return _File(signature, found.pods, problems, signature)
-        if before.seen != signature and (ended := _removed_pods(before.pods, found.pods)):
+            return _CachedManifestFile(signature, found.pods, problems, signature)
+        if before.seen != signature and (ended := _find_removed_pods(before.pods, found.pods)):
             others = (each for each in found.pods if each.pod.namespaced_name not in ended)
-            return _File(_READ_AGAIN, (*others, *ended.values()), problems, signature)
+            return _CachedManifestFile(_READ_AGAIN, (*others, *ended.values()), problems, signature)
         # a partial write or a bad edit: keep the file's previous pods until it is valid again
         names = {each.pod.namespaced_name for each in found.pods}
         earlier = (each for each in before.pods if problems and each.pod.namespaced_name not in names)
-        return _File(signature, (*found.pods, *earlier), problems, signature)
+        return _CachedManifestFile(signature, (*found.pods, *earlier), problems, signature)
 
     def _ignored_field_warnings(self) -> Iterable[str]:
         for name, file in self._files.items():
@@ -190,7 +190,7 @@ class ManifestDirectory:
                     yield f"{where} {_display_path(Path(other))} (rename one pod, or remove one file)"
 
 
-def _removed_pods(before: Iterable[DesiredPod], now: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
+def _find_removed_pods(before: Iterable[DesiredPod], now: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
     """Return the pods that the new file content removes or replaces, keyed by name."""
     fingerprints = {each.pod.namespaced_name: each.fingerprint for each in now}
     return {
@@ -200,7 +200,7 @@ def _removed_pods(before: Iterable[DesiredPod], now: Iterable[DesiredPod]) -> di
     }
 
 
-def _pods_in(path: Path) -> tuple[DesiredPod, ...]:
+def _read_pods_from_file(path: Path) -> tuple[DesiredPod, ...]:
     return decode_manifests(path.read_bytes(), "").pods
 
 

@@ -99,7 +99,7 @@ def _channel_options(max_bytes: int = MAX_POD_BYTES) -> list[tuple[str, int]]:
     ]
 
 
-def _call_error(path: Path, error: grpc.RpcError) -> PodsError:
+def _convert_rpc_error(path: Path, error: grpc.RpcError) -> PodsError:
     """Convert a gRPC error to a PodsError with a hint."""
     code = error.code()
     return PodsError(f"{path}: {code.name}: {(error.details() or '')[:300]}", hint=_HINTS.get(code))
@@ -112,7 +112,7 @@ def probe(path: Path, timeout_seconds: float) -> int:
         try:
             return len(PodsStub(channel).ListPods(v1alpha1.ListPodsRequest(), timeout=timeout_seconds).pods)
         except grpc.RpcError as error:
-            raise _call_error(path, error) from error
+            raise _convert_rpc_error(path, error) from error
 
 
 _T = TypeVar("_T")
@@ -144,7 +144,7 @@ class _PodsStream:
         self._call: _Call | None = None
 
     def __enter__(self) -> Self:
-        self._wait(self._open())
+        self._run_on_loop(self._open())
         return self
 
     def __exit__(
@@ -158,11 +158,11 @@ class _PodsStream:
 
         Raises TimeoutError at the monotonic time `end`.
         """
-        return self._wait(self._read(end))
+        return self._run_on_loop(self._read(end))
 
     def get(self, uid: str, timeout_seconds: float) -> v1alpha1.GetPodResponse:
         """Call GetPod on the stream's channel."""
-        return self._wait(self._get(uid, timeout_seconds))
+        return self._run_on_loop(self._get_pod(uid, timeout_seconds))
 
     def cancel(self) -> None:
         """Cancel the stream, which unblocks `next`. Thread-safe and idempotent."""
@@ -170,7 +170,7 @@ class _PodsStream:
         if call is not None:
             self._loop.call(call.cancel)
 
-    def _wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def _run_on_loop(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         try:
             return self._loop.run(coroutine)
         except concurrent.futures.CancelledError as error:
@@ -186,7 +186,7 @@ class _PodsStream:
             event = await self._call.read()
         return event if isinstance(event, v1alpha1.WatchPodsEvent) else None
 
-    async def _get(self, uid: str, timeout_seconds: float) -> v1alpha1.GetPodResponse:
+    async def _get_pod(self, uid: str, timeout_seconds: float) -> v1alpha1.GetPodResponse:
         assert self._channel is not None
         return await PodsStub(self._channel).GetPod(v1alpha1.GetPodRequest(podUID=uid), timeout=timeout_seconds)
 
@@ -210,29 +210,29 @@ class PodsSource:
         self._loop = loop
         self._pods = ListedPods(_NAME)
         self._stream: _PodsStream | None = None
-        self.feed = Feed(_NAME, self._follow, self._wake, local=True)
+        self.feed = Feed(_NAME, self._watch_pods, self._wake, local=True)
 
     def _wake(self) -> None:
         stream = self._stream
         if stream is not None:
             stream.cancel()
 
-    def _follow(self) -> float:
-        """Follow one WatchPods stream. Always raises PodsError in the end, because the kubelet should never close it."""
+    def _watch_pods(self) -> float:
+        """Process one WatchPods stream until it closes, then raise PodsError, because the kubelet should never close it."""
         path = self._access.path
         _check_socket(path)
         with _PodsStream(self._loop, path) as stream:  # a new channel, because the kubelet may have restarted
             self._stream = stream
             try:
-                self._read_list(stream)
+                self._read_initial_list(stream)
                 with self.feed.watching():
                     while (event := stream.next()) is not None:
                         self._apply_event(event, stream)
             except grpc.RpcError as error:
-                raise _call_error(path, error) from error
+                raise _convert_rpc_error(path, error) from error
         raise PodsError(f"{path}: the kubelet closed the pod watch", hint="the agent reconnects and relists the pods")
 
-    def _read_list(self, stream: _PodsStream) -> None:
+    def _read_initial_list(self, stream: _PodsStream) -> None:
         """Read the initial pod list, up to INITIAL_SYNC_COMPLETE, and publish it. Raises PodsError on timeout."""
         listed: dict[str, JSONObject] = {}
         unreadable: list[AgentError] = []

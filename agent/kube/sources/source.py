@@ -64,16 +64,16 @@ class Feed:
         self._is_watching = False
         self._view = SourceView()
         self._changed: Callable[[], None] = lambda: None
-        self._follower = Follower(f"source-{name}", work, self._failed, wake, rng, eager=local)
+        self._follower = Follower(f"source-{name}", work, self._record_failure, wake, rng, eager=local)
 
     def view(self) -> SourceView:
         """Return the latest view without blocking."""
         return replace(self._view, heard=time.monotonic()) if self._is_watching else self._view
 
     def publish(self, view: SourceView) -> None:
-        """Replace the view. Notifies the loop if the difference can cause a decision."""
+        """Store a new view of the pods, and wake the reconcile loop if the change can affect allocations."""
         before, self._view = self._view, view
-        if _needs_decision(before, view):
+        if _view_change_needs_reconcile(before, view):
             self._changed()
 
     def record_contact(self) -> None:
@@ -83,7 +83,10 @@ class Feed:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Treat the source as current while a watch is open, because the watch breaks if the server goes away."""
+        """Mark the source as up to date for the duration of a `with` block in which a watch is open.
+
+        The watch would break if the server became unreachable.
+        """
         self._is_watching = True
         try:
             yield
@@ -97,18 +100,21 @@ class Feed:
         self._follower.worker.start()
 
     def refresh(self) -> None:
-        """Poll now. A local source also retries now: after a boot, its backoff may be long when the first pod starts."""
+        """Poll the source now.
+
+        A kubelet source also skips its retry backoff, which may have grown long between boot and the first pod.
+        """
         self._follower.refresh()
 
     def stop(self) -> None:
         """Stop the worker thread."""
         self._follower.worker.stop()
 
-    def _failed(self, error: Exception) -> None:
+    def _record_failure(self, error: Exception) -> None:
         self.publish(replace(self._view, fault=_error_message(error)))
 
 
-def _needs_decision(before: SourceView, now: SourceView) -> bool:
+def _view_change_needs_reconcile(before: SourceView, now: SourceView) -> bool:
     if len(before.wanted) != len(now.wanted) or replace(before, heard=now.heard, wanted=now.wanted) != now:
         return True
     pairs = zip(before.wanted, now.wanted, strict=True)
@@ -118,12 +124,14 @@ def _needs_decision(before: SourceView, now: SourceView) -> bool:
 def _without_metadata(wanted: DesiredPod) -> DesiredPod:
     """Return the pod without labels and annotations, whose changes alone never trigger admission, resize or eviction."""
 
-    def bare(pod: Pod) -> Pod:
+    def strip_metadata(pod: Pod) -> Pod:
         return replace(pod, labels={}, annotations={}, generation=0)
 
     desired, actual = wanted.resize.desired, wanted.resize.actual
-    resize = replace(wanted.resize, desired=desired and bare(desired), actual=actual and bare(actual))
-    return replace(wanted, pod=bare(wanted.pod), resize=resize)
+    resize = replace(
+        wanted.resize, desired=desired and strip_metadata(desired), actual=actual and strip_metadata(actual)
+    )
+    return replace(wanted, pod=strip_metadata(wanted.pod), resize=resize)
 
 
 def _error_message(error: Exception) -> str:

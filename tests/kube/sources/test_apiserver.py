@@ -25,7 +25,7 @@ Watch = Callable[[Answer, str], None]  # the stream, the resourceVersion that wa
 
 
 @contextmanager
-def followed(
+def running_source(
     lists: list[object], watches: list[Watch], tls: tuple[Path, Path] | None = None, node: str = "n1", **access: Any
 ) -> Iterator[tuple[Feed, HTTPPart]]:
     """Run a source and a server that sends these responses in order, then keeps the last watch open."""
@@ -53,11 +53,11 @@ def followed(
             release.set()
 
 
-def names(source: Feed) -> list[str]:
+def pod_names(source: Feed) -> list[str]:
     return [each.pod.name for each in source.view().wanted]
 
 
-def sends(*events: object, end: bool = True) -> Watch:
+def watch_response(*events: object, end: bool = True) -> Watch:
     def watch(to: Answer, version: str) -> None:
         to.open()
         to.send(*events)
@@ -67,7 +67,7 @@ def sends(*events: object, end: bool = True) -> Watch:
     return watch
 
 
-def refuses(status: int, **headers: str) -> Callable[[Answer, str], None]:
+def error_response(status: int, **headers: str) -> Callable[[Answer, str], None]:
     return lambda to, version: to.json({"kind": "Status", "message": f"no: {status}"}, status, **headers)
 
 
@@ -76,9 +76,9 @@ def lists_of(part: HTTPPart) -> int:
 
 
 def test_lists_once_then_watches_only_this_node() -> None:
-    change = sends(event("ADDED", pod("b", 12)), event("DELETED", pod("a", 13)), end=False)
-    with followed([pod_list(pod("a", 9), version=10)], [change]) as (source, part):
-        wait_until(lambda: names(source) == ["b"])
+    change = watch_response(event("ADDED", pod("b", 12)), event("DELETED", pod("a", 13)), end=False)
+    with running_source([pod_list(pod("a", 9), version=10)], [change]) as (source, part):
+        wait_until(lambda: pod_names(source) == ["b"])
         first, second, *_ = part.asked
         assert first.query == {"fieldSelector": "spec.nodeName=n1", "limit": "250"}
         assert (second.query["resourceVersion"], second.query["allowWatchBookmarks"]) == ("10", "true")
@@ -88,7 +88,7 @@ def test_lists_once_then_watches_only_this_node() -> None:
 
 
 def test_source_is_unsynced_before_first_list() -> None:
-    with followed([refuses(500)], []) as (source, part):
+    with running_source([error_response(500)], []) as (source, part):
         part.until(lambda: len(part.asked) > 1)
         view = source.view()
         assert view.is_stale
@@ -97,11 +97,15 @@ def test_source_is_unsynced_before_first_list() -> None:
 
 
 def test_closed_watch_resumes_from_last_version_without_relist() -> None:
-    watches = [sends(event("ADDED", pod("b", 12))), sends(bookmark(40)), sends(event("ADDED", pod("c", 41)))]
-    with followed([pod_list(pod("a", 9), version=10)], watches) as (source, part):
+    watches = [
+        watch_response(event("ADDED", pod("b", 12))),
+        watch_response(bookmark(40)),
+        watch_response(event("ADDED", pod("c", 41))),
+    ]
+    with running_source([pod_list(pod("a", 9), version=10)], watches) as (source, part):
         part.until(lambda: len(part.asked) == 5)
         assert [asked.query["resourceVersion"] for asked in part.asked if asked.watch] == ["10", "12", "40", "41"]
-        assert names(source) == ["a", "b", "c"]
+        assert pod_names(source) == ["a", "b", "c"]
         assert lists_of(part) == 1
 
 
@@ -111,51 +115,51 @@ def test_truncated_event_is_neither_lost_nor_duplicated() -> None:
         to.send(event("ADDED", pod("b", 12)))
         to.send_raw(json.dumps(event("DELETED", pod("a", 13))).encode()[:40])
 
-    again = sends(event("DELETED", pod("a", 13)), end=False)
-    with followed([pod_list(pod("a", 9), version=10)], [cut, again]) as (source, part):
-        wait_until(lambda: names(source) == ["b"])
+    again = watch_response(event("DELETED", pod("a", 13)), end=False)
+    with running_source([pod_list(pod("a", 9), version=10)], [cut, again]) as (source, part):
+        wait_until(lambda: pod_names(source) == ["b"])
         assert [asked.query["resourceVersion"] for asked in part.asked if asked.watch][:2] == ["10", "12"]
 
 
 def test_repeated_and_late_events_change_nothing() -> None:
     stale = [event("ADDED", pod("a", 9)), event("DELETED", pod("b", 11)), event("MODIFIED", pod("gone", 5))]
-    watch = sends(event("ADDED", pod("b", 12)), *stale, event("ADDED", pod("c", 13)), end=False)
-    with followed([pod_list(pod("a", 9), version=10)], [watch]) as (source, _):
-        wait_until(lambda: "c" in names(source))
-        assert names(source) == ["a", "b", "c"]
+    watch = watch_response(event("ADDED", pod("b", 12)), *stale, event("ADDED", pod("c", 13)), end=False)
+    with running_source([pod_list(pod("a", 9), version=10)], [watch]) as (source, _):
+        wait_until(lambda: "c" in pod_names(source))
+        assert pod_names(source) == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize(
     "gone",
     [
-        refuses(410),
-        refuses(504),
-        sends(event("ERROR", {"kind": "Status", "code": 410, "message": "too old resource version"})),
-        sends(event("ERROR", {"kind": "Status", "code": 500, "message": "RequestWatchProgress is disabled"})),
-        sends({"type": "ADDED"}),
-        sends(event("ADDED", {"kind": "Pod"})),
-        sends(event("SURPRISE", pod("x", 99))),
+        error_response(410),
+        error_response(504),
+        watch_response(event("ERROR", {"kind": "Status", "code": 410, "message": "too old resource version"})),
+        watch_response(event("ERROR", {"kind": "Status", "code": 500, "message": "RequestWatchProgress is disabled"})),
+        watch_response({"type": "ADDED"}),
+        watch_response(event("ADDED", {"kind": "Pod"})),
+        watch_response(event("SURPRISE", pod("x", 99))),
     ],
     ids=["410", "504", "410 in the stream", "500 in the stream", "no object", "no version", "unknown type"],
 )
 def test_relists_when_watch_cannot_resume(gone: Watch) -> None:
     lists: list[object] = [pod_list(pod("a", 9), version=10), pod_list(pod("b", 30), version=50)]
-    with followed(lists, [gone]) as (source, part):
-        wait_until(lambda: names(source) == ["b"])
+    with running_source(lists, [gone]) as (source, part):
+        wait_until(lambda: pod_names(source) == ["b"])
         part.until(lambda: part.asked[-1].query.get("resourceVersion") == "50")
         wait_until(lambda: not source.view().fault)
 
 
 def test_retries_busy_or_failing_server_and_keeps_pods() -> None:
-    bad = [refuses(500), refuses(429, Retry_After="1"), lambda to, version: to.raw(b"<html>", 200)]
-    with followed([pod_list(pod("a", 9), version=10)], list(bad)) as (source, part):
+    bad = [error_response(500), error_response(429, Retry_After="1"), lambda to, version: to.raw(b"<html>", 200)]
+    with running_source([pod_list(pod("a", 9), version=10)], list(bad)) as (source, part):
         part.until(lambda: not source.view().fault and len(part.asked) == 5)
-        assert names(source) == ["a"]
+        assert pod_names(source) == ["a"]
         assert lists_of(part) == 1
 
 
 def test_server_outage_is_reported_and_releases_nothing() -> None:
-    with followed([pod_list(pod("a", 9), version=10)], [refuses(503)]) as (source, _):
+    with running_source([pod_list(pod("a", 9), version=10)], [error_response(503)]) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         view = source.view()
         assert view.is_stale
@@ -170,10 +174,10 @@ def test_token_is_reread_for_every_request_and_rejection_has_hint(tmp_path: Path
 
     def rotates(to: Answer, version: str) -> None:
         token.write_text("new\n")
-        refuses(401)(to, version)
+        error_response(401)(to, version)
 
-    with followed([rotates, pod_list(pod("a"))], [], tls, token_file=token, ca_file=tls[0]) as (source, part):
-        wait_until(lambda: names(source) == ["a"])
+    with running_source([rotates, pod_list(pod("a"))], [], tls, token_file=token, ca_file=tls[0]) as (source, part):
+        wait_until(lambda: pod_names(source) == ["a"])
         assert [asked.token for asked in part.asked][:2] == ["old", "new"]
 
 
@@ -182,7 +186,7 @@ def test_rejects_untrusted_certificate_without_sending_token(tmp_path: Path) -> 
     ours, theirs = certificate(tmp_path), certificate(tmp_path / "other")
     token = tmp_path / "token"
     token.write_text("secret")
-    with followed([pod_list()], [], theirs, token_file=token, ca_file=ours[0]) as (source, part):
+    with running_source([pod_list()], [], theirs, token_file=token, ca_file=ours[0]) as (source, part):
         wait_until(lambda: bool(source.view().fault))
         assert "certificate" in source.view().fault
         assert "caFile" in source.view().fault
@@ -192,7 +196,7 @@ def test_rejects_untrusted_certificate_without_sending_token(tmp_path: Path) -> 
 
 def test_rejects_certificate_for_another_name(tmp_path: Path) -> None:
     tls = certificate(tmp_path, address="127.0.0.9")
-    with followed([pod_list()], [], tls, ca_file=tls[0]) as (source, _):
+    with running_source([pod_list()], [], tls, ca_file=tls[0]) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         assert "not valid for '127.0.0.1'" in source.view().fault
 
@@ -214,26 +218,26 @@ def test_rejects_insecure_addresses(values: dict[str, Any], expected: str) -> No
 
 def test_merges_pages_of_a_list() -> None:
     pages: list[object] = [pod_list(pod("a"), more="t1", version=7), pod_list(pod("b", 2), more="t2", version=7)]
-    with followed([*pages, pod_list(pod("c", 3), version=7)], []) as (source, part):
-        wait_until(lambda: names(source) == ["a", "b", "c"])
+    with running_source([*pages, pod_list(pod("c", 3), version=7)], []) as (source, part):
+        wait_until(lambda: pod_names(source) == ["a", "b", "c"])
         assert [asked.query.get("continue") for asked in part.asked[:3]] == [None, "t1", "t2"]
 
 
 def test_invalid_page_terminates_no_pod() -> None:
     lists: list[object] = [pod_list(pod("a"), version=10), {"kind": "Status"}, pod_list(version=20)]
-    with followed(lists, [refuses(410)]) as (source, _):
+    with running_source(lists, [error_response(410)]) as (source, _):
         wait_until(lambda: "not a PodList" in source.view().fault)
-        assert names(source) == ["a"]
-        wait_until(lambda: names(source) == [])
+        assert pod_names(source) == ["a"]
+        wait_until(lambda: pod_names(source) == [])
 
 
 def test_undecodable_pod_keeps_last_version_and_is_reported() -> None:
     broken = pod("a", 12)
     broken["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "many"}}
-    watch = sends(event("MODIFIED", broken), event("ADDED", {**pod("b", 13), "spec": 5}), end=False)
-    with followed([pod_list(pod("a", 9, "2"), version=10)], [watch]) as (source, _):
+    watch = watch_response(event("MODIFIED", broken), event("ADDED", {**pod("b", 13), "spec": 5}), end=False)
+    with running_source([pod_list(pod("a", 9, "2"), version=10)], [watch]) as (source, _):
         wait_until(lambda: len(source.view().problems) == 2)
-        assert names(source) == ["a"]
+        assert pod_names(source) == ["a"]
         assert "cpu" in source.view().problems[0]
         assert "its last valid version is used" in source.view().problems[0]
 
@@ -241,9 +245,9 @@ def test_undecodable_pod_keeps_last_version_and_is_reported() -> None:
 def test_ignores_pod_of_another_node() -> None:
     foreign = pod("b", 12, "2")
     foreign["spec"]["nodeName"] = "n2"
-    with followed([pod_list(pod("a", 9), foreign, version=13)], []) as (source, _):
+    with running_source([pod_list(pod("a", 9), foreign, version=13)], []) as (source, _):
         wait_until(lambda: source.view().synced)
-        assert names(source) == ["a"]
+        assert pod_names(source) == ["a"]
         assert "is bound to node n2" in source.view().problems[0]
 
 
@@ -253,12 +257,12 @@ def test_aborts_oversized_event() -> None:
         for _ in range(9):
             to.send_raw(b"x" * (1 << 20))
 
-    with followed([pod_list(pod("a"), version=10)], [endless]) as (source, _):
+    with running_source([pod_list(pod("a"), version=10)], [endless]) as (source, _):
         wait_until(lambda: "response line exceeds" in source.view().fault)
-        assert names(source) == ["a"]
+        assert pod_names(source) == ["a"]
 
 
-def test_watch_that_outlasts_its_timeout_means_dead_server() -> None:
+def test_server_is_considered_dead_if_watch_outlasts_its_timeout() -> None:
     def hangs(to: Answer, version: str) -> None:
         to.open()
         threading.Event().wait(20)
@@ -286,7 +290,7 @@ def test_backoff_grows_with_jitter_and_honors_retry_after() -> None:
 
 
 @pytest.mark.shared
-def test_a_recorded_watch_of_a_real_cluster_is_followed(shared_dir: Path) -> None:
+def test_processes_recorded_watch_from_real_cluster(shared_dir: Path) -> None:
     stream = json.loads((SHARED / "samples/kubelet/host-v1-resize/watch-stream.json").read_text())
     first = int(stream[0]["object"]["metadata"]["resourceVersion"])
     events = [{"type": each["type"], "object": each["object"]} for each in stream]
@@ -296,6 +300,9 @@ def test_a_recorded_watch_of_a_real_cluster_is_followed(shared_dir: Path) -> Non
             last.pop(each["object"]["metadata"]["uid"], None)
         elif each["type"] != "BOOKMARK":
             last[each["object"]["metadata"]["uid"]] = each["object"]["metadata"]["name"]
-    with followed([pod_list(version=first - 1)], [sends(*events, end=False)], node="feas-node") as (source, _):
-        wait_until(lambda: sorted(names(source)) == sorted(last.values()), lambda: (names(source), last))
+    with running_source([pod_list(version=first - 1)], [watch_response(*events, end=False)], node="feas-node") as (
+        source,
+        _,
+    ):
+        wait_until(lambda: sorted(pod_names(source)) == sorted(last.values()), lambda: (pod_names(source), last))
         assert not source.view().problems

@@ -22,7 +22,7 @@ from tests.waiting import wait_until
 
 
 @contextmanager
-def polled(*answers: Callable[[Answer], None], period: float = 0.02) -> Iterator[tuple[Feed, HTTPPart]]:
+def running_source(*answers: Callable[[Answer], None], period: float = 0.02) -> Iterator[tuple[Feed, HTTPPart]]:
     """Run a source and a kubelet that sends these responses in order, repeating the last one."""
     left = list(answers)
 
@@ -38,25 +38,27 @@ def polled(*answers: Callable[[Answer], None], period: float = 0.02) -> Iterator
             source.stop()
 
 
-def lists(*pods: object) -> Callable[[Answer], None]:
+def pod_list_response(*pods: object) -> Callable[[Answer], None]:
     return lambda to: to.json(pod_list(*pods))
 
 
-def names(source: Feed) -> list[str]:
+def pod_names(source: Feed) -> list[str]:
     return [each.pod.name for each in source.view().wanted]
 
 
 def test_tracks_added_and_removed_pods() -> None:
-    with polled(lists(pod("a")), lists(pod("b", 2), pod("a")), lists(pod("b", 2))) as (source, part):
-        wait_until(lambda: names(source) == ["b"])
+    with running_source(
+        pod_list_response(pod("a")), pod_list_response(pod("b", 2), pod("a")), pod_list_response(pod("b", 2))
+    ) as (source, part):
+        wait_until(lambda: pod_names(source) == ["b"])
         assert {asked.path for asked in part.asked} == {"/pods"}
 
 
 def test_kubelet_outage_terminates_no_pod(tmp_path: Path) -> None:
-    with polled(lists(pod("a")), lambda to: to.raw(b"busy", 500)) as (source, _):
+    with running_source(pod_list_response(pod("a")), lambda to: to.raw(b"busy", 500)) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         assert source.view().is_stale
-        assert names(source) == ["a"]
+        assert pod_names(source) == ["a"]
 
 
 @pytest.mark.parametrize(
@@ -72,36 +74,36 @@ def test_kubelet_outage_terminates_no_pod(tmp_path: Path) -> None:
     ids=["cut", "deep", "other kind", "no list", "no text", "too many"],
 )
 def test_invalid_pod_list_terminates_no_pod(bad: Callable[[Answer], None]) -> None:
-    with polled(lists(pod("a")), bad) as (source, _):
+    with running_source(pod_list_response(pod("a")), bad) as (source, _):
         wait_until(lambda: bool(source.view().fault))
-        assert names(source) == ["a"]
+        assert pod_names(source) == ["a"]
 
 
 def test_pod_without_uid_prevents_removal_of_known_pods() -> None:
     nameless = {"metadata": {"name": "a", "namespace": "default"}}
-    with polled(lists(pod("a")), lists(nameless, pod("b"))) as (source, _):
-        wait_until(lambda: names(source) == ["a", "b"])
+    with running_source(pod_list_response(pod("a")), pod_list_response(nameless, pod("b"))) as (source, _):
+        wait_until(lambda: pod_names(source) == ["a", "b"])
         assert "has no uid" in source.view().problems[0]
 
 
 def test_oversized_response_is_not_read_fully(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kubelet_source, "MAX_BYTES", 10_000)
-    with polled(lists(pod("a")), lambda to: to.raw(b" " * 20_000)) as (source, _):
+    with running_source(pod_list_response(pod("a")), lambda to: to.raw(b" " * 20_000)) as (source, _):
         wait_until(lambda: "response exceeds 10000 bytes" in source.view().fault)
 
 
 def test_slow_kubelet_times_out_and_is_retried() -> None:
     def slow(to: Answer) -> None:
         time.sleep(1.0)
-        lists(pod("late"))(to)
+        pod_list_response(pod("late"))(to)
 
-    with polled(slow, lists(pod("a"))) as (source, _):
+    with running_source(slow, pod_list_response(pod("a"))) as (source, _):
         wait_until(lambda: "timed out after 0.5 s" in source.view().fault)
-        wait_until(lambda: names(source) == ["a"])
+        wait_until(lambda: pod_names(source) == ["a"])
 
 
 def test_unchanged_response_updates_only_last_contact() -> None:
-    with polled(lists(pod("a"))) as (source, part):
+    with running_source(pod_list_response(pod("a"))) as (source, part):
         wait_until(lambda: bool(source.view().wanted))
         before = source.view()
         part.until(lambda: len(part.asked) > 4)
@@ -118,19 +120,19 @@ def test_reordered_pod_list_is_not_a_change() -> None:
         return lambda to: to.raw(json.dumps(body, separators=(",", ":")).encode() + b"\n")
 
     a, b, c = pod("a"), pod("b"), pod("c")
-    with polled(compact(a, b, c), compact(b, c, a), compact(c, a, b)) as (source, part):
-        wait_until(lambda: names(source) == ["a", "b", "c"])
+    with running_source(compact(a, b, c), compact(b, c, a), compact(c, a, b)) as (source, part):
+        wait_until(lambda: pod_names(source) == ["a", "b", "c"])
         first = source.view().wanted
         part.until(lambda: len(part.asked) > 5)
         assert source.view().wanted is first
 
 
-def test_pods_of_another_node_are_reported_and_terminate_none() -> None:
+def test_pod_list_from_another_node_is_reported_and_removes_no_pod() -> None:
     other = pod("x")
     other["spec"]["nodeName"] = "n2"
-    with polled(lists(pod("a")), lists(other)) as (source, _):
+    with running_source(pod_list_response(pod("a")), pod_list_response(other)) as (source, _):
         wait_until(lambda: "the node name in the pod list changed from n1 to n2" in source.view().fault, source.view)
-        assert names(source) == ["a"]
+        assert pod_names(source) == ["a"]
 
 
 def test_reads_kubelet_with_self_signed_certificate_on_loopback(tmp_path: Path) -> None:
@@ -139,7 +141,7 @@ def test_reads_kubelet_with_self_signed_certificate_on_loopback(tmp_path: Path) 
         source = KubeletSource(Access(part.url, verify=False), 0.02).feed
         source.start(lambda: None)
         try:
-            wait_until(lambda: names(source) == ["a"])
+            wait_until(lambda: pod_names(source) == ["a"])
         finally:
             source.stop()
 
@@ -149,7 +151,7 @@ def test_reads_kubelet_with_self_signed_certificate_on_loopback(tmp_path: Path) 
 def test_parses_response_of_real_kubelet(shared_dir: Path, capture: str) -> None:
     body = (SHARED / "samples/kubelet" / capture / "pods.json").read_bytes()
     items = json.loads(body)["items"]
-    with polled(lambda to: to.raw(body)) as (source, _):
+    with running_source(lambda to: to.raw(body)) as (source, _):
         wait_until(lambda: source.view().synced)
         view = source.view()
         assert not view.problems

@@ -12,7 +12,7 @@ from agent.kube.sources.manifests import Listing, ManifestDirectory
 from tests.agents import pod_text
 
 
-def names(listing: Listing) -> list[str]:
+def pod_names(listing: Listing) -> list[str]:
     return [each.pod.name for each in listing.pods]
 
 
@@ -46,8 +46,8 @@ def test_edit_removes_pod_only_after_two_reads_agree(source: ManifestDirectory, 
 def test_new_pods_in_edited_file_appear_immediately(source: ManifestDirectory) -> None:
     source.list()
     (source.path / "a.yaml").write_text(pod_text("b"))
-    assert names(source.list()) == ["b", "a"]
-    assert names(source.list()) == ["b"]
+    assert pod_names(source.list()) == ["b", "a"]
+    assert pod_names(source.list()) == ["b"]
 
 
 def test_resize_applies_immediately(source: ManifestDirectory) -> None:
@@ -68,19 +68,19 @@ def test_invalid_edit_keeps_previous_pods(source: ManifestDirectory) -> None:
     (source.path / "a.yaml").write_text("kind: Pod\nmetadata: {name: a")
     for _ in range(3):
         listing = source.list()
-        assert names(listing) == ["a"]
+        assert pod_names(listing) == ["a"]
         assert "a.yaml:" in listing.problems[0]
 
 
 @pytest.mark.parametrize("text", ["", "# a.yaml\n", "kind: List\napiVersion: v1\nitems: []\n"])
-def test_file_without_pods_is_reported_and_terminates_none(source: ManifestDirectory, text: str) -> None:
+def test_file_without_pods_is_reported_and_removes_no_pod(source: ManifestDirectory, text: str) -> None:
     source.list()
     (source.path / "a.yaml").write_text(text)
     for _ in range(3):
-        assert names(source.list()) == ["a"]
+        assert pod_names(source.list()) == ["a"]
     assert "a.yaml: contains no pod (remove the file" in source.list().problems[0]
     (source.path / "a.yaml").unlink()
-    assert names(source.list()) == []
+    assert pod_names(source.list()) == []
 
 
 def test_non_regular_file_is_reported_and_never_opened(source: ManifestDirectory) -> None:
@@ -90,7 +90,7 @@ def test_non_regular_file_is_reported_and_never_opened(source: ManifestDirectory
     (source.path / "loop.yaml").symlink_to("loop.yaml")
     (source.path / "dangling.yaml").symlink_to("nowhere")
     listing = source.list()
-    assert names(listing) == ["a"]
+    assert pod_names(listing) == ["a"]
     assert len(listing.problems) == 5
     assert all(any(name in text for text in listing.problems) for name in ("fifo", "directory", "device", "loop"))
     assert source.list() == listing
@@ -102,18 +102,18 @@ def test_non_utf8_file_name_is_escaped_in_message(source: ManifestDirectory) -> 
     assert "\\xff.yaml" in problem.encode().decode()
 
 
-def test_excess_file_is_reported_and_terminates_no_pod(
+def test_file_beyond_count_limit_is_reported_and_removes_no_pod(
     source: ManifestDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifest_directory, "MAX_FILES", 2)
     (source.path / "b.yaml").write_text(pod_text("b"))
-    assert names(source.list()) == ["a", "b"]
+    assert pod_names(source.list()) == ["a", "b"]
     (source.path / "0.yaml").write_text(pod_text("zero"))
     listing = source.list()
-    assert names(listing) == ["a", "b"]
+    assert pod_names(listing) == ["a", "b"]
     assert "more than 2 files; 1 ignored" in listing.problems[0]
     (source.path / "a.yaml").unlink()
-    assert (names(source.list()), source.list().problems) == (["zero", "b"], ())
+    assert (pod_names(source.list()), source.list().problems) == (["zero", "b"], ())
 
 
 def test_duplicate_pod_name_in_two_files_is_reported(source: ManifestDirectory) -> None:
@@ -128,14 +128,14 @@ def test_a_directory_that_cannot_be_listed_keeps_its_pods(source: ManifestDirect
     moved = tmp_path.rename(tmp_path.with_name("moved"))
     tmp_path.write_text("a file in its place")
     listing = source.list()
-    assert (names(listing), listing.readable) == (["a"], False)
+    assert (pod_names(listing), listing.readable) == (["a"], False)
     assert "Not a directory" in listing.problems[0]
     tmp_path.unlink()
     listing = source.list()
     assert not listing.readable
     assert "No such file or directory (create it, or change sources.manifests.path)" in listing.problems[0]
     moved.rename(tmp_path)
-    assert (names(source.list()), source.list().problems, source.list().readable) == (["a"], (), True)
+    assert (pod_names(source.list()), source.list().problems, source.list().readable) == (["a"], (), True)
 
 
 def test_ignored_files_that_contain_pods_are_reported(source: ManifestDirectory) -> None:
@@ -152,7 +152,7 @@ def test_ignored_files_that_contain_pods_are_reported(source: ManifestDirectory)
         (source.path / name).write_text(pod_text(f"p{len(name)}", "1"))
     (source.path / "README").write_text("pods of this node")
     listing = source.list()
-    assert names(listing) == ["p10", "a"]
+    assert pod_names(listing) == ["p10", "a"]
     assert listing.problems == ()
     assert [note.partition(": ")[0].rpartition("/")[2] for note in listing.notes] == [
         "notes.yaml.txt",

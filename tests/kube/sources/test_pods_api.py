@@ -63,18 +63,18 @@ def watching(path: Path, timeout: float = 10.0) -> Iterator[Feed]:
 
 
 @contextmanager
-def followed(directory: Path, kubelet: Kubelet, timeout: float = 10.0) -> Iterator[Feed]:
+def running_source(directory: Path, kubelet: Kubelet, timeout: float = 10.0) -> Iterator[Feed]:
     """Run a source against this fake kubelet."""
     with serving(directory / "pods.sock", kubelet), watching(directory / "pods.sock", timeout) as feed:
         yield feed
 
 
-def names(feed: Feed) -> list[str]:
+def pod_names(feed: Feed) -> list[str]:
     return [each.pod.name for each in feed.view().wanted]
 
 
 def until_names(feed: Feed, *wanted: str) -> None:
-    wait_until(lambda: names(feed) == list(wanted), feed.view)
+    wait_until(lambda: pod_names(feed) == list(wanted), feed.view)
 
 
 def until_fault(feed: Feed, text: str) -> None:
@@ -85,9 +85,9 @@ def kubelet_of(*pods: Any) -> Kubelet:
     return Kubelet(pods={each["metadata"]["uid"]: each for each in pods})
 
 
-def test_follows_initial_list_and_changes_without_other_calls(tmp_path: Path) -> None:
+def test_watch_stream_alone_provides_initial_list_and_changes(tmp_path: Path) -> None:
     kubelet = kubelet_of(A, B)
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a", "b")
         assert (feed.view().synced, feed.view().fault, feed.view().problems) == (True, "", ())
         kubelet.add(C)
@@ -100,7 +100,7 @@ def test_follows_initial_list_and_changes_without_other_calls(tmp_path: Path) ->
 
 
 def test_empty_pod_list_is_valid(tmp_path: Path) -> None:
-    with followed(tmp_path, Kubelet()) as feed:
+    with running_source(tmp_path, Kubelet()) as feed:
         wait_until(lambda: feed.view().synced)
         assert feed.view().wanted == ()
 
@@ -112,7 +112,7 @@ def test_list_applies_only_when_complete(tmp_path: Path) -> None:
         yield added(A)
         yield from follow(rest, context)
 
-    with followed(tmp_path, Kubelet(slowly)) as feed:
+    with running_source(tmp_path, Kubelet(slowly)) as feed:
         rest.put(added(B))
         time.sleep(0.1)
         assert (feed.view().synced, feed.view().wanted) == (False, ())
@@ -128,9 +128,9 @@ def test_partial_list_removes_no_pod_and_complete_list_replaces_all(tmp_path: Pa
     def late(context: grpc.ServicerContext) -> Iterator[Event]:
         yield from follow(gate, context)
 
-    with followed(tmp_path, Kubelet(first, half, late)) as feed:
+    with running_source(tmp_path, Kubelet(first, half, late)) as feed:
         until_fault(feed, "half")
-        assert names(feed) == ["a", "b"]
+        assert pod_names(feed) == ["a", "b"]
         assert feed.view().is_stale
         for event in (added(A), added(C), SYNCED):
             gate.put(event)
@@ -142,7 +142,7 @@ def test_partial_list_removes_no_pod_and_complete_list_replaces_all(tmp_path: Pa
 def test_pods_match_kubelet_after_any_event_sequence(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     kubelet = Kubelet()
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         for step in range(300):
             name = f"p{rng.randrange(12)}"
             match rng.choice(["add", "add", "remove", "repeat", "late", "garbage"]):
@@ -186,10 +186,10 @@ def test_error_is_reported_with_hint_and_cleared_by_retry(tmp_path: Path, code: 
         tells(then=grpc.StatusCode[code], text=text),
         pods={"uid-b": B},
     )
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_fault(feed, f"{code}: {text}")
         assert said in feed.view().fault
-        assert names(feed) == ["a"]
+        assert pod_names(feed) == ["a"]
         until_names(feed, "b")
         assert feed.view().fault == ""
 
@@ -203,7 +203,7 @@ def test_missing_service_reports_required_feature_gate(tmp_path: Path) -> None:
 
 def test_duplicate_events_change_nothing(tmp_path: Path) -> None:
     kubelet = Kubelet(tells(added(A), added(A), added(B), SYNCED, added(A), SYNCED, modified(B), deleted(C), added(C)))
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a", "b", "c")
         assert kubelet.watched == 1
 
@@ -214,7 +214,7 @@ def test_deferred_resize_shows_desired_size(tmp_path: Path) -> None:
     pending = {"type": "PodResizePending", "status": "True", "reason": "Deferred", "message": "not enough cpu"}
     main = {"name": "main", "allocatedResources": {"cpu": "2", "memory": "64Mi"}}
     status = {"conditions": [pending], "containerStatuses": [main]}
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a", "b")
         kubelet.pods["uid-a"] = pod("a", 1, "4", status=status)
         kubelet.tell(modified(pod("a", 1, "2", status=status)))
@@ -225,9 +225,9 @@ def test_deferred_resize_shows_desired_size(tmp_path: Path) -> None:
         assert kubelet.asked == ["uid-a"]
 
 
-def test_a_change_that_comes_after_its_pod_was_deleted_does_not_bring_it_back(tmp_path: Path) -> None:
+def test_update_after_deletion_does_not_restore_pod(tmp_path: Path) -> None:
     kubelet = kubelet_of(A, B)
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a", "b")
         kubelet.remove("uid-a")
         kubelet.tell(modified(A))
@@ -236,21 +236,21 @@ def test_a_change_that_comes_after_its_pod_was_deleted_does_not_bring_it_back(tm
         assert kubelet.asked == ["uid-a"]
 
 
-def test_a_change_of_a_pod_that_was_never_added_adds_it(tmp_path: Path) -> None:
+def test_update_of_unknown_pod_adds_it(tmp_path: Path) -> None:
     kubelet = kubelet_of(A)
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a")
         kubelet.pods["uid-b"] = B
         kubelet.tell(modified(B))
         until_names(feed, "a", "b")
 
 
-def test_an_event_of_an_unknown_type_leads_to_a_new_list(tmp_path: Path) -> None:
+def test_unknown_event_type_triggers_relist(tmp_path: Path) -> None:
     later = Event(type=9, pod=pod_bytes(B))  # type: ignore[arg-type] # what a later release may bring
     kubelet = Kubelet(tells(added(A), SYNCED, later), pods={"uid-c": C})
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_fault(feed, "unknown type 9")
-        assert names(feed) == ["a"]
+        assert pod_names(feed) == ["a"]
         until_names(feed, "c")
 
 
@@ -266,27 +266,27 @@ def test_an_event_of_an_unknown_type_leads_to_a_new_list(tmp_path: Path) -> None
     ],
     ids=["no message", "empty", "no uid"],
 )
-def test_undecodable_pod_is_reported_and_terminates_none(tmp_path: Path, data: bytes, said: str) -> None:
+def test_undecodable_pod_is_reported_and_removes_no_pod(tmp_path: Path, data: bytes, said: str) -> None:
     bad = Event(type=v1alpha1.ADDED, pod=data)
     whole = tells(added(A), SYNCED, then=CUT)
     kubelet = Kubelet(whole, tells(bad, added(B), SYNCED), pods={})  # `a` is not listed, but may be the unreadable one
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a", "b")
         assert said in feed.view().problems[0]
         assert feed.view().fault == ""
 
 
 @pytest.mark.parametrize("kind", ["ADDED", "MODIFIED", "DELETED"])
-def test_undecodable_event_is_reported_and_terminates_none(tmp_path: Path, kind: str) -> None:
+def test_undecodable_event_is_reported_and_removes_no_pod(tmp_path: Path, kind: str) -> None:
     bad = Event(type=v1alpha1.EventType.Value(kind), pod=b"\xff")
-    with followed(tmp_path, Kubelet(tells(added(A), added(B), SYNCED, bad, added(C)))) as feed:
+    with running_source(tmp_path, Kubelet(tells(added(A), added(B), SYNCED, bad, added(C)))) as feed:
         until_names(feed, "a", "b", "c")
         assert len(feed.view().problems) == 1
 
 
 def test_invalid_pod_keeps_last_version_and_others_are_updated(tmp_path: Path) -> None:
     broken = pod("a", 1, "two")
-    with followed(tmp_path, Kubelet(tells(added(A), SYNCED, modified(broken), added(B)))) as feed:
+    with running_source(tmp_path, Kubelet(tells(added(A), SYNCED, modified(broken), added(B)))) as feed:
         until_names(feed, "a", "b")
         (problem,) = feed.view().problems
         assert "invalid quantity 'two'" in problem
@@ -295,28 +295,30 @@ def test_invalid_pod_keeps_last_version_and_others_are_updated(tmp_path: Path) -
 
 def test_rejects_oversized_message(tmp_path: Path) -> None:
     huge = pod("b", metadata={"annotations": {"x": "x" * (MAX_POD_BYTES + 1)}})
-    with followed(tmp_path, Kubelet(tells(added(A), SYNCED, added(huge)), tells(added(A), SYNCED))) as feed:
+    with running_source(tmp_path, Kubelet(tells(added(A), SYNCED, added(huge)), tells(added(A), SYNCED))) as feed:
         until_fault(feed, "RESOURCE_EXHAUSTED")
-        assert names(feed) == ["a"]
+        assert pod_names(feed) == ["a"]
 
 
 def test_rejects_too_many_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pods_source, "MAX_PODS", 2)
-    with followed(tmp_path, Kubelet(tells(added(A), SYNCED, then=CUT), tells(added(A), added(B), added(C)))) as feed:
+    with running_source(
+        tmp_path, Kubelet(tells(added(A), SYNCED, then=CUT), tells(added(A), added(B), added(C)))
+    ) as feed:
         until_fault(feed, "more than 2 pods")
-        assert names(feed) == ["a"]
+        assert pod_names(feed) == ["a"]
 
 
 def test_incomplete_initial_list_times_out(tmp_path: Path) -> None:
     kubelet = Kubelet(tells(added(A)), pods={"uid-b": B})
-    with followed(tmp_path, kubelet, timeout=0.3) as feed:
+    with running_source(tmp_path, kubelet, timeout=0.3) as feed:
         until_fault(feed, "timed out after 0.3 s waiting for the initial pod list")
         until_names(feed, "b")
 
 
 def test_idle_kubelet_is_healthy_while_stream_is_open(tmp_path: Path) -> None:
     kubelet = Kubelet(pods={"uid-a": A})
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a")
         before = feed.view()
         wait_until(lambda: feed.view().heard > before.heard + 0.1)
@@ -332,7 +334,7 @@ def test_idle_kubelet_is_healthy_while_stream_is_open(tmp_path: Path) -> None:
 
 def test_no_thread_wakes_between_events(tmp_path: Path) -> None:
     kubelet = kubelet_of(A)
-    with followed(tmp_path, kubelet) as feed:
+    with running_source(tmp_path, kubelet) as feed:
         until_names(feed, "a")
         assert (woken("source-pods", 0.7), woken("serving", 0.7)) == (0, 0)
         kubelet.add(B)
@@ -341,7 +343,7 @@ def test_no_thread_wakes_between_events(tmp_path: Path) -> None:
 
 def test_source_can_stop_while_waiting_for_initial_list(tmp_path: Path) -> None:
     kubelet = Kubelet(tells(added(A)))
-    with followed(tmp_path, kubelet, timeout=3600.0) as feed:
+    with running_source(tmp_path, kubelet, timeout=3600.0) as feed:
         wait_until(lambda: kubelet.watched == 1)
         feed.stop()
         assert "source-pods" not in {thread.name for thread in threading.enumerate()}
@@ -371,25 +373,25 @@ def test_keepalive_detects_frozen_kubelet(tmp_path: Path, monkeypatch: pytest.Mo
                 until_names(feed, "a")
                 process.send_signal(signal.SIGSTOP)
                 wait_until(lambda: feed.view().is_stale, feed.view)
-                assert names(feed) == ["a"]
+                assert pod_names(feed) == ["a"]
                 process.send_signal(signal.SIGCONT)
                 wait_until(lambda: not feed.view().is_stale, feed.view)
         finally:
             process.kill()
 
 
-def test_a_restarted_kubelet_is_followed_on_its_new_socket(tmp_path: Path) -> None:
+def test_reconnects_to_restarted_kubelet_on_new_socket(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
     with serving(path, kubelet_of(A)), watching(path) as feed:
         until_names(feed, "a")
         path.unlink()
         with serving(path, kubelet_of(A, B)):
-            assert names(feed) == ["a"]  # the old one still stands
+            assert pod_names(feed) == ["a"]  # the old one still stands
     with watching(path) as feed:
         with serving(path, kubelet_of(A)):
             until_names(feed, "a")
         wait_until(lambda: feed.view().is_stale, feed.view)
-        assert names(feed) == ["a"]
+        assert pod_names(feed) == ["a"]
         with serving(path, kubelet_of(A, B)):
             until_names(feed, "a", "b")
             assert not feed.view().is_stale
@@ -459,7 +461,7 @@ def test_pods_api_matches_http_endpoint_of_real_kubelet(shared_dir: Path, tmp_pa
     with served(lambda asked, to: to.json(pod_list(*listed["items"]))) as part:
         source = KubeletSource(Access(part.url)).feed
         source.start(lambda: None)
-        with followed(tmp_path, kubelet_of(*listed["items"])) as feed:
+        with running_source(tmp_path, kubelet_of(*listed["items"])) as feed:
             wait_until(lambda: feed.view().synced and source.view().synced)
             theirs = source.view()
             assert theirs.wanted

@@ -1,4 +1,4 @@
-"""The accountant's HTTP API: queries, the queue page, node reports and node release."""
+"""The accountant's HTTP API: queries, the queue page, node reports and the removal of nodes from accounting."""
 
 from __future__ import annotations
 
@@ -75,20 +75,22 @@ class QueueAPI:
         """Return the GET routes."""
         queries = self._questions
         routes = {
-            "/": self._page,
-            "/v1/queues": _query_route(lambda request: queries.queues(_shard(request))),
-            "/v1/queue": _query_route(lambda request: queries.queue(request.query.get("name", ""), _shard(request))),
-            "/v1/fair-shares": _query_route(lambda request: queries.fair_shares(_shard(request))),
+            "/": self._handle_page,
+            "/v1/queues": _query_route(lambda request: queries.queues(_requested_shard(request))),
+            "/v1/queue": _query_route(
+                lambda request: queries.queue(request.query.get("name", ""), _requested_shard(request))
+            ),
+            "/v1/fair-shares": _query_route(lambda request: queries.fair_shares(_requested_shard(request))),
             "/v1/reservations": _query_route(lambda _: queries.reservations()),
             "/v1/nodes": _query_route(lambda _: queries.nodes()),
         }
-        return {path: PooledRoute(self._on_leader(route), self.reads) for path, route in routes.items()}
+        return {path: PooledRoute(self._with_forwarding(route), self.reads) for path, route in routes.items()}
 
     def query_routes(self) -> Mapping[str, PostRoute]:
         """Return the read-only POST routes, which take a query in the request body."""
 
         def posting(run_query: Callable[[object], QueryResult], threads: Executor | None = None) -> PostRoute:
-            route = self._on_leader(_query_route(lambda request: run_query(parse_question(request.body))))
+            route = self._with_forwarding(_query_route(lambda request: run_query(parse_question(request.body))))
             return PostRoute(route, MAX_QUESTION_BYTES, threads)
 
         queries = self._questions
@@ -102,10 +104,10 @@ class QueueAPI:
         """Return the POST routes that change state: node reports and node release. They require an authorized client."""
         return {
             "/v1/reports": AsyncPostRoute(self._handle_report, MAX_REPORT_BYTES),
-            "/v1/release": PostRoute(self._on_leader(self._release), MAX_RELEASE_BYTES),
+            "/v1/release": PostRoute(self._with_forwarding(self._handle_release), MAX_RELEASE_BYTES),
         }
 
-    def _on_leader(self, route: Route) -> Route:
+    def _with_forwarding(self, route: Route) -> Route:
         return error_responses(
             lambda request: self._forward_to_leader(request, WAIT_SECONDS, QUERY_SECONDS) or route(request)
         )
@@ -119,9 +121,9 @@ class QueueAPI:
             return None
         return self._forward(request, time.monotonic() + wait_seconds, timeout_seconds)
 
-    def _page(self, request: Request) -> Response:
+    def _handle_page(self, request: Request) -> Response:
         self._questions.require_leader()
-        return Response(render_page(self._service.view(_shard(request))), HTML, headers=HEADERS)
+        return Response(render_page(self._service.view(_requested_shard(request))), HTML, headers=HEADERS)
 
     async def _handle_report(self, request: Request) -> Response:
         """Handle a node report, and respond with {"taken": "applied" | "old" | "gap"}.
@@ -132,8 +134,8 @@ class QueueAPI:
             with suppress(ReportError, StandbyError):
                 self._questions.require_leader()
                 report = decode_report(request.body)
-                if _may_report(request.peer, report.node) and self._service.record_heartbeat(report):
-                    return self._acknowledge(report, Taken.OLD)
+                if _may_report_for_node(request.peer, report.node) and self._service.record_heartbeat(report):
+                    return self._acknowledge_report(report, Taken.OLD)
         take = error_responses(self._apply_report)
         return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
 
@@ -149,25 +151,25 @@ class QueueAPI:
         except ReportError:
             self._counters.add(REPORTS, taken=REFUSED)
             raise
-        if not _may_report(request.peer, report.node):
+        if not _may_report_for_node(request.peer, report.node):
             self._counters.add(REPORTS, taken=REFUSED)
             text = f"client {request.peer!r} is not allowed to report for node {report.node}"
             return error_response(text, HTTPStatus.FORBIDDEN)
         if (forwarded := self._forward_to_leader(request, 0, _REPORT_SECONDS)) is not None:
             return forwarded
         self._questions.require_leader()
-        return self._acknowledge(report, self._service.take_report(report))
+        return self._acknowledge_report(report, self._service.take_report(report))
 
-    def _acknowledge(self, report: NodeReport, taken: Taken) -> Response:
+    def _acknowledge_report(self, report: NodeReport, taken: Taken) -> Response:
         self._counters.add(REPORTS, taken=taken.value)
         document: dict[str, object] = {"taken": taken.value}
         if taken is not Taken.GAP:
             document |= {"epoch": str(report.stamp[0]), "generation": report.stamp[1]}
         if (seconds := int(self._service.heartbeat_seconds())) > 0:
             document["beatSeconds"] = seconds
-        return _json(document)
+        return _json_response(document)
 
-    def _release(self, request: Request) -> Response:
+    def _handle_release(self, request: Request) -> Response:
         self._questions.require_leader()
         try:
             field = Field(json.loads(request.body)).get("node")
@@ -176,14 +178,14 @@ class QueueAPI:
             raise QuestionError(f'expected {{"node": NAME}}: {error}') from error
         if not self._service.release(name):
             raise UnknownNameError(f"no such node: {name}")
-        return _json({"released": name})
+        return _json_response({"released": name})
 
 
-def _shard(request: Request) -> str:
+def _requested_shard(request: Request) -> str:
     return request.query.get("shard", "")
 
 
-def _may_report(peer: str, node: str) -> bool:
+def _may_report_for_node(peer: str, node: str) -> bool:
     """Return whether a client may report for a node.
 
     peer: the client's name as set by `Authorizer.guard`; empty on the Unix socket.
@@ -201,12 +203,15 @@ def error_responses(route: Route) -> Route:
             if request.forwarded and isinstance(error, StandbyError):
                 return error_response(str(error), HTTPStatus.MISDIRECTED_REQUEST)
             # Close the connection: agents reuse theirs, and a new one may reach the leader.
-            return replace(error_response(str(error), _status(error), error.hint), last=isinstance(error, StandbyError))
+            return replace(
+                error_response(str(error), _http_status_for_error(error), error.hint),
+                last=isinstance(error, StandbyError),
+            )
 
     return handle
 
 
-def _status(error: AgentError) -> HTTPStatus:
+def _http_status_for_error(error: AgentError) -> HTTPStatus:
     if isinstance(error, _UNAVAILABLE):
         return HTTPStatus.SERVICE_UNAVAILABLE
     return HTTPStatus.NOT_FOUND if isinstance(error, UnknownNameError) else HTTPStatus.BAD_REQUEST
@@ -222,17 +227,17 @@ def _query_route(run_query: Callable[[Request], QueryResult]) -> Route:
         answer = run_query(request)
         output = request.query.get("output")
         if answer.lines is None or output not in ("text", "both"):
-            return _json(answer.encoded())
+            return _json_response(answer.encoded())
         text = "".join(f"{visible(line)}\n" for line in answer.lines())
-        return Response(text) if output == "text" else _json({"answer": answer.encoded(), "text": text})
+        return Response(text) if output == "text" else _json_response({"answer": answer.encoded(), "text": text})
 
     return route
 
 
-def _json(document: object, status: int = 200) -> Response:
+def _json_response(document: object, status: int = 200) -> Response:
     return Response(json.dumps(document, separators=(",", ":")) + "\n", JSON, status)
 
 
 def error_response(text: str, status: int, hint: str = "") -> Response:
     """Return an error in the API's JSON form."""
-    return _json({"error": text, **({"hint": hint} if hint else {})}, status)
+    return _json_response({"error": text, **({"hint": hint} if hint else {})}, status)

@@ -57,7 +57,7 @@ class QueueClient:
         return self._request("POST", f"{path}?{urlencode(query)}" if query else path, json.dumps(document).encode())
 
     def _request(self, method: str, target: str, body: bytes | None) -> str:
-        headers = {**({"Content-Type": "application/json"} if body else {}), **self._authorization()}
+        headers = {**({"Content-Type": "application/json"} if body else {}), **self._authorization_headers()}
         try:
             connection = self._connect()
             try:
@@ -76,7 +76,7 @@ class QueueClient:
         hint = str(details.get("hint", "")) or None  # the default hint is for a server that is not running
         raise QueueServerError(f"{self._address.target}: {response.status} {details['error']}", hint=hint)
 
-    def _authorization(self) -> dict[str, str]:
+    def _authorization_headers(self) -> dict[str, str]:
         address = self._address
         if address.token_file is None:
             return {}

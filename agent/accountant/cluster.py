@@ -1,4 +1,4 @@
-"""A one-time read of a live cluster's queue objects through a kubeconfig."""
+"""Listing of a live cluster's queue-related objects through a kubeconfig, without watching them."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def read_cluster(kubeconfig: Path) -> QueueObjects:
     Raises AccessError if the Queues cannot be listed.
     """
     access = read_kubeconfig(kubeconfig)
-    return joined([_read(access, kind) for kind in KINDS])
+    return joined([_read_kind(access, kind) for kind in KINDS])
 
 
-def _read(access: Access, kind: WatchedKind) -> QueueObjects:
+def _read_kind(access: Access, kind: WatchedKind) -> QueueObjects:
     try:
-        return decode_objects(list(_pages(access, kind)))
+        return decode_objects(list(_list_pages(access, kind)))
     except StatusError as error:
         if kind.optional and error.status == HTTPStatus.NOT_FOUND:
             return QueueObjects()
@@ -36,7 +36,7 @@ def _read(access: Access, kind: WatchedKind) -> QueueObjects:
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))
 
 
-def _pages(access: Access, kind: WatchedKind) -> Iterator[object]:
+def _list_pages(access: Access, kind: WatchedKind) -> Iterator[object]:
     """Yield all objects of a kind, as one List document per page."""
     server, more = Server(access), ""
     while True:

@@ -59,7 +59,7 @@ class Forwarder:
         while why := standby():
             if holder := self._lease.holder():
                 try:
-                    reply = self._exchange(holder, request, timeout_seconds)
+                    reply = self._send_to_replica(holder, request, timeout_seconds)
                 except AgentError as error:
                     why = f"{why}; the leader is unreachable"
                     self._set_problem(str(error))
@@ -76,12 +76,12 @@ class Forwarder:
 
     def fetch_ledger(self, identity: str) -> Handover:
         """Fetch the ledger from a previous leader. Raises AgentError on failure."""
-        reply = self._exchange(identity, Request(LEDGER_PATH), WAIT_SECONDS)
+        reply = self._send_to_replica(identity, Request(LEDGER_PATH), WAIT_SECONDS)
         if reply.status != HTTPStatus.OK:
             raise _unexpected_reply_error(identity, reply)
         return decode_handover(reply.body)
 
-    def _exchange(self, identity: str, request: Request, timeout_seconds: float) -> Reply:
+    def _send_to_replica(self, identity: str, request: Request, timeout_seconds: float) -> Reply:
         if not (address := address_of(identity)):
             raise AccessError(f"the address of replica {identity or '(unknown)'} is not known")
         if getattr(self._local, "key", None) != (key := (address, timeout_seconds)):

@@ -98,11 +98,11 @@ def message_from_json(document: Mapping[str, Any], kind: type[M]) -> M:
     Raises KeyError, TypeError, ValueError or ParseError if the document does not match the message type.
     """
     descriptor: Descriptor = kind.DESCRIPTOR  # type: ignore[assignment] # the stubs also allow the equivalent C class
-    return kind(**_arguments(document, descriptor))
+    return kind(**_constructor_arguments(document, descriptor))
 
 
-def _arguments(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str, Any]:
-    fields, found = _fields(descriptor), {}
+def _constructor_arguments(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str, Any]:
+    fields, found = _fields_by_json_name(descriptor), {}
     for key, value in document.items():
         name, convert = fields[key]
         if value is not None:
@@ -111,7 +111,7 @@ def _arguments(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str,
 
 
 @cache
-def _fields(descriptor: Descriptor) -> Mapping[str, tuple[str, _Convert | None]]:
+def _fields_by_json_name(descriptor: Descriptor) -> Mapping[str, tuple[str, _Convert | None]]:
     """Map each JSON name to the field name and the conversion to apply before calling the constructor."""
     return {field.json_name: (field.name, _field_converter(field)) for field in descriptor.fields}
 
@@ -124,12 +124,12 @@ def _field_converter(field: FieldDescriptor) -> _Convert | None:
         values = kind.fields_by_name["value"].message_type
         if values is None:
             return None
-        return lambda value: {key: _message(each, values) for key, each in value.items()}
+        return lambda value: {key: _build_message(each, values) for key, each in value.items()}
     if _has_only_scalars(kind):
         return None  # the constructor accepts such dictionaries directly
     if field.is_repeated:
-        return lambda value: [_message(each, kind) for each in value]
-    return lambda value: _message(value, kind)
+        return lambda value: [_build_message(each, kind) for each in value]
+    return lambda value: _build_message(value, kind)
 
 
 def _has_only_scalars(descriptor: Descriptor) -> bool:
@@ -138,11 +138,11 @@ def _has_only_scalars(descriptor: Descriptor) -> bool:
     return own and all(each.message_type is None and each.json_name == each.name for each in descriptor.fields)
 
 
-def _message(value: Any, descriptor: Descriptor) -> Message:
+def _build_message(value: Any, descriptor: Descriptor) -> Message:
     kind = GetMessageClass(descriptor)
     if descriptor.full_name.startswith(_WELL_KNOWN):
         return ParseDict(value, kind())
-    return kind(**_arguments(value, descriptor))
+    return kind(**_constructor_arguments(value, descriptor))
 
 
 class QueueService:
@@ -207,7 +207,7 @@ class QueueService:
     async def _start(self) -> None:
         await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
         server = bounded_server(BOUNDS, self._loop.budget, _CONNECTION_OPTIONS)
-        server.add_generic_rpc_handlers((self._handlers(),))
+        server.add_generic_rpc_handlers((self._build_rpc_handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
@@ -218,13 +218,13 @@ class QueueService:
             except RuntimeError as error:
                 raise SocketPathError(self._file.access.path, f"cannot listen: {error}", "see the log above") from error
         if self._file is None or self.port:
-            self._listen(server)
+            self._listen_on_tcp(server)
         self._server = server
         await server.start()
         if self._file is not None:
             self._file.expose()
 
-    def _listen(self, server: grpc.aio.Server) -> None:
+    def _listen_on_tcp(self, server: grpc.aio.Server) -> None:
         if not is_loopback(self.address) and (
             self._tls is None or not (self._tls.requests_client_certificates or self._authorizer)
         ):
@@ -249,23 +249,23 @@ class QueueService:
             self._server = None
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
+    def _build_rpc_handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
         queries = self._questions
         methods: dict[str, tuple[type[Message], type[Message], Handler]] = {
             "ListQueues": (
                 v1.ListQueuesRequest,
                 v1.ListQueuesResponse,
-                lambda question: queries.queues(_shard(question)),
+                lambda question: queries.queues(_requested_shard(question)),
             ),
             "GetQueue": (
                 v1.GetQueueRequest,
                 v1.GetQueueResponse,
-                lambda question: queries.queue(question.get("name", ""), _shard(question)),
+                lambda question: queries.queue(question.get("name", ""), _requested_shard(question)),
             ),
             "GetFairShares": (
                 v1.GetFairSharesRequest,
                 v1.GetFairSharesResponse,
-                lambda question: queries.fair_shares(_shard(question)),
+                lambda question: queries.fair_shares(_requested_shard(question)),
             ),
             "ListReservations": (
                 v1.ListReservationsRequest,
@@ -279,14 +279,14 @@ class QueueService:
         }
         handlers = {
             name: grpc.unary_unary_rpc_method_handler(
-                self._method(request, response, partial(self._dispatch, name, handler))
+                self._build_rpc_method(request, response, partial(self._dispatch, name, handler))
             )
             for name, (request, response, handler) in methods.items()
         }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
     def _dispatch(self, name: str, handler: Handler, question: Mapping[str, Any]) -> QueryResult:
-        """Handle a request locally on the leader, or forward it to the leader over HTTP on a standby."""
+        """Handle a request locally if this replica is the leader; otherwise forward it to the leader over HTTP."""
         if self._forward is None:
             return handler(question)
         method, path = _HTTP[name]
@@ -311,7 +311,7 @@ class QueueService:
         except CallerError as error:
             await context.abort(_CALLER_CODES[error.status], f"{error} ({error.hint})")
 
-    def _method(
+    def _build_rpc_method(
         self, request: type[Message], response: type[Message], handler: Handler
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
         # Without serializers, the methods receive raw bytes, so malformed messages do not fill the log.
@@ -322,7 +322,7 @@ class QueueService:
             self._in_flight += 1
             try:
                 here = asyncio.get_running_loop()
-                answer = await here.run_in_executor(self._threads, _handle, data, request, response, handler)
+                answer = await here.run_in_executor(self._threads, _handle_request, data, request, response, handler)
             except DecodeError as error:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"not a {request.DESCRIPTOR.name}: {error}")
             except AgentError as error:
@@ -339,11 +339,11 @@ class QueueService:
         return method
 
 
-def _shard(question: Mapping[str, Any]) -> str:
+def _requested_shard(question: Mapping[str, Any]) -> str:
     return str(question.get("shard", ""))
 
 
-def _handle(data: bytes, request: type[Message], response: type[Message], handler: Handler) -> bytes:
+def _handle_request(data: bytes, request: type[Message], response: type[Message], handler: Handler) -> bytes:
     """Decode a request, run its handler and encode the response. Raises DecodeError or AgentError."""
     question = MessageToDict(request.FromString(data))
     return message_from_json(handler(question).encoded(), response).SerializeToString()

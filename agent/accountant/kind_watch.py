@@ -1,4 +1,4 @@
-"""The list and watch of one kind of object, with a dedicated thread and API server connection.
+"""A watch cache for one kind of Kubernetes object, with a dedicated thread and API server connection.
 
 If an update cannot be decoded, the object's last valid version is retained. While the API server is unreachable,
 the last known objects stay in use.
@@ -68,7 +68,8 @@ KINDS = (
 LABELS = frozenset({QUEUE_LABEL, NODE_POOL_LABEL})  # KAI's defaults
 
 
-_Decoded = QueueObjects | Pod | PodGroup  # the numerous kinds have no wrapper, which saves memory and time
+# Pods and pod groups are numerous, so they are stored without a QueueObjects wrapper.
+_Decoded = QueueObjects | Pod | PodGroup
 
 
 class KindWatch:
@@ -98,9 +99,9 @@ class KindWatch:
             server,
             self._where,
             kind.path,
-            self._items,
+            self._items_of_page,
             LIST_BOUNDS,
-            self._replace,
+            self._replace_cache,
             self._apply_change,
             self._on_success,
         )
@@ -133,7 +134,10 @@ class KindWatch:
         return max(self.last_event, _parse_resource_version(self._source.version))
 
     def objects(self) -> QueueObjects:
-        """Return all objects; for pods, only the problems. The result is the same object until something changes."""
+        """Return the cached objects. For pods, return only the decoding errors; `drain` returns the pods themselves.
+
+        The same instance is returned until the cache changes.
+        """
         with self._lock:
             if (changes := self._changes) == self._joined[0]:
                 return self._joined[1]
@@ -176,19 +180,19 @@ class KindWatch:
             say(log, logging.INFO, "watch recovered", kind=self.kind.name)
         self.problem = ""
 
-    def _replace(self, items: Iterator[object]) -> None:
+    def _replace_cache(self, items: Iterator[object]) -> None:
         """Replace the cache with a full list. Unchanged objects are reused to save memory."""
         found = dict(self._decode_or_cached(item) for item in items)
         with self._lock:
             for uid in self._objects.keys() - found.keys():
-                self._put(uid, None)
+                self._store_or_delete(uid, None)
             for uid, decoded in found.items():
-                self._put(uid, decoded)
+                self._store_or_delete(uid, decoded)
             self._listed = True
             self._changes += 1
         self._notify()
 
-    def _items(self, page: Mapping[str, object]) -> list[object]:
+    def _items_of_page(self, page: Mapping[str, object]) -> list[object]:
         """Return the items of a list page. Go encodes an empty list as null."""
         items = page.get("items")
         if page.get("kind") != f"{self.kind.name}List" or not isinstance(items, list | None):
@@ -198,7 +202,7 @@ class KindWatch:
     def _apply_change(self, kind: str, obj: Mapping[str, object]) -> None:
         uid, decoded = self._decode_or_cached(obj)
         with self._lock:
-            changed = self._put(uid, None if kind == "DELETED" else decoded)
+            changed = self._store_or_delete(uid, None if kind == "DELETED" else decoded)
             self._changes += changed
             self.last_event = _parse_resource_version(metadata_text(obj, "resourceVersion"))
         if changed:
@@ -234,7 +238,7 @@ class KindWatch:
             return replace(decoded, nodes=tuple(nodes))
         return decoded
 
-    def _put(self, uid: str, decoded: _Decoded | None) -> bool:
+    def _store_or_delete(self, uid: str, decoded: _Decoded | None) -> bool:
         """Store an object, or delete it if `decoded` is None.
 
         Returns whether the cache changed. Most events change nothing that queue accounting uses.

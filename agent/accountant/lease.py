@@ -87,7 +87,7 @@ class LeaseCandidate:
         self._last_held: LeaseRecord | None = None
         self.predecessor: str | None = None  # of the current term; see `election.predecessor`
         self._due = threading.Event()
-        self._worker = Worker("lease", self._run, self._wake)
+        self._worker = Worker("lease", self._run, self._interrupt_worker)
 
     @property
     def options(self) -> ElectionOptions:
@@ -107,12 +107,12 @@ class LeaseCandidate:
         """Read the Lease now instead of at the next interval."""
         self._due.set()
 
-    def _wake(self) -> None:
+    def _interrupt_worker(self) -> None:
         self._due.set()
         self._server.abort()
 
     def holder(self) -> str:
-        """Return the identity of another holder, as last read; empty if there is none."""
+        """Return the identity of the replica that held the Lease at the last read, or "" if it was none or this one."""
         found = self._standing.seen
         return "" if found is None or found.holder == self.identity else found.holder
 
@@ -132,11 +132,11 @@ class LeaseCandidate:
         """Give up leadership, then release the Lease if this candidate holds it. Raises AgentError on failure."""
         self._standing, self._held = replace(self._standing, held_until=-inf), False
         if (record := release(self._standing, self._options, time.time())) is not None:
-            self._observe(self._send(server, record, document))
+            self._observe_lease(self._write_lease(server, record, document))
             say(log, logging.INFO, "lease released", lease=self.name)
 
     def term(self) -> int:
-        """Return the number of the current term, or 0 if this process does not hold the Lease."""
+        """Return the number of the current leadership term, or 0 if this process does not hold the Lease."""
         standing = self._standing
         return standing.term if standing.holds(self._clock()) else 0
 
@@ -197,7 +197,7 @@ class LeaseCandidate:
             return
         sent = self._clock()
         try:
-            made = self._send(self._server, record, document)
+            made = self._write_lease(self._server, record, document)
         except StatusError as error:
             if error.status == _CONFLICT:
                 return  # the next read shows which candidate won
@@ -210,7 +210,7 @@ class LeaseCandidate:
             self._held = True
             self._on_term_start()
             self.predecessor = None
-            self._announced_term = self._standing.term  # last, so that a restarted worker repeats `began`
+            self._announced_term = self._standing.term  # set last, so that a restarted worker calls the callback again
 
     def _read_lease(self, server: Server) -> dict[str, object] | None:
         """Read the Lease and return the full object, or None if it does not exist."""
@@ -219,17 +219,17 @@ class LeaseCandidate:
         except StatusError as error:
             if error.status != 404:
                 raise
-            self._observe(None)
+            self._observe_lease(None)
             return None
-        self._observe(record)
+        self._observe_lease(record)
         return document
 
-    def _observe(self, record: LeaseRecord | None) -> None:
+    def _observe_lease(self, record: LeaseRecord | None) -> None:
         self._standing = next_standing(self._standing, record, self._options, self._clock())
         if record is not None and record.holder:
             self._last_held = record
 
-    def _send(self, server: Server, record: LeaseRecord, document: dict[str, object] | None) -> LeaseRecord:
+    def _write_lease(self, server: Server, record: LeaseRecord, document: dict[str, object] | None) -> LeaseRecord:
         """Create or update the Lease, and return the stored record with its version. Raises AgentError on failure."""
         body = encode_lease(record, self.name.namespace, self.name.name, document)
         method, path = ("POST", self.name.collection_path) if document is None else ("PUT", self.name.path)

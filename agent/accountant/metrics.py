@@ -62,15 +62,15 @@ QUEUE_SERIES = (
 )
 
 
-class _Row(NamedTuple):
-    """The values from which one queue's samples are computed."""
+class _QueueValues(NamedTuple):
+    """The values from which one queue's metric samples are computed."""
 
     share: QueueShare
     reserved: CPUMemory
     stale: QueueTotals | None  # None if the queue has no pods on stale nodes
 
 
-class _Labels(NamedTuple):
+class _QueueLabels(NamedTuple):
     """The formatted labels of one queue: one set for KAI's metrics, and one per resource for pinfold's."""
 
     kai: str
@@ -78,18 +78,18 @@ class _Labels(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Gauge:
+class _GaugeFamily:
     """A gauge family, with the formatted samples of each queue cached."""
 
     name: str
     help: str
-    amounts: Callable[[_Row], Sequence[float]]  # returns one queue's value for each of its label sets
+    amounts: Callable[[_QueueValues], Sequence[float]]  # returns one queue's value for each of its label sets
     kai: bool = False
     scheduler: bool = False  # exported by KAI's scheduler rather than by its queue controller
     cells: dict[str, str] = field(default_factory=dict)  # formatted samples by queue name
     text: bytes = b""  # the whole formatted family
 
-    def write(self, labels: _Labels, row: _Row) -> bool:
+    def write(self, labels: _QueueLabels, row: _QueueValues) -> bool:
         """Format the samples of one queue, and return whether they changed."""
         of = (labels.kai,) if self.kai else labels.ours
         samples = zip(of, self.amounts(row), strict=False)  # some gauges have fewer resources, or none
@@ -101,7 +101,7 @@ class _Gauge:
         return True
 
     def join(self) -> None:
-        """Rebuild the family's text from the cached samples."""
+        """Rebuild the metric family's text from the cached samples."""
         self.text = (family_head(self.name, "gauge", self.help) + "".join(self.cells.values())).encode()
 
 
@@ -117,7 +117,7 @@ class QueueGauges:
         self._shares: QueueShares = {}  # the shares that were last formatted
         self._reserved: Mapping[str, CPUMemory] = {}
         self._stale: Mapping[str, QueueTotals] = {}
-        self._labels: dict[str, tuple[str, _Labels]] = {}  # by queue name: the display name and its labels
+        self._labels: dict[str, tuple[str, _QueueLabels]] = {}  # by queue name: the display name and its labels
 
     def text(self, view: AccountantView) -> list[bytes]:
         """Return the formatted gauge families of a view. Only queues that changed since the last call are formatted."""
@@ -125,7 +125,11 @@ class QueueGauges:
             self._clear_cache()
         changed = {name for name, share in view.shares.items() if self._shares.get(name) is not share}
         changed |= _changed_keys(self._reserved, view.reserved) | _changed_keys(self._stale, view.stale)
-        rows = [(self._label(view.shares[name].queue), _row(view, name)) for name in view.shares if name in changed]
+        rows = [
+            (self._cached_labels(view.shares[name].queue), _queue_values(view, name))
+            for name in view.shares
+            if name in changed
+        ]
         for gauge in self._gauges:
             others = [gauge.write(labels, row) for labels, row in rows]
             if any(others) or not gauge.text:
@@ -139,63 +143,63 @@ class QueueGauges:
         for gauge in self._gauges:
             gauge.cells, gauge.text = {}, b""
 
-    def _label(self, queue: Queue) -> _Labels:
+    def _cached_labels(self, queue: Queue) -> _QueueLabels:
         display_name, labels = self._labels.get(queue.name, (None, None))
         if labels is None or display_name != queue.display_name:
-            labels = _labels_of(queue)
+            labels = _format_queue_labels(queue)
             self._labels[queue.name] = queue.display_name, labels
         return labels
 
 
-def _row(view: AccountantView, name: str) -> _Row:
-    return _Row(view.shares[name], view.reserved.get(name, NOTHING), view.stale.get(name))
+def _queue_values(view: AccountantView, name: str) -> _QueueValues:
+    return _QueueValues(view.shares[name], view.reserved.get(name, NOTHING), view.stale.get(name))
 
 
 def _changed_keys(before: Mapping[str, object], now: Mapping[str, object]) -> set[str]:
     return {name for name in before.keys() | now.keys() if before.get(name) != now.get(name)}
 
 
-def _labels_of(queue: Queue) -> _Labels:
+def _format_queue_labels(queue: Queue) -> _QueueLabels:
     names = {
         "queue_name": queue.name,
         "queue_metadata_name": queue.name,
         "queue_display_name": queue.display_name or queue.name,
     }
     ours = tuple(label_text({"queue": queue.name, "resource": resource.value}) for resource in RESOURCES)
-    return _Labels(label_text(names), ours)
+    return _QueueLabels(label_text(names), ours)
 
 
-def _kai_gauges(prefix: str) -> Iterator[_Gauge]:
-    def gauge(name: str, text: str, value: Callable[[QueueShare], float], *, scheduler: bool = False) -> _Gauge:
-        return _Gauge(prefix + name, text, lambda row: (value(row.share),), kai=True, scheduler=scheduler)
+def _kai_gauges(prefix: str) -> Iterator[_GaugeFamily]:
+    def gauge(name: str, text: str, value: Callable[[QueueShare], float], *, scheduler: bool = False) -> _GaugeFamily:
+        return _GaugeFamily(prefix + name, text, lambda row: (value(row.share),), kai=True, scheduler=scheduler)
 
     quota = "Deserved quota of {}; -1 means unlimited."
     yield gauge("queue_info", "Always 1 for each existing queue.", lambda _: 1.0)
     yield gauge("queue_deserved_gpus", quota.format("GPUs"), lambda each: each.queue.deserved.gpu)
-    yield gauge("queue_quota_cpu_cores", quota.format("CPU in cores"), lambda each: _cores(each.queue.deserved.cpu))
+    yield gauge("queue_quota_cpu_cores", quota.format("CPU in cores"), lambda each: _to_cores(each.queue.deserved.cpu))
     yield gauge("queue_quota_memory_bytes", quota.format("memory in bytes"), lambda each: each.queue.deserved.memory)
     yield gauge("queue_allocated_gpus", "Allocated GPUs.", lambda each: each.allocated.gpu)
-    yield gauge("queue_allocated_cpu_cores", "Allocated CPU in cores.", lambda each: _cores(each.allocated.cpu))
+    yield gauge("queue_allocated_cpu_cores", "Allocated CPU in cores.", lambda each: _to_cores(each.allocated.cpu))
     yield gauge("queue_allocated_memory_bytes", "Allocated memory in bytes.", lambda each: each.allocated.memory)
     fair_share_help = "Fair share of {}."
     yield gauge(
         "queue_fair_share_gpu", fair_share_help.format("GPUs"), lambda each: each.fair_share.gpu, scheduler=True
     )
     cores = fair_share_help.format("CPU in cores")
-    yield gauge("queue_fair_share_cpu_cores", cores, lambda each: _cores(each.fair_share.cpu), scheduler=True)
+    yield gauge("queue_fair_share_cpu_cores", cores, lambda each: _to_cores(each.fair_share.cpu), scheduler=True)
     gigabytes = fair_share_help.format("memory in gigabytes (10^9 bytes)")
     yield gauge(
-        "queue_fair_share_memory_gb", gigabytes, lambda each: _gigabytes(each.fair_share.memory), scheduler=True
+        "queue_fair_share_memory_gb", gigabytes, lambda each: _to_gigabytes(each.fair_share.memory), scheduler=True
     )
 
 
-def _pinfold_gauges() -> Iterator[_Gauge]:
-    def gauge(name: str, text: str, amounts: Callable[[_Row], Sequence[float]]) -> _Gauge:
-        def in_cores(row: _Row) -> Sequence[float]:
+def _pinfold_gauges() -> Iterator[_GaugeFamily]:
+    def gauge(name: str, text: str, amounts: Callable[[_QueueValues], Sequence[float]]) -> _GaugeFamily:
+        def in_cores(row: _QueueValues) -> Sequence[float]:
             found = amounts(row)
-            return (_cores(found[0]), *found[1:]) if found else ()  # CPU is the first resource
+            return (_to_cores(found[0]), *found[1:]) if found else ()  # CPU is the first resource
 
-        return _Gauge(f"pinfold_queue_{name}", f"{text}, in {_UNIT}.", in_cores)
+        return _GaugeFamily(f"pinfold_queue_{name}", f"{text}, in {_UNIT}.", in_cores)
 
     yield gauge("allocated", "Resources allocated to the queue and its descendants", lambda row: row.share.allocated)
     text = "Resources allocated to non-preemptible workloads"
@@ -214,11 +218,11 @@ def _pinfold_gauges() -> Iterator[_Gauge]:
     )
 
 
-def _gigabytes(amount: float) -> float:
+def _to_gigabytes(amount: float) -> float:
     return amount if amount == UNLIMITED else amount / 1e9
 
 
-def _cores(millis: float) -> float:
+def _to_cores(millis: float) -> float:
     return millis if millis == UNLIMITED else millis / 1000
 
 

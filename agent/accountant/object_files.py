@@ -90,7 +90,10 @@ def _read_json(text: str) -> Iterator[object]:
 
 
 def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generator[object, None, int]:
-    """Yield the `items` of a JSON object that have a `kind`, then the object itself. Return its end offset."""
+    """Parse one JSON object, yielding each of its `items` that has a `kind`, and then the rest of the object.
+
+    The generator's return value is the offset after the object.
+    """
     members: dict[str, object] = {}
     mark, position = _next_token(text, position + 1)
     while mark != "}":
@@ -115,7 +118,10 @@ def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generat
 def _read_items(
     decoder: json.JSONDecoder, text: str, position: int
 ) -> Generator[object, None, tuple[list[object], int]]:
-    """Yield the list elements that have a `kind`. Return the other elements and the end offset of the list."""
+    """Parse a JSON list, yielding each element that has a `kind`.
+
+    The generator's return value is a pair: the elements without a `kind`, and the offset after the list.
+    """
     others: list[object] = []
     mark, position = _next_token(text, position)
     while mark != "]":
@@ -277,7 +283,7 @@ class ObjectFiles:
 
     def _stat_files(self) -> dict[Path, _Signature]:
         found: dict[Path, _Signature] = {}
-        for path in self._files():
+        for path in self._list_files():
             try:
                 facts = path.stat()
             except OSError as error:
@@ -287,14 +293,14 @@ class ObjectFiles:
                 found[path] = (facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
         return found
 
-    def _files(self) -> Iterator[Path]:
+    def _list_files(self) -> Iterator[Path]:
         for path in self.paths:
             try:
-                yield from self._files_in(path) if path.is_dir() else (path,)
+                yield from self._list_directory(path) if path.is_dir() else (path,)
             except OSError as error:
                 raise _unreadable_error(path, error) from error
 
-    def _files_in(self, directory: Path) -> Iterator[Path]:
+    def _list_directory(self, directory: Path) -> Iterator[Path]:
         try:
             inside = [each for each in sorted(directory.iterdir()) if not each.name.startswith(".")]
         except OSError as error:
@@ -307,7 +313,7 @@ class ObjectFiles:
         if self.deep:
             for each in inside:
                 if each.is_dir() and not each.is_symlink():
-                    yield from self._files_in(each)
+                    yield from self._list_directory(each)
 
 
 def _unreadable_error(path: Path, error: OSError) -> ObjectFileError:

@@ -1,4 +1,4 @@
-"""The intake of queue objects from files and from the API server."""
+"""Loading of queues, pod groups and related objects from files and the API server into the accountant."""
 
 from __future__ import annotations
 
@@ -38,50 +38,53 @@ class ClusterObjects:
     def __init__(self, access: Access, *, pods: bool = True, queue_label: str = QUEUE_LABEL) -> None:
         self._access = access
         self._labels = LABELS | {queue_label}
-        self._watches = [self._watch(kind) for kind in KINDS if kind is not POD]
+        self._watches = [self._create_watch(kind) for kind in KINDS if kind is not POD]
         self.pod_events = threading.Event()  # set when a pod changes
-        self._pods = self._watch(POD) if pods else None
+        self._pods = self._create_watch(POD) if pods else None
         self._seen: list[int] = []
         # the per-kind objects and their union
         self._read: tuple[list[QueueObjects], QueueObjects] = ([], QueueObjects())
 
-    def _watch(self, kind: WatchedKind) -> KindWatch:
+    def _create_watch(self, kind: WatchedKind) -> KindWatch:
         return KindWatch(self._access, kind, self._labels, self.pod_events.set if kind is POD else lambda: None)
 
     @property
-    def _all(self) -> list[KindWatch]:
+    def _all_watches(self) -> list[KindWatch]:
         return self._watches if self._pods is None else [*self._watches, self._pods]
 
     def start(self) -> None:
         """Start watching every kind."""
-        for watch in self._all:
+        for watch in self._all_watches:
             watch.worker.start()
 
     def stop(self) -> None:
         """Stop all watch threads."""
-        for watch in self._all:
+        for watch in self._all_watches:
             watch.worker.stop()
 
     def problems(self) -> Mapping[str, str]:
         """Return the error of each kind whose watch is currently failing."""
-        return {watch.kind.name: watch.problem for watch in self._all if watch.problem}
+        return {watch.kind.name: watch.problem for watch in self._all_watches if watch.problem}
 
     def silent_seconds(self) -> float:
-        """Return the seconds since the most stale required kind was last known to be in sync."""
-        return max(watch.silent_seconds() for watch in self._all if not watch.kind.optional)
+        """Return the longest time, in seconds, that any required watch has gone without confirming that it is in sync."""
+        return max(watch.silent_seconds() for watch in self._all_watches if not watch.kind.optional)
 
     def is_listed(self) -> bool:
-        """Return whether every kind was listed."""
-        return all(watch.progress()[0] for watch in self._all)
+        """Return whether the initial list of every object kind is complete."""
+        return all(watch.progress()[0] for watch in self._all_watches)
 
     def changed(self) -> bool:
         """Return whether any object changed since the last `read`."""
-        found = [watch.progress() for watch in self._all]
+        found = [watch.progress() for watch in self._all_watches]
         return all(listed for listed, _ in found) and [changes for _, changes in found] != self._seen
 
     def read(self) -> QueueObjects | None:
-        """Return the current objects other than pods, plus errors for invalid pods; None until every kind is listed."""
-        found = [watch.progress() for watch in self._all]
+        """Return all current objects except pods, or None until the initial list of every kind is complete.
+
+        The result includes the decoding errors of invalid pods.
+        """
+        found = [watch.progress() for watch in self._all_watches]
         if not all(listed for listed, _ in found):
             return None
         self._seen = [changes for _, changes in found]
@@ -91,13 +94,13 @@ class ClusterObjects:
         if [*map(id, parts)] != [*map(id, self._read[0])]:
             self._read = parts, joined(parts)
         objects = self._read[1]
-        if more := _labels_of(objects) - self._labels:
-            self._keep_labels(more)
+        if more := _configured_label_keys(objects) - self._labels:
+            self._relist_with_labels(more)
             return None
         return objects
 
-    def _keep_labels(self, more: Set[str]) -> None:
-        """Relist pods and pod groups after KAI's settings name label keys that the caches had dropped."""
+    def _relist_with_labels(self, more: Set[str]) -> None:
+        """Restart the pod and pod group watches so that their caches also retain the label keys in `more`."""
         self._labels |= more
         self._seen = []
         self._watches = [
@@ -108,7 +111,7 @@ class ClusterObjects:
 
     def _restart_watch(self, watch: KindWatch) -> KindWatch:
         watch.worker.stop()
-        found = self._watch(watch.kind)
+        found = self._create_watch(watch.kind)
         found.requeue(watch.uids())
         found.worker.start()
         return found
@@ -132,7 +135,7 @@ class ClusterObjects:
         self._seen = []
 
 
-def _labels_of(objects: QueueObjects) -> set[str]:
+def _configured_label_keys(objects: QueueObjects) -> set[str]:
     """Return the label keys that KAI's settings refer to."""
     settings = (objects.settings, *(shard.settings for shard in objects.shards))
     return {str(each[key]) for each in settings for key in ("queueLabelKey", "nodePoolLabelKey") if key in each}
@@ -187,7 +190,7 @@ class QueueIntake:
         with self._polling:
             if self._cluster is not None and self._applied is not None and self._cluster.is_listed():
                 version = self._cluster.pods_version()
-                self._apply(None)
+                self._apply_objects_and_pods(None)
                 self.pods_version = version
 
     def last_pod_event(self) -> int:
@@ -203,13 +206,13 @@ class QueueIntake:
             if (of_cluster := self._cluster.read() if changed else None) is None:
                 return
             if self._applied is not None and self._applied[0] is objects and self._applied[1] is of_cluster:
-                self._apply(None)
+                self._apply_objects_and_pods(None)
                 return
             parts = objects, of_cluster
-            self._apply(objects := joined(parts))
+            self._apply_objects_and_pods(objects := joined(parts))
             self._applied = parts
         elif changed:
-            self._apply(objects)
+            self._apply_objects_and_pods(objects)
         else:
             return
         problems = "; ".join([*filter(None, [self._file_error]), *map(str, objects.problems[:5])])
@@ -217,9 +220,8 @@ class QueueIntake:
         level = logging.INFO if self._cluster is None else logging.DEBUG
         say(_log, level, "queue objects read", queues=len(objects.queues), pod_groups=len(objects.pod_groups))
         rejected = frozenset(map(str, objects.problems))
-        for problem in sorted(
-            rejected - self._logged_problems
-        ):  # log only new problems: all objects are reread on every change
+        new_problems = rejected - self._logged_problems  # all objects are reread on every change
+        for problem in sorted(new_problems):
             say(_log, logging.WARNING, "queue object refused", problem=problem)
         self._logged_problems = rejected
 
@@ -248,8 +250,8 @@ class QueueIntake:
         self._file_error = ""
         return True
 
-    def _apply(self, objects: QueueObjects | None) -> None:
-        """Apply the changed pods, and the other objects unless they are unchanged (None)."""
+    def _apply_objects_and_pods(self, objects: QueueObjects | None) -> None:
+        """Pass pod changes and the other objects to the accountant. `objects` is None if only pods changed."""
         pods = None if self._cluster is None else self._cluster.pods()
         try:
             self._service.take_objects(objects, pods)

@@ -177,7 +177,7 @@ class QueueQueries:
         return self._service.pod(namespace or "default", pod)
 
     def reclaim(self, document: object) -> QueryResult:
-        """Return the victims that would be evicted for a job. Raises UnknownNameError or BusyError."""
+        """Return the pods that would be evicted to start a job. Raises UnknownNameError or BusyError."""
         shard, name = shard_asked(document), job_asked(document)
         with self._search_lock():
             view = self.view(shard)

@@ -59,16 +59,16 @@ class Replica:
         self._forwarding = forwarding
         self._term = 0  # the last term whose takeover completed
         self._taking_over = False
-        self._wait = (0.0, 0)  # serve after this time, or once this pod event is applied
+        self._wait = (0.0, 0)  # serve requests after this time, or once this pod resourceVersion is applied
         self._draining = False
 
     def start(self) -> None:
         """Start leader election."""
         if self._lease is not None:
-            self._lease.start(self._take_over, self._is_eligible)
+            self._lease.start(self._take_over, self._is_eligible_to_lead)
 
     def drain(self) -> None:
-        """Release the Lease and become unready, but keep forwarding."""
+        """Release the Lease and report not ready, but continue to forward requests to the new leader."""
         self._draining = True
         if self._lease is not None:
             self._lease.refresh()
@@ -106,7 +106,7 @@ class Replica:
         return Check(True, "" if self._lease is None else f"lease {self._lease.name} is held")
 
     def handover(self) -> Handover:
-        """Return the ledger and the last pod event for the next leader.
+        """Return the reservations and the last pod resourceVersion, to hand over to the next leader.
 
         Raises StandbyError unless this replica completed a takeover and has since released the Lease.
         """
@@ -118,7 +118,7 @@ class Replica:
         # Read the last pod event after the reservations: it may have released some of them.
         return Handover(reservations, self._forwarding.intake.last_pod_event())
 
-    def _is_eligible(self) -> bool:
+    def _is_eligible_to_lead(self) -> bool:
         """Return whether this replica may lead. With forwarding, a leader that cannot check resizes steps down."""
         return self._forwarding is None or (not self._draining and self._service.can_lead())
 
@@ -128,18 +128,18 @@ class Replica:
         return not caught_up and time.monotonic() < until
 
     def _take_over(self) -> None:
-        """Start a term by reserving the resizes that earlier leaders admitted, before serving any request."""
+        """Start a leadership term by restoring the reservations of earlier leaders, before serving any request."""
         if self._lease is None or not (term := self._lease.term()):
             return
         self._taking_over = True
         if self._forwarding is not None:
             if self._lease.predecessor is not None:
-                self._inherit(self._lease, self._forwarding, self._lease.predecessor)
+                self._inherit_ledger(self._lease, self._forwarding, self._lease.predecessor)
             self._forwarding.intake.poll()
         self._service.take_over()
         self._term, self._taking_over = term, False
 
-    def _inherit(self, lease: LeaseCandidate, forwarding: Forwarding, predecessor: str) -> None:
+    def _inherit_ledger(self, lease: LeaseCandidate, forwarding: Forwarding, predecessor: str) -> None:
         try:
             found = forwarding.fetch(predecessor)
         except AgentError as error:

@@ -170,9 +170,9 @@ class QueueServer:
             self._stack.callback(reviews.close)
             self.health_checks.watch("access-reviews", lambda: Check(True, reviews.problem))
         forward = self._start_replica(intake)
-        self._serve(forward)
+        self._start_servers(forward)
         self._due = threading.Event() if self._cluster is None else self._cluster.pod_events
-        self._worker = Worker("queues", lambda: self._watch(intake), self._due.set)
+        self._worker = Worker("queues", lambda: self._run_poll_loop(intake), self._due.set)
         self._worker.start()
         self._stack.callback(self._worker.stop, math.inf)
 
@@ -200,7 +200,7 @@ class QueueServer:
         self.health_checks.watch("forwarding", lambda: Check(True, forwarder.problem))
         return lambda request, deadline, timeout: forwarder.forward(request, replica.standby, deadline, timeout)
 
-    def _serve(self, forward: Forward | None) -> None:
+    def _start_servers(self, forward: Forward | None) -> None:
         section, standby = self._section, self._replica.standby
         questions = QueueQueries(self.service, standby)
         api = QueueAPI(questions, self.service, self.counters, forward)
@@ -215,10 +215,10 @@ class QueueServer:
         if section.socket:
             access = SocketAccess(Path(section.socket), int(section.socketMode, 8), section.socketGroup or None)
             posts = {**api.query_routes(), **api.write_routes()}
-            self._listen(HTTPServer(loop, "", 0, routes, API_LIMITS, posts=posts, socket=access))
+            self._start_server(HTTPServer(loop, "", 0, routes, API_LIMITS, posts=posts, socket=access))
         self._serve_grpc(section.grpc, questions, forward)
 
-    def _reviewer(self, holder: ReviewForwarder | None = None) -> AsyncPostRoute:
+    def _create_review_route(self, holder: ReviewForwarder | None = None) -> AsyncPostRoute:
         """Return an admission review handler for use on a single event loop."""
         return ResizeWebhook(
             self.service,
@@ -237,13 +237,13 @@ class QueueServer:
         holder = None if forward is None else ReviewForwarder(forward)
         if holder is not None:
             self._stack.callback(holder.threads.shutdown, cancel_futures=True)
-        tls = ServerTLS(Path(section.certificate), Path(section.key), _path(section.clientCA))
+        tls = ServerTLS(Path(section.certificate), Path(section.key), _optional_path(section.clientCA))
         self.health_checks.watch("webhook-certificate", lambda: Check(True, tls.problem))
-        posts = {WEBHOOK_PATH: self._reviewer(holder)}
+        posts = {WEBHOOK_PATH: self._create_review_route(holder)}
         self.webhook = HTTPServer(
             self._loop, section.address, section.port, health, WEBHOOK_LIMITS, posts=posts, tls=tls, open_paths=PROBES
         )
-        self._listen(self.webhook)
+        self._start_server(self.webhook)
 
     def _serve_api(
         self, loop: ServingLoop, section: QueuesAPISection, routes: Mapping[str, Route], api: QueueAPI
@@ -254,7 +254,7 @@ class QueueServer:
         posts: dict[str, PostRoute | AsyncPostRoute] = dict(api.query_routes())
         limits, guard = API_LIMITS, None
         if section.certificate:
-            tls = files = ServerTLS(Path(section.certificate), Path(section.key), _path(section.clientCA))
+            tls = files = ServerTLS(Path(section.certificate), Path(section.key), _optional_path(section.clientCA))
             self.health_checks.watch("api-certificate", lambda: Check(True, files.problem))
             if self._section.accepts_remote_reports:
                 posts |= api.write_routes()
@@ -264,11 +264,11 @@ class QueueServer:
                     "queues.api: a non-loopback address requires client authentication: set clientCA or auth.kubernetes"
                 )
         if self._forwarder is not None:
-            posts[REVIEW_PATH] = self._reviewer()
+            posts[REVIEW_PATH] = self._create_review_route()
             ledger = error_responses(lambda _: Response(encode_handover(self._replica.handover())))
             routes = {**routes, LEDGER_PATH: InlineRoute(ledger)}
         self.api = HTTPServer(loop, section.address, section.port, routes, limits, posts=posts, tls=tls, guard=guard)
-        self._listen(self.api)
+        self._start_server(self.api)
 
     def _serve_grpc(self, section: QueuesGRPCSection, questions: QueueQueries, forward: Forward | None) -> None:
         if not section.socket and not section.port:
@@ -277,24 +277,26 @@ class QueueServer:
         if section.socket:
             access = SocketAccess(Path(section.socket), int(section.socketMode, 8), section.socketGroup or None)
         if section.certificate:
-            tls = files = GRPCCertificates(Path(section.certificate), Path(section.key), _path(section.clientCA))
+            tls = files = GRPCCertificates(
+                Path(section.certificate), Path(section.key), _optional_path(section.clientCA)
+            )
             self.health_checks.watch("grpc-certificate", lambda: Check(True, files.problem))
         authorizer = None if self._section.auth is None else self._authorizer
         self.grpc = QueueService(self._loop, questions, access, section.address, section.port, tls, authorizer, forward)
-        self._listen(self.grpc)
+        self._start_server(self.grpc)
         self._update_grpc_health()
 
-    def _listen(self, server: HTTPServer | QueueService) -> None:
+    def _start_server(self, server: HTTPServer | QueueService) -> None:
         server.start()
         self._stack.callback(server.stop)
         self._servers.append(server)
 
     def apply_local_report(self, report: NodeReport) -> None:
-        """Apply a full report from the embedding agent. Its node never becomes stale while the agent is running."""
+        """Apply a full report from the agent that hosts this accountant. That node is never marked stale."""
         self._local_node = report.node
         self.service.take_report(report)
 
-    def _watch(self, intake: QueueIntake) -> None:
+    def _run_poll_loop(self, intake: QueueIntake) -> None:
         sockets = LocalServers(self._servers)
         due = time.monotonic() + TICK_SECONDS
         period, polled = min(self._section.objectsPeriodSeconds, TICK_SECONDS), time.monotonic()
@@ -340,7 +342,7 @@ class QueueServer:
         self.health_checks.set("nodes", Check(True, f"{counted} counted, {stale} of them stale, {missing} missing"))
 
 
-def _path(text: str) -> Path | None:
+def _optional_path(text: str) -> Path | None:
     return Path(text) if text else None
 
 

@@ -36,7 +36,8 @@ log = logging.getLogger(__name__)
 
 Clock = Callable[[], float]
 _BATCH_SIZE = 50  # pods or pod groups applied per lock acquisition
-_YIELD_SECONDS = 0.0001  # Python's locks are not fair: without a pause the next step would overtake a waiting review
+# Python's locks are not fair, so pause between batches to let a waiting review acquire the lock.
+_YIELD_SECONDS = 0.0001
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,7 @@ class AccountantService:
         self._report_problem = ""  # why the last node report could not be saved
         self._unsaved: dict[str, None] = {}  # nodes whose file is outdated, least recently tried first
         if store is not None:
-            self._resume(store)
+            self._restore_from_store(store)
 
     @property
     def options(self) -> AccountantOptions:
@@ -99,7 +100,7 @@ class AccountantService:
         if self._journal is not None:
             self._journal.stop()
 
-    def _resume(self, store: AccountantStore) -> None:
+    def _restore_from_store(self, store: AccountantStore) -> None:
         now = self._clock()
         if self.options.ledger is not None:
             self._accountant.ledger, kept = store.load_ledger()
@@ -131,7 +132,7 @@ class AccountantService:
             self._mark_changed()
 
     def complete_reservations(self) -> Mapping[str, Reservation] | None:
-        """Return all reservations; None if some may have been lost."""
+        """Return all reservations, or None if the ledger may be incomplete."""
         with self._lock:
             lost = self._accountant.ledger_watch.is_lost(self._clock())
             return None if lost else self._accountant.ledger.reservations
@@ -185,9 +186,9 @@ class AccountantService:
         return self._accountant.heartbeat_seconds()
 
     def record_heartbeat(self, report: NodeReport) -> bool:
-        """Record a heartbeat if the report repeats a live node's last one.
+        """Record a report as a heartbeat if it repeats the last report of a node that is not stale.
 
-        Never blocks. If it returns False, call `take_report` instead.
+        Never blocks. Returns False if the report was not recorded; call `take_report` in that case.
         """
         if not self._lock.acquire(blocking=False):
             return False
@@ -273,14 +274,14 @@ class AccountantService:
         return verdict, done
 
     def commit(self) -> None:
-        """Start writing the reservations made so far."""
+        """Start writing the pending reservations to disk."""
         if self._journal is not None:
             self._journal.wake()
 
     def _on_write_done(
         self, done: Future[None], uid: str, reservation: Reservation, before: Reservation | None
     ) -> None:
-        """Roll back a reservation whose write failed. Decisions that counted it in the meantime were only conservative."""
+        """Roll back a reservation if its write failed. Until then it could only cause rejections, never excess admissions."""
         if done.exception() is None:
             return
         with self._lock:
@@ -309,7 +310,7 @@ class AccountantService:
 
         Raises ShardError if the shard is unknown.
         """
-        with self._view_lock:  # one computes, the others wait and share
+        with self._view_lock:  # one thread computes the view; the others wait and reuse it
             number, before = self._views.get(shard, (-1, None))
             with self._lock:
                 if before is not None and number == self._changes:

@@ -148,7 +148,10 @@ class AccountantStore:
         return Ledger(found), kept
 
     def seconds_since_loss(self) -> float:
-        """Return the time since an unreadable journal was last set aside, also by an earlier process; infinity if never."""
+        """Return the seconds since an unreadable journal was last moved to a backup file, or infinity if none was.
+
+        Backups made by earlier processes count too.
+        """
         times = [-inf]
         for kept in (JournalStatus.DAMAGED, JournalStatus.NEWER):
             with contextlib.suppress(FileNotFoundError):
@@ -192,9 +195,9 @@ class AccountantStore:
 
     def repair(self) -> None:
         """Rewrite the journal if its file was removed or replaced. Raises StoreError if the directory is unusable."""
-        if not _is_open(self._lock_path, self._lock):
+        if not _is_same_file(self._lock_path, self._lock):
             self._acquire_lock()
-        if _is_open(self._journal, self._descriptor):
+        if _is_same_file(self._journal, self._descriptor):
             return
         self.rewrite()
         say(log, logging.ERROR, "ledger removed or replaced while in use, and rewritten", file=self._journal)
@@ -226,7 +229,7 @@ class AccountantStore:
             _sync_directory(self.directory)
         except OSError:
             os.close(descriptor)
-            _discard(new)
+            _remove_partial_file(new)
             raise
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -235,21 +238,21 @@ class AccountantStore:
 
     def save_report(self, report: NodeReport) -> None:
         """Save a node's full report. Raises StoreError on failure."""
-        path = self._path(report.node)
+        path = self._report_path(report.node)
         new = path.with_suffix(".new")
         try:
             new.write_bytes(encode_report(report))
             new.rename(path)
         except OSError as error:
-            _discard(new)
+            _remove_partial_file(new)
             raise StoreError(path, error) from error
 
     def forget(self, node: str) -> None:
         """Delete a node's saved report. Raises StoreError on failure."""
         try:
-            self._path(node).unlink(missing_ok=True)
+            self._report_path(node).unlink(missing_ok=True)
         except OSError as error:
-            raise StoreError(self._path(node), error) from error
+            raise StoreError(self._report_path(node), error) from error
 
     def load_reports(self) -> Iterator[NodeReport]:
         """Yield the saved node reports. Unreadable ones are logged and skipped; their nodes resend a full report."""
@@ -259,18 +262,18 @@ class AccountantStore:
             except (OSError, ReportError) as error:
                 say(log, logging.WARNING, "saved node report ignored", file=path, error=error)
 
-    def _path(self, node: str) -> Path:
+    def _report_path(self, node: str) -> Path:
         """Return the path of a node's report. The name is hashed so that it is never interpreted as a path."""
         return self._nodes / f"{hashlib.sha256(node.encode()).hexdigest()[:32]}.json"
 
 
-def _discard(partial: Path) -> None:
-    """Free the space of a failed write: the ledger needs it for its next line."""
+def _remove_partial_file(partial: Path) -> None:
+    """Remove a partially written file, so that its disk space is available to the ledger."""
     with contextlib.suppress(OSError):
         partial.unlink()
 
 
-def _is_open(path: Path, descriptor: int) -> bool:
+def _is_same_file(path: Path, descriptor: int) -> bool:
     """Return whether the descriptor refers to the file that is currently at this path."""
     try:
         return descriptor >= 0 and os.path.samestat(path.stat(), os.fstat(descriptor))
@@ -287,7 +290,7 @@ def _sync_directory(directory: Path) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Batch:
+class _WriteBatch:
     """A batch of journal entries that are written together, and the future that their callers wait for."""
 
     entries: dict[str, Reservation | None] = field(default_factory=dict)
@@ -304,7 +307,7 @@ class LedgerJournal:
     def __init__(self, store: AccountantStore) -> None:
         self._store = store
         self._guard = threading.RLock()  # reentrant because `write_ledger` calls `write`
-        self._batch: _Batch | None = None  # the next batch to write
+        self._batch: _WriteBatch | None = None  # the next batch to write
         self._wakeup = threading.Event()
         # the contents of the journal once all queued entries are written
         self._expected: dict[str, Reservation] = dict(store.reservations)
@@ -348,7 +351,7 @@ class LedgerJournal:
                 else:
                     self._expected[uid] = each
             if (batch := self._batch) is None:
-                batch = self._batch = _Batch()
+                batch = self._batch = _WriteBatch()
                 batch.done.set_running_or_notify_cancel()  # a caller that disconnects must not cancel the write
             batch.entries.update(entries)
         if wake:
@@ -373,7 +376,7 @@ class LedgerJournal:
             self._writing_since = time.monotonic()
             try:
                 self._store.save(batch.entries)
-            except Exception as error:  # noqa: BLE001 - reviews wait for the result, whatever failed
+            except Exception as error:  # noqa: BLE001 - waiting reviews must be notified of any failure
                 with self._guard:
                     self._expected = dict(self._store.reservations)  # the next `write_ledger` adds the lost entries
                 self._set_problem(str(error))
@@ -397,7 +400,7 @@ class LedgerJournal:
             self._store.rewrite()
             self._set_problem("")
 
-    def _next_batch(self) -> _Batch | None:
+    def _next_batch(self) -> _WriteBatch | None:
         """Wait for a wakeup and return the next batch, or None at shutdown."""
         while True:
             if not self._wakeup.wait(_RETRY_SECONDS if self._problem else None):

@@ -89,7 +89,7 @@ class ResizeWebhook:
         try:
             review = decode_review(request.body)
         except ReviewError as error:
-            self._count("rejected", UNREADABLE)
+            self._count_review("rejected", UNREADABLE)
             return Response(f"{error}\n", status=400)
         answer, reason = await self._decide(review)
         if reason == STANDBY and request.forwarded:
@@ -99,10 +99,10 @@ class ResizeWebhook:
                 if (forwarded := await self._forward_review(request)) is not None:
                     return forwarded  # the holder has counted and logged it
             except StandbyError:  # the details name replicas and addresses, so only the log and /readyz show them
-                answer = self._unavailable(f"{review.namespace}/{review.name}", _NO_HOLDER)
+                answer = self._unavailable_response(f"{review.namespace}/{review.name}", _NO_HOLDER)
             else:
                 answer, reason = await self._decide(review)
-        self._count("admitted" if answer.allowed else "rejected", reason)
+        self._count_review("admitted" if answer.allowed else "rejected", reason)
         self._log_rejection(review, answer, reason)
         body = encode_answer(review.uid, answer, review.version)
         self._counters.observe(REVIEW_SECONDS, time.perf_counter() - begin)
@@ -116,10 +116,12 @@ class ResizeWebhook:
         try:
             old, new = reviewed_pods(review)
         except ReviewedPodError as error:
-            return self._unchecked(f"{review.namespace}/{review.name}", str(error), 400, "BadRequest"), UNREADABLE
+            return self._unchecked_response(
+                f"{review.namespace}/{review.name}", str(error), 400, "BadRequest"
+            ), UNREADABLE
         if not old.status.phase:
             text = "incomplete review: oldObject has no status.phase"
-            return self._unchecked(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
+            return self._unchecked_response(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
         why = self._standby()
         unknown = self._known_pods_only and not self._service.is_known(old)
         try:
@@ -137,28 +139,28 @@ class ResizeWebhook:
         # the holder may know a pod group that a standby has not seen yet
         no_group = verdict.answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(verdict.answer.delta)
         if why and (verdict.answer.reason in LEADER_ONLY_REASONS or (no_group and self._forward_review is not None)):
-            return self._unavailable(old.namespaced_name, why), STANDBY
+            return self._unavailable_response(old.namespaced_name, why), STANDBY
         if unknown and (verdict.answer.reason in LEADER_ONLY_REASONS or no_group):
-            return self._unavailable(old.namespaced_name, Unready.POD_UNKNOWN.value), UNREADY
+            return self._unavailable_response(old.namespaced_name, Unready.POD_UNKNOWN.value), UNREADY
         if verdict.answer.allowed and verdict.unready is not None:
-            return self._unavailable(old.namespaced_name, verdict.unready.value), UNREADY
+            return self._unavailable_response(old.namespaced_name, verdict.unready.value), UNREADY
         return _admission_response(verdict), verdict.answer.reason.name
 
-    def _unavailable(self, pod: str, why: str) -> AdmissionAnswer:
-        return replace(self._unchecked(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
+    def _unavailable_response(self, pod: str, why: str) -> AdmissionAnswer:
+        return replace(self._unchecked_response(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
 
-    def _unchecked(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
+    def _unchecked_response(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
         if self._fail_open:
             return AdmissionAnswer(True, warnings=[f"pinfold: admitted without a queue quota check: {why}"])
         return AdmissionAnswer(
             False, f"resize rejected: pod {pod}: cannot be checked: {why}; try again later", code, reason
         )
 
-    def _count(self, answer: str, reason: str) -> None:
+    def _count_review(self, answer: str, reason: str) -> None:
         self._counters.add(REVIEWS, answer=answer, reason=reason)
 
     def _log_rejection(self, review: AdmissionRequest, answer: AdmissionAnswer, reason: str) -> None:
-        """Log a rejected resize. Admissions would fill the log, and the journal logs its own write errors."""
+        """Log a rejected resize, unless the cause is a ledger write error, which the journal logs itself."""
         if not answer.allowed and reason != LEDGER_WRITE:
             say(
                 log,

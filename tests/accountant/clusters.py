@@ -83,12 +83,12 @@ def report(
 
     cores: the cores allocated to each pod of the pod group, by UID.
     """
-    pods = {uid: reported(uid, count) for uid, count in cores.items()}
+    pods = {uid: reported_pod(uid, count) for uid, count in cores.items()}
     before = None if base is None else (EPOCH, base)
     return NodeReport(node_name, (EPOCH, generation), before, pods, allocatable={} if before else CORES)
 
 
-def reported(name: str, cores: float, group: str = "pg") -> ReportedPod:
+def reported_pod(name: str, cores: float, group: str = "pg") -> ReportedPod:
     cost = QueueAmounts(cpu=round(cores * NANO))
     return ReportedPod("prod", name, "", group, None, cost, cost)
 

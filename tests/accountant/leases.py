@@ -38,12 +38,16 @@ class LeaseStore:
             path = f"{asked.path}/{asked.body['metadata']['name']}" if asked.method == "POST" else asked.path
             found = self.objects.get(path)
             if asked.method == "GET":
-                return (found, 200) if found is not None else _status(404, "not found")
+                return (found, 200) if found is not None else _status_response(404, "not found")
             version = asked.body["metadata"].get("resourceVersion")
             if asked.method == "POST" and found is not None:
-                return _status(409, "exists already")
+                return _status_response(409, "exists already")
             if asked.method == "PUT" and (found is None or version != found["metadata"]["resourceVersion"]):
-                return _status(409, "the object has been modified") if found else _status(404, "not found")
+                return (
+                    _status_response(409, "the object has been modified")
+                    if found
+                    else _status_response(404, "not found")
+                )
             if found is not None and found["spec"] == asked.body["spec"]:
                 return found, 200
             self.versions += 1
@@ -72,7 +76,7 @@ class LeaseStore:
             }
 
 
-def _status(code: int, message: str) -> tuple[dict[str, Any], int]:
+def _status_response(code: int, message: str) -> tuple[dict[str, Any], int]:
     return {"kind": "Status", "apiVersion": "v1", "code": code, "message": message}, code
 
 

@@ -61,7 +61,7 @@ def site(loop: ServingLoop, tmp_path: Path) -> Iterator[Site]:
     found.server.stop()
 
 
-def share(site: Site, name: str) -> dict[str, Any]:
+def queue_share(site: Site, name: str) -> dict[str, Any]:
     found: dict[str, Any] = next(each for each in site.get("/v1/queues")["queues"] if each["name"] == name)
     return found
 
@@ -74,13 +74,13 @@ def test_report_is_acknowledged_and_charged_immediately(site: Site) -> None:
         "epoch": str(first.stamp[0]),
         "generation": 1,
     }
-    assert share(site, "dept")["allocated"]["cpu"] == 3000
+    assert queue_share(site, "dept")["allocated"]["cpu"] == 3000
     assert site.send(encode_report(changes(first, second))) == "applied"
-    assert share(site, "dept")["allocated"]["cpu"] == 3000
+    assert queue_share(site, "dept")["allocated"]["cpu"] == 3000
     assert site.get("/v1/nodes")["nodes"]["n1"]["generation"] == 2
 
 
-def test_duplicate_report_is_ignored_and_gap_requests_full_report(site: Site) -> None:
+def test_duplicate_report_is_ignored_and_missed_report_triggers_full_resync(site: Site) -> None:
     first, second, third = (report(number, {"p1": float(number)}) for number in (1, 2, 3))
     assert site.send(encode_report(changes(first, second))) == "gap"
     assert site.send(encode_report(first)) == "applied"
@@ -88,7 +88,7 @@ def test_duplicate_report_is_ignored_and_gap_requests_full_report(site: Site) ->
     assert site.send(encode_report(third)) == "applied"
     for late in (first, changes(first, second), third):
         assert site.send(encode_report(late)) == "old"
-    assert share(site, "leaf")["allocated"]["cpu"] == 3000
+    assert queue_share(site, "leaf")["allocated"]["cpu"] == 3000
 
 
 def test_reporting_resumes_after_accountant_restart(loop: ServingLoop, tmp_path: Path) -> None:
@@ -100,8 +100,8 @@ def test_reporting_resumes_after_accountant_restart(loop: ServingLoop, tmp_path:
     with AccountantStore(tmp_path / "state") as store:
         site = Site(loop, tmp_path / "q.sock", service(store=store))
         assert site.get("/v1/queues")["staleNodes"] == ["n1"]
-        assert share(site, "leaf")["allocated"]["cpu"] == 1000
-        assert share(site, "leaf")["stale"]["cpu"] == 1000
+        assert queue_share(site, "leaf")["allocated"]["cpu"] == 1000
+        assert queue_share(site, "leaf")["stale"]["cpu"] == 1000
         assert site.send(encode_report(changes(sent[0], sent[1]))) == "applied"
         assert site.get("/v1/queues")["staleNodes"] == []
         site.server.stop()
@@ -110,12 +110,12 @@ def test_reporting_resumes_after_accountant_restart(loop: ServingLoop, tmp_path:
 def test_administrator_can_release_a_node(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     assert site.post("/v1/release", {"node": "n1"}) == {"released": "n1"}
-    assert share(site, "leaf")["allocated"]["cpu"] == 0
+    assert queue_share(site, "leaf")["allocated"]["cpu"] == 0
     with pytest.raises(QueueRequestError, match="no such node: n9"):
         site.post("/v1/release", {"node": "n9"})
 
 
-def test_queue_response_includes_ancestors_derivation_and_jobs(site: Site) -> None:
+def test_queue_response_includes_ancestors_fair_share_explanation_and_jobs(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     found = site.get("/v1/queue", name="leaf")
     assert [each["name"] for each in found["path"]] == ["leaf", "dept"]
@@ -141,7 +141,7 @@ def test_pending_reservations_are_shown(site: Site) -> None:
     found = site.get("/v1/reservations")
     assert [(each["pod"], each["held"]["cpu"]) for each in found["reservations"]] == [("prod/p1", 2000)]
     assert found["byQueue"]["dept"]["cpu"] == 2000
-    assert share(site, "leaf")["reserved"]["cpu"] == 2000
+    assert queue_share(site, "leaf")["reserved"]["cpu"] == 2000
 
 
 def test_what_if_reclaim_returns_victims(loop: ServingLoop, tmp_path: Path) -> None:
@@ -185,7 +185,7 @@ def test_invalid_request_error_names_the_field(site: Site, path: str, document: 
         site.post(path, document)
 
 
-def test_unreachable_server_is_an_environment_error(tmp_path: Path) -> None:
+def test_unreachable_server_raises_queue_server_error(tmp_path: Path) -> None:
     for target in (str(tmp_path / "none.sock"), "http://127.0.0.1:1", "ftp://here"):
         with pytest.raises(QueueServerError, match=r"none\.sock|127\.0\.0\.1|expected http"):
             QueueClient(ServerAddress(target)).get("/v1/queues")

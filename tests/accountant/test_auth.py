@@ -32,7 +32,7 @@ CALLS = {
 READS = {"read", "page", "ask"}
 
 
-def permitted(site, replica, **credentials):
+def permitted_requests(site, replica, **credentials):
     assert site.call(replica, "/livez", **credentials)[0] == 200
     statuses = {name: site.call(replica, *call, **credentials)[0] for name, call in CALLS.items()}
     return {name for name, status in statuses.items() if status not in (401, 403)}
@@ -65,17 +65,17 @@ def with_tokens(tmp_path_factory):
     ],
 )
 def test_token_permissions_follow_rbac(with_tokens, bearer, expected):
-    assert permitted(*with_tokens, token=bearer) == expected
+    assert permitted_requests(*with_tokens, token=bearer) == expected
 
 
 @pytest.mark.long
-def test_a_rejection_names_the_missing_rule(with_tokens):
+def test_forbidden_response_names_the_missing_rbac_rule(with_tokens):
     site, replica = with_tokens
     assert "allow `get queues.queues.pinfold.dev` in a ClusterRole" in site.call(replica, "/", token=token("tenant"))[1]
 
 
 @pytest.mark.long
-def test_cached_tokens_work_and_new_tokens_get_retry_while_api_server_is_down(with_tokens):
+def test_api_server_outage_accepts_cached_tokens_and_returns_503_for_new_ones(with_tokens):
     site, replica = with_tokens
     assert site.call(replica, "/v1/nodes", token=token("reader"))[0] == 200
     site.api.reviews_fail = True
@@ -125,10 +125,10 @@ def test_certificate_permissions_follow_configuration(tmp_path, auth, dashboard,
         authority = {"clientCA": str(site.ca.certificate)}
         replica = site.start("a", duration=None, auth=auth, api=authority, grpc={})
         ignored = {"review", "ledger"}  # these exist only with lease.forward
-        assert permitted(site, replica) - ignored == {"metrics"}
+        assert permitted_requests(site, replica) - ignored == {"metrics"}
         for name, expected in (("dashboard", dashboard), ("system:node:n1", kubelet)):
             pair = make_pair(site.ca, tmp_path, name.replace(":", "-"), name)
-            assert permitted(site, replica, certificate=pair) - ignored == expected | {"metrics"}
+            assert permitted_requests(site, replica, certificate=pair) - ignored == expected | {"metrics"}
 
 
 TLS = {"certificate": "c", "key": "k"}

@@ -22,28 +22,28 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.long
 
 
-def answers(replica):
+def is_leader(replica):
     return "pinfold_queue_answers 1\n" in replica.client.get("/metrics")
 
 
 def two_replicas(site, **options):
     holder = site.start("a", **options)
-    wait_until(lambda: answers(holder))
+    wait_until(lambda: is_leader(holder))
     return holder, site.start("b", **options)
 
 
-def outcome(replica, body):
+def review_status_code(replica, body):
     response = replica.review(body)
     assert "warnings" not in response
     return 200 if response["allowed"] else response["status"]["code"]
 
 
-def test_standby_is_ready_and_forwards_leader_responses(tmp_path):
+def test_standby_is_ready_and_forwards_requests_to_leader(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
-        assert outcome(holder, growth("p0", 1, 6)) == 200
+        assert review_status_code(holder, growth("p0", 1, 6)) == 200
         assert "reserved by admitted resizes 5 cores" in standby.review(growth("p1", 1, 5))["status"]["message"]
-        assert outcome(standby, growth("p1", 1, 4)) == 200
+        assert review_status_code(standby, growth("p1", 1, 4)) == 200
 
         sent = encode_report(report(1, {"p0": 2}))
         assert site.call(standby, "/v1/reports", sent, token=token("agent", "n2"))[0] == 403
@@ -66,17 +66,17 @@ def test_standby_is_ready_and_forwards_leader_responses(tmp_path):
                 stub.GetQueue(v1.GetQueueRequest(name="none"), **options)
 
 
-def test_next_leader_counts_admitted_resize_not_yet_stored(tmp_path):
+def test_new_leader_counts_resize_that_api_server_has_not_stored_yet(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
-        assert outcome(holder, growth("p0", 1, 9)) == 200
+        assert review_status_code(holder, growth("p0", 1, 9)) == 200
         holder.process.send_signal(signal.SIGTERM)
-        wait_until(lambda: answers(standby))
-        assert outcome(standby, growth("p1")) == 403
+        wait_until(lambda: is_leader(standby))
+        assert review_status_code(standby, growth("p1")) == 403
         assert holder.process.wait(30) == 0
 
 
-def test_leader_that_cannot_fetch_ledger_waits_as_after_a_crash(tmp_path):
+def test_new_leader_delays_upsizes_if_ledger_handover_fails(tmp_path):
     with deployed(tmp_path) as site:
         site.api.leases.put("an earlier release, without an address", 3600)
         forward = {"address": "127.0.0.1", "tokenFile": str(tmp_path / "token")}
@@ -85,7 +85,7 @@ def test_leader_that_cannot_fetch_ledger_waits_as_after_a_crash(tmp_path):
         )
         site.api.leases.put("")
         wait_until(lambda: "is waiting for resizes" in site.call(replica, "/readyz?verbose")[1])
-        assert outcome(replica, growth("p0")) == 503
+        assert review_status_code(replica, growth("p0")) == 503
 
 
 def test_a_terminating_replica_is_unready_and_still_forwards(tmp_path):
@@ -93,26 +93,26 @@ def test_a_terminating_replica_is_unready_and_still_forwards(tmp_path):
         forward = {"address": "127.0.0.1", "tokenFile": str(tmp_path / "token"), "drainSeconds": 3600}
         holder, standby = two_replicas(site, lease={"name": "queues", "namespace": "pinfold", "forward": forward})
         holder.process.send_signal(signal.SIGTERM)
-        wait_until(lambda: answers(standby))
+        wait_until(lambda: is_leader(standby))
         assert site.call(holder, "/readyz")[0] == 503
-        assert [outcome(holder, growth("p0", 1, cores)) for cores in (10, 9)] == [403, 200]
+        assert [review_status_code(holder, growth("p0", 1, cores)) for cores in (10, 9)] == [403, 200]
 
 
 def test_next_leader_waits_for_pod_events_its_predecessor_saw(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         with site.api.delaying_last_pod_watch():
-            assert outcome(holder, growth("p0", 1, 9)) == 200
+            assert review_status_code(holder, growth("p0", 1, 9)) == 200
             site.api.put(running_pod("p0", 9, 2))
             wait_until(lambda: not holder.get("/v1/reservations")["reservations"])
             holder.process.send_signal(signal.SIGTERM)
             wait_until(lambda: "is waiting for resizes" in site.call(standby, "/readyz?verbose")[1])
-            assert outcome(standby, growth("p1")) == 503
-        wait_until(lambda: answers(standby))
-        assert outcome(standby, growth("p1")) == 403
+            assert review_status_code(standby, growth("p1")) == 503
+        wait_until(lambda: is_leader(standby))
+        assert review_status_code(standby, growth("p1")) == 403
 
 
-def test_upsizes_are_retryable_and_downsizes_pass_while_killed_leader_holds_lease(tmp_path):
+def test_leader_crash_defers_upsizes_but_allows_downsizes(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         holder.process.kill()
@@ -120,7 +120,7 @@ def test_upsizes_are_retryable_and_downsizes_pass_while_killed_leader_holds_leas
         status = standby.review(growth("p0"))["status"]
         assert (status["code"], status["details"]) == (503, {"retryAfterSeconds": 1})
         assert "try again" in status["message"]
-        assert outcome(standby, growth("p0", 1, 0.5)) == 200
+        assert review_status_code(standby, growth("p0", 1, 0.5)) == 200
 
 
 def test_replica_does_not_acquire_lease_before_listing_pods(tmp_path):
@@ -130,7 +130,7 @@ def test_replica_does_not_acquire_lease_before_listing_pods(tmp_path):
         wait_until(lambda: site.api.count("/leases/queues") >= 3)
         assert site.api.leases.holder() == ""
         del site.api.generated["Pod"]
-        wait_until(lambda: answers(starting.result()))
+        wait_until(lambda: is_leader(starting.result()))
 
 
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL], ids=lambda each: each.name)
@@ -142,7 +142,7 @@ def test_concurrent_resizes_stop_exactly_at_the_limit(tmp_path, ending):
         def resize(name):
             while True:
                 try:
-                    code = outcome(next(replicas), growth(name))
+                    code = review_status_code(next(replicas), growth(name))
                 except (OSError, http.client.HTTPException):
                     continue  # failurePolicy: Fail
                 if code == 200:
@@ -159,7 +159,7 @@ def test_concurrent_resizes_stop_exactly_at_the_limit(tmp_path, ending):
         assert (codes.count(200), codes.count(403)) == (40, 20)
 
 
-def test_a_forged_review_reserves_nothing_and_reveals_nothing(tmp_path):
+def test_forged_admission_review_neither_reserves_quota_nor_reveals_usage(tmp_path):
     with deployed(tmp_path) as site:
         site.api.put(pod_group("other", "dept"))
         site.api.put(running_pod("own", 1, group="other"))
@@ -168,4 +168,4 @@ def test_a_forged_review_reserves_nothing_and_reveals_nothing(tmp_path):
             status = replica.review(forged)["status"]
             assert "has not seen this pod" in status["message"]
             assert "limit" not in status["message"]
-        assert outcome(replica, growth("p0", 1, 9)) == 200
+        assert review_status_code(replica, growth("p0", 1, 9)) == 200

@@ -91,7 +91,7 @@ def without_time(document: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in document.items() if key != "time"}
 
 
-def same(answer: Message, text: str) -> None:
+def assert_same_response(answer: Message, text: str) -> None:
     """Assert that the gRPC message and the JSON response are equal when converted in either direction."""
     document = without_time(json.loads(text))
     wanted = ParseDict(document, type(answer)())
@@ -104,7 +104,9 @@ def same(answer: Message, text: str) -> None:
         assert value is None or key in back or value in ("", 0, False), key
 
 
-def busy(options: AccountantOptions | None = None, objects: QueueObjects | None = None) -> AccountantService:
+def service_with_problems(
+    options: AccountantOptions | None = None, objects: QueueObjects | None = None
+) -> AccountantService:
     """Return a cluster with a pending resize, a stale and a missing node, an exceeded limit and pods without a queue."""
     found = service(
         options or AccountantOptions(ledger=LedgerOptions()),
@@ -128,7 +130,7 @@ def busy(options: AccountantOptions | None = None, objects: QueueObjects | None 
 
 
 def test_grpc_responses_match_http(start: Start) -> None:
-    site = start(busy())
+    site = start(service_with_problems())
     site.accounts.resize(decode_pod(pod("p1", "4")), decode_pod(pod("p1", "5")))
     stub, http = site.stub, site.http
     listed = stub.ListQueues(v1.ListQueuesRequest(), timeout=SECONDS)
@@ -139,36 +141,36 @@ def test_grpc_responses_match_http(start: Start) -> None:
         -1,
     )
     assert "bad" in listed.problems[0]
-    same(listed, http.get("/v1/queues"))
+    assert_same_response(listed, http.get("/v1/queues"))
     one = stub.GetQueue(v1.GetQueueRequest(name="leaf"), timeout=SECONDS)
     assert [each.name for each in one.path] == ["leaf", "dept"]
     assert one.jobs[0].name == "prod/pg"
     assert {each.rule for each in one.fair_share} >= {"DESERVED", "OVER_QUOTA"}
-    same(one, http.get("/v1/queue", name="leaf"))
-    same(stub.GetFairShares(v1.GetFairSharesRequest(), timeout=SECONDS), http.get("/v1/fair-shares"))
+    assert_same_response(one, http.get("/v1/queue", name="leaf"))
+    assert_same_response(stub.GetFairShares(v1.GetFairSharesRequest(), timeout=SECONDS), http.get("/v1/fair-shares"))
     pending = stub.ListReservations(v1.ListReservationsRequest(), timeout=SECONDS)
     assert [(each.pod, each.held.cpu) for each in pending.reservations] == [("prod/p1", 1000)]
     assert pending.by_queue["dept"].cpu == 1000
-    same(pending, http.get("/v1/reservations"))
+    assert_same_response(pending, http.get("/v1/reservations"))
     nodes = stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS)
     assert nodes.nodes["n1"].source == "report"
-    same(nodes, http.get("/v1/nodes"))
+    assert_same_response(nodes, http.get("/v1/nodes"))
 
 
 @pytest.mark.parametrize("cpu", ["4", "5", "12", "3", "4500m"])
 def test_what_if_resize_matches_http(start: Start, cpu: str) -> None:
-    site = start(busy())
+    site = start(service_with_problems())
     old, new = pod("p1", "4"), pod("p1", cpu)
     request = v1.CheckResizeRequest()
     request.old_pod.update(old)
     request.new_pod.update(new)
     answer = site.stub.CheckResize(request, timeout=SECONDS)
-    same(answer, site.http.post("/v1/check-resize", {"oldPod": old, "newPod": new}))
+    assert_same_response(answer, site.http.post("/v1/check-resize", {"oldPod": old, "newPod": new}))
     assert answer.allowed == (cpu != "12")
     if not answer.allowed:
         assert (answer.rejection.queue, answer.rejection.bound_kind) == ("leaf", "limit")
     named = site.stub.CheckResize(v1.CheckResizeRequest(pod="prod/p1", set={"c.cpu": cpu}), timeout=SECONDS)
-    same(named, site.http.post("/v1/check-resize", {"pod": "prod/p1", "set": {"c.cpu": cpu}}))
+    assert_same_response(named, site.http.post("/v1/check-resize", {"pod": "prod/p1", "set": {"c.cpu": cpu}}))
     assert named == answer
     assert site.accounts.view().capture.ledger.reservations == {}
 
@@ -187,14 +189,14 @@ def test_what_if_reclaim_and_simulation_match_http(start: Start, flags: dict[str
     for question in questions:
         document: dict[str, Any] = {**question, **flags}
         answer = site.stub.Reclaim(ParseDict(document, v1.ReclaimRequest()), timeout=SECONDS)
-        same(answer, site.http.post("/v1/reclaim", document))
+        assert_same_response(answer, site.http.post("/v1/reclaim", document))
     for document in ({**flags}, {"rounds": 3, **flags}):
         outcome = site.stub.Simulate(ParseDict(document, v1.SimulateRequest()), timeout=SECONDS)
-        same(outcome, site.http.post("/v1/simulate", document))
+        assert_same_response(outcome, site.http.post("/v1/simulate", document))
         assert outcome.queues[0].name
 
 
-def code_of(call: Callable[[], object]) -> tuple[grpc.StatusCode, str]:
+def rpc_error_of(call: Callable[[], object]) -> tuple[grpc.StatusCode, str]:
     with pytest.raises(grpc.RpcError) as caught:
         call()
     error: Any = caught.value
@@ -202,44 +204,44 @@ def code_of(call: Callable[[], object]) -> tuple[grpc.StatusCode, str]:
 
 
 def test_errors_have_status_code_and_message(start: Start) -> None:
-    site = start(busy())
+    site = start(service_with_problems())
     stub = site.stub
     status = grpc.StatusCode
-    code, text = code_of(lambda: stub.GetQueue(v1.GetQueueRequest(name="other"), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: stub.GetQueue(v1.GetQueueRequest(name="other"), timeout=SECONDS))
     assert (code, "no such queue: other" in text) == (status.NOT_FOUND, True)
-    code, text = code_of(lambda: stub.Reclaim(v1.ReclaimRequest(job="prod/none"), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: stub.Reclaim(v1.ReclaimRequest(job="prod/none"), timeout=SECONDS))
     assert (code, "prod/none has no pending or running pods" in text) == (status.NOT_FOUND, True)
-    code, text = code_of(lambda: stub.Reclaim(v1.ReclaimRequest(queue="other"), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: stub.Reclaim(v1.ReclaimRequest(queue="other"), timeout=SECONDS))
     assert (code, "queue other" in text) == (status.NOT_FOUND, True)
-    code, text = code_of(lambda: stub.CheckResize(v1.CheckResizeRequest(), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: stub.CheckResize(v1.CheckResizeRequest(), timeout=SECONDS))
     assert (code, "pod not found" in text) == (status.INVALID_ARGUMENT, True)
-    code, text = code_of(lambda: stub.Simulate(v1.SimulateRequest(rounds=100_000), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: stub.Simulate(v1.SimulateRequest(rounds=100_000), timeout=SECONDS))
     assert (code, "rounds: must be between 1 and 1000" in text) == (status.INVALID_ARGUMENT, True)
     negative = v1.ReclaimRequest(queue="leaf", resources=v1.Quantities(cpu=-1))
-    assert code_of(lambda: stub.Reclaim(negative, timeout=SECONDS))[0] == status.INVALID_ARGUMENT
+    assert rpc_error_of(lambda: stub.Reclaim(negative, timeout=SECONDS))[0] == status.INVALID_ARGUMENT
     for odd in (float("nan"), float("inf")):
         asked = v1.ReclaimRequest(queue="leaf", resources=v1.Quantities(cpu=odd))
-        code, text = code_of(partial(stub.Reclaim, asked, timeout=SECONDS))
+        code, text = rpc_error_of(partial(stub.Reclaim, asked, timeout=SECONDS))
         assert (code, "resources.cpu" in text) == (status.INVALID_ARGUMENT, True)
 
 
 def test_rejects_malformed_or_oversized_message(start: Start) -> None:
-    site = start(busy())
+    site = start(service_with_problems())
     method = site.channel.unary_unary(f"/{SERVICE}/CheckResize", bytes, bytes)
-    code, text = code_of(lambda: method(b"\x0a\xff", timeout=SECONDS))
+    code, text = rpc_error_of(lambda: method(b"\x0a\xff", timeout=SECONDS))
     assert (code, text.startswith("not a CheckResizeRequest")) == (grpc.StatusCode.INVALID_ARGUMENT, True)
-    assert code_of(lambda: method(bytes(MAX_BYTES + 1), timeout=SECONDS))[0] == grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert rpc_error_of(lambda: method(bytes(MAX_BYTES + 1), timeout=SECONDS))[0] == grpc.StatusCode.RESOURCE_EXHAUSTED
     nested: dict[str, Any] = {}
     for _ in range(40):
         nested = {"a": nested}
     request = v1.CheckResizeRequest()
     request.old_pod.update({"metadata": nested})
     request.new_pod.update(pod("p1", "4"))
-    assert code_of(lambda: site.stub.CheckResize(request, timeout=SECONDS))[0] == grpc.StatusCode.INVALID_ARGUMENT
+    assert rpc_error_of(lambda: site.stub.CheckResize(request, timeout=SECONDS))[0] == grpc.StatusCode.INVALID_ARGUMENT
     assert site.stub.GetQueue(v1.GetQueueRequest(name="leaf"), timeout=SECONDS).queue.name == "leaf"
 
 
-def test_only_list_nodes_works_before_queues_are_loaded(start: Start) -> None:
+def test_list_nodes_is_the_only_rpc_available_before_queues_are_loaded(start: Start) -> None:
     site = start(AccountantService(AccountantOptions(), lambda: 0.0))
     site.accounts.take_report(report(1, {"p1": 4.0}))
     for call in (
@@ -248,18 +250,18 @@ def test_only_list_nodes_works_before_queues_are_loaded(start: Start) -> None:
         lambda: site.stub.CheckResize(v1.CheckResizeRequest(), timeout=SECONDS),
         lambda: site.stub.Simulate(v1.SimulateRequest(), timeout=SECONDS),
     ):
-        code, text = code_of(call)
+        code, text = rpc_error_of(call)
         assert code == grpc.StatusCode.FAILED_PRECONDITION
         assert "queues and pod groups have not been read yet" in text
     with pytest.raises(QueueServerError, match="503 queues and pod groups have not been read yet"):
         site.http.get("/v1/queues")
-    same(site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS), site.http.get("/v1/nodes"))
+    assert_same_response(site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS), site.http.get("/v1/nodes"))
 
 
 def test_standby_returns_error_on_grpc_and_http(start: Start) -> None:
-    site = start(busy())
+    site = start(service_with_problems())
     site.why[0] = "lease pinfold/queues is held by b"
-    code, text = code_of(lambda: site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS))
     assert code == grpc.StatusCode.UNAVAILABLE
     assert "held by b" in text
     for path in ("/v1/queues", "/v1/reservations", "/v1/nodes", "/"):
@@ -274,7 +276,7 @@ def test_standby_returns_error_on_grpc_and_http(start: Start) -> None:
     assert site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS).nodes
 
 
-class Slow(AccountantService):
+class BlockingService(AccountantService):
     """Query handlers whose searches block until the test releases them."""
 
     def __init__(self) -> None:
@@ -292,11 +294,11 @@ def test_searches_run_one_at_a_time_and_do_not_block_short_requests(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_questions, "SEARCH_WAIT_SECONDS", 0.01)
-    accounts = Slow()
+    accounts = BlockingService()
     site = start(accounts)
     first = site.stub.Simulate.future(v1.SimulateRequest(), timeout=SECONDS)
     assert accounts.searching.wait(SECONDS)
-    code, text = code_of(lambda: site.stub.Simulate(v1.SimulateRequest(), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: site.stub.Simulate(v1.SimulateRequest(), timeout=SECONDS))
     assert (code, "too many concurrent reclaim or simulate requests" in text) == (
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         True,
@@ -309,7 +311,7 @@ def test_searches_run_one_at_a_time_and_do_not_block_short_requests(
 
 
 def test_serves_health_and_reflection(start: Start) -> None:
-    site = start(busy())
+    site = start(service_with_problems())
     check = health_pb2_grpc.HealthStub(site.channel).Check
     serving = health_pb2.HealthCheckResponse
     for ready, status in ((False, serving.NOT_SERVING), (True, serving.SERVING), (False, serving.NOT_SERVING)):
@@ -329,7 +331,7 @@ def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair, Path]:
     return ca, make_pair(ca, directory, "client", "monitor"), directory
 
 
-def ask(port: int, ca: Pair, client: Pair | None) -> int:
+def count_queues_over_tls(port: int, ca: Pair, client: Pair | None) -> int:
     """Return the number of queues, requested over TLS."""
     key, chain = (None, None) if client is None else (client.key.read_bytes(), client.certificate.read_bytes())
     credentials = grpc.ssl_channel_credentials(ca.certificate.read_bytes(), key, chain)
@@ -347,19 +349,21 @@ def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
     served = QueueService(loop, QueueQueries(service(objects=cluster())), None, "127.0.0.1", 0, certificates)
     served.start()
     try:
-        assert ask(served.port, ca, client) == 2
+        assert count_queues_over_tls(served.port, ca, client) == 2
         for nobody in (None, stranger):
-            assert code_of(partial(ask, served.port, ca, nobody))[0] == grpc.StatusCode.UNAVAILABLE
+            assert (
+                rpc_error_of(partial(count_queues_over_tls, served.port, ca, nobody))[0] == grpc.StatusCode.UNAVAILABLE
+            )
         # an incomplete renewal is reported and has no effect
         good = pair.certificate.read_bytes()
         pair.certificate.write_bytes(stranger.certificate.read_bytes())
-        assert ask(served.port, ca, client) == 2
+        assert count_queues_over_tls(served.port, ca, client) == 2
         assert str(pair.certificate) in certificates.problem
         pair.certificate.write_bytes(good)
         renewed = make_pair(other_ca, tmp_path, "renewed", "accountant")
         pair.certificate.write_bytes(renewed.certificate.read_bytes())
         pair.key.write_bytes(renewed.key.read_bytes())
-        assert ask(served.port, other_ca, client) == 2
+        assert count_queues_over_tls(served.port, other_ca, client) == 2
         assert certificates.problem == ""
     finally:
         served.stop()

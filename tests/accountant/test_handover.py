@@ -38,12 +38,12 @@ pytestmark = pytest.mark.long
 PODS, ROOM = 200, 40  # one-core pods, and how many of them can grow to two cores
 
 
-class Objects:
+class FakePodStore:
     """The API server's pods. Every replica sees a change shortly after it is written."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        pods = [_running(f"p{each}", "1") for each in range(PODS)]
+        pods = [_running_pod(f"p{each}", "1") for each in range(PODS)]
         bound = (PODS + ROOM) * 1000
         self.now: QueueObjects = decode_objects(
             [queue("dept"), queue("leaf", "dept", bound), pod_group("pg", "leaf"), node("n1"), *pods]
@@ -53,7 +53,7 @@ class Objects:
 
     def write(self, name: str) -> None:
         """Set the pod's request to two cores."""
-        (grown,) = decode_objects([_running(name, "2")]).pods
+        (grown,) = decode_objects([_running_pod(name, "2")]).pods
         with self._lock:
             pods = tuple(grown if each.name == name else each for each in self.now.pods)
             self.now = replace(self.now, pods=pods)
@@ -61,7 +61,7 @@ class Objects:
                 each.take_objects(self.now)
 
 
-def _running(name: str, cpu: str) -> dict[str, object]:
+def _running_pod(name: str, cpu: str) -> dict[str, object]:
     found = {"apiVersion": "v1", "kind": "Pod", **pod(name, cpu, nodeName="n1")}
     given = {"name": "c", "allocatedResources": {"cpu": "1"}, "resources": {"requests": {"cpu": "1"}}}
     found["status"] = {"phase": "Running", "containerStatuses": [given]}
@@ -69,7 +69,7 @@ def _running(name: str, cpu: str) -> dict[str, object]:
 
 
 @dataclass
-class Side:
+class ReplicaUnderTest:
     """The parts of one replica under test: its accounting state, election candidate and webhook."""
 
     service: AccountantService
@@ -83,7 +83,9 @@ class Side:
         self.service.close()
 
 
-def begin(loop: ServingLoop, part: HTTPPart, objects: Objects, store: AccountantStore, name: str) -> Side:
+def start_replica(
+    loop: ServingLoop, part: HTTPPart, objects: FakePodStore, store: AccountantStore, name: str
+) -> ReplicaUnderTest:
     found = AccountantService(AccountantOptions(ledger=LedgerOptions()), time.time, store)
     found.take_objects(objects.now)
     objects.watchers.append(found)
@@ -94,12 +96,12 @@ def begin(loop: ServingLoop, part: HTTPPart, objects: Objects, store: Accountant
     path = store.directory / "hook.sock"
     server = HTTPServer(loop, "", 0, {}, posts={PATH: hook.posting()}, socket=SocketAccess(path))
     server.start()
-    return Side(found, replica, server, QueueClient(ServerAddress(str(path))))
+    return ReplicaUnderTest(found, replica, server, QueueClient(ServerAddress(str(path))))
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_handover_never_admits_the_same_quota_twice(tmp_path: Path, seed: int) -> None:
-    lease, objects = LeaseStore(), Objects()
+    lease, objects = LeaseStore(), FakePodStore()
     lease.put("", 1)
     admitted: list[str] = []
     with (
@@ -109,9 +111,9 @@ def test_handover_never_admits_the_same_quota_twice(tmp_path: Path, seed: int) -
         AccountantStore(tmp_path / "a") as store_a,
         AccountantStore(tmp_path / "b") as store_b,
     ):
-        first = begin(one, part, objects, store_a, "a")
+        first = start_replica(one, part, objects, store_a, "a")
         wait_until(lambda: first.replica.standby() == "")
-        second = begin(other, part, objects, store_b, "b")
+        second = start_replica(other, part, objects, store_b, "b")
         sides = [first, second]
 
         def resize(name: str) -> int:

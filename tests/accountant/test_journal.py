@@ -71,12 +71,12 @@ def service(store: AccountantStore, disk: Disk) -> Iterator[AccountantService]:
     found.close()
 
 
-def grow(service: AccountantService, number: int, cores: int = 2) -> bool:
+def try_upsize(service: AccountantService, number: int, cores: int = 2) -> bool:
     old, new = (decode_pod(pod(f"u{number}", str(each))) for each in (1, cores))
     return service.resize(old, new).answer.allowed
 
 
-def durable(store: AccountantStore) -> set[str]:
+def persisted_reservations(store: AccountantStore) -> set[str]:
     """Return the pods whose reservations a restarted process would load."""
     found: dict[str, object] = {}
     _, *lines = store.directory.joinpath("ledger.jsonl").read_text().splitlines()
@@ -89,10 +89,10 @@ def durable(store: AccountantStore) -> set[str]:
 def test_concurrent_resizes_are_admitted_up_to_the_limit_with_few_writes(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
-    before, disk.syncs = durable(store), 0
+    before, disk.syncs = persisted_reservations(store), 0
     disk.gate.clear()
     with ThreadPoolExecutor(RACERS) as pool:
-        racing = [pool.submit(grow, service, number) for number in range(RACERS)]
+        racing = [pool.submit(try_upsize, service, number) for number in range(RACERS)]
         wanting = threading.Event()
         while sum(each.done() for each in racing) < RACERS - ROOM:
             wanting.wait(0.01)  # rejected resizes do not write to disk
@@ -101,7 +101,7 @@ def test_concurrent_resizes_are_admitted_up_to_the_limit_with_few_writes(
         answers = [each.result() for each in racing]
     assert not before
     assert sum(answers) == ROOM
-    assert durable(store) == {f"u{number}" for number, admitted in enumerate(answers) if admitted}
+    assert persisted_reservations(store) == {f"u{number}" for number, admitted in enumerate(answers) if admitted}
     assert disk.syncs < ROOM, "many shared one write"
 
 
@@ -111,31 +111,31 @@ def test_failed_write_rejects_resize_and_releases_reservation(
     disk.full = True
     for number in range(3):
         with pytest.raises(StoreError, match="No space left"):
-            grow(service, number, 1 + ROOM)
+            try_upsize(service, number, 1 + ROOM)
     disk.full = False
     assert not service.view().reserved
-    assert grow(service, 4, 1 + ROOM)
-    assert durable(store) == {"u4"}
+    assert try_upsize(service, 4, 1 + ROOM)
+    assert persisted_reservations(store) == {"u4"}
 
 
 def test_failed_write_of_second_resize_preserves_first_reservation(service: AccountantService, disk: Disk) -> None:
-    assert grow(service, 0, 3)
+    assert try_upsize(service, 0, 3)
     disk.full = True
     with pytest.raises(StoreError):
-        grow(service, 0, 9)
+        try_upsize(service, 0, 9)
     assert service.view().reserved["leaf"].cpu_millis == 2000
 
 
-def test_released_reservation_is_written_on_next_tick(service: AccountantService, store: AccountantStore) -> None:
-    assert grow(service, 0)
+def test_reservation_release_is_persisted_by_periodic_tick(service: AccountantService, store: AccountantStore) -> None:
+    assert try_upsize(service, 0)
     service.take_report(report(2, {"u0": 2.0}))
     service.tick()
-    assert not durable(store)
+    assert not persisted_reservations(store)
 
 
 def test_tick_retries_failed_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
-    assert grow(service, 0)
-    assert grow(service, 1)
+    assert try_upsize(service, 0)
+    assert try_upsize(service, 1)
     service.take_report(report(2, {f"u{number}": 2.0 if number == 0 else 1.0 for number in range(RACERS)}))
     disk.full = True
     service.tick()
@@ -143,7 +143,7 @@ def test_tick_retries_failed_write(service: AccountantService, store: Accountant
     disk.full = False
     service.tick()
     assert service.store_problem == ""
-    assert durable(store) == {"u1"}
+    assert persisted_reservations(store) == {"u1"}
 
 
 def test_stopped_journal_writes_nothing(store: AccountantStore) -> None:
@@ -155,7 +155,7 @@ def test_stopped_journal_writes_nothing(store: AccountantStore) -> None:
     journal.stop()
     with pytest.raises(StoreError, match="shutting down"):
         journal.write({"b": one}).result()
-    assert durable(store) == {"a"}
+    assert persisted_reservations(store) == {"a"}
 
 
 def test_client_disconnect_does_not_cancel_reservation_write(
@@ -181,7 +181,7 @@ def test_client_disconnect_does_not_cancel_reservation_write(
     assert store.reservations.keys() == {"p0", "p1"}, "what was reserved for no pod ends by its time, or when it shows"
 
 
-def hook_of(service: AccountantService) -> ResizeWebhook:
+def make_webhook(service: AccountantService) -> ResizeWebhook:
     return ResizeWebhook(service, Counters(QUEUE_SERIES))
 
 
@@ -193,18 +193,18 @@ async def ask(hook: ResizeWebhook, number: int) -> dict[str, Any]:
 
 def test_concurrent_reviews_share_one_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
     async def all_at_once() -> list[dict[str, Any]]:
-        hook = hook_of(service)
+        hook = make_webhook(service)
         return await asyncio.gather(*(ask(hook, number) for number in range(20)))
 
     answers = asyncio.run(all_at_once())
     assert all(answer["allowed"] for answer in answers)
-    assert durable(store) == {f"u{number}" for number in range(20)}
+    assert persisted_reservations(store) == {f"u{number}" for number in range(20)}
     assert disk.syncs == 1
 
 
 def test_failed_shared_write_rejects_all_its_reviews(service: AccountantService, disk: Disk) -> None:
     async def all_at_once() -> list[dict[str, Any]]:
-        hook = hook_of(service)
+        hook = make_webhook(service)
         return await asyncio.gather(*(ask(hook, number) for number in range(20)))
 
     disk.full = True
@@ -219,7 +219,7 @@ def test_client_disconnect_does_not_affect_others_in_shared_write(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
     async def one_leaves() -> dict[str, Any]:
-        hook = hook_of(service)
+        hook = make_webhook(service)
         disk.gate.clear()
         leaving, staying = (asyncio.ensure_future(ask(hook, number)) for number in range(2))
         await asyncio.sleep(0.01)
@@ -230,10 +230,10 @@ def test_client_disconnect_does_not_affect_others_in_shared_write(
         return await staying
 
     assert asyncio.run(one_leaves())["allowed"]
-    assert durable(store) == {"u0", "u1"}
+    assert persisted_reservations(store) == {"u0", "u1"}
 
 
-def test_hung_disk_rejects_growth_in_time_and_does_not_block_reports(
+def test_hung_disk_times_out_upsizes_without_blocking_node_reports(
     service: AccountantService, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The API server is waiting for a response, and a node is waiting for its report to be accepted."""

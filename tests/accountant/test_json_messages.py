@@ -34,25 +34,25 @@ def documents(descriptor: Descriptor) -> Documents:
     """Generate documents in the JSON form of a message, with some fields absent and some null."""
     if descriptor.full_name in WELL_KNOWN:
         return WELL_KNOWN[descriptor.full_name]
-    fields = {field.json_name: st.none() | values(field) for field in descriptor.fields}
+    fields = {field.json_name: st.none() | field_value_strategy(field) for field in descriptor.fields}
     return st.fixed_dictionaries({}, optional=fields)
 
 
-def values(field: FieldDescriptor) -> Documents:
+def field_value_strategy(field: FieldDescriptor) -> Documents:
     kind = field.message_type
     if kind is not None and kind.GetOptions().map_entry:
-        return st.dictionaries(st.text(max_size=3), one(kind.fields_by_name["value"]), max_size=2)
-    return st.lists(one(field), max_size=2) if field.is_repeated else one(field)
+        return st.dictionaries(st.text(max_size=3), single_value_strategy(kind.fields_by_name["value"]), max_size=2)
+    return st.lists(single_value_strategy(field), max_size=2) if field.is_repeated else single_value_strategy(field)
 
 
-def one(field: FieldDescriptor) -> Documents:
+def single_value_strategy(field: FieldDescriptor) -> Documents:
     return SCALARS[field.cpp_type] if field.message_type is None else documents(field.message_type)
 
 
 @pytest.mark.parametrize("name", TYPES)
 @settings(max_examples=25)
 @given(data=st.data())
-def test_message_of_matches_protobuf_parse_dict(name: str, data: st.DataObject) -> None:
+def test_message_from_json_matches_protobuf_parse_dict(name: str, data: st.DataObject) -> None:
     descriptor = v1.DESCRIPTOR.message_types_by_name[name]
     kind, document = GetMessageClass(descriptor), data.draw(documents(descriptor))
     assert message_from_json(document, kind) == ParseDict(document, kind())

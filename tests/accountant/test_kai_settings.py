@@ -27,7 +27,7 @@ def config(**spec: Any) -> dict[str, Any]:
     return {"apiVersion": "kai.scheduler/v1", "kind": "Config", "metadata": {"name": "kai-config"}, "spec": spec}
 
 
-def resizes(**resize: bool) -> dict[str, Any]:
+def resize_config(**resize: bool) -> dict[str, Any]:
     return config(admission={"inPlacePodResize": resize})
 
 
@@ -36,20 +36,20 @@ def shard(name: str, partition: str = "", **spec: Any) -> dict[str, Any]:
     return {"apiVersion": "kai.scheduler/v1", "kind": "SchedulingShard", "metadata": {"name": name}, "spec": spec}
 
 
-def of_pool(obj: dict[str, Any], pool: str) -> dict[str, Any]:
+def in_node_pool(obj: dict[str, Any], pool: str) -> dict[str, Any]:
     return {**obj, "metadata": {**obj["metadata"], "labels": {POOL: pool}}}
 
 
-def running(uid: str, cpu: str, group: str = "pg", on: str = "n1", **metadata: Any) -> dict[str, Any]:
+def running_pod(uid: str, cpu: str, group: str = "pg", on: str = "n1", **metadata: Any) -> dict[str, Any]:
     found = pod(uid, cpu, group=group, nodeName=on)
     return {"apiVersion": "v1", "kind": "Pod", **found, "metadata": {**found["metadata"], **metadata}}
 
 
-CLUSTER = (node("n1"), queue("q", cpu_limit=8000), pod_group("pg", "q"), running("web", "2"))
+CLUSTER = (node("n1"), queue("q", cpu_limit=8000), pod_group("pg", "q"), running_pod("web", "2"))
 
 
-def grows(service: AccountantService, uid: str, before: str, after: str, group: str = "pg") -> str:
-    old, new = (decode_pod(running(uid, cpu, group)) for cpu in (before, after))
+def resize_reason(service: AccountantService, uid: str, before: str, after: str, group: str = "pg") -> str:
+    old, new = (decode_pod(running_pod(uid, cpu, group)) for cpu in (before, after))
     return service.resize(old, new, reserve=False).answer.reason.name
 
 
@@ -64,19 +64,23 @@ def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
         service, reasons = AccountantService(accountant_options(section), Clock()), []
         for more in (
             (),
-            (resizes(blockUpsizeOnBoundedQueues=True),),
-            (resizes(validateQuota=False),),
+            (resize_config(blockUpsizeOnBoundedQueues=True),),
+            (resize_config(validateQuota=False),),
             (config(**{"global": {"schedulerName": "another"}}),),
             (),
         ):
             service.take_objects(decode_objects([*CLUSTER, *more]))
-            reasons.append(grows(service, "web", "2", "4"))
+            reasons.append(resize_reason(service, "web", "2", "4"))
         assert reasons == found
 
 
-def test_view_covers_one_shard_and_metrics_cover_all() -> None:
-    large = [of_pool(node("n2"), "big"), of_pool(queue("b"), "big"), of_pool(pod_group("job", "b"), "big")]
-    objects = [*CLUSTER, *large, shard("default"), shard("large", "big"), running("job-0", "60", "job", "n2")]
+def test_queue_view_is_per_shard_and_metrics_cover_all_shards() -> None:
+    large = [
+        in_node_pool(node("n2"), "big"),
+        in_node_pool(queue("b"), "big"),
+        in_node_pool(pod_group("job", "b"), "big"),
+    ]
+    objects = [*CLUSTER, *large, shard("default"), shard("large", "big"), running_pod("job-0", "60", "job", "n2")]
     service = AccountantService(AccountantOptions(), Clock())
     service.take_objects(decode_objects(objects))
     asked = QueueQueries(service)
@@ -115,7 +119,7 @@ def test_shard_plugin_arguments_apply_to_its_queries() -> None:
 
 
 def test_shard_can_have_its_own_scheduler_name() -> None:
-    waits = {**running("w", "1", on=""), "status": {"phase": "Pending"}}
+    waits = {**running_pod("w", "1", on=""), "status": {"phase": "Pending"}}
     waits["spec"] |= {"schedulerName": "kai-b"}
     service, reasons = AccountantService(AccountantOptions(), Clock()), []
     for args in ({}, {"scheduler-name": "kai-b"}):
@@ -137,12 +141,12 @@ def test_explicit_pod_group_preemptibility_is_used(preemptibility: str, fixed: f
     """Two pods of 2 cores, a minimum of 1 and a quota of 4: only the first pod of a semi-preemptible group is protected."""
     group = pod_group("pg", "q")
     group["spec"] |= {"preemptibility": preemptibility, "minMember": 1}
-    objects = [node("n1"), queue("q", cpu_quota=4000), group, running("a", "2"), running("b", "2")]
+    objects = [node("n1"), queue("q", cpu_quota=4000), group, running_pod("a", "2"), running_pod("b", "2")]
     options = AccountantOptions(QueueOptions(profile=Profile.MAIN))
     service = AccountantService(options, Clock())
     service.take_objects(decode_objects(objects))
     assert service.view().shares["q"].allocated_non_preemptible.cpu == fixed
-    assert [grows(service, uid, "2", "5") for uid in ("a", "b")] == answers
+    assert [resize_reason(service, uid, "2", "5") for uid in ("a", "b")] == answers
     service.take_objects(decode_objects([each for each in objects if each["metadata"]["name"] != "a"]))
     assert service.view().shares["q"].allocated_non_preemptible.cpu == min(fixed, 2000)  # b is now the first pod
     old = AccountantService(replace(options, queues=QueueOptions()), Clock())

@@ -42,7 +42,7 @@ def kill(site: Served) -> None:
     site.process.wait()
 
 
-def complete(site: Served) -> bool:
+def has_read_all_objects(site: Served) -> bool:
     """Return whether the accountant has read all objects from the API server."""
     try:
         return bool(site.get("/v1/queues")["complete"])
@@ -58,7 +58,7 @@ def api_server() -> Iterator[tuple[Cluster, HTTPPart]]:
         "queues": [stored(queue("dept"), "q1"), stored(queue("leaf", "dept", 10_000), "q2")],
         "podgroups": [stored(pod_group("pg", "leaf"), "g1")],
         "nodes": [stored(node("n1"), "n1")],
-        "pods": [running("p1", "4", 5), running("p2", "4", 5)],
+        "pods": [running_pod("p1", "4", 5), running_pod("p2", "4", 5)],
     }
     with served(cluster.answer) as part:
         try:
@@ -68,43 +68,47 @@ def api_server() -> Iterator[tuple[Cluster, HTTPPart]]:
                 cluster.stream(kind).put(None)
 
 
-def running(name: str, cores: str, version: int) -> dict[str, Any]:
+def running_pod(name: str, cores: str, version: int) -> dict[str, Any]:
     return stored(pod(name, cores, nodeName="n1"), name, version)
 
 
-def following(tmp_path: Path, part: HTTPPart, pairs: tuple[Pair, Pair]) -> Any:
+def serving_with_api_server(tmp_path: Path, part: HTTPPart, pairs: tuple[Pair, Pair]) -> Any:
     sources = {"apiserver": {"url": part.url}}
     return serving(tmp_path, *pairs, sources=sources, objects=[], apiserver=True)
 
 
-def test_growth_admitted_before_kill_is_counted_after_ledger_loss(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_upsize_admitted_before_crash_is_counted_even_if_ledger_is_lost(
+    tmp_path: Path, pairs: tuple[Pair, Pair]
+) -> None:
     with api_server() as (cluster, part):
-        with following(tmp_path, part, pairs) as site:
-            wait_until(lambda: complete(site))
+        with serving_with_api_server(tmp_path, part, pairs) as site:
+            wait_until(lambda: has_read_all_objects(site))
             assert site.send(FULL) == "applied"
             assert site.admits(upsize("p1", "4", "6"))
-            cluster.items["pods"][0] = running("p1", "6", 6)  # stored, and no agent has seen it
+            cluster.items["pods"][0] = running_pod("p1", "6", 6)  # stored, and no agent has seen it
             kill(site)
         for kind in KINDS:
             cluster.stream(kind).put(None)  # close its watches, or they would consume the next process's events
         rmtree(tmp_path / "state")  # as when the pod restarts on another node
-        with following(tmp_path, part, pairs) as site:
-            wait_until(lambda: complete(site))
+        with serving_with_api_server(tmp_path, part, pairs) as site:
+            wait_until(lambda: has_read_all_objects(site))
             assert site.send(FULL) == "applied"
             assert not site.admits(upsize("p2", "4", "5"))
             assert site.send(encode_report(report(2, {"p1": 6.0, "p2": 4.0}))) == "applied"
             assert not site.get("/v1/reservations")["reservations"]
             assert not site.admits(upsize("p2", "4", "5"))
-            cluster.stream("pods").put({"type": "DELETED", "object": running("p2", "4", 12)})
+            cluster.stream("pods").put({"type": "DELETED", "object": running_pod("p2", "4", 12)})
             assert site.send(encode_report(report(3, {"p1": 6.0}))) == "applied"
             wait_until(lambda: site.admits(upsize("p1", "6", "7", dryRun=True)))
 
 
-def test_growth_stored_only_after_restart_is_counted(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
-    with api_server() as (cluster, part), following(tmp_path, part, pairs) as site:
-        wait_until(lambda: complete(site))
+def test_upsize_that_api_server_stores_after_accountant_restart_is_counted(
+    tmp_path: Path, pairs: tuple[Pair, Pair]
+) -> None:
+    with api_server() as (cluster, part), serving_with_api_server(tmp_path, part, pairs) as site:
+        wait_until(lambda: has_read_all_objects(site))
         assert site.send(FULL) == "applied"
-        cluster.stream("pods").put({"type": "MODIFIED", "object": running("p1", "6", 11)})
+        cluster.stream("pods").put({"type": "MODIFIED", "object": running_pod("p1", "6", 11)})
         wait_until(lambda: not site.admits(upsize("p2", "4", "5", dryRun=True)))
 
 

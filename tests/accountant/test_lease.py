@@ -53,7 +53,7 @@ def store() -> LeaseStore:
     return LeaseStore()
 
 
-def test_released_lease_is_acquired_renewed_and_released(store: LeaseStore) -> None:
+def test_candidate_acquires_renews_and_releases_free_lease(store: LeaseStore) -> None:
     store.put("", 1, leaseTransitions=4, strategy="OldestEmulationVersion")
     with keeping(store) as part:
         with standing(part) as candidate:
@@ -115,7 +115,7 @@ def test_lease_of_another_holder_expires_by_local_clock(store: LeaseStore) -> No
         assert (store.holder(), store.spec()["leaseTransitions"]) == ("a", 1)
 
 
-def test_candidates_lead_one_at_a_time(store: LeaseStore) -> None:
+def test_only_one_candidate_leads_at_a_time(store: LeaseStore) -> None:
     store.put("")
     with keeping(store) as part:
         holds = [standing(part, name) for name in "abcd"]
@@ -133,7 +133,7 @@ def conflict(asked: Asked, to: Answer) -> None:
     to.json({"kind": "Status", "message": "the object has been modified"}, 409)
 
 
-def broken(asked: Asked, to: Answer) -> None:
+def server_error(asked: Asked, to: Answer) -> None:
     to.json({"kind": "Status", "message": "etcdserver: leader changed"}, 500)
 
 
@@ -141,20 +141,22 @@ def forbidden(asked: Asked, to: Answer) -> None:
     to.json({"kind": "Status", "message": "leases is forbidden"}, 403)
 
 
-def cut(asked: Asked, to: Answer) -> None:
+def cut_connection(asked: Asked, to: Answer) -> None:
     to.open()
 
 
-def nonsense(asked: Asked, to: Answer) -> None:
+def malformed_lease(asked: Asked, to: Answer) -> None:
     to.json({"kind": "Lease", "spec": 7})
 
 
-def unversioned(asked: Asked, to: Answer) -> None:
+def lease_without_version(asked: Asked, to: Answer) -> None:
     to.json({"kind": "Lease", "metadata": {}, "spec": {"holderIdentity": "a"}})
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-@pytest.mark.parametrize("answer", [conflict, broken, forbidden, cut, nonsense, unversioned])
+@pytest.mark.parametrize(
+    "answer", [conflict, server_error, forbidden, cut_connection, malformed_lease, lease_without_version]
+)
 def test_leader_steps_down_when_renewal_fails_and_resumes_later(
     store: LeaseStore, method: str, answer: Callable[[Asked, Answer], None]
 ) -> None:
@@ -252,7 +254,7 @@ def test_lease_api_paths() -> None:
     assert NAME.path == f"{PATH}/queues"
 
 
-def test_start_of_a_term_is_repeated_after_a_crash(store: LeaseStore) -> None:
+def test_leadership_callback_is_retried_after_it_raises(store: LeaseStore) -> None:
     store.put("", 1)
     calls = []
     with keeping(store) as part, standing(part, began=crash_once(lambda: calls.append("began"))) as candidate:

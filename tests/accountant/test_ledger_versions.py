@@ -25,12 +25,14 @@ FULL = replace(FIRST, generation=2, behind=True)
 LIMITS = LedgerOptions()
 
 
-def line(value):
+def checksummed_line(value):
     text = json.dumps(value).encode()
     return b"%08x %s\n" % (zlib.crc32(text), text)
 
 
-NEWER = line({"schema": SCHEMA + 1, "lines": 1}) + line({"uid": "p1", "reservation": {"other": "fields"}})
+NEWER = checksummed_line({"schema": SCHEMA + 1, "lines": 1}) + checksummed_line(
+    {"uid": "p1", "reservation": {"other": "fields"}}
+)
 DAMAGED = encode_head(1) + encode_line("p1", FULL).replace(b"6000", b"6001")
 
 
@@ -60,7 +62,7 @@ def test_newer_ledger_is_logged_and_preserved(tmp_path, caplog):
 @pytest.mark.parametrize("content", [NEWER, DAMAGED], ids=["newer", "damaged"])
 @pytest.mark.parametrize("watched", [True, False], ids=["watched pods", "pods from a file"])
 @pytest.mark.parametrize("starts", [1, 2])
-def test_growth_is_not_checked_while_unknown_reservations_may_exist(tmp_path, content, watched, starts):
+def test_upsizes_are_not_checked_while_lost_reservations_may_be_unexpired(tmp_path, content, watched, starts):
     (tmp_path / "ledger.jsonl").write_bytes(content)
     clock, (old, new) = Clock(), (decode_pod(pod("p2", cores, nodeName="n1")) for cores in "45")
     for _ in range(starts):

@@ -22,11 +22,11 @@ def objects(*queues: dict[str, Any]) -> QueueObjects:
     return decode_objects([*(queues or TREE), pod_group("pg", "leaf"), node("n1"), node("n2")])
 
 
-def display_name(document: dict[str, Any], name: str) -> dict[str, Any]:
+def with_display_name(document: dict[str, Any], name: str) -> dict[str, Any]:
     return {**document, "spec": {**document["spec"], "displayName": name}}
 
 
-class Scraped:
+class ScrapedAccountant:
     """An accountant with a ledger, and one metrics renderer that is reused for all scrapes."""
 
     def __init__(self) -> None:
@@ -43,16 +43,16 @@ class Scraped:
 
 
 @pytest.fixture
-def scraped() -> Scraped:
+def scraped() -> ScrapedAccountant:
     """Return an accountant that has reports from both nodes and was scraped once."""
-    found = Scraped()
+    found = ScrapedAccountant()
     for name in ("n1", "n2"):
         found.service.take_report(report(1, {"p1": 2.0} if name == "n1" else {}, node_name=name))
     found.text()
     return found
 
 
-def test_metrics_reflect_node_reports(scraped: Scraped) -> None:
+def test_metrics_reflect_node_reports(scraped: ScrapedAccountant) -> None:
     assert 'pinfold_queue_allocated{queue="leaf",resource="cpu"} 2\n' in scraped.text()
     scraped.service.take_report(report(2, {"p1": 3.5}))
     text = scraped.text()
@@ -60,7 +60,7 @@ def test_metrics_reflect_node_reports(scraped: Scraped) -> None:
     assert 'pinfold_queue_allocated{queue="dept",resource="cpu"} 3.5\n' in text
 
 
-def test_metrics_reflect_reservation_and_its_release(scraped: Scraped) -> None:
+def test_metrics_reflect_reservation_and_its_release(scraped: ScrapedAccountant) -> None:
     old, new = decode_pod(pod("p1", "2")), decode_pod(pod("p1", "3"))
     assert scraped.service.resize(old, new).answer.allowed
     assert 'pinfold_queue_reserved{queue="dept",resource="cpu"} 1\n' in scraped.text()
@@ -68,7 +68,7 @@ def test_metrics_reflect_reservation_and_its_release(scraped: Scraped) -> None:
     assert 'pinfold_queue_reserved{queue="dept",resource="cpu"} 0\n' in scraped.text()
 
 
-def test_metrics_reflect_stale_node_and_its_recovery(scraped: Scraped) -> None:
+def test_metrics_reflect_stale_node_and_its_recovery(scraped: ScrapedAccountant) -> None:
     assert "pinfold_queue_stale{" not in scraped.text()
     scraped.clock.now += 11
     scraped.service.tick()
@@ -77,7 +77,7 @@ def test_metrics_reflect_stale_node_and_its_recovery(scraped: Scraped) -> None:
     assert "pinfold_queue_stale{" not in scraped.text()
 
 
-def test_metrics_reflect_added_and_deleted_queues(scraped: Scraped) -> None:
+def test_metrics_reflect_added_and_deleted_queues(scraped: ScrapedAccountant) -> None:
     scraped.service.take_objects(objects(*TREE, queue("new", "dept")))
     assert 'pinfold_queue_limit{queue="new",resource="cpu"} -1\n' in scraped.text()
     scraped.service.take_objects(objects(*TREE[:2]))
@@ -86,8 +86,8 @@ def test_metrics_reflect_added_and_deleted_queues(scraped: Scraped) -> None:
     assert 'queue="other"' not in text
 
 
-def test_metrics_reflect_changed_display_name_limit_or_parent(scraped: Scraped) -> None:
-    scraped.service.take_objects(objects(TREE[0], display_name(queue("leaf", "dept", 9000), "Leaves"), TREE[2]))
+def test_metrics_reflect_changed_display_name_limit_or_parent(scraped: ScrapedAccountant) -> None:
+    scraped.service.take_objects(objects(TREE[0], with_display_name(queue("leaf", "dept", 9000), "Leaves"), TREE[2]))
     text = scraped.text()
     assert 'queue_info{queue_name="leaf",queue_metadata_name="leaf",queue_display_name="Leaves"} 1\n' in text
     assert 'queue_display_name="leaf"' not in text
@@ -96,7 +96,7 @@ def test_metrics_reflect_changed_display_name_limit_or_parent(scraped: Scraped) 
     assert 'pinfold_queue_allocated{queue="other",resource="cpu"} 2\n' in scraped.text()
 
 
-def test_unchanged_metric_families_are_not_rendered_again(scraped: Scraped) -> None:
+def test_unchanged_metric_families_are_not_rendered_again(scraped: ScrapedAccountant) -> None:
     gauges = QueueGauges()
     before = gauges.text(scraped.service.view())
     scraped.service.take_report(report(2, {"p1": 3.0}))

@@ -32,7 +32,7 @@ def files(path: Path) -> ObjectFiles:
     return files
 
 
-def test_file_written_in_place_is_read_after_two_identical_polls(path: Path, files: ObjectFiles) -> None:
+def test_file_written_in_place_is_read_once_it_stops_changing(path: Path, files: ObjectFiles) -> None:
     path.write_text(ONE)  # the first half of the new content
     assert not files.changed()
     path.write_text(f"{ONE}---\n{TWO}---\n{ONE}")
@@ -63,7 +63,7 @@ def test_emptied_file_is_rejected_until_it_contains_an_empty_list(path: Path, fi
         assert files.read() == [{"kind": "List", "items": []}]
 
 
-def test_an_empty_file_that_never_had_objects_is_no_error(tmp_path: Path) -> None:
+def test_initially_empty_file_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "later.yaml").write_text("# to be filled\n")
     assert ObjectFiles([tmp_path]).read() == []
 

@@ -66,7 +66,7 @@ def stored(obj: dict[str, Any], uid: str, version: int = 1) -> dict[str, Any]:
 
 
 @contextmanager
-def following(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[ClusterObjects, HTTPPart]]:
+def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[ClusterObjects, HTTPPart]]:
     with served(cluster.answer) as part:
         found = ClusterObjects(Access(part.url), pods=pods)
         found.start()
@@ -91,7 +91,7 @@ def test_objects_are_listed_and_then_watched() -> None:
         "queues": [stored(queue("leaf", cpu_limit=1000), "q1")],
         "podgroups": [stored(pod_group("pg", "leaf"), "g1")],
     }
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         objects = read(found, part)
         assert [(each.name, each.limit.cpu) for each in objects.queues] == [("leaf", 1000)]
         assert objects.pod_groups[0].queue == "leaf"
@@ -106,7 +106,7 @@ def test_objects_are_listed_and_then_watched() -> None:
 def test_closed_watch_resumes_from_last_resource_version() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         read(found, part)
         cluster.stream("queues").put({"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": "42"}}})
         cluster.stream("queues").put(None)
@@ -116,7 +116,7 @@ def test_closed_watch_resumes_from_last_resource_version() -> None:
 
 def test_watch_error_triggers_relist() -> None:
     cluster = Cluster()
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         read(found, part)
         cluster.items = {"queues": [stored(queue("new"), "q2")]}
         cluster.stream("queues").put({"type": "ERROR", "object": {"code": 410, "message": "too old"}})
@@ -127,7 +127,7 @@ def test_watch_error_triggers_relist() -> None:
 def test_unreachable_server_is_reported_and_cache_is_preserved() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         read(found, part)
         cluster.refusing.set()
         cluster.stream("queues").put(None)
@@ -142,7 +142,7 @@ def test_unreachable_server_is_reported_and_cache_is_preserved() -> None:
 def test_undecodable_update_retains_last_valid_object() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf", cpu_limit=1000), "q1")]}
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         read(found, part)
         broken = stored(queue("leaf"), "q1", 11)
         broken["spec"]["resources"]["cpu"]["limit"] = "much"
@@ -154,7 +154,7 @@ def test_undecodable_update_retains_last_valid_object() -> None:
 def test_irrelevant_event_is_not_a_change() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         read(found, part)
         cluster.stream("queues").put({"type": "MODIFIED", "object": stored(queue("leaf"), "q1", 42)})
         cluster.stream("queues").put(None)
@@ -165,7 +165,7 @@ def test_irrelevant_event_is_not_a_change() -> None:
 def test_only_changed_pods_are_returned() -> None:
     cluster = Cluster()
     cluster.items = {"pods": [stored(pod(name, "1"), name) for name in ("p1", "p2")]}
-    with following(cluster, pods=True) as (found, part):
+    with watching_cluster(cluster, pods=True) as (found, part):
         read(found, part)
         first = found.pods()
         assert first is not None
@@ -194,7 +194,7 @@ def test_only_changed_pods_are_returned() -> None:
 def test_relist_returns_differences_from_cache() -> None:
     cluster = Cluster()
     cluster.items = {"pods": [stored(pod(name, "1"), name) for name in ("p1", "p2", "p3")]}
-    with following(cluster, pods=True) as (found, part):
+    with watching_cluster(cluster, pods=True) as (found, part):
         read(found, part)
         found.pods()
         cluster.items = {"pods": [stored(pod("p2", "1"), "p2", 20), stored(pod("p3", "3"), "p3", 21)]}
@@ -207,13 +207,13 @@ def test_relist_returns_differences_from_cache() -> None:
 def test_nothing_is_read_before_every_kind_was_listed() -> None:
     cluster = Cluster()
     cluster.refusing.set()
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         part.until(lambda: len(part.asked) >= 4)
         assert not found.changed()
         assert found.read() is None
 
 
-class Expiring(Cluster):
+class ExpiringWatchCluster(Cluster):
     """An API server whose first watch of queues expires."""
 
     def __init__(self, inside: bool) -> None:
@@ -239,9 +239,9 @@ class Expiring(Cluster):
 
 @pytest.mark.parametrize("inside", [False, True], ids=["as the answer", "in the stream"])
 def test_expired_watch_triggers_immediate_relist(inside: bool) -> None:
-    cluster = Expiring(inside)
+    cluster = ExpiringWatchCluster(inside)
     cluster.items["queues"] = [stored(queue("a"), "1")]
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         read(found, part)
         part.until(lambda: len(read_all(found)) == 2)
         assert not found.problems(), "an expired watch is an ordinary thing"
@@ -252,9 +252,9 @@ def read_all(found: ClusterObjects) -> tuple[object, ...]:
     return () if objects is None else objects.queues
 
 
-def test_failing_watch_is_stale_since_last_sync() -> None:
+def test_failing_watch_reports_time_since_last_sync() -> None:
     cluster = Cluster()
-    with following(cluster) as (found, part):
+    with watching_cluster(cluster) as (found, part):
         read(found, part)
         part.until(lambda: found.silent_seconds() == 0)
         cluster.refusing.set()
@@ -271,7 +271,7 @@ def test_label_change_in_kai_config_relists_pods_and_groups() -> None:
     labelled["metadata"]["labels"] = {"team/queue": "leaf", "other": "x"}
     config = {"metadata": {"name": "kai-config"}, "spec": {"global": {"queueLabelKey": "team/queue"}}}
     cluster.items = {"queues": [stored(queue("leaf"), "q1")], "pods": [stored(labelled, "p1")]}
-    with following(cluster, pods=True) as (found, part):
+    with watching_cluster(cluster, pods=True) as (found, part):
         read(found, part)
         (known,) = (found.pods() or {}).values()
         assert known is not None

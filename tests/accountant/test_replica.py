@@ -25,7 +25,7 @@ from tests.waiting import wait_until
 LEDGER = AccountantOptions(ledger=LedgerOptions())
 
 
-class Accounts(AccountantService):
+class BlockingTakeoverService(AccountantService):
     """A stand-in for the accountant whose takeover blocks until the test releases it."""
 
     def __init__(self) -> None:
@@ -38,8 +38,8 @@ class Accounts(AccountantService):
         return super().take_over()
 
 
-def test_replica_serves_only_after_takeover_in_each_term() -> None:
-    store, accounts = LeaseStore(), Accounts()
+def test_replica_serves_only_after_rebuilding_ledger_on_each_election_win() -> None:
+    store, accounts = LeaseStore(), BlockingTakeoverService()
     store.put("", 1)
     with keeping(store) as part:
         options = ElectionOptions("a", retry_seconds=0.02)
@@ -64,7 +64,7 @@ def test_replica_serves_only_after_takeover_in_each_term() -> None:
 
 
 def test_replica_without_lease_is_always_the_leader() -> None:
-    replica = Replica(Accounts(), None)
+    replica = Replica(BlockingTakeoverService(), None)
     replica.start()
     assert (replica.standby(), replica.check().ok) == ("", True)
     replica.stop()

@@ -95,7 +95,7 @@ def health(served: Served) -> int:
         return int(health_pb2_grpc.HealthStub(channel).Check(request, timeout=30).status)
 
 
-def test_standby_takes_over_admitted_growth_after_leader_dies(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_standby_counts_admitted_upsizes_after_leader_dies(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     with cluster(tmp_path, pairs) as site:
         first = site.start("a", 8, 6.0)
         wait_until(lambda: ready(first))

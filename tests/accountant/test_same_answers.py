@@ -26,29 +26,32 @@ def documents() -> Iterator[dict[str, Any]]:
     return (each for each in yaml.safe_load_all(EXAMPLE.read_text()) if each)
 
 
-def command_says(*args: str) -> Any:
+def command_json_output(*args: str) -> Any:
     return json.loads(CliRunner().invoke(command, [*args, "-o", "json"], standalone_mode=False).stdout)
 
 
 @pytest.mark.parametrize("left_out", ["nothing", "PriorityClass", "PodGroup"])
-def test_commands_and_accountant_agree(tmp_path: Path, left_out: str) -> None:
+def test_cli_and_accountant_return_same_results(tmp_path: Path, left_out: str) -> None:
     """The results also agree if an export omits some objects."""
     path = tmp_path / "cluster.yaml"
     path.write_text(yaml.safe_dump_all([each for each in documents() if each["kind"] != left_out]))
     service = AccountantService(AccountantOptions(), Clock())
     QueueIntake([path], None, service, HealthChecks()).poll()
     asked = QueueQueries(service)
-    status, reclaim = command_says("status", str(path)), command_says("reclaim", str(path), "--job", "vision/urgent")
+    status, reclaim = (
+        command_json_output("status", str(path)),
+        command_json_output("reclaim", str(path), "--job", "vision/urgent"),
+    )
     said = asked.queues().encoded()
     assert [
         {key: each[key] for key in known} for known, each in zip(status["queues"], said["queues"], strict=True)
     ] == (status["queues"])
     assert said["total"] == status["total"]
     assert asked.reclaim({"job": "vision/urgent"}).encoded() == reclaim
-    assert asked.simulate({}).encoded() == command_says("simulate", str(path))
+    assert asked.simulate({}).encoded() == command_json_output("simulate", str(path))
 
 
-def test_accountant_applies_taints_like_the_commands(tmp_path: Path) -> None:
+def test_accountant_and_cli_apply_taints_identically(tmp_path: Path) -> None:
     """Otherwise the accountant would name a node that the scheduler never selects."""
     path = tmp_path / "cluster.yaml"
     every = list(documents())
@@ -62,4 +65,4 @@ def test_accountant_applies_taints_like_the_commands(tmp_path: Path) -> None:
     QueueIntake([path], None, service, HealthChecks()).poll()
     said = QueueQueries(service).reclaim({"job": "vision/urgent"}).encoded()
     assert "maintenance" in said["reason"]
-    assert said == command_says("reclaim", str(path), "--job", "vision/urgent")
+    assert said == command_json_output("reclaim", str(path), "--job", "vision/urgent")

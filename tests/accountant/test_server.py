@@ -132,7 +132,9 @@ def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     return ca, make_pair(ca, directory, "server", "accountant")
 
 
-def test_server_survives_kills_edits_and_restarts(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_server_handles_node_reports_object_edits_and_restart_after_kill(
+    tmp_path: Path, pairs: tuple[Pair, Pair]
+) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     first = report(1, {"p1": 4.0, "p2": 4.0})
     with serving(tmp_path, *pairs) as served:
@@ -329,7 +331,7 @@ def test_pods_from_files_are_charged_like_api_server_pods(tmp_path: Path) -> Non
     assert view.capture.complete
 
 
-def test_watchdog_is_pinged_from_review_loop(tmp_path: Path) -> None:
+def test_systemd_watchdog_is_pinged_from_webhook_event_loop(tmp_path: Path) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     values = {"objects": [str(tmp_path / "objects.yaml")], "socket": str(tmp_path / "q.sock"), "api": {"port": 0}}
     (tmp_path / "config.yaml").write_text(yaml.safe_dump({"queues": values}))

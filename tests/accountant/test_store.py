@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 ONE = Reservation("prod/p1", "leaf", True, CPUMemory(2000, 0), CPUMemory(1000, 0), 1e9)
 
 
-def saved(directory: Path, *ledgers: Ledger) -> None:
+def save_ledgers(directory: Path, *ledgers: Ledger) -> None:
     with AccountantStore(directory) as store:
         store.load_ledger()
         for ledger in ledgers:
@@ -29,7 +29,7 @@ def saved(directory: Path, *ledgers: Ledger) -> None:
             store.save({**ledger.reservations, **ended})
 
 
-def loaded(directory: Path) -> tuple[Ledger, JournalStatus]:
+def load_saved_ledger(directory: Path) -> tuple[Ledger, JournalStatus]:
     with AccountantStore(directory) as store:
         return store.load_ledger()
 
@@ -46,59 +46,59 @@ def test_loads_last_saved_ledger(
     tmp_path_factory: pytest.TempPathFactory, history: list[dict[str, Reservation]]
 ) -> None:
     directory = tmp_path_factory.mktemp("store")
-    saved(directory, *map(Ledger, history))
-    assert loaded(directory) == (Ledger(history[-1] if history else {}), JournalStatus.WHOLE)
+    save_ledgers(directory, *map(Ledger, history))
+    assert load_saved_ledger(directory) == (Ledger(history[-1] if history else {}), JournalStatus.WHOLE)
 
 
 def test_journal_is_compacted(tmp_path: Path) -> None:
-    saved(tmp_path, *(Ledger({"a": replace(ONE, expires=float(number))}) for number in range(1500)))
+    save_ledgers(tmp_path, *(Ledger({"a": replace(ONE, expires=float(number))}) for number in range(1500)))
     assert (tmp_path / "ledger.jsonl").read_bytes().count(b"\n") < 1100
-    assert loaded(tmp_path)[0].reservations["a"].expires == 1499
+    assert load_saved_ledger(tmp_path)[0].reservations["a"].expires == 1499
 
 
 def test_line_truncated_by_crash_is_ignored(tmp_path: Path) -> None:
-    saved(tmp_path, Ledger({"a": ONE}))
+    save_ledgers(tmp_path, Ledger({"a": ONE}))
     with (tmp_path / "ledger.jsonl").open("ab") as stream:
         stream.write(b'{"uid": "b", "reserv')
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
-    saved(tmp_path, Ledger({"a": ONE, "c": ONE}))
-    assert loaded(tmp_path) == (Ledger({"a": ONE, "c": ONE}), JournalStatus.WHOLE)
+    assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
+    save_ledgers(tmp_path, Ledger({"a": ONE, "c": ONE}))
+    assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE, "c": ONE}), JournalStatus.WHOLE)
 
 
 @pytest.mark.parametrize("damage", [b"nonsense\n", b"{}\n", b"\xff\xff\n", b"[" * 9000 + b"\n", b"x" * 20_000 + b"\n"])
 def test_damaged_journal_is_backed_up_and_treated_as_lost(
     tmp_path: Path, damage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    saved(tmp_path, Ledger({"a": ONE}))
+    save_ledgers(tmp_path, Ledger({"a": ONE}))
     journal = tmp_path / "ledger.jsonl"
     head, *lines = journal.read_bytes().splitlines(keepends=True)
     journal.write_bytes(damaged := head + damage + b"".join(lines))
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.DAMAGED)
+    assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE}), JournalStatus.DAMAGED)
     (facts,) = (vars(each)["facts"] for each in caplog.records if each.message == "ledger damaged")
     assert facts["file"] == journal
     assert facts["error"].startswith("line 2: ")
     assert (tmp_path / "ledger.jsonl.damaged").read_bytes() == damaged
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
+    assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
 
 
 def test_emptied_journal_is_treated_as_lost(tmp_path: Path) -> None:
-    saved(tmp_path, Ledger({"a": ONE}))
+    save_ledgers(tmp_path, Ledger({"a": ONE}))
     (tmp_path / "ledger.jsonl").write_bytes(b"")
-    assert loaded(tmp_path) == (Ledger(), JournalStatus.DAMAGED)
+    assert load_saved_ledger(tmp_path) == (Ledger(), JournalStatus.DAMAGED)
 
 
 def test_journal_without_checksums_is_read_and_upgraded(tmp_path: Path) -> None:
     line = json.dumps({"uid": "a", "reservation": encode_reservation(ONE)})
     (tmp_path / "ledger.jsonl").write_text(f"{line}\n")
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
+    assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
     assert (tmp_path / "ledger.jsonl").read_bytes() == encode_head(1) + encode_line("a", ONE)
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
+    assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
 
 
 def test_state_directory_is_locked_by_one_accountant(tmp_path: Path) -> None:
     with AccountantStore(tmp_path), pytest.raises(StoreError, match="another accountant"), AccountantStore(tmp_path):
         pass
-    assert loaded(tmp_path) == (Ledger(), JournalStatus.NONE)
+    assert load_saved_ledger(tmp_path) == (Ledger(), JournalStatus.NONE)
 
 
 def test_reports_are_saved_by_node_and_unreadable_ones_are_skipped(tmp_path: Path) -> None:
@@ -142,7 +142,7 @@ def test_removed_journal_is_rewritten(tmp_path, harm):
         store.save({"b": ONE})
         with pytest.raises(StoreError, match="another accountant"), AccountantStore(directory):
             pass
-    assert loaded(directory) == (Ledger({"a": ONE, "b": ONE}), JournalStatus.WHOLE)
+    assert load_saved_ledger(directory) == (Ledger({"a": ONE, "b": ONE}), JournalStatus.WHOLE)
 
 
 def test_full_disk_is_logged_once_and_journal_recovers_automatically(tmp_path, monkeypatch, caplog):
@@ -187,4 +187,4 @@ def test_failed_rewrite_of_removed_journal_does_not_flood_log(tmp_path, monkeypa
         assert not caplog.records
         store.save({"a": ONE})
     assert len(caplog.records) == 1
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
+    assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)

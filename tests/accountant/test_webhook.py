@@ -104,14 +104,14 @@ def start(loop: ServingLoop, ca: Pair, server_pair: Pair) -> Iterator[Start]:
         hook.server.stop()
 
 
-def reporting(options: AccountantOptions | None = None, **cores: float) -> AccountantService:
+def service_with_report(options: AccountantOptions | None = None, **cores: float) -> AccountantService:
     found = service(options)
     found.take_report(report(1, cores))
     return found
 
 
 def test_growth_is_admitted_up_to_the_limit_and_rejected_beyond(start: Start) -> None:
-    hook = start(reporting(p1=4, p2=4))
+    hook = start(service_with_report(p1=4, p2=4))
     assert hook.ask(upsize("p1", "4", "6")) == {
         "uid": "review-p1",
         "allowed": True,
@@ -162,14 +162,14 @@ def two_containers(first: str, second: str, **limits: Any) -> dict[str, Any]:
 
 
 def test_moving_requests_between_containers_and_changing_limits_is_not_growth(start: Start) -> None:
-    hook = start(reporting(p1=10))
+    hook = start(service_with_report(p1=10))
     assert hook.allows(review(two_containers("5", "5"), two_containers("9", "1")))
     assert hook.allows(review(two_containers("5", "5"), two_containers("5", "5", limits={"cpu": "20"})))
     assert not hook.allows(review(two_containers("5", "5"), two_containers("6", "5")))
 
 
-def test_stale_infeasible_spec_is_not_growth_but_smaller_new_spec_can_be(start: Start) -> None:
-    hook = start(reporting(p1=2))
+def test_infeasible_old_spec_is_not_growth_but_resizing_down_from_it_can_be(start: Start) -> None:
+    hook = start(service_with_report(p1=2))
 
     def infeasible(cpu: str) -> dict[str, Any]:
         actual = {"name": "c", "resources": {"requests": {"cpu": "2"}}, "allocatedResources": {"cpu": "2"}}
@@ -183,20 +183,20 @@ def test_stale_infeasible_spec_is_not_growth_but_smaller_new_spec_can_be(start: 
 
 
 def test_growth_of_pod_level_requests_is_checked(start: Start) -> None:
-    hook = start(reporting(p1=2))
+    hook = start(service_with_report(p1=2))
     old, new = (pod("p1", "1", resources={"requests": {"cpu": size}}) for size in ("2", "11"))
     assert "growth 9" in hook.ask(review(old, new))["status"]["message"]
 
 
-def test_strict_mode_rejects_growth_in_bounded_queue(start: Start) -> None:
+def test_strict_mode_rejects_growth_in_queue_with_limit_or_quota(start: Start) -> None:
     strict = AccountantOptions(resize=ResizeOptions(block_upsize_on_bounded_queues=True))
-    response = start(reporting(strict, p1=1)).ask(upsize("p1", "1", "2"))
+    response = start(service_with_report(strict, p1=1)).ask(upsize("p1", "1", "2"))
     assert not response["allowed"]
     for part in ("blockUpsizeOnBoundedQueues", "queue leaf", "limit 10", "allocated 1", "growth 1"):
         assert part in response["status"]["message"]
 
 
-def test_fail_open_decides_growth_before_nodes_have_reported(start: Start) -> None:
+def test_fail_open_setting_applies_to_upsizes_before_nodes_have_reported(start: Start) -> None:
     response = start(service()).ask(upsize("p1", "1", "2"))
     assert response["allowed"]
     assert "not every node has reported" in response["warnings"][0]
@@ -207,11 +207,11 @@ def test_fail_open_decides_growth_before_nodes_have_reported(start: Start) -> No
     assert closed.allows(upsize("p1", "2", "1"))
 
 
-def test_fail_open_decides_review_with_undecodable_pod(start: Start) -> None:
+def test_fail_open_setting_applies_to_review_with_invalid_pod(start: Start) -> None:
     body = review(pod("p1", "1"), pod("p1", "a lot"))
-    response = start(reporting(p1=1)).ask(body)
+    response = start(service_with_report(p1=1)).ask(body)
     assert (response["allowed"], "a lot" in response["warnings"][0]) == (True, True)
-    response = start(reporting(p1=1), fail_open=False).ask(body)
+    response = start(service_with_report(p1=1), fail_open=False).ask(body)
     assert (response["allowed"], response["status"]["code"]) == (False, 400)
 
 
@@ -219,7 +219,7 @@ def test_fail_open_decides_review_with_undecodable_pod(start: Start) -> None:
 def test_incomplete_review_reserves_nothing_and_reports_why(start: Start, part: str, key: str) -> None:
     body = json.loads(upsize("p1", "1", "2"))
     del body["request"][part][key]
-    hook = start(reporting(LEDGER, p1=1))
+    hook = start(service_with_report(LEDGER, p1=1))
     assert "incomplete review" in hook.ask(json.dumps(body).encode())["warnings"][0]
     assert not hook.service.view().capture.ledger.reservations
 
@@ -234,12 +234,12 @@ def test_malformed_review_gets_http_error(start: Start) -> None:
 
 def test_response_uses_api_version_of_review(start: Start) -> None:
     older = {**json.loads(upsize("p1", "4", "99")), "apiVersion": "admission.k8s.io/v1beta1"}
-    status, answer = post(start(reporting(p1=4)).connect(), PATH, json.dumps(older).encode())
+    status, answer = post(start(service_with_report(p1=4)).connect(), PATH, json.dumps(older).encode())
     assert (status, answer["apiVersion"], answer["response"]["allowed"]) == (200, "admission.k8s.io/v1beta1", False)
 
 
 def test_reviews_are_counted_by_result_and_reason(start: Start) -> None:
-    hook = start(reporting(p1=9))
+    hook = start(service_with_report(p1=9))
     hook.ask(upsize("p1", "9", "10"))
     hook.ask(upsize("p1", "9", "11"))
     counted = {
@@ -256,9 +256,9 @@ def test_reviews_are_counted_by_result_and_reason(start: Start) -> None:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: path.name)
-def test_recorded_reviews_of_another_scheduler_are_admitted_with_their_uid(start: Start, path: Path) -> None:
+def test_recorded_reviews_for_other_scheduler_are_admitted_and_echo_uid(start: Start, path: Path) -> None:
     document = json.loads(path.read_bytes())
-    response = start(reporting(p1=10), fail_open=False).ask(path.read_bytes())
+    response = start(service_with_report(p1=10), fail_open=False).ask(path.read_bytes())
     assert (response["uid"], response["allowed"]) == (document["request"]["uid"], True)
 
 
@@ -286,7 +286,7 @@ def decode_quantity(text: str) -> float:
 
 
 def test_a_dry_run_reserves_nothing(start: Start) -> None:
-    hook = start(reporting(LEDGER, p1=4, p2=4))
+    hook = start(service_with_report(LEDGER, p1=4, p2=4))
     assert hook.allows(upsize("p1", "4", "6", dryRun=True))
     assert not hook.service.view().capture.ledger.reservations
     assert hook.allows(upsize("p1", "4", "6"))
@@ -394,7 +394,7 @@ def test_rejects_invalid_certificate_files_at_startup(tmp_path: Path) -> None:
 
 def test_response_header_and_body_are_sent_in_one_tls_record(start: Start) -> None:
     """Two packets would cost 40 ms (Nagle's algorithm and delayed acknowledgements)."""
-    connection = start(reporting(p1=1)).connect()
+    connection = start(service_with_report(p1=1)).connect()
     connection.request("POST", PATH, upsize("p1", "1", "2"))
     head, _, body = connection.sock.recv(1 << 16).partition(b"\r\n\r\n")  # TLS returns one record at a time
     assert head.startswith(b"HTTP/1.1 200")
@@ -423,7 +423,7 @@ def test_missing_request_body_times_out(loop: ServingLoop, ca: Pair, server_pair
 
 def test_idle_connection_stays_open(loop: ServingLoop, ca: Pair, server_pair: Pair) -> None:
     """An API server keeps idle connections for 90 seconds; a new one costs a handshake."""
-    webhook = ResizeWebhook(reporting(p1=1), Counters(QUEUE_SERIES))
+    webhook = ResizeWebhook(service_with_report(p1=1), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
     limits = replace(WEBHOOK_LIMITS, response_seconds=0.2)
     server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.posting()}, tls=tls)

@@ -21,14 +21,14 @@ from tests.accountant.clusters import pod, report, review, service, upsize
 WHY = "lease pinfold/queues is held by b"
 
 
-def accounts() -> AccountantService:
+def nearly_full_service() -> AccountantService:
     """Return an accountant with 8 of 10 cores allocated."""
     found = service(AccountantOptions(ledger=LedgerOptions()))
     found.take_report(report(1, {"p1": 4.0, "p2": 4.0}))
     return found
 
 
-def ask(
+def send_review(
     found: AccountantService,
     body: bytes,
     standby: Callable[[], str],
@@ -44,11 +44,11 @@ def ask(
 
 @pytest.mark.parametrize("after", ["5", "99"], ids=["would fit", "would not fit"])
 def test_standby_does_not_check_growth_against_its_own_ledger(after: str) -> None:
-    found, counters = accounts(), Counters(QUEUE_SERIES)
-    opened = ask(found, upsize("p1", "4", after), lambda: WHY, counters, fail_open=True)
+    found, counters = nearly_full_service(), Counters(QUEUE_SERIES)
+    opened = send_review(found, upsize("p1", "4", after), lambda: WHY, counters, fail_open=True)
     assert opened["allowed"]
     assert opened["warnings"] == [f"pinfold: admitted without a queue quota check: {WHY}"]
-    closed = ask(found, upsize("p1", "4", after), lambda: WHY, counters, fail_open=False)
+    closed = send_review(found, upsize("p1", "4", after), lambda: WHY, counters, fail_open=False)
     assert (closed["allowed"], closed["status"]["code"]) == (False, 503)
     assert closed["status"]["message"] == f"resize rejected: pod prod/p1: cannot be checked: {WHY}; try again later"
     assert found.view().capture.ledger.reservations == {}
@@ -68,7 +68,7 @@ def test_standby_does_not_check_growth_against_its_own_ledger(after: str) -> Non
     ],
 )
 def test_standby_admits_reviews_that_need_no_accounting(body: bytes) -> None:
-    response = ask(accounts(), body, lambda: WHY, fail_open=False)
+    response = send_review(nearly_full_service(), body, lambda: WHY, fail_open=False)
     assert response["allowed"]
     assert "warnings" not in response
 
@@ -80,9 +80,9 @@ def test_standby_admits_reviews_that_need_no_accounting(body: bytes) -> None:
         pytest.param([WHY, ""], id="lease acquired during the decision"),
     ],
 )
-def test_decision_is_discarded_if_replica_was_standby_at_start_or_finish(said: list[str]) -> None:
+def test_resize_decision_is_discarded_unless_replica_was_leader_throughout(said: list[str]) -> None:
     left = iter(said)
-    response = ask(accounts(), upsize("p1", "4", "5"), lambda: next(left), fail_open=False)
+    response = send_review(nearly_full_service(), upsize("p1", "4", "5"), lambda: next(left), fail_open=False)
     assert not response["allowed"]
     assert WHY in response["status"]["message"]
 
@@ -90,6 +90,6 @@ def test_decision_is_discarded_if_replica_was_standby_at_start_or_finish(said: l
 @pytest.mark.parametrize("after", ["5", "3"], ids=["growth", "a shrink"])
 @pytest.mark.parametrize(("standby", "last"), [(WHY, True), ("", False)])
 def test_standby_closes_the_connection(standby: str, last: bool, after: str) -> None:
-    hook = ResizeWebhook(accounts(), Counters(QUEUE_SERIES), standby=lambda: standby)
+    hook = ResizeWebhook(nearly_full_service(), Counters(QUEUE_SERIES), standby=lambda: standby)
     answer = asyncio.run(hook.answer(Request(PATH, method="POST", body=upsize("p1", "4", after))))
     assert answer.last is last

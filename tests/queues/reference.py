@@ -52,13 +52,13 @@ def reference_fair_shares(
                 (share for share in shares.values() if share.queue.parent == parent), key=lambda share: share.queue.name
             )
             claims = [_Claim(share, resource) for share in group]
-            _divide(amount, claims, options)
+            _divide_among_siblings(amount, claims, options)
             for claim in claims:
                 found[claim.name][resource] = amounts[claim.name] = claim.fair_share
     return {name: ResourceQuantities(*amounts) for name, amounts in found.items()}
 
 
-def _divide(amount: float, claims: list[_Claim], options: QueueOptions) -> None:
+def _divide_among_siblings(amount: float, claims: list[_Claim], options: QueueOptions) -> None:
     remainder = amount
     for claim in claims:
         claim.fair_share = min(amount if claim.deserved == -1 else claim.deserved, claim.requestable)
@@ -71,15 +71,15 @@ def _divide(amount: float, claims: list[_Claim], options: QueueOptions) -> None:
         for level in sorted({c.priority for c in claims}, reverse=True)
     ]
     for level in levels:
-        remainder = _rounds(remainder, level, fractions, options.k_value)
+        remainder = _distribute_over_quota(remainder, level, fractions, options.k_value)
         if options.profile is Profile.MAIN:
-            remainder = _left_over(remainder, level, fractions)
+            remainder = _distribute_remainder(remainder, level, fractions)
     for level in levels:
         if options.profile is not Profile.MAIN:
-            remainder = _left_over(remainder, level, fractions)
+            remainder = _distribute_remainder(remainder, level, fractions)
 
 
-def _rounds(remainder: float, level: list[_Claim], fractions: dict[str, float], k_value: float) -> float:
+def _distribute_over_quota(remainder: float, level: list[_Claim], fractions: dict[str, float], k_value: float) -> float:
     while remainder > 0:
         weights = 0.0
         for claim in level:
@@ -118,7 +118,7 @@ def _rounds(remainder: float, level: list[_Claim], fractions: dict[str, float], 
     return remainder
 
 
-def _left_over(remainder: float, level: list[_Claim], fractions: Mapping[str, float]) -> float:
+def _distribute_remainder(remainder: float, level: list[_Claim], fractions: Mapping[str, float]) -> float:
     waiting = [claim for claim in level if claim.name in fractions]
     for claim in sorted(waiting, key=lambda claim: (-fractions[claim.name], claim.created, claim.name)):
         if remainder > 0:
@@ -136,7 +136,7 @@ def reference_reclaimable(
     involved: dict[str, set[int]] = {}
     request, tolerance = list(reclaimer.resources), options.profile.tolerance
     for group in victims:
-        ours, theirs = _leveled(shares, reclaimer.queue, group.queue)
+        ours, theirs = _diverging_ancestors(shares, reclaimer.queue, group.queue)
         for resources in group.resources:
             held = remaining.setdefault(theirs.queue.name, list(theirs.allocated))
             in_quota = _fits(
@@ -148,7 +148,7 @@ def reference_reclaimable(
                 allowed = allowed or (in_quota and ours.queue.priority > theirs.queue.priority)
             if not allowed:
                 return False
-            for share in _path(shares, group.queue):
+            for share in _path_to_root(shares, group.queue):
                 left = remaining.setdefault(share.queue.name, list(share.allocated))
                 for resource in range(3):
                     left[resource] -= resources[resource]
@@ -165,7 +165,7 @@ def _within_bounds(
     options: QueueOptions,
 ) -> bool:
     request = list(reclaimer.resources)
-    for ours in _path(shares, reclaimer.queue):
+    for ours in _path_to_root(shares, reclaimer.queue):
         have = [a + b for a, b in zip(remaining.get(ours.queue.name, list(ours.allocated)), request, strict=True)]
         for name, left in remaining.items():
             sibling = shares[name]
@@ -175,7 +175,7 @@ def _within_bounds(
                 our_share, their_share = ours.fair_share[resource], sibling.fair_share[resource]
                 if our_share == -1 and their_share == -1:
                     continue
-                ratio, theirs = _ratio(have[resource], our_share), _ratio(left[resource], their_share)
+                ratio, theirs = _saturation(have[resource], our_share), _saturation(left[resource], their_share)
                 if ratio > 1 and their_share > 0 and ratio * options.saturation_multiplier >= theirs:
                     return False
         fixed = [a + b for a, b in zip(ours.allocated_non_preemptible, request, strict=True)]
@@ -184,7 +184,7 @@ def _within_bounds(
     return True
 
 
-def _ratio(held: float, fair_share: float) -> float:
+def _saturation(held: float, fair_share: float) -> float:
     if fair_share == 0:
         return math.inf if held > 0 else 0.0
     return 0.0 if fair_share == -1 else held / fair_share
@@ -207,7 +207,7 @@ def _fits(amounts: Iterable[float], bounds: Iterable[float], tolerance: float) -
     return not any(over(amount, bound) for amount, bound in zip(amounts, bounds, strict=True))
 
 
-def _path(shares: QueueShares, name: str) -> list[QueueShare]:
+def _path_to_root(shares: QueueShares, name: str) -> list[QueueShare]:
     path = []
     while name in shares:
         path.append(shares[name])
@@ -215,6 +215,6 @@ def _path(shares: QueueShares, name: str) -> list[QueueShare]:
     return path
 
 
-def _leveled(shares: QueueShares, ours: str, theirs: str) -> tuple[QueueShare, QueueShare]:
-    pairs = list(zip(reversed(_path(shares, ours)), reversed(_path(shares, theirs)), strict=False))
+def _diverging_ancestors(shares: QueueShares, ours: str, theirs: str) -> tuple[QueueShare, QueueShare]:
+    pairs = list(zip(reversed(_path_to_root(shares, ours)), reversed(_path_to_root(shares, theirs)), strict=False))
     return next((pair for pair in pairs if pair[0].queue.name != pair[1].queue.name), pairs[-1])

@@ -68,7 +68,7 @@ def view(found: Accountant, now: float = 1) -> AccountantView:
     return view_of(capture(found, now))
 
 
-def held(found: Accountant, name: str = "dept") -> float:
+def allocated_millicores(found: Accountant, name: str = "dept") -> float:
     return view(found).shares[name].allocated.cpu
 
 
@@ -81,7 +81,11 @@ def resize(found: Accountant, uid: str, before: int, after: int, now: float = 1)
 def test_reports_are_charged_to_the_queue_of_the_pod_group() -> None:
     found = everybody_reports(accountant())
     found.take_report(delta("n0", 1, 2, u9=reported(1, "p9", group="", label="other")), 1)
-    assert (held(found, "leaf"), held(found, "other"), held(found)) == (6000, 1000, 7000)
+    assert (allocated_millicores(found, "leaf"), allocated_millicores(found, "other"), allocated_millicores(found)) == (
+        6000,
+        1000,
+        7000,
+    )
     assert view(found).shares["leaf"].allocated_non_preemptible.cpu == 6000
 
 
@@ -91,11 +95,11 @@ def test_pod_of_another_scheduler_is_not_charged_despite_queue_label() -> None:
     for first in (True, False):
         if first:
             found.take_report(full("n0", 1, x=reported(8, "web", group="", label="leaf")), 0)
-            assert held(found, "leaf") == 8000
+            assert allocated_millicores(found, "leaf") == 8000
         found.take_objects(objects(), 1, {"x": theirs})
-        assert held(found, "leaf") == 0
+        assert allocated_millicores(found, "leaf") == 0
         found.take_report(full("n0", 2, x=reported(8, "web", group="", label="leaf")), 2)
-        assert held(found, "leaf") == 0
+        assert allocated_millicores(found, "leaf") == 0
     assert view(found).total.cpu == 3 * 64_000 - 8000, "queues do not divide it either"
 
 
@@ -103,7 +107,11 @@ def test_pod_group_change_moves_reported_charges_to_new_queue() -> None:
     found = everybody_reports(accountant())
     moved = replace(objects(), pod_groups=(PodGroup("prod", "pg", "other"),))
     found.take_objects(moved, 1)
-    assert (held(found, "leaf"), held(found, "other"), held(found)) == (0, 6000, 6000)
+    assert (allocated_millicores(found, "leaf"), allocated_millicores(found, "other"), allocated_millicores(found)) == (
+        0,
+        6000,
+        6000,
+    )
     assert view(found).shares["other"].allocated_non_preemptible.cpu == 0
 
 
@@ -132,7 +140,7 @@ def test_missing_nodes_are_accounted_for_once_their_pods_are_known() -> None:
     assert found.is_complete(2)
 
 
-def test_rejection_is_final_while_nodes_are_missing() -> None:
+def test_resize_is_still_rejected_when_some_nodes_have_not_reported() -> None:
     found = accountant()
     found.take_report(full("n0", 1, u0=reported(9)), 0)
     assert resize(found, "u0", 9, 11) == (ResizeReason.REJECTED, None)
@@ -151,7 +159,7 @@ def test_growth_cannot_be_checked_before_objects_are_read() -> None:
     assert resize(found, "u0", 4, 2) == (ResizeReason.POD_GROUP_NOT_FOUND, None)
 
 
-def test_waits_for_unknown_nodes_without_node_objects() -> None:
+def test_waits_for_node_reports_after_startup_if_there_are_no_node_objects() -> None:
     found = accountant(taken=objects(nodes=()))
     found.take_report(full("n0", 1, u0=reported(2)), 0)
     assert resize(found, "u0", 2, 4, now=10)[1] is Unready.NODES_MISSING
@@ -165,26 +173,26 @@ def test_stale_node_stays_charged() -> None:
     stale = view(found)
     assert stale.capture.stale_since == {"n0": 0, "n2": 0}
     assert stale.stale["leaf"].allocated.cpu == 4 * NANO
-    assert held(found) == 6000
+    assert allocated_millicores(found) == 6000
     assert found.take_report(full("n0", 1, u0=reported(2, "p0")), 151) is Taken.OLD
     assert "n0" not in view(found).capture.stale_since
 
 
-def test_node_is_released_by_administrator_or_node_deletion() -> None:
+def test_node_charges_are_removed_on_admin_request_or_node_deletion() -> None:
     found = everybody_reports(accountant())
     assert found.release("n0", 1)
     assert not found.release("n9", 1)
-    assert held(found) == 4000
+    assert allocated_millicores(found) == 4000
     found.take_objects(objects(nodes=NODES[:2]), 2)
-    assert held(found) == 2000
+    assert allocated_millicores(found) == 2000
 
 
-def test_gap_requests_full_report_without_double_counting() -> None:
+def test_missed_report_triggers_full_resync_without_double_counting() -> None:
     found = everybody_reports(accountant())
     assert found.take_report(delta("n0", 5, 6, u0=reported(9)), 1) is Taken.GAP
     assert found.take_report(full("n0", 6, u0=reported(3)), 1) is Taken.APPLIED
     assert found.take_report(delta("n0", 5, 6, u0=reported(9)), 1) is Taken.OLD
-    assert held(found) == 7000
+    assert allocated_millicores(found) == 7000
 
 
 def test_restart_restores_saved_reports_as_stale() -> None:
@@ -195,11 +203,11 @@ def test_restart_restores_saved_reports_as_stale() -> None:
         kept = first.report_of(node)
         assert kept is not None
         again.resume(decode_report(encode_report(kept)), 0)
-    assert held(again) == 7000
+    assert allocated_millicores(again) == 7000
     assert again.missing_nodes() == {"n2"}
     assert view(again).capture.stale_since == {"n0": 0, "n1": 0}
     assert again.take_report(delta("n0", 4, 5, u0=reported(1)), 2) is Taken.APPLIED
-    assert held(again) == 3000
+    assert allocated_millicores(again) == 3000
 
 
 def test_reservation_is_released_when_report_shows_growth() -> None:
@@ -228,24 +236,24 @@ def test_reservation_is_released_on_pod_deletion_node_release_or_expiry() -> Non
         found.take_report(full("n0", 3, u0=reported(2, "p0")), 1)
 
 
-def test_larger_size_is_charged_when_sources_disagree_for_long() -> None:
+def test_larger_size_is_charged_when_report_and_api_server_keep_differing() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = everybody_reports(accountant(taken=objects(pods=(seen,))))
-    assert held(found, "leaf") == 6000
+    assert allocated_millicores(found, "leaf") == 6000
     found.tick(100)
-    assert held(found, "leaf") == 9000
+    assert allocated_millicores(found, "leaf") == 9000
 
 
 def test_api_server_pods_are_charged_on_nodes_without_agent() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = accountant(taken=objects(pods=(seen,)))
-    assert held(found) == 5000
+    assert allocated_millicores(found) == 5000
     assert found.is_complete(1)
     found.take_objects(objects(pods=()), 2)
-    assert held(found) == 0
+    assert allocated_millicores(found) == 0
 
 
-def test_jobs_are_known_from_reports_alone() -> None:
+def test_jobs_are_derived_from_node_reports_without_pod_objects() -> None:
     found = everybody_reports(accountant())
     jobs = jobs_of_capture(captured_jobs(found))
     assert [(job.name, job.queue, len(job.running)) for job in jobs] == [("prod/pg", "leaf", 3)]
@@ -272,10 +280,10 @@ def test_recreated_node_starts_without_charges() -> None:
     found = everybody_reports(accountant())
     assert found.take_objects(objects(nodes=NODES[1:]), 1) == {"n0"}
     found.take_objects(objects(), 2)
-    assert held(found) == 4000
+    assert allocated_millicores(found) == 4000
     assert found.missing_nodes() == {"n0"}
     assert found.take_report(full("n0", 1, u7=reported(1, "p7")), 3) is Taken.APPLIED
-    assert held(found) == 5000
+    assert allocated_millicores(found) == 5000
 
 
 def test_late_report_of_deleted_node_is_dropped_once_stale() -> None:
@@ -284,8 +292,8 @@ def test_late_report_of_deleted_node_is_dropped_once_stale() -> None:
     found.take_report(full("n0", 2, u0=reported(2, "p0")), 2)
     for number in (1, 2):
         found.mark_alive(f"n{number}", 150)
-    assert (list(found.tick(100)), held(found)) == ([], 6000)
-    assert (list(found.tick(200)), held(found)) == (["n0"], 4000)
+    assert (list(found.tick(100)), allocated_millicores(found)) == ([], 6000)
+    assert (list(found.tick(200)), allocated_millicores(found)) == (["n0"], 4000)
 
 
 def test_node_deleted_while_accountant_was_down_is_released() -> None:
@@ -294,9 +302,9 @@ def test_node_deleted_while_accountant_was_down_is_released() -> None:
     again = Accountant(AccountantOptions(), started=0)
     again.resume(kept, 0)
     again.take_objects(objects(nodes=NODES[:2]), 0)
-    assert held(again) == 2000
+    assert allocated_millicores(again) == 2000
     assert list(again.tick(5)) == ["n2"]
-    assert held(again) == 0
+    assert allocated_millicores(again) == 0
 
 
 def test_pods_bound_to_released_node_are_charged_from_api_server() -> None:
@@ -304,9 +312,9 @@ def test_pods_bound_to_released_node_are_charged_from_api_server() -> None:
     found = everybody_reports(accountant())
     found.take_objects(found.known.objects, 1, {"u0": seen})
     found.take_objects(objects(nodes=NODES[1:]), 2)
-    assert held(found) == 5000
+    assert allocated_millicores(found) == 5000
     found.take_objects(objects(nodes=NODES[1:]), 3, {"u0": None})
-    assert held(found) == 0
+    assert allocated_millicores(found) == 0
     assert "n0" not in found.accounting.nodes(), "and nothing of the node is left"
 
 
@@ -316,20 +324,20 @@ def test_bound_pod_is_charged_on_its_node_and_no_longer_pending() -> None:
     found.take_objects(found.known.objects, 1, {"u0": waiting})
     found.take_objects(found.known.objects, 2, {"u0": replace(waiting, node_name="n1")})
     assert {uid: node for uid, (node, _) in found.accounting.counted().items()} == {"u0": "n1"}
-    assert held(found) == 5000
+    assert allocated_millicores(found) == 5000
     assert found.groups == {"u0": "prod/pg"}
     found.take_objects(found.known.objects, 3, {"u0": None})
-    assert (held(found), found.groups) == (0, {})
+    assert (allocated_millicores(found), found.groups) == (0, {})
 
 
 def test_charges_of_deleted_queue_are_shown_and_restored_on_recreation() -> None:
     found = everybody_reports(accountant())
     found.take_objects(objects(*(each for each in QUEUES if each.name != "leaf")), 1)
-    assert held(found) == 0
+    assert allocated_millicores(found) == 0
     assert view(found).unknown["leaf"].allocated.cpu == 6 * NANO
     assert resize(found, "u0", 2, 200)[0] is ResizeReason.FITS, "as upstream: a queue that is not there bounds nothing"
     found.take_objects(objects(), 2)
-    assert held(found) == 6000
+    assert allocated_millicores(found) == 6000
 
 
 def test_gpu_memory_requests_use_node_label() -> None:
@@ -346,10 +354,10 @@ def test_huge_amounts_are_charged_and_shown() -> None:
     found = everybody_reports(accountant())
     huge = QueueAmounts(10**60, 10**60, 10**30)
     found.take_report(full("n0", 2, u0=reported(1)._replace(allocated=huge, requested=huge)), 1)
-    assert held(found) > 1e50
+    assert allocated_millicores(found) > 1e50
     assert resize(found, "u1", 2, 3)[0] is ResizeReason.REJECTED
     found.take_report(full("n0", 3), 2)
-    assert held(found) == 4000
+    assert allocated_millicores(found) == 4000
 
 
 pod_sizes = st.dictionaries(st.sampled_from("uvwxyz"), st.tuples(st.integers(1, 5), st.sampled_from(["", "n0", "n1"])))

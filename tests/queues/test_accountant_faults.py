@@ -100,28 +100,28 @@ class Cluster:
             self.accountant.resume(decode_report(kept), 1)
 
 
-def truth(agents: list[Agent]) -> int:
+def actual_cpu_total(agents: list[Agent]) -> int:
     return sum(round(cores * NANO) for agent in agents for cores in agent.pods.values())
 
 
-def sums(found: Accountant) -> Mapping[str, int]:
+def cpu_totals_by_queue(found: Accountant) -> Mapping[str, int]:
     return {name: found.accounting.totals.of(name).allocated.cpu for name in ("leaf", "dept")}
 
 
-def ends_right(cluster: Cluster) -> None:
+def assert_converges(cluster: Cluster) -> None:
     for agent in cluster.agents:
         cluster.push(agent, lossy=False)
     for late in cluster.late:
         cluster.take(late)
-    right = truth(cluster.agents)
-    assert sums(cluster.accountant) == {"leaf": right, "dept": right}
+    right = actual_cpu_total(cluster.agents)
+    assert cpu_totals_by_queue(cluster.accountant) == {"leaf": right, "dept": right}
     view = view_of(capture(cluster.accountant, 1))
     assert view.shares["dept"].allocated_non_preemptible.cpu == right / 10**6
     assert not view.capture.missing
     rebuilt = accountant(taken=cluster.taken)
     for agent in cluster.agents:
         rebuilt.take_report(agent.report(), 1)
-    assert sums(rebuilt) == sums(cluster.accountant)
+    assert cpu_totals_by_queue(rebuilt) == cpu_totals_by_queue(cluster.accountant)
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(0, 60))
@@ -129,7 +129,7 @@ def test_one_report_per_node_restores_correct_state_after_faults(seed: int, node
     cluster = Cluster(nodes, seed)
     for _ in range(steps):
         cluster.step()
-    ends_right(cluster)
+    assert_converges(cluster)
 
 
 def test_state_converges_with_thousands_of_faulty_nodes() -> None:
@@ -142,7 +142,7 @@ def test_state_converges_with_thousands_of_faulty_nodes() -> None:
         agent.change(cluster.chance)
         cluster.push(agent, lossy=True)
     cluster.restart()
-    ends_right(cluster)
+    assert_converges(cluster)
 
 
 @pytest.mark.parametrize("silent", [0, 1, 3])
@@ -156,7 +156,7 @@ def test_failed_nodes_stay_charged_until_released(silent: int) -> None:
     cluster.accountant.tick(501)
     view = view_of(capture(cluster.accountant, 501))
     assert sorted(view.capture.stale_since) == [agent.node for agent in cluster.agents[:silent]]
-    assert sums(cluster.accountant)["dept"] == truth(cluster.agents)
+    assert cpu_totals_by_queue(cluster.accountant)["dept"] == actual_cpu_total(cluster.agents)
     for agent in cluster.agents[:silent]:
         cluster.accountant.release(agent.node, 502)
-    assert sums(cluster.accountant)["dept"] == truth(cluster.agents[silent:])
+    assert cpu_totals_by_queue(cluster.accountant)["dept"] == actual_cpu_total(cluster.agents[silent:])

@@ -102,7 +102,7 @@ def test_only_changed_queues_and_ancestors_are_recomputed() -> None:
 
 def test_sibling_is_recomputed_when_its_fair_share_changes() -> None:
     both = (PodGroup("prod", "pg", "leaf"), PodGroup("prod", "po", "other"))
-    found = everybody_reports(accountant(taken=replace(objects(*_poor()), pod_groups=both)))
+    found = everybody_reports(accountant(taken=replace(objects(*_queues_without_quota()), pod_groups=both)))
     found.take_report(full("n1", 2, u8=reported(40, "p8", "po")), 1)
     total = ResourceQuantities(10_000, 1e12, 0)
     before = view_of(capture(found, 1), total)
@@ -112,24 +112,24 @@ def test_sibling_is_recomputed_when_its_fair_share_changes() -> None:
     assert after == view_of(after.capture, total)
 
 
-def _poor() -> tuple[Queue, ...]:
+def _queues_without_quota() -> tuple[Queue, ...]:
     return (queue("dept", cpu=(0, -1)), queue("leaf", "dept", cpu=(0, -1)), queue("other", "dept", cpu=(0, -1)))
 
 
-def nothing_of(view: AccountantView) -> AccountantView:
+def with_marker_fair_shares(view: AccountantView) -> AccountantView:
     """Return the view with marker fair shares, so that any reuse of them is visible."""
     return replace(view, fair=replace(view.fair, shares=dict.fromkeys(view.shares, ResourceQuantities(7, 7, 7))))
 
 
 def test_changed_options_disable_reuse_of_earlier_view() -> None:
     found = everybody_reports(accountant())
-    before = nothing_of(view_of(capture(found, 1)))
+    before = with_marker_fair_shares(view_of(capture(found, 1)))
     other = replace(capture(found, 1), options=QueueOptions(k_value=3))
     assert view_of(other, None, before) == view_of(other)
     assert view_of(capture(found, 1), None, before) != view_of(capture(found, 1)), "nor would this test see it"
 
 
-def test_queue_status_is_not_mixed_with_reports() -> None:
+def test_queue_status_field_is_ignored_once_nodes_report() -> None:
     status = QueueStatus(allocated={"cpu": Quantity.parse("5")})
     queues = (queue("dept", cpu=(-1, 20_000)), replace(queue("leaf", "dept"), status=status))
     found = accountant(taken=objects(*queues, nodes=()))

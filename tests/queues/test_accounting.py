@@ -48,7 +48,7 @@ def accounting() -> Accounting:
     return Accounting(tree_of(QUEUES), patience_seconds=60)
 
 
-def held(found: Accounting, name: str = "top") -> float:
+def allocated_cores(found: Accounting, name: str = "top") -> float:
     return found.totals.of(name).allocated.cpu / NANO
 
 
@@ -56,7 +56,7 @@ def test_a_report_charges_the_queue_and_every_ancestor() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"u1": cores(2), "u2": cores(1, "b", preemptible=False)}, 0)
     found.take_report("n2", (E1, 1), {"u3": cores(4, pending=True)}, 0)
-    assert [held(found, name) for name in ("top", "a", "b", "alone")] == [3, 2, 1, 0]
+    assert [allocated_cores(found, name) for name in ("top", "a", "b", "alone")] == [3, 2, 1, 0]
     top = found.totals.of("top")
     assert (top.allocated_non_preemptible.cpu, top.requested.cpu, top.pods) == (1 * NANO, 7 * NANO, 3)
     shares = found.totals.shares()
@@ -67,10 +67,10 @@ def test_a_report_charges_the_queue_and_every_ancestor() -> None:
 def test_pods_in_unknown_queues_are_still_counted() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"u1": cores(2, "gone"), "u2": cores(1, "")}, 0)
-    assert held(found) == 0
+    assert allocated_cores(found) == 0
     assert {name: totals.pods for name, totals in found.totals.unknown().items()} == {"gone": 1, "": 1}
     found.move_to(tree_of([*QUEUES, queue("gone", "top")]))
-    assert held(found) == 2
+    assert allocated_cores(found) == 2
 
 
 @pytest.mark.parametrize(
@@ -83,13 +83,13 @@ def test_pods_in_unknown_queues_are_still_counted() -> None:
         pytest.param((E2, 0), (E2, 1), Taken.GAP, 2, id="new epoch"),
     ],
 )
-def test_incremental_report_applies_only_to_its_base(
+def test_incremental_report_requires_its_base_report(
     base: tuple[Epoch, int], stamp: tuple[Epoch, int], taken: Taken, cpus: float
 ) -> None:
     found = accounting()
     found.take_report("n1", (E1, 5), {"u1": cores(2), "u2": cores(1, pending=True)}, 0)
     assert found.take_changes("n1", base, stamp, {"u3": cores(3)}, ["u1", "never"], 1) is taken
-    assert held(found) == cpus
+    assert allocated_cores(found) == cpus
     assert found.take_changes("n9", base, stamp, {}, [], 1) is Taken.GAP
 
 
@@ -98,31 +98,31 @@ def test_older_report_is_ignored() -> None:
     assert found.take_report("n1", (E2, 1), {"u1": cores(1)}, 0) is Taken.APPLIED
     assert found.take_report("n1", (E1, 9), {"u1": cores(8)}, 0) is Taken.OLD
     assert found.take_report("n1", (E2, 1), {"u1": cores(8)}, 0) is Taken.OLD
-    assert held(found) == 1
+    assert allocated_cores(found) == 1
     assert found.nodes() == {"n1": (E2, 1)}
 
 
 def test_api_server_pods_are_charged_only_until_node_reports() -> None:
     found = accounting()
     found.observe("n1", {"u1": cores(1), "u2": cores(1)}, 0)
-    assert held(found) == 2
+    assert allocated_cores(found) == 2
     found.take_report("n1", (E1, 1), {"u1": cores(5)}, 0)
-    assert held(found) == 5
+    assert allocated_cores(found) == 5
 
 
-def test_larger_size_is_charged_when_sources_disagree_for_long() -> None:
+def test_larger_size_is_charged_when_report_and_api_server_keep_differing() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"same": cores(1), "smaller": cores(1), "larger": cores(9)}, 0)
     found.observe("n1", {"same": cores(1), "smaller": cores(4), "larger": cores(2), "unknown": cores(16)}, 10)
-    assert held(found) == 11
+    assert allocated_cores(found) == 11
     assert found.disagreements() == {"n1": {"smaller": 10, "larger": 10, "unknown": 10}}
     found.tick(69)
-    assert held(found) == 11
+    assert allocated_cores(found) == 11
     found.tick(70)
-    assert held(found) == 1 + 4 + 9 + 16
+    assert allocated_cores(found) == 1 + 4 + 9 + 16
     found.take_changes("n1", (E1, 1), (E1, 2), {"smaller": cores(4)}, [], 71)
     found.observe_pod("n1", "unknown", None, 72)
-    assert held(found) == 1 + 4 + 9
+    assert allocated_cores(found) == 1 + 4 + 9
     assert [set(pods) for pods in found.disagreements().values()] == [{"larger"}]
 
 
@@ -145,13 +145,13 @@ def test_stale_node_stays_charged_until_released() -> None:
     found.silent("n1", 100)
     found.silent("n1", 200)
     assert found.stale() == {"n1": 100}
-    assert held(found) == 3
+    assert allocated_cores(found) == 3
     assert found.stale_totals().of("top").allocated.cpu == 2 * NANO
     found.take_report("n1", (E1, 1), {}, 0)  # a repeated report counts as a heartbeat
     assert found.stale() == {}
     found.silent("n1", 300)
     found.release("n1", 301)
-    assert held(found) == 1
+    assert allocated_cores(found) == 1
     assert found.stale() == {}
     assert found.charge_of("u1") is None
     assert found.charge_of("u2") == cores(1, "b")
@@ -211,7 +211,7 @@ def test_adding_and_removing_charges_never_drifts() -> None:
     assert totals.of("top") == QueueTotals()
 
 
-def running(phase: str = "Running", node: str = "n1", **annotations: str) -> Pod:
+def running_pod(phase: str = "Running", node: str = "n1", **annotations: str) -> Pod:
     statuses = [{"name": "c", "resources": {"requests": {"cpu": "3"}}, "allocatedResources": {"cpu": "3"}}]
     containers = [{"name": "c", "resources": {"requests": {"cpu": "2", "memory": "1Gi"}}}]
     spec = {"nodeName": node, "containers": containers, "overhead": {"cpu": "100m"}}
@@ -228,34 +228,34 @@ def running(phase: str = "Running", node: str = "n1", **annotations: str) -> Pod
 def test_api_server_pod_is_charged_its_current_size() -> None:
     group = PodGroup("ns", "pg", "a", preemptibility=Preemptibility.NON_PREEMPTIBLE)
     directory, options = Directory.of(QUEUES, [group]), ChargeOptions({"n1": 10000})
-    charge = pod_charge(running(**{"pod-group-name": "pg", "gpu-memory": "2550"}), directory, options)
+    charge = pod_charge(running_pod(**{"pod-group-name": "pg", "gpu-memory": "2550"}), directory, options)
     assert charge is not None
     assert (charge.pod, charge.queue, charge.preemptible) == ("ns/p", "a", False)
     assert charge.allocated.cpu_memory() == CPUMemory(3100, 2**30)
     assert charge.requested == charge.allocated, "a resize that has not come yet takes no fair share"
     assert charge.allocated.quantities().gpu == 0.26
-    loose = pod_charge(running(), directory, options)
+    loose = pod_charge(running_pod(), directory, options)
     assert loose is not None
     assert (loose.queue, loose.preemptible) == ("b", True)
-    pending = pod_charge(running("Pending"), directory, options)
+    pending = pod_charge(running_pod("Pending"), directory, options)
     assert pending is not None
     assert pending.allocated == NO_AMOUNTS
-    assert pod_charge(running("Succeeded"), directory, options) is None
+    assert pod_charge(running_pod("Succeeded"), directory, options) is None
 
 
-def test_pod_claimed_by_two_nodes_is_charged_once_at_larger_size() -> None:
+def test_pod_reported_by_two_nodes_is_charged_once_at_larger_size() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"u1": cores(2)}, 0)
     found.take_report("n2", (E1, 1), {"u1": cores(3), "u2": cores(1)}, 0)
     found.observe("n3", {"u1": cores(1)}, 0)
-    assert held(found) == 4
+    assert allocated_cores(found) == 4
     assert found.charge_of("u1") == cores(3)
     found.silent("n2", 5)
     assert found.stale_totals().of("top").allocated.cpu == 4 * NANO
     found.take_changes("n2", (E1, 1), (E1, 2), {}, ["u1"], 6)
-    assert (held(found), found.charge_of("u1")) == (3, cores(2))
+    assert (allocated_cores(found), found.charge_of("u1")) == (3, cores(2))
     found.release("n1", 7)
-    assert (held(found), found.charge_of("u1")) == (2, cores(1))
+    assert (allocated_cores(found), found.charge_of("u1")) == (2, cores(1))
     assert found.stale_totals().of("top") == QueueTotals()
 
 
@@ -293,7 +293,7 @@ def test_totals_and_stale_totals_always_match_charged_pods(history: list[tuple[s
             case "tick":
                 found.tick(now * 100)
         expected, stale = Totals(found.totals.tree), Totals(found.totals.tree)
-        for place, charge in (each for uid in found.counted() for each in found._charged(uid)):
+        for place, charge in (each for uid in found.counted() for each in found._charged_claims_of_pod(uid)):
             expected.add(charge)
             if place in found.stale():
                 stale.add(charge)
@@ -308,7 +308,7 @@ def test_totals_and_stale_totals_always_match_charged_pods(history: list[tuple[s
     st.lists(st.tuples(st.sampled_from(["n1", "n2", "n3"]), pods), max_size=5, unique_by=lambda each: each[0]),
     st.randoms(),
 )
-def test_node_of_contested_pod_does_not_depend_on_report_order(
+def test_pod_reported_by_two_nodes_is_attributed_regardless_of_report_order(
     reports: list[tuple[str, dict[str, PodCharge]]], random: Random
 ) -> None:
     found = []

@@ -18,11 +18,11 @@ from tests.queues.reference import reference_fair_shares, reference_reclaimable
 AMOUNTS = (-1.0, 0.0, 0.1, 0.3, 1.0, 2.0, 2.5, 7.0, 1e9)
 
 
-def three(random: Random, choices: tuple[float, ...]) -> ResourceQuantities:
+def random_quantities(random: Random, choices: tuple[float, ...]) -> ResourceQuantities:
     return ResourceQuantities(*(random.choice(choices) for _ in range(3)))
 
 
-def forest(random: Random) -> dict[str, QueueShare]:
+def random_queue_tree(random: Random) -> dict[str, QueueShare]:
     """Generate random queues up to four levels deep."""
     names, shares = [""], dict[str, QueueShare]()
     for number in range(random.randint(1, 12)):
@@ -32,24 +32,24 @@ def forest(random: Random) -> dict[str, QueueShare]:
             random.choice(names[-6:]),
             random.choice((50, 100, 100)),
             random.choice((0, 1)),
-            three(random, AMOUNTS),
-            three(random, (-1.0, *AMOUNTS)),
-            three(random, (0.0, 0.3, 1.0, 2.0)),
+            random_quantities(random, AMOUNTS),
+            random_quantities(random, (-1.0, *AMOUNTS)),
+            random_quantities(random, (0.0, 0.3, 1.0, 2.0)),
         )
-        held = three(random, AMOUNTS[1:])
+        held = random_quantities(random, AMOUNTS[1:])
         shares[name] = QueueShare(
             queue,
             held,
-            three(random, AMOUNTS[1:]),
-            three(random, AMOUNTS[1:]),
-            three(random, (0.0, 0.1, 0.7)),
-            three(random, AMOUNTS),
+            random_quantities(random, AMOUNTS[1:]),
+            random_quantities(random, AMOUNTS[1:]),
+            random_quantities(random, (0.0, 0.1, 0.7)),
+            random_quantities(random, AMOUNTS),
         )
         names.append(name)
     return shares
 
 
-forests = st.builds(forest, st.randoms(use_true_random=False))
+forests = st.builds(random_queue_tree, st.randoms(use_true_random=False))
 options = st.builds(
     QueueOptions,
     k_value=st.sampled_from([0.0, 1.0, 3.0]),
@@ -84,8 +84,10 @@ def test_incremental_fair_share_division_equals_full_division(
     changed = random.sample(list(shares), random.randint(0, min(3, len(shares))))
     new = dict(shares)
     for name in changed:
-        queue = replace(shares[name].queue, deserved=three(random, AMOUNTS), priority=random.choice((50, 100)))
-        new[name] = replace(shares[name], queue=queue, request=three(random, AMOUNTS[1:]))
+        queue = replace(
+            shares[name].queue, deserved=random_quantities(random, AMOUNTS), priority=random.choice((50, 100))
+        )
+        new[name] = replace(shares[name], queue=queue, request=random_quantities(random, AMOUNTS[1:]))
     tree, _ = build(share.queue for share in new.values())
     again = divide_cluster(tree, new, cluster(later), chosen, before=before, changed=changed)
     assert again == divide_cluster(tree, new, cluster(later), chosen)
@@ -96,9 +98,9 @@ def test_reclaim_matches_reference_implementation(
     shares: dict[str, QueueShare], chosen: QueueOptions, random: Random
 ) -> None:
     names = list(shares)
-    reclaimer = Reclaimer(random.choice(names), three(random, (0.0, 0.1, 1.0, 2.0)), random.random() < 0.5)
+    reclaimer = Reclaimer(random.choice(names), random_quantities(random, (0.0, 0.1, 1.0, 2.0)), random.random() < 0.5)
     victims = [
-        Victims(name, tuple(three(random, (0.0, 0.1, 0.2, 1.0)) for _ in range(random.randint(1, 3))))
+        Victims(name, tuple(random_quantities(random, (0.0, 0.1, 0.2, 1.0)) for _ in range(random.randint(1, 3))))
         for name in random.sample(names, random.randint(0, min(4, len(names))))
     ]
     assert reclaimable(shares, reclaimer, victims, chosen).allowed is reference_reclaimable(

@@ -42,12 +42,12 @@ def test_quota_check_ignores_limits() -> None:
     )
 
 
-def test_an_unknown_queue_passes() -> None:
+def test_job_in_unknown_queue_passes_capacity_check() -> None:
     assert job_over_capacity({}, "gone", amounts(gpu=2), preemptible=False, options=QueueOptions()).schedulable
 
 
 @pytest.mark.parametrize(("profile", "schedulable"), [(Profile.V0_18, False), (Profile.MAIN, True)])
-def test_gpu_float_error_is_tolerated_only_in_profile_main(profile: Profile, schedulable: bool) -> None:
+def test_gpu_rounding_error_is_tolerated_only_in_main_profile(profile: Profile, schedulable: bool) -> None:
     shares = by_name([share(queue("a", gpu=(0, 0.3)), allocated=amounts(gpu=0.1))])
     answer = job_over_capacity(shares, "a", amounts(gpu=0.2), preemptible=True, options=QueueOptions(profile=profile))
     assert answer.schedulable is schedulable
@@ -56,12 +56,12 @@ def test_gpu_float_error_is_tolerated_only_in_profile_main(profile: Profile, sch
 
 
 @pytest.mark.parametrize(("node_memory", "gpus"), [(24000, 2.0), (None, 1.0), (0, 1.0)])
-def test_gpu_memory_counts_as_devices_times_the_share_of_a_device(node_memory: float | None, gpus: float) -> None:
+def test_gpu_memory_request_is_converted_to_device_fractions(node_memory: float | None, gpus: float) -> None:
     tasks = [Task(amounts(cpu=5), gpu_memory_mib=12000, gpu_devices=2), Task(amounts(gpu=1, cpu=5))]
     assert requested_by(tasks, node_memory) == amounts(cpu=10, gpu=gpus)
 
 
-def test_rejection_names_queue_bound_and_remedy() -> None:
+def test_rejection_message_names_queue_exceeded_limit_and_fix() -> None:
     shares = by_name(
         [share(queue("q", cpu=(2000, 4000)), allocated=amounts(cpu=3000), non_preemptible=amounts(cpu=1500))]
     )

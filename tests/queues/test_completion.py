@@ -38,13 +38,13 @@ def pod(name: str, group: str = "", scheduler: str = "kai-scheduler", **labels: 
     }
 
 
-def given(*documents: dict[str, Any]) -> QueueObjects:
+def complete_documents(*documents: dict[str, Any]) -> QueueObjects:
     return completed(decode_objects(documents), Part())
 
 
-def test_pods_of_missing_group_form_one_job_in_their_label_queue() -> None:
+def test_pods_of_missing_pod_group_form_one_job_in_their_labeled_queue() -> None:
     pods = [pod(name, "train", **{"kai.scheduler_queue": "a"}) for name in ("t-0", "t-1")]
-    found = given(queue("a"), *pods)
+    found = complete_documents(queue("a"), *pods)
     snapshot = take_snapshot(found, QueueOptions())
     assert [(job.name, len(job.held)) for job in snapshot.jobs] == [("default/train", 2)]
     assert snapshot.shares["a"].allocated.cpu == 2000
@@ -53,16 +53,18 @@ def test_pods_of_missing_group_form_one_job_in_their_label_queue() -> None:
 
 
 def test_missing_queue_label_is_reported_unless_default_queue_exists() -> None:
-    lost = given(queue("a"), pod("t-0", "train"))
+    lost = complete_documents(queue("a"), pod("t-0", "train"))
     assert "no queue is charged for them" in lost.gaps[0]
     assert take_snapshot(lost, QueueOptions()).remarks == lost.gaps
     for one in (pod("t-0", "train"), pod("alone")):
-        found = given(queue("default-queue"), one)
+        found = complete_documents(queue("default-queue"), one)
         assert (found.gaps, take_snapshot(found, QueueOptions()).shares["default-queue"].allocated.cpu) == ((), 1000)
 
 
 def test_pod_of_another_scheduler_has_no_group_or_queue() -> None:
-    found = given(queue("default-queue"), pod("t-0", "job", "volcano"), pod("alone", "", "default-scheduler"))
+    found = complete_documents(
+        queue("default-queue"), pod("t-0", "job", "volcano"), pod("alone", "", "default-scheduler")
+    )
     assert found.pod_groups == ()
     assert take_snapshot(found, QueueOptions()).shares["default-queue"].allocated.cpu == 0
 
@@ -71,6 +73,6 @@ def test_pod_of_another_scheduler_has_no_group_or_queue() -> None:
     ("name", "fixed", "gap"), [("inference", 1000, False), ("build-preemptible", 0, False), ("gold", 0, True)]
 )
 def test_kai_default_priority_classes_are_assumed(name: str, fixed: float, gap: bool) -> None:
-    found = given(queue("a"), pod("t-0", "g", **{"kai.scheduler_queue": "a", "priorityClassName": name}))
+    found = complete_documents(queue("a"), pod("t-0", "g", **{"kai.scheduler_queue": "a", "priorityClassName": name}))
     assert take_snapshot(found, QueueOptions()).shares["a"].allocated_non_preemptible.cpu == fixed
     assert bool(found.gaps) == gap

@@ -125,21 +125,21 @@ def test_ancestor_limit_blocks_job_regardless_of_victims() -> None:
     )
 
 
-def test_a_job_starts_pod_by_pod_after_its_minimum() -> None:
+def test_job_grows_one_pod_at_a_time_beyond_min_member() -> None:
     objects = read(node(), queue("team", cpu=(20_000, 20_000)), job("new", "team", 6, cpu=8))
     assert play(objects).shares["team"].allocated.cpu == 16_000
     gang = read(node(), queue("team", cpu=(20_000, 20_000)), job("new", "team", 6, spec={"minMember": 3}, cpu=8))
     assert play(gang).shares["team"].allocated.cpu == 0
 
 
-def test_the_next_pod_alone_must_fit_the_quota() -> None:
+def test_quota_is_checked_only_for_the_next_pod_of_a_job() -> None:
     queues = [queue("a", gpu=(2, -1)), queue("b", gpu=(2, -1))]
     objects = read(node(gpu=4), queues, job("runs", "a", 4, on="n1", gpu=1), job("new", "b", 3, gpu=1))
     assert victims(answer(objects, "new")) == ["t/runs-3"]
     assert {name: share.allocated.gpu for name, share in play(objects).shares.items()} == {"a": 2, "b": 2}
 
 
-def changed(objects: list[dict[str, Any]], **spec: Any) -> list[dict[str, Any]]:
+def with_pod_spec(objects: list[dict[str, Any]], **spec: Any) -> list[dict[str, Any]]:
     """Return the objects of a job with changed pod specs."""
     return [{**each, "spec": {**each["spec"], **spec}} if each["kind"] == "Pod" else each for each in objects]
 
@@ -150,9 +150,11 @@ def changed(objects: list[dict[str, Any]], **spec: Any) -> list[dict[str, Any]]:
         pytest.param(job("new", "dept", cpu=2), "queue dept has child queues", id="not a leaf queue"),
         pytest.param(job("new", "teem", cpu=2), "did you mean team?", id="a misspelt queue"),
         pytest.param(job("new", "team", 2, spec={"minMember": 3}, cpu=2), "minMember is 3", id="a pod is missing"),
-        pytest.param(changed(job("new", "team", cpu=2), schedulingGates=[{"name": "kueue"}]), "gate kueue", id="gated"),
         pytest.param(
-            changed(job("new", "team", cpu=2), schedulerName="default-scheduler"),
+            with_pod_spec(job("new", "team", cpu=2), schedulingGates=[{"name": "kueue"}]), "gate kueue", id="gated"
+        ),
+        pytest.param(
+            with_pod_spec(job("new", "team", cpu=2), schedulerName="default-scheduler"),
             "uses the scheduler default-scheduler, not kai-scheduler",
             id="another scheduler",
         ),
@@ -167,13 +169,13 @@ def test_scheduler_ignores_unschedulable_jobs(new: list[dict[str, Any]], reason:
     assert not play(objects).events
 
 
-def test_surplus_gated_pod_does_not_block_gang() -> None:
-    gated = changed(job("new", "team", 3, spec={"minMember": 2}, cpu=2))
+def test_gated_pod_beyond_min_member_does_not_block_gang() -> None:
+    gated = with_pod_spec(job("new", "team", 3, spec={"minMember": 2}, cpu=2))
     gated[-1]["spec"]["schedulingGates"] = [{"name": "kueue"}]
     assert answer(read(node(), queue("team"), gated), "new").event is not None
 
 
-def test_jobs_start_by_priority_and_age_and_unschedulable_job_blocks_none() -> None:
+def test_jobs_start_in_priority_and_age_order_skipping_unschedulable_ones() -> None:
     jobs = [
         *job("a-new", "team", day=4, cpu=8),
         *job("b-huge", "team", day=1, cpu=100),
@@ -232,7 +234,7 @@ def test_topology_constraints_keep_a_gang_together() -> None:
     assert set(narrow.event.nodes) in ({"n0", "n2"}, {"n1", "n3"})
 
 
-def test_core_of_semi_preemptible_group_is_never_evicted() -> None:
+def test_non_preemptible_pods_of_semi_preemptible_group_are_never_evicted() -> None:
     queues = [queue("a", gpu=(2, -1)), queue("b", gpu=(6, -1))]
     semi = {"minMember": 2, "preemptibility": "semi-preemptible"}
     web = job("web", "a", 6, on="n1", priority=125, spec=semi, gpu=1)
@@ -262,7 +264,7 @@ def test_failed_reclaim_names_rule_that_protects_victims() -> None:
 
 def test_total_excludes_unready_nodes_and_pods_of_other_schedulers() -> None:
     down = node("n2", cpu=10, conditions=[{"type": "Ready", "status": "False"}])
-    proxy = changed(job("proxy", "", on="n1", cpu=4), schedulerName="default-scheduler")
+    proxy = with_pod_spec(job("proxy", "", on="n1", cpu=4), schedulerName="default-scheduler")
     snapshot = take_snapshot(read(node(cpu=10), down, queue("a"), proxy, job("w", "a", cpu=20)), QueueOptions())
     assert snapshot.total.cpu == 6000
     assert snapshot.shares["a"].fair_share.cpu == 6000
@@ -270,7 +272,7 @@ def test_total_excludes_unready_nodes_and_pods_of_other_schedulers() -> None:
 
 
 @given(worlds, st.booleans())
-def test_reclaim_and_simulate_agree_on_a_cycle(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
+def test_reclaim_prediction_matches_simulated_cycle(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
     total, queues, jobs = found
     options, whole = QueueOptions(queue_priority_in_quota_reclaim=flag), amounts(gpu=total)
     tree, _ = build(queues)
@@ -311,7 +313,7 @@ def test_subgroups_start_with_their_minimum_pods() -> None:
     assert headless.reason == "these subgroups are below their minimum: head (1)"
 
 
-def leaving(objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def mark_terminating(objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
     for each in objects:
         if each["kind"] == "Pod":
             each["metadata"]["deletionTimestamp"] = "2026-01-02T00:00:00Z"
@@ -320,7 +322,7 @@ def leaving(objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def test_job_can_wait_for_terminating_pods() -> None:
     objects = read(
-        node(gpu=4), queue("a", gpu=(4, 4)), leaving(job("old", "a", on="n1", gpu=4)), job("new", "a", gpu=2)
+        node(gpu=4), queue("a", gpu=(4, 4)), mark_terminating(job("old", "a", on="n1", gpu=4)), job("new", "a", gpu=2)
     )
     found = answer(objects, "new")
     assert found.event is not None
@@ -354,7 +356,7 @@ def test_topology_domain_includes_all_wider_levels() -> None:
     assert near("zone", "elsewhere").reason == "its pod group uses topology elsewhere, which does not exist"
 
 
-def scattered(*more: list[dict[str, Any]]) -> QueueObjects:
+def fragmented_cluster(*more: list[dict[str, Any]]) -> QueueObjects:
     """Return 30 GPUs on 6 nodes: 18 allocated to a, 9 to c, and 3 free on three different nodes."""
     queues = [queue(name, gpu=(0, -1)) for name in "abc"]
     held = [
@@ -370,8 +372,8 @@ def scattered(*more: list[dict[str, Any]]) -> QueueObjects:
     return read([node(f"n{number}", gpu=5) for number in range(6)], queues, *runs, *more)
 
 
-def test_steady_shares_allow_reclaim_although_gpus_are_free_elsewhere() -> None:
-    objects = scattered(job("new", "c", gpu=2))
+def test_steady_fair_share_reclaims_despite_unusable_free_gpus() -> None:
+    objects = fragmented_cluster(job("new", "c", gpu=2))
     without: dict[str, Any] = {"actions": ("allocate", "reclaim", "preempt")}  # pods cannot move
     assert answer(objects, "new", **without).event is None
     found = answer(objects, "new", steady_fair_share_reclaim=True, **without)
@@ -379,11 +381,11 @@ def test_steady_shares_allow_reclaim_although_gpus_are_free_elsewhere() -> None:
     assert found.event.strategies == (Strategy.STEADY_FAIR_SHARE,)
     assert {piece.job.queue for piece in found.victims} == {"a"}
     assert found.reason == "the steady fair share of queue c is 10 GPUs"
-    above = scattered(job("more", "c", on="n0", gpu=1), job("new", "c", gpu=2))
+    above = fragmented_cluster(job("more", "c", on="n0", gpu=1), job("new", "c", gpu=2))
     assert answer(above, "new", steady_fair_share_reclaim=True, **without).event is None, "it holds its share already"
 
 
-def grows(objects: list[dict[str, Any]], cpu: int) -> list[dict[str, Any]]:
+def with_deferred_resize(objects: list[dict[str, Any]], cpu: int) -> list[dict[str, Any]]:
     """Return the objects with a deferred resize of the job's pod to `cpu` CPUs."""
     [pod] = (each for each in objects if each["kind"] == "Pod")
     [container] = pod["spec"]["containers"]
@@ -397,7 +399,7 @@ def grows(objects: list[dict[str, Any]], cpu: int) -> list[dict[str, Any]]:
 def test_deferred_resize_evicts_pods_on_its_node_when_flag_is_set() -> None:
     queues = [queue("a", cpu=(8000, -1)), queue("b", cpu=(0, -1))]
     others = [*job("there", "b", 3, on="n1", cpu=2), *job("elsewhere", "b", 3, on="n2", cpu=2)]
-    web = grows(job("web", "a", on="n1", cpu=2), 6)
+    web = with_deferred_resize(job("web", "a", on="n1", cpu=2), 6)
     objects = read(node(cpu=8), node("n2", cpu=8), queues, others, web)
     off = answer(objects, "web")
     assert off.event is None
@@ -472,12 +474,12 @@ def on(labels: Any = (), spec: Any = (), **allocatable: str) -> dict[str, Any]:
     ],
 )
 def test_reports_why_nodes_are_ineligible(where: dict[str, Any], pod: dict[str, Any], reason: str) -> None:
-    found = answer(read(where, queue("a"), changed(job("new", "a", cpu=1), **pod)), "new")
+    found = answer(read(where, queue("a"), with_pod_spec(job("new", "a", cpu=1), **pod)), "new")
     assert (found.event is None) == bool(reason)
     assert found.reason.startswith(f"no node is eligible: {reason}") or reason in found.reason
 
 
-def test_other_node_resources_limit_placement() -> None:
+def test_extended_resources_and_pod_count_limit_placement() -> None:
     cards = job("new", "a", 2, cpu=1)
     for each in cards[2:]:
         each["spec"]["containers"][0]["resources"]["requests"]["rdma/ib"] = "1"
@@ -509,7 +511,9 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(clusters(), st.booleans(), st.booleans())
-def test_every_decision_has_reason_and_matches_next_cycle(objects: QueueObjects, flag: bool, steady: bool) -> None:
+def test_every_job_prediction_has_a_reason_and_matches_simulation(
+    objects: QueueObjects, flag: bool, steady: bool
+) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, steady_fair_share_reclaim=steady)
     found = take_snapshot(objects, options)
     cycle = simulate(found.tree, found.jobs, found.total, options, 1, found.room)
@@ -548,7 +552,7 @@ def test_gpu_fraction_moves_to_another_gpu_on_same_node() -> None:
     assert (found.event.kind, victims(found)) == (EventKind.CONSOLIDATED, ["t/y-0"])
 
 
-def test_non_preemptible_job_moves_pods_of_other_queues_by_reclaim() -> None:
+def test_reclaim_for_non_preemptible_job_relocates_pods_of_other_queues() -> None:
     """Queue a is exactly at its quota, so nothing can be reclaimed from it, but its pods can move."""
     queues = [queue("a", gpu=(3, -1)), queue("b", gpu=(2, -1))]
     runs = [*job("x", "a", on="n1", gpu=2), *job("y", "a", on="n2", gpu=1)]

@@ -36,7 +36,7 @@ GIVEN_BACK = held_by("", seconds=1)
 MADE = LeaseRecord("", 15, "", "then", 0, "1")
 
 
-def seen(found: LeaseRecord | None, now: float = 0.0, standing: Standing | None = None) -> Standing:
+def after_reading(found: LeaseRecord | None, now: float = 0.0, standing: Standing | None = None) -> Standing:
     return next_standing(standing or Standing(), found, A, now)
 
 
@@ -55,8 +55,8 @@ def seen(found: LeaseRecord | None, now: float = 0.0, standing: Standing | None 
         pytest.param(None, 0, id="missing lease is created immediately"),
     ],
 )
-def test_when_a_lease_may_be_claimed(found: LeaseRecord | None, seconds: float) -> None:
-    standing = seen(found, 100.0)
+def test_lease_can_be_claimed_only_when_free_or_expired(found: LeaseRecord | None, seconds: float) -> None:
+    standing = after_reading(found, 100.0)
     assert remaining(standing, A, 100.0) == seconds
     if seconds:
         assert claim(standing, A, 100.0 + seconds - 0.001, WALL) is None
@@ -67,86 +67,86 @@ def test_lease_is_not_claimed_before_first_read() -> None:
     assert claim(Standing(), A, 1e9, WALL) is None
 
 
-def test_wait_restarts_with_every_lease_change() -> None:
-    standing = seen(held_by("b", "2"), 14.0, seen(held_by("b", "1"), 0.0))
+def test_expiry_timer_restarts_when_lease_changes() -> None:
+    standing = after_reading(held_by("b", "2"), 14.0, after_reading(held_by("b", "1"), 0.0))
     assert claim(standing, A, 28.9, WALL) is None
-    assert claim(seen(held_by("b", "2"), 28.9, standing), A, 29.0, WALL) is not None
+    assert claim(after_reading(held_by("b", "2"), 28.9, standing), A, 29.0, WALL) is not None
 
 
 def test_timestamps_of_other_machines_are_ignored() -> None:
     for renewed in ("1970-01-01T00:00:00.000000Z", "2999-01-01T00:00:00.000000Z", "", "soon"):
-        assert remaining(seen(held_by("b", renewed=renewed)), A, 5.0) == 10.0
+        assert remaining(after_reading(held_by("b", renewed=renewed)), A, 5.0) == 10.0
 
 
 def test_leadership_is_timed_from_when_write_was_sent() -> None:
-    standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=1.0, now=4.0)
+    standing = written(after_reading(GIVEN_BACK), held_by("a", "2"), A, sent=1.0, now=4.0)
     assert (standing.holds(10.9), standing.holds(11.0), standing.term) == (True, False, 1)
     assert (standing.seen, standing.seen_since) == (held_by("a", "2"), 4.0)
     for now in (11.0, 12.0):
-        late = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=1.0, now=now)
+        late = written(after_reading(GIVEN_BACK), held_by("a", "2"), A, sent=1.0, now=now)
         assert (late.holds(now), late.term) == (False, 0)
 
 
-def test_a_gap_between_two_writes_begins_a_new_term() -> None:
-    standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
+def test_renewal_after_leadership_expired_starts_new_term() -> None:
+    standing = written(after_reading(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
     assert written(standing, held_by("a", "3"), A, sent=9.0, now=9.9).term == 1
     assert written(standing, held_by("a", "3"), A, sent=9.0, now=10.0).term == 2
 
 
 def test_seeing_another_holder_revokes_leadership_immediately() -> None:
-    standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
-    assert not seen(held_by("b", "3"), 1.0, standing).holds(1.0)
+    standing = written(after_reading(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
+    assert not after_reading(held_by("b", "3"), 1.0, standing).holds(1.0)
 
 
 def test_holder_recreates_deleted_lease_immediately() -> None:
-    standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
-    gone = seen(None, 2.0, standing)
+    standing = written(after_reading(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
+    gone = after_reading(None, 2.0, standing)
     assert gone.holds(2.0)
     assert claim(gone, A, 2.0, WALL) == LeaseRecord("a", 15, MOMENT, MOMENT, 0)
     assert claim(gone, A, 10.0, WALL) == LeaseRecord("", 15, "", MOMENT, 0)
 
 
 def test_lease_created_without_holder_must_expire_before_acquisition() -> None:
-    made = claim(seen(None, 1.0), A, 1.0, WALL)
+    made = claim(after_reading(None, 1.0), A, 1.0, WALL)
     assert made == LeaseRecord("", 15, "", MOMENT, 0)
-    standing = written(seen(None, 1.0), replace(made, version="1"), A, sent=1.0, now=3.0)
+    standing = written(after_reading(None, 1.0), replace(made, version="1"), A, sent=1.0, now=3.0)
     assert (standing.holds(3.0), standing.term, remaining(standing, A, 3.0)) == (False, 0, 15.0)
 
 
 def test_leader_reacquires_lease_recreated_by_another_candidate() -> None:
-    standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
-    made = seen(MADE, 2.0, standing)
+    standing = written(after_reading(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
+    made = after_reading(MADE, 2.0, standing)
     assert made.holds(2.0)
     assert claim(made, A, 2.0, WALL) == LeaseRecord("a", 15, MOMENT, MOMENT, 1, "1")
     assert claim(made, A, 10.0, WALL) is None
-    assert not seen(GIVEN_BACK, 2.0, standing).holds(2.0)
+    assert not after_reading(GIVEN_BACK, 2.0, standing).holds(2.0)
 
 
-def test_lease_missing_twice_may_have_existed_in_between() -> None:
+def test_missing_lease_is_never_assumed_to_have_expired() -> None:
     """b creates a Lease that is deleted between two reads by a, so b still leads when a finds it missing again."""
-    standing = seen(None, 25.0, seen(None, 0.0))
+    standing = after_reading(None, 25.0, after_reading(None, 0.0))
     record = claim(standing, A, 25.0, WALL)
     assert record is not None
     assert record.holder == ""
 
 
 def test_contents_of_written_lease_records() -> None:
-    taken = claim(seen(held_by("b"), 0.0), A, 20.0, WALL)
+    taken = claim(after_reading(held_by("b"), 0.0), A, 20.0, WALL)
     assert taken == LeaseRecord("a", 15, MOMENT, MOMENT, 4, "1")
-    renewed = claim(seen(held_by("a", "7"), 0.0), A, 1.0, WALL)
+    renewed = claim(after_reading(held_by("a", "7"), 0.0), A, 1.0, WALL)
     assert renewed == LeaseRecord("a", 15, "once", MOMENT, 3, "7")
-    assert claim(seen(held_by("a", "7", seconds=40), 0.0), A, 1.0, WALL) == renewed
-    assert release(seen(held_by("a", "8", renewed="x")), A, WALL) == LeaseRecord("", 1, "once", MOMENT, 3, "8")
-    assert release(seen(held_by("b")), A, WALL) is None
+    assert claim(after_reading(held_by("a", "7", seconds=40), 0.0), A, 1.0, WALL) == renewed
+    assert release(after_reading(held_by("a", "8", renewed="x")), A, WALL) == LeaseRecord("", 1, "once", MOMENT, 3, "8")
+    assert release(after_reading(held_by("b")), A, WALL) is None
 
 
 def test_write_changes_lease_even_if_clock_has_not_advanced() -> None:
-    record = claim(seen(held_by("a")), A, 0.0, WALL)
+    record = claim(after_reading(held_by("a")), A, 0.0, WALL)
     assert record is not None
-    again = claim(seen(record, 2.0), A, 2.0, WALL)
+    again = claim(after_reading(record, 2.0), A, 2.0, WALL)
     assert again is not None
     assert again.renewed != record.renewed
-    back = release(seen(record, 2.0), A, WALL)
+    back = release(after_reading(record, 2.0), A, WALL)
     assert back is not None
     assert back.renewed != record.renewed
 
@@ -172,7 +172,7 @@ class APIServer:
 
 
 @dataclass
-class Machine:
+class SimulatedCandidate:
     """A simulated candidate.
 
     rate, offset: the speed and offset of its monotonic clock.
@@ -199,7 +199,7 @@ class Machine:
 
 
 @dataclass(frozen=True)
-class Weather:
+class NetworkConditions:
     """The network conditions for one request.
 
     lost: whether the request or its response is lost; "" if neither.
@@ -213,10 +213,12 @@ class Weather:
 TIMEOUT, PAUSE, END = 5.0, 2.0, 400.0
 fast = st.floats(0.0, 0.3)
 delays = st.one_of(fast, st.floats(0.0, 40.0))
-weathers = st.builds(Weather, delays, delays, st.sampled_from(["", "", "", "request", "answer"]))
+weathers = st.builds(NetworkConditions, delays, delays, st.sampled_from(["", "", "", "request", "answer"]))
 
 
-def run(machines: list[Machine], fates: Iterator[Weather], *deleted_at: float, until: float = END) -> None:
+def run(
+    machines: list[SimulatedCandidate], fates: Iterator[NetworkConditions], *deleted_at: float, until: float = END
+) -> None:
     """Let every machine read and write the Lease repeatedly. Requests that time out may still arrive."""
     server, number = APIServer(), 0
     events: list[tuple[float, int, str, int, Any]] = []
@@ -267,7 +269,9 @@ def run(machines: list[Machine], fates: Iterator[Weather], *deleted_at: float, u
                 raise AssertionError(what)
 
 
-def forever(fates: list[Weather], then: Weather | None = None) -> Iterator[Weather]:
+def repeat_conditions(
+    fates: list[NetworkConditions], then: NetworkConditions | None = None
+) -> Iterator[NetworkConditions]:
     """Repeat the drawn network conditions. If `then` is set, yield them once and then repeat `then`."""
     while True:
         yield from fates
@@ -279,13 +283,15 @@ machine_lists = st.lists(
     st.tuples(st.floats(0.85, 1.15), st.floats(0, 1e6), st.sampled_from([0.0, WALL, WALL, WALL + 1e6])),
     min_size=2,
     max_size=3,
-).map(lambda found: [Machine(ElectionOptions(f"m{index}"), *each) for index, each in enumerate(found)])
+).map(lambda found: [SimulatedCandidate(ElectionOptions(f"m{index}"), *each) for index, each in enumerate(found)])
 
 
 @settings(max_examples=400, deadline=None)
 @given(machine_lists, st.lists(weathers, min_size=1, max_size=60), st.lists(st.floats(0, 2 * END), max_size=4))
-def test_never_two_leaders_at_once(machines: list[Machine], fates: list[Weather], deleted_at: list[float]) -> None:
-    run(machines, forever(fates), *deleted_at)
+def test_never_two_leaders_at_once(
+    machines: list[SimulatedCandidate], fates: list[NetworkConditions], deleted_at: list[float]
+) -> None:
+    run(machines, repeat_conditions(fates), *deleted_at)
     holds = sorted((begin, end, each.options.identity) for each in machines for begin, end in each.holds)
     for (_, end, one), (begin, _, other) in pairwise(holds):
         assert one == other or begin >= end, holds
@@ -293,22 +299,26 @@ def test_never_two_leaders_at_once(machines: list[Machine], fates: list[Weather]
 
 @settings(max_examples=100, deadline=None)
 @given(machine_lists, st.lists(weathers, max_size=30))
-def test_stable_leader_emerges_after_network_recovers(machines: list[Machine], fates: list[Weather]) -> None:
-    run(machines, forever(fates, Weather(0.05, 0.05, "")), 2 * END, until=30 * 50.0 + 200)
+def test_stable_leader_emerges_after_network_recovers(
+    machines: list[SimulatedCandidate], fates: list[NetworkConditions]
+) -> None:
+    run(machines, repeat_conditions(fates, NetworkConditions(0.05, 0.05, "")), 2 * END, until=30 * 50.0 + 200)
     ends = [max(end for _, end in each.holds) for each in machines if each.holds]
     assert max(ends) > 30 * 50.0 + 195
 
 
-def test_simulation_detects_weakened_election_rule() -> None:
+def test_election_simulation_detects_deliberately_broken_rule() -> None:
     """The simulation can fail: it catches machines whose leadership lasts longer than the others wait."""
     chance = Random(1)
     overlaps = takeovers = 0
     for renew_seconds in (10.0, 30.0):
         for _ in range(30):
             kinds = [chance.choice(["", "", "request", "answer"]) for _ in range(200)]
-            fates = [Weather(chance.uniform(0, 3), chance.uniform(0, 3), kind) for kind in kinds]
-            machines = [Machine(ElectionOptions(f"m{each}", 15, renew_seconds), 1.0, 0.0, WALL) for each in range(2)]
-            run(machines, forever(fates), 2 * END)
+            fates = [NetworkConditions(chance.uniform(0, 3), chance.uniform(0, 3), kind) for kind in kinds]
+            machines = [
+                SimulatedCandidate(ElectionOptions(f"m{each}", 15, renew_seconds), 1.0, 0.0, WALL) for each in range(2)
+            ]
+            run(machines, repeat_conditions(fates), 2 * END)
             holds = sorted((begin, end, each.options.identity) for each in machines for begin, end in each.holds)
             for (_, end, one), (begin, _, other) in pairwise(holds):
                 takeovers += one != other

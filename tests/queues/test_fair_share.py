@@ -113,7 +113,9 @@ def wants(
         pytest.param(8, [wants("a", 8, usage=5.0)], {"a": 0}, id="with too much usage capacity stays unassigned"),
     ],
 )
-def test_gpus_are_divided(total: float, shares: list[QueueShare], expected: dict[str, float]) -> None:
+def test_gpu_fair_shares_match_expected_values(
+    total: float, shares: list[QueueShare], expected: dict[str, float]
+) -> None:
     assert gpus(total, *shares) == expected
 
 
@@ -122,7 +124,7 @@ def test_children_divide_fair_share_of_parent() -> None:
     assert gpus(10, *tree) == {"top": 6, "other": 4, "a": 3, "b": 3}
 
 
-def test_profile_main_assigns_left_overs_before_next_priority_level() -> None:
+def test_main_profile_assigns_rounding_remainder_before_next_priority_level() -> None:
     shares = [wants("a", 9, priority=200), wants("b", 9, priority=200), wants("c", 1)]
     assert gpus(5, *shares) == {"a": 2, "b": 2, "c": 1}
     assert gpus(5, *shares, options=QueueOptions(profile=Profile.MAIN)) == {"a": 3, "b": 2, "c": 0}
@@ -134,7 +136,7 @@ def test_the_k_value_is_irrelevant_without_usage_and_never_negative() -> None:
     assert QueueOptions(k_value=-3.0).k_value == 0.0
 
 
-def test_a_derivation_names_the_three_phases_of_every_level_of_the_path() -> None:
+def test_fair_share_explanation_lists_three_phases_for_each_ancestor() -> None:
     shares = by_name([wants("top", 9, 6), wants("a", 9, 2, parent="top"), wants("b", 9, parent="top")])
     tree, _ = build(each.queue for each in shares.values())
     answer: FairShares = divide_cluster(tree, shares, amounts(gpu=7), QueueOptions())
@@ -151,7 +153,7 @@ def test_a_derivation_names_the_three_phases_of_every_level_of_the_path() -> Non
     assert [step.holds for step in steps] == [True, True, False, True, True, True]
 
 
-def test_derivation_and_unassigned_amount_include_gpu_fractions() -> None:
+def test_explanation_and_unassigned_amount_include_fractional_gpus() -> None:
     shares = by_name([wants("a", 0.5, 4), wants("b", 1)])
     tree, _ = build(each.queue for each in shares.values())
     answer = divide_cluster(tree, shares, amounts(gpu=7), QueueOptions())

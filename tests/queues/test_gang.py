@@ -27,7 +27,7 @@ def pods(*names: str, node: str | None = "n") -> list[JobPod]:
     return [JobPod(name, amounts(gpu=1), node, part=name.partition("-")[0]) for name in names]
 
 
-def told(found: Sequence[JobPod]) -> str:
+def pod_names(found: Sequence[JobPod]) -> str:
     return " ".join(pod.name for pod in found)
 
 
@@ -35,12 +35,12 @@ def group(**spec: object) -> PodGroup:
     return PodGroup("t", "job", **spec)  # type: ignore[arg-type]
 
 
-def test_group_needing_two_of_four_replicas_starts_with_two_and_grows_by_replica() -> None:
+def test_gang_starts_with_minimum_subgroups_and_grows_one_subgroup_at_a_time() -> None:
     gang = gang_of(group(subgroups=REPLICAS, min_subgroups=2))
     every = pods(*(f"r{number}-{each}" for number in range(4) for each in "ab"), node=None)
-    assert told(next_to_start(gang, [], every)) == "r0-a r0-b r1-a r1-b"
+    assert pod_names(next_to_start(gang, [], every)) == "r0-a r0-b r1-a r1-b"
     held, waiting = pods("r0-a", "r0-b", "r1-a", "r1-b"), every[4:]
-    assert told(next_to_start(gang, held, waiting)) == "r2-a r2-b"
+    assert pod_names(next_to_start(gang, held, waiting)) == "r2-a r2-b"
     assert not is_met(gang, held[:3])
 
 
@@ -54,7 +54,7 @@ def test_group_needing_two_of_four_replicas_starts_with_two_and_grows_by_replica
     ],
 )
 def test_gang_evicts_least_needed_pods_first(held: str, taken: str) -> None:
-    assert told(next_to_go(gang_of(group(subgroups=REPLICAS, min_subgroups=2)), pods(*held.split()))) == taken
+    assert pod_names(next_to_go(gang_of(group(subgroups=REPLICAS, min_subgroups=2)), pods(*held.split()))) == taken
 
 
 @pytest.mark.parametrize(
@@ -76,9 +76,11 @@ def test_gang_evicts_least_needed_pods_first(held: str, taken: str) -> None:
         ),
     ],
 )
-def test_core_consists_of_minimum_pods(spec: dict[str, object], held: str, core: str, elastic: str) -> None:
+def test_non_preemptible_pods_are_those_within_the_gang_minimum(
+    spec: dict[str, object], held: str, core: str, elastic: str
+) -> None:
     gang, runs = gang_of(group(**spec)), pods(*held.split())
-    assert (told(core_of(gang, runs)), told(next_elastic(gang, runs))) == (core, elastic)
+    assert (pod_names(core_of(gang, runs)), pod_names(next_elastic(gang, runs))) == (core, elastic)
 
 
 def test_subgroup_below_minimum_moves_job_ahead_of_others() -> None:

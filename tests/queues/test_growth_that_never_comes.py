@@ -63,7 +63,7 @@ def pass_time(found: Accountant, now: float) -> None:
         pytest.param(stored("x", 8, 2, actual=2, reason="Infeasible"), id="infeasible, without a generation"),
     ],
 )
-def test_reverted_resize_is_released_immediately(after: Pod, reports: bool) -> None:
+def test_reservation_of_reverted_resize_is_released_immediately(after: Pod, reports: bool) -> None:
     found = two_pods(reports=reports)
     assert ask(found, stored("x", 2, 1), 8) is ResizeReason.FITS
     assert ask(found, stored("y", 2, 1), 6) is ResizeReason.REJECTED
@@ -98,7 +98,7 @@ def test_stale_resize_condition_reserves_no_more_than_spec_requests() -> None:
     assert not found.ledger.reservations
 
 
-def test_unstored_resize_is_released_after_request_timeout() -> None:
+def test_reservation_is_released_if_api_server_never_stores_the_resize() -> None:
     found = two_pods()
     assert ask(found, stored("x", 2, 1), 8, now=1) is ResizeReason.FITS
     pass_time(found, STORE_SECONDS)
@@ -154,7 +154,7 @@ def test_growth_right_after_downsize_is_measured_from_charged_size(reports: bool
 
 
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with a node report"])
-def test_growth_back_to_previous_size_stays_reserved_when_downsize_is_reported(reports: bool) -> None:
+def test_upsize_to_previous_size_stays_reserved_after_late_downsize_report(reports: bool) -> None:
     found = two_pods(reports=reports)
     assert ask(found, stored("x", 1, 2), 2) is ResizeReason.FITS
     found.take_report(full("n0", 2, x=reported(2, "x"), y=reported(2, "y")), 1)  # predates the downsize
@@ -178,7 +178,7 @@ def test_growth_back_to_previous_size_is_released_once_applied() -> None:
     assert not found.ledger.reservations
 
 
-def test_superseded_review_reserves_nothing() -> None:
+def test_review_of_outdated_pod_generation_reserves_nothing() -> None:
     found = two_pods()
     found.take_objects(objects(), 1, {"x": stored("x", 3, 2)})
     # cannot be stored, because the API server has a newer pod

@@ -53,7 +53,7 @@ def test_text_and_json_name_the_constraint_and_the_job(spec: Document, constrain
             assert f"not checked: {entry['message']}\n" in run([*CLUSTER, manifest], *command).stdout
 
 
-def test_an_ordinary_pod_has_nothing_to_report() -> None:
+def test_pod_without_constraints_produces_no_warning() -> None:
     volumes = [
         {"name": "scratch", "emptyDir": {}},
         {"name": "token", "projected": {"sources": [{"configMap": {"name": "kube-root-ca.crt"}}]}},
@@ -71,13 +71,13 @@ def test_pod_with_resource_claim_is_not_shown_as_requesting_nothing() -> None:
     assert "note: devices of resource claims are not counted; 1 pod has" in run(documents, "status").stdout
 
 
-def test_the_claim_templates_of_a_stateful_set_are_volumes() -> None:
+def test_stateful_set_volume_claim_templates_are_reported_as_volumes() -> None:
     manifest = workload("StatefulSet", volumeClaimTemplates=[{"metadata": {"name": "data"}}])
     assert ignored([*CLUSTER, manifest], "simulate") == {"VOLUMES": ["default/w"]}
 
 
 @pytest.mark.parametrize(("gpus", "volumes"), [(1, {}), (8, {"VOLUMES": ["default/old"]})])
-def test_the_volumes_of_a_running_pod_matter_only_if_it_is_displaced(gpus: int, volumes: Document) -> None:
+def test_volumes_of_running_pod_are_reported_only_if_it_is_evicted_or_moved(gpus: int, volumes: Document) -> None:
     running = pod("old", template(4, {QUEUE: "other"}, nodeName="n1", **VOLUME, **CLAIMS))
     documents = [*CLUSTER, queue("other"), running, pod("w", template(gpus))]
     for command in (("reclaim", "--job", "w"), ("simulate",)):

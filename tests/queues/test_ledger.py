@@ -154,7 +154,7 @@ def test_a_full_ledger_admits_no_further_growth() -> None:
     assert grow(ledger, open_queue, "p3", 2, 1, allocated=0, limits=limits)[0].allowed
 
 
-def test_rebuilt_ledger_reserves_requests_above_charges() -> None:
+def test_rebuilt_ledger_reserves_requests_that_are_not_charged_yet() -> None:
     def wanting(target: int, seen: int) -> Reservation:
         return Reservation("prod/p", "leaf", True, cores(target), cores(seen), 100)
 
@@ -180,7 +180,7 @@ def test_concurrent_resizes_never_exceed_the_limit(
     assert with_reserved({}, ledger, directory).get("dept", QueueCharge()).reserved == cores(sum(sizes.values()) - 10)
 
 
-def test_queue_status_is_used_if_nodes_are_unknown_or_it_stays_larger() -> None:
+def test_queue_status_is_used_if_nodes_are_missing_or_status_stays_larger() -> None:
     found = replace(queue("a"), status=QueueStatus({"cpu": Quantity.parse("5")}))
     tree, _ = build([found])
     totals, watch = Totals(tree), StatusWatch(patience_seconds=60)

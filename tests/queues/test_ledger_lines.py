@@ -22,7 +22,7 @@ reservations = st.builds(
 histories = st.lists(st.tuples(st.sampled_from("abc"), st.none() | reservations), max_size=6)
 
 
-def after(lines: list[Line]) -> dict[str, Reservation]:
+def apply_lines(lines: list[Line]) -> dict[str, Reservation]:
     """Return the reservations that result from applying these journal lines."""
     kept = dict[str, Reservation]()
     for uid, each in lines:
@@ -47,7 +47,7 @@ def schema_1(*lines: Line) -> bytes:
 @given(st.dictionaries(st.sampled_from("abc"), reservations), histories)
 def test_journal_round_trip(together: dict[str, Reservation], added: list[Line]) -> None:
     content = read_journal(journal(together, added))
-    assert (content.found, content.damage, content.torn) == (after([*together.items(), *added]), (), False)
+    assert (content.found, content.damage, content.torn) == (apply_lines([*together.items(), *added]), (), False)
 
 
 @given(st.dictionaries(st.sampled_from("ab"), reservations, max_size=2), histories, st.data())
@@ -69,12 +69,12 @@ def test_checksum_covers_every_bit_of_journal() -> None:
 
 
 @given(st.dictionaries(st.sampled_from("ab"), reservations, max_size=2), histories, st.data())
-def test_truncated_journal_is_reported_damaged_or_reads_as_earlier_state(
+def test_truncated_journal_is_reported_as_damaged_or_loads_an_earlier_state(
     together: dict[str, Reservation], added: list[Line], data: st.DataObject
 ) -> None:
     whole = journal(together, added)
     content = read_journal(whole[: data.draw(st.integers(0, len(whole) - 1))])
-    moments = [after([*together.items(), *added[:count]]) for count in range(len(added) + 1)]
+    moments = [apply_lines([*together.items(), *added[:count]]) for count in range(len(added) + 1)]
     assert content.damage or content.found in moments
 
 
@@ -83,7 +83,7 @@ def test_line_missing_only_its_newline_is_read() -> None:
     assert (content.found, content.damage, content.torn) == ({"a": ONE, "b": TWO}, (), False)
 
 
-def test_truncated_appended_line_is_torn_but_not_damage() -> None:
+def test_truncated_last_line_is_not_reported_as_corruption() -> None:
     content = read_journal(journal({"a": ONE}, [("b", TWO)])[:-5])
     assert (content.found, content.damage, content.torn) == ({"a": ONE}, (), True)
 
@@ -109,6 +109,6 @@ def test_a_journal_without_checksums_is_still_read() -> None:
     "change",
     [(b'"reservation": null', b'"reservation": 0'), (b"true", b"tree"), (b'"uid"', b'"uic"'), (b'"uid"', b'"more": 1, "uid"')],
 )  # fmt: skip
-def test_invalid_line_without_checksum_is_damage(change: tuple[bytes, bytes]) -> None:
+def test_invalid_line_in_journal_without_checksums_is_reported_as_corrupt(change: tuple[bytes, bytes]) -> None:
     damaged = schema_1(("a", ONE), ("b", None)).replace(*change)
     assert read_journal(damaged).damage

@@ -25,11 +25,11 @@ from tests.queues.test_resize_admission import pod
 ROOM = 10  # cores of the queue `leaf`
 
 
-def seen(uid: str, cores: int, node: str = "n0") -> Pod:
+def api_server_pod(uid: str, cores: int, node: str = "n0") -> Pod:
     return replace(pod({"cpu": str(cores)}), uid=uid, name=uid, node_name=node)
 
 
-def told(*pods: Pod) -> PodChanges:
+def as_pod_changes(*pods: Pod) -> PodChanges:
     return {pod.uid: pod for pod in pods}
 
 
@@ -39,11 +39,11 @@ def list_pods(found: Accountant, now: float, changes: PodChanges) -> None:
     found.take_objects(replace(found.known.objects, pods=tuple(filter(None, pods.values()))), now)
 
 
-def restarted(*pods: Pod, reports: tuple[NodeReport, ...] = ()) -> Accountant:
+def restarted_accountant(*pods: Pod, reports: tuple[NodeReport, ...] = ()) -> Accountant:
     """Return a restarted accountant that has lost its ledger. Pods arrive with the objects, and reports afterwards."""
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
-    list_pods(found, 0, told(*pods))
+    list_pods(found, 0, as_pod_changes(*pods))
     for report in reports:
         assert found.take_report(report, 1) is Taken.APPLIED
     return found
@@ -54,7 +54,9 @@ def reserved(found: Accountant) -> dict[str, int]:
 
 
 def test_requests_above_reported_size_are_reserved() -> None:
-    found = restarted(seen("u0", 6), seen("u1", 3), reports=(full("n0", 1, u0=reported(4), u1=reported(3)),))
+    found = restarted_accountant(
+        api_server_pod("u0", 6), api_server_pod("u1", 3), reports=(full("n0", 1, u0=reported(4), u1=reported(3)),)
+    )
     assert reserved(found) == {"u0": 2000}
     assert resize(found, "u1", 3, 4) == (ResizeReason.FITS, None)
     assert resize(found, "u1", 4, 6)[0] is ResizeReason.REJECTED
@@ -62,37 +64,37 @@ def test_requests_above_reported_size_are_reserved() -> None:
     assert not found.ledger.reservations
 
 
-def test_reports_received_before_pods_are_considered() -> None:
+def test_rebuild_uses_node_reports_that_arrived_before_pod_list() -> None:
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
     found.take_report(full("n0", 1, u0=reported(4)), 0)
-    list_pods(found, 1, told(seen("u0", 6)))
+    list_pods(found, 1, as_pod_changes(api_server_pod("u0", 6)))
     assert reserved(found) == {"u0": 2000}
 
 
 def test_late_first_report_is_compared_with_pod_specs() -> None:
-    found = restarted(seen("u0", 6), seen("u1", 1, "n1"))
+    found = restarted_accountant(api_server_pod("u0", 6), api_server_pod("u1", 1, "n1"))
     assert not found.ledger.reservations, "without a report the API server's pods count in full"
     found.take_report(full("n0", 1, u0=reported(4)), CATCH_UP_SECONDS * 5)
     assert reserved(found) == {"u0": 2000}
 
 
 def test_unreported_pod_is_reserved_in_full() -> None:
-    found = restarted(seen("u0", 6), reports=(full("n0", 1),))
+    found = restarted_accountant(api_server_pod("u0", 6), reports=(full("n0", 1),))
     assert reserved(found) == {"u0": 6000}
-    list_pods(found, 2, told(replace(seen("u0", 6), priority=7)))
+    list_pods(found, 2, as_pod_changes(replace(api_server_pod("u0", 6), priority=7)))
     assert reserved(found) == {"u0": 6000}, "another event about the pod ends nothing"
     list_pods(found, 3, {"u0": None})
     assert not found.ledger.reservations
 
 
 def test_growth_that_appears_late_at_api_server_is_reserved() -> None:
-    found = restarted(seen("u0", 4), reports=(full("n0", 1, u0=reported(4)),))
-    list_pods(found, 5, told(seen("u0", 6)))
+    found = restarted_accountant(api_server_pod("u0", 4), reports=(full("n0", 1, u0=reported(4)),))
+    list_pods(found, 5, as_pod_changes(api_server_pod("u0", 6)))
     assert reserved(found) == {"u0": 2000}
 
 
-def test_without_pods_growth_is_unchecked_until_reservations_expire() -> None:
+def test_without_pod_list_upsizes_are_unchecked_until_lost_reservations_expire() -> None:
     found = accountant(ledger=True, taken=objects(nodes=NODES[:1]))
     found.take_report(full("n0", 1, u0=reported(4)), 0)
     assert not found.rebuild_ledger(0)
@@ -104,15 +106,17 @@ def test_listing_pods_completes_pending_rebuild() -> None:
     found = accountant(ledger=True, taken=objects(nodes=NODES[:1]))
     found.take_report(full("n0", 1, u0=reported(4), u1=reported(1)), 0)
     found.rebuild_ledger(0)
-    list_pods(found, 1, told(seen("u0", 8), seen("u1", 1)))
+    list_pods(found, 1, as_pod_changes(api_server_pod("u0", 8), api_server_pod("u1", 1)))
     assert resize(found, "u1", 1, 3, now=1) == (ResizeReason.REJECTED, None)
     assert resize(found, "u1", 1, 2, now=1) == (ResizeReason.FITS, None)
 
 
 def test_reservations_survive_reacquiring_the_lease() -> None:
-    found = restarted(seen("u0", 4), seen("u1", 2), reports=(full("n0", 1, u0=reported(4), u1=reported(2)),))
+    found = restarted_accountant(
+        api_server_pod("u0", 4), api_server_pod("u1", 2), reports=(full("n0", 1, u0=reported(4), u1=reported(2)),)
+    )
     assert resize(found, "u0", 4, 6)[0] is ResizeReason.FITS
-    list_pods(found, 2, told(seen("u1", 3)))
+    list_pods(found, 2, as_pod_changes(api_server_pod("u1", 3)))
     assert found.rebuild_ledger(3)
     assert reserved(found) == {"u0": 2000, "u1": 1000}
 
@@ -141,7 +145,7 @@ class World:
         return found
 
     def pods(self) -> PodChanges:
-        return told(*(seen(uid, cores) for uid, cores in self.spec.items()))
+        return as_pod_changes(*(api_server_pod(uid, cores) for uid, cores in self.spec.items()))
 
     def push(self, found: Accountant) -> None:
         self.generation += 1
@@ -154,7 +158,7 @@ class World:
         match self.chance.randrange(6):
             case 0 | 1:
                 more = self.spec[uid] + self.chance.randrange(1, 4)
-                old, new = seen(uid, self.spec[uid]), seen(uid, more)
+                old, new = api_server_pod(uid, self.spec[uid]), api_server_pod(uid, more)
                 answer, unready, self.accountant.ledger = decide(self.accountant, old, new, self.now)
                 assert unready is None
                 if answer.allowed:
@@ -163,7 +167,7 @@ class World:
                 self.shown[uid] = self.spec[uid]
                 self.push(self.accountant)
             case 3:
-                list_pods(self.accountant, self.now, told(seen(uid, self.spec[uid])))
+                list_pods(self.accountant, self.now, as_pod_changes(api_server_pod(uid, self.spec[uid])))
             case 4:
                 self.accountant = self.start()
             case _:
@@ -190,5 +194,5 @@ def test_limit_is_exceeded_without_ledger_rebuild(rebuilds: bool) -> None:
     if rebuilds:
         found.rebuild_ledger(0)
     found.take_report(full("n0", 1, u0=reported(4), u1=reported(4)), 0)
-    list_pods(found, 1, told(seen("u0", 6), seen("u1", 4)))
+    list_pods(found, 1, as_pod_changes(api_server_pod("u0", 6), api_server_pod("u1", 4)))
     assert (resize(found, "u1", 4, 5)[0] is ResizeReason.REJECTED) == rebuilds

@@ -112,7 +112,7 @@ def test_first_differing_rule_decides_queue_order(
     assert (order.left_first, order.rule) == (left_first, rule)
 
 
-def test_the_flag_puts_priority_first_between_two_queues_in_quota() -> None:
+def test_in_quota_priority_option_orders_queues_by_priority_first() -> None:
     low, high = contender("low", held=1, priority=1), contender("high", held=1, fair=0, priority=2, busy=True)
     assert compare(low, high, TOTAL, QueueOptions()).rule is OrderRule.UNDER_FAIR_SHARE
     order = compare(low, high, TOTAL, FLAG)
@@ -121,7 +121,7 @@ def test_the_flag_puts_priority_first_between_two_queues_in_quota() -> None:
     assert compare(low, over, TOTAL, FLAG).rule is OrderRule.UNDER_FAIR_SHARE
 
 
-def test_profile_main_tolerates_float_error() -> None:
+def test_main_profile_tolerates_rounding_error() -> None:
     left, right = contender("l", held=0.2, quota=0.3, job=0.1), contender("r", quota=0.3, held=0.3)
     assert compare(left, right, TOTAL, QueueOptions()).rule is OrderRule.UNDER_QUOTA_WITH_JOB
     later = compare(left, right, TOTAL, QueueOptions(profile=Profile.MAIN))

@@ -19,7 +19,7 @@ from tests.queues.test_accountant import accountant, everybody_reports, objects,
 GIB = 1 << 30
 
 
-def seen(found: Accountant, now: float = 1) -> Outline:
+def page_outline(found: Accountant, now: float = 1) -> Outline:
     page = Outline(render_page(view(found, now)))
     assert not page.wrong
     assert not page.open
@@ -46,7 +46,7 @@ def test_page_has_timestamp_and_no_external_resources() -> None:
 
 
 def test_healthy_page_shows_no_problems() -> None:
-    page = seen(everybody_reports(accountant()))
+    page = page_outline(everybody_reports(accountant()))
     assert [a["class"] for tag, a in page.elements if "pill" in a.get("class", "")] == ["pill good"]
     assert "every node accounted for" in page.text
     assert "Total capacity: cpu 192 cores , memory 768 Gi , gpu 0 GPUs" in page.text
@@ -75,7 +75,7 @@ def test_summary_shows_missing_node_data_first(missing: set[str], from_status: b
 def test_stale_nodes_and_their_queues_are_marked() -> None:
     found = everybody_reports(accountant())
     found.tick(10_000)
-    text = seen(found, 10_000).text
+    text = page_outline(found, 10_000).text
     assert "3 stale nodes, still charged" in text
     assert re.search(r"stale: node n0 has not reported since \d\d:\d\d:\d\d UTC", text)
     assert text.count("partly stale") == 2  # leaf, and dept above it
@@ -99,13 +99,13 @@ def test_problems_are_listed_and_escaped() -> None:
     assert not {"s", "u"} & {tag for tag, _ in page.elements}
 
 
-def test_pods_without_queue_are_counted_separately_from_unknown_queue() -> None:
+def test_pods_without_queue_and_pods_in_unknown_queue_are_counted_separately() -> None:
     found = everybody_reports(accountant(taken=replace(objects(), pod_groups=())))
-    assert "uncharged: 3 pods in no queue" in seen(found).text
+    assert "uncharged: 3 pods in no queue" in page_outline(found).text
 
 
 def test_exceeded_bound_shows_values_and_marks_its_bar() -> None:
-    page = seen(everybody_reports(accountant(), cores=5))
+    page = page_outline(everybody_reports(accountant(), cores=5))
     assert "1 limit or quota exceeded" in page.text
     assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in page.text
     assert bars(page, "held over") == [("width", 100.0)]
@@ -184,7 +184,7 @@ def one_queue(view_of_it: AccountantView, **values: float) -> AccountantView:
         pytest.param((0, 0), {"allocated": 1_000}, {"held": 100, "mark limit": 0}, id="zero limit is marked"),
     ],
 )  # fmt: skip
-def test_a_bar_shows_amounts_and_bounds_to_one_scale(
+def test_bar_draws_allocation_quota_and_limit_on_same_scale(
     bounds: tuple[float, float], values: dict[str, float], expected: dict[str, float]
 ) -> None:
     page = Outline(render_page(one_queue(with_queues(queue("q", cpu=bounds)), **values)))
@@ -195,7 +195,7 @@ def test_a_bar_shows_amounts_and_bounds_to_one_scale(
 def test_reserved_amount_is_drawn_after_allocation() -> None:
     found = everybody_reports(accountant(ledger=True))
     resize(found, "u0", 2, 4)
-    page = seen(found)
+    page = page_outline(found)
     leaf = [a["style"] for _, a in page.elements if a.get("class") == "reserved" and "style" in a][-1]
     assert leaf == "left:60%;width:20%"  # 6 of 10 cores allocated, 2 more reserved
 
@@ -241,7 +241,7 @@ def test_queue_without_allocation_or_bounds_has_empty_bar() -> None:
 def test_reservations_are_listed_with_remaining_amount_and_expiry() -> None:
     found = everybody_reports(accountant(ledger=True))
     resize(found, "u0", 2, 4)
-    text = seen(found).text
+    text = page_outline(found).text
     assert "Pending resize reservations (1)" in text
     assert re.search(r"prod/u0 leaf 2 cores 0 bytes \d\d:\d\d:\d\d UTC", text)
     assert "Reservations: 1" in text

@@ -11,21 +11,21 @@ from agent.accountant.object_files import ObjectFileError
 from tests.queues.manifests import QUEUE, Document, answer, gpu_shares, node, pod, queue, run, template, usage
 
 
-def competing(*names: str) -> list[Document]:
+def competing_queues(*names: str) -> list[Document]:
     """Return one node with 8 GPUs, and queues that each request all of them."""
     return [node("n1"), *(pod(name, template(8, {QUEUE: name})) for name in names)]
 
 
-FLAT = [queue("a"), queue("b"), *competing("a", "b")]
+FLAT = [queue("a"), queue("b"), *competing_queues("a", "b")]
 NESTED = [
     *(queue(name) for name in ("x", "y")),
     *(queue(name, parentQueue=name[0]) for name in ("x1", "x2", "y1")),
-    *competing("x1", "y1"),
+    *competing_queues("x1", "y1"),
 ]
 HEAD = "apiVersion: pinfold.dev/v1\nkind: QueueUsage\n"
 
 
-def written(tmp_path: Path, content: Document | str) -> str:
+def write_usage_file(tmp_path: Path, content: Document | str) -> str:
     path = tmp_path / "usage.yaml"
     path.write_text(content if isinstance(content, str) else json.dumps(content))
     return str(path)
@@ -33,9 +33,9 @@ def written(tmp_path: Path, content: Document | str) -> str:
 
 # weight 0.5 each: a gets 0.5 + k * (0.5 - 0.75), at least 0, and b gets 0.5 + k * (0.5 - 0.25)
 @pytest.mark.parametrize(("k_value", "a", "b"), [("0", 4, 4), ("0.5", 3, 5), ("1", 2, 6), ("3", 0, 8)])
-def test_the_k_value_weighs_past_usage(tmp_path: Path, k_value: str, a: int, b: int) -> None:
+def test_k_value_scales_the_effect_of_past_usage(tmp_path: Path, k_value: str, a: int, b: int) -> None:
     document = usage(a={"gpu": 0.75}, b={"gpu": 0.25})
-    for documents, options in ((FLAT, ("--usage", written(tmp_path, document))), ([*FLAT, document], ())):
+    for documents, options in ((FLAT, ("--usage", write_usage_file(tmp_path, document))), ([*FLAT, document], ())):
         status, output = answer(documents, "status", "--k-value", k_value, *options)
         assert (status, gpu_shares(output)) == (0, {"a": a, "b": b})
         assert not any("k-value" in each for each in output["remarks"])
@@ -48,7 +48,7 @@ def test_usage_affects_neither_the_quota_nor_other_resources() -> None:
 
 
 @pytest.mark.parametrize(("parent", "x"), [({}, 2), ({"x": {"gpu": 0.25}}, 4)])
-def test_a_parent_has_the_sum_of_its_children_unless_it_is_listed(parent: Document, x: int) -> None:
+def test_parent_usage_defaults_to_sum_of_its_children(parent: Document, x: int) -> None:
     document = usage(x1={"gpu": 0.25}, x2={"gpu": 0.5}, y1={"gpu": 0.25}, **parent)
     assert gpu_shares(answer([*NESTED, document], "status")[1]) == {"x": x, "y": 8 - x, "x1": x, "x2": 0, "y1": 8 - x}
 
@@ -60,7 +60,7 @@ def test_a_starved_queue_reclaims_from_one_with_high_usage() -> None:
         assert [each["job"] for each in answer(documents, "simulate")[1]["events"]] == ["default/b"] * starts
 
 
-def test_the_derivation_shows_the_usage() -> None:
+def test_fair_share_explanation_shows_past_usage() -> None:
     documents = [*FLAT, usage(a={"gpu": 0.75})]
     assert "over-quota weight 1, past usage 0.75)" in run(documents, "status", "--queue", "a").stdout
     steps = answer(documents, "status", "--queue", "a")[1]
@@ -95,7 +95,7 @@ def test_a_k_value_without_usage_is_reported(command: tuple[str, ...]) -> None:
     ],
 )
 def test_an_invalid_file_is_an_error_that_names_the_file_and_the_queue(tmp_path: Path, text: str, message: str) -> None:
-    path = written(tmp_path, text)
+    path = write_usage_file(tmp_path, text)
     with pytest.raises(ObjectFileError) as raised:
         run(FLAT, "status", "--usage", path)
     assert str(raised.value).startswith(f"{path}:")

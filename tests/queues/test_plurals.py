@@ -16,20 +16,20 @@ from tests.queues.test_ledger import directory_of, grow
 from tests.queues.test_page import shown
 
 
-def test_simulation_counts_rounds() -> None:
+def test_simulation_pluralizes_round_count() -> None:
     cluster = [node("n1"), queue("team")]
     assert "1 round: no further changes" in run(cluster, "simulate").stdout.splitlines()
     assert "2 rounds: no further changes" in run([*cluster, workload("Job")], "simulate").stdout.splitlines()
 
 
 @pytest.mark.parametrize(("pods", "text"), [(1, "1 of 1 pending pod"), (2, "1 of 2 pending pods")])
-def test_reclaim_counts_pending_pods(pods: int, text: str) -> None:
+def test_reclaim_pluralizes_pending_pod_count(pods: int, text: str) -> None:
     documents = [node("n1"), queue("team"), workload("Job", parallelism=pods)]
     assert run(documents, "reclaim", "--job", "w").stdout.splitlines()[0].endswith(text)
 
 
 @pytest.mark.parametrize(("others", "text"), [(11, "and 1 more queue;"), (12, "and 2 more queues;")])
-def test_reclaim_counts_omitted_candidate_queues(others: int, text: str) -> None:
+def test_reclaim_pluralizes_omitted_queue_count(others: int, text: str) -> None:
     names = [f"q{number}" for number in range(others)]
     queues = [queue(name, quota=1) for name in ("team", *names)]
     running = [each for name in names for each in test_cycle.job(name, name, on="n1", gpu=1)]
@@ -44,7 +44,7 @@ def test_reclaim_counts_omitted_candidate_queues(others: int, text: str) -> None
         (["a", "b"], "2 nodes have not reported", "2 stale nodes, still charged"),
     ],
 )
-def test_page_counts_missing_and_stale_nodes(nodes: list[str], missing: str, stale: str) -> None:
+def test_page_pluralizes_missing_and_stale_node_counts(nodes: list[str], missing: str, stale: str) -> None:
     whole = view(everybody_reports(accountant()))
     capture = replace(whole.capture, complete=False, missing=frozenset(nodes), stale_since=dict.fromkeys(nodes, 0.0))
     text = shown(replace(whole, capture=capture))
@@ -53,12 +53,12 @@ def test_page_counts_missing_and_stale_nodes(nodes: list[str], missing: str, sta
 
 
 @pytest.mark.parametrize(("count", "text"), [(1, "1 limit or quota exceeded"), (2, "2 limits or quotas exceeded")])
-def test_page_counts_exceeded_bounds(count: int, text: str) -> None:
+def test_page_pluralizes_exceeded_limit_count(count: int, text: str) -> None:
     over = view(everybody_reports(accountant(), cores=5))
     assert text in shown(replace(over, violations=over.violations[:1] * count))
 
 
-def test_full_ledger_counts_resizes() -> None:
+def test_full_ledger_message_pluralizes_resize_count() -> None:
     directory, limits = directory_of(build.queue("leaf")), LedgerOptions(capacity=1)
     _, ledger = grow(Ledger(), directory, "p1", 1, 2, allocated=0, limits=limits)
     rejected, _ = grow(ledger, directory, "p2", 1, 2, allocated=0, limits=limits)
@@ -66,5 +66,5 @@ def test_full_ledger_counts_resizes() -> None:
 
 
 @pytest.mark.parametrize(("amount", "text"), [(0, "0 bytes"), (1, "1 byte"), (2, "2 bytes")])
-def test_memory_amount_counts_bytes(amount: float, text: str) -> None:
+def test_memory_amount_pluralizes_bytes(amount: float, text: str) -> None:
     assert format_amount(ResourceName.MEMORY, amount) == text

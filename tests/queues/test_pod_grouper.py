@@ -53,14 +53,14 @@ CLUSTER = [
 FULL_EXPORT = priority_class("system-cluster-critical", 2_000_000_000)
 
 
-def grouped(*documents: Document, profile: Profile = Profile.V0_18) -> QueueObjects:
+def with_pod_groups(*documents: Document, profile: Profile = Profile.V0_18) -> QueueObjects:
     objects = decode_objects([*CLUSTER, *documents])
     assert objects.problems == ()
     return completed(objects, part_of(objects), profile, NOW)
 
 
 def group_of(*documents: Document, profile: Profile = Profile.V0_18) -> PodGroup:
-    (group,) = grouped(*documents, profile=profile).pod_groups
+    (group,) = with_pod_groups(*documents, profile=profile).pod_groups
     return group
 
 
@@ -68,11 +68,11 @@ def reclaim(*documents: Document, job: str = "w") -> tuple[int, Any]:
     return answer([*CLUSTER, *documents], "reclaim", "--job", job)
 
 
-def labelled(labels: Document, **spec: Any) -> Document:
+def labelled_template(labels: Document, **spec: Any) -> Document:
     return template(labels={QUEUE: "team", **labels}, **spec)
 
 
-@pytest.mark.parametrize("of", [template(priorityClassName="inference"), labelled({CLASS: "inference"})])
+@pytest.mark.parametrize("of", [template(priorityClassName="inference"), labelled_template({CLASS: "inference"})])
 def test_a_bare_pod_that_is_not_preemptible_needs_quota(of: Document) -> None:
     status, output = reclaim(pod("w", of))
     assert (status, output["job"]) == (1, "default/w")
@@ -88,8 +88,11 @@ def test_the_resize_of_a_bare_pod_is_checked_against_its_queue() -> None:
 
 
 @pytest.mark.parametrize("classes", [[], [priority_class("gold", 10)]])
-def test_a_build_pod_preempts_a_train_pod_with_the_classes_that_kai_installs(classes: list[Document]) -> None:
-    pods = [pod("train", labelled({CLASS: "train"}, nodeName="n1")), pod("build", labelled({CLASS: "build"}))]
+def test_default_build_priority_class_preempts_train_class(classes: list[Document]) -> None:
+    pods = [
+        pod("train", labelled_template({CLASS: "train"}, nodeName="n1")),
+        pod("build", labelled_template({CLASS: "build"})),
+    ]
     status, output = answer([node("n1"), queue("team", 1, 1), *classes, *pods], "reclaim", "--job", "build")
     assert (status, output["action"], output["victims"][0]["job"]) == (0, "preempted", "default/train")
 
@@ -103,14 +106,18 @@ def test_a_build_pod_preempts_a_train_pod_with_the_classes_that_kai_installs(cla
         pytest.param(workload("Deployment"), "inference", id="a Deployment"),
         pytest.param(workload("Deployment", template(priorityClassName="build")), "build", id="the pod's spec"),
         pytest.param(
-            pod("w", labelled({CLASS: "build"}, priorityClassName="inference")), "build", id="label over spec"
+            pod("w", labelled_template({CLASS: "build"}, priorityClassName="inference")), "build", id="label over spec"
         ),
         pytest.param(
-            workload("Job", labelled({CLASS: "inference"}), {"labels": {CLASS: "build"}}), "build", id="owner over pod"
+            workload("Job", labelled_template({CLASS: "inference"}), {"labels": {CLASS: "build"}}),
+            "build",
+            id="owner over pod",
         ),
-        pytest.param(workload("Deployment", labelled({CLASS: "typo"})), "inference", id="a class that does not exist"),
         pytest.param(
-            pod("w", labelled({CLASS: "typo"}, priorityClassName="build")),
+            workload("Deployment", labelled_template({CLASS: "typo"})), "inference", id="a class that does not exist"
+        ),
+        pytest.param(
+            pod("w", labelled_template({CLASS: "typo"}, priorityClassName="build")),
             "train",
             id="unknown label class hides the spec class",
         ),
@@ -123,19 +130,21 @@ def test_pod_group_priority_class_is_resolved(manifest: Document, expected: str)
 def test_the_global_default_class_applies_to_new_pods_only() -> None:
     default = priority_class("usual", 200, globalDefault=True)
     assert group_of(default, workload("Deployment")).priority_class == "usual"
-    stored = grouped(default, pod("w", template(priority=0)))
+    stored = with_pod_groups(default, pod("w", template(priority=0)))
     assert stored.pod_groups[0].priority_class == "train"
     assert {each.name: each.value for each in stored.priority_classes}["train"] == 50
 
 
-def test_a_full_export_decides_which_classes_exist() -> None:
-    objects = grouped(FULL_EXPORT, pod("w", labelled({CLASS: "build"})))
+def test_default_priority_classes_are_not_assumed_in_full_cluster_export() -> None:
+    objects = with_pod_groups(FULL_EXPORT, pod("w", labelled_template({CLASS: "build"})))
     assert (objects.pod_groups[0].priority_class, objects.gaps) == ("train", ())
     assert "PriorityClass build not in the input" in objects.others[0]
-    assert "PriorityClass typo not in the input" in grouped(pod("w", labelled({CLASS: "typo"}))).gaps[0]
+    assert (
+        "PriorityClass typo not in the input" in with_pod_groups(pod("w", labelled_template({CLASS: "typo"}))).gaps[0]
+    )
 
 
-def test_the_config_map_of_kais_config_has_defaults_per_kind() -> None:
+def test_kai_config_map_sets_defaults_per_workload_kind() -> None:
     named = config(defaultPrioritiesConfigMapName="defaults", defaultPrioritiesConfigMapNamespace="kai")
     types = [
         {"typeName": "Deployment", "group": "apps", "priorityName": "build", "preemptibility": "Preemptible"},
@@ -146,15 +155,15 @@ def test_the_config_map_of_kais_config_has_defaults_per_kind() -> None:
     group = group_of(named, valid, workload("Deployment"))
     assert (group.priority_class, group.preemptibility) == ("build", Preemptibility.PREEMPTIBLE)
     assert group_of(named, valid, workload("Job")).priority_class == "build-preemptible"
-    assert group_of(named, valid, workload("Job", labelled({CLASS: "train"}))).priority_class == "train"
+    assert group_of(named, valid, workload("Job", labelled_template({CLASS: "train"}))).priority_class == "train"
     assert group_of(valid, workload("Job")).priority_class == "train"
-    assert "ConfigMap kai/defaults" in grouped(named, workload("Job")).gaps[0]
-    assert "data.types: is not JSON" in grouped(named, invalid, workload("Job")).gaps[0]
+    assert "ConfigMap kai/defaults" in with_pod_groups(named, workload("Job")).gaps[0]
+    assert "data.types: is not JSON" in with_pod_groups(named, invalid, workload("Job")).gaps[0]
 
 
 @pytest.mark.parametrize(("owner", "expected"), [("preemptible", "preemptible"), ("perhaps", "non-preemptible")])
 def test_first_valid_preemptibility_label_wins(owner: str, expected: str) -> None:
-    job = workload("Job", labelled({PREEMPTIBILITY: "non-preemptible"}), {"labels": {PREEMPTIBILITY: owner}})
+    job = workload("Job", labelled_template({PREEMPTIBILITY: "non-preemptible"}), {"labels": {PREEMPTIBILITY: owner}})
     assert group_of(job).preemptibility == expected
 
 
@@ -173,7 +182,7 @@ def test_pod_group_queue_is_resolved(owner: Document, pods: Document, expected: 
 
 
 def test_node_pool_label_of_owner_overrides_that_of_pod() -> None:
-    of = labelled({POOL: "pods"})
+    of = labelled_template({POOL: "pods"})
     assert group_of(workload("Job", of)).labels[POOL] == "pods"
     assert group_of(workload("Job", of, {"labels": {POOL: "owner"}})).labels[POOL] == "owner"
 
@@ -184,7 +193,7 @@ def test_a_gang_that_requires_one_rack_does_not_start_on_two(topology: Document,
     assert (found, output["nodes"]) == (status, nodes)
 
 
-def test_a_bare_pod_has_the_topology_of_its_own_annotations() -> None:
+def test_bare_pod_takes_topology_from_its_own_annotations() -> None:
     preferred = {**ONE_RACK, "kai.scheduler/topology-preferred-placement": "host"}
     group = group_of(pod("w", annotations=preferred))
     assert (group.topology, group.topology_level, group.preferred_level) == ("hall", "rack", "host")
@@ -204,7 +213,7 @@ def test_a_bare_pod_has_the_topology_of_its_own_annotations() -> None:
     ],
 )
 def test_annotations_that_kai_ignores_are_reported(manifest: Document, note: str) -> None:
-    objects = grouped(manifest)
+    objects = with_pod_groups(manifest)
     assert [(each.min_member, each.topology_level) for each in objects.pod_groups] == [(1, "")]
     assert any(note in each for each in objects.others)
 
@@ -218,25 +227,30 @@ def test_annotations_that_kai_ignores_are_reported(manifest: Document, note: str
         ("StatefulSet", {}, Profile.MAIN, 1),
     ],
 )
-def test_the_minimum_depends_on_kind_and_profile(kind: str, spec: Document, profile: Profile, expected: int) -> None:
+def test_min_member_depends_on_workload_kind_and_kai_version(
+    kind: str, spec: Document, profile: Profile, expected: int
+) -> None:
     manifest = workload(kind, None, {"annotations": {MIN_MEMBER: "3"}}, replicas=3, **spec)
     assert group_of(manifest, profile=profile).min_member == expected
 
 
 def test_without_gang_scheduling_each_pod_of_a_deployment_has_its_own_group() -> None:
-    documents = config(gangScheduleDeployment=False), workload("Deployment", labelled({CLASS: "train"}), replicas=2)
-    assert [each.name for each in grouped(*documents).pod_groups] == ["w-0", "w-1"]
+    documents = (
+        config(gangScheduleDeployment=False),
+        workload("Deployment", labelled_template({CLASS: "train"}), replicas=2),
+    )
+    assert [each.name for each in with_pod_groups(*documents).pod_groups] == ["w-0", "w-1"]
     assert reclaim(*documents)[1]["pods"] == ["default/w-0"]
 
 
-def test_the_delay_and_the_grace_period_come_from_the_first_valid_annotation() -> None:
+def test_preemption_delay_and_grace_period_use_first_valid_annotation() -> None:
     delay, grace = "kai.scheduler/preemption-delay", "kai.scheduler/staleness-grace-period"
     of = template(annotations={delay: "2m", grace: "5m"})
     group = group_of(workload("Job", of, {"annotations": {delay: "-1m", grace: "-10s"}}))
     assert (group.delayed_until, group.stale_seconds) == (NOW + 120, -10)
 
 
-def test_a_manifest_waits_behind_older_jobs() -> None:
+def test_job_from_manifest_is_scheduled_after_existing_jobs() -> None:
     older = pod_group("z", {"creationTimestamp": "2026-08-01T12:00:00Z"}, minMember=2, priorityClassName="train")
     pods = [pod(f"z-{n}", template(8, annotations={"pod-group-name": "z"})) for n in range(2)]
     assert (
@@ -262,19 +276,19 @@ def test_pods_that_skip_the_grouper_do_not_start_without_a_group(annotations: Do
 
 
 @pytest.mark.parametrize("name", ["w", "other"])
-def test_a_workload_that_does_not_skip_the_grouper_never_joins_a_given_group(name: str) -> None:
+def test_generated_pod_group_never_reuses_name_of_user_defined_group(name: str) -> None:
     job = workload("Job", template(annotations={"pod-group-name": name}))
     assert reclaim(pod_group(name, minMember=3), job)[0] == 0
 
 
 def test_the_pods_of_a_spark_application_share_a_group() -> None:
-    of = labelled({"spark-app-name": "pi", "spark-app-selector": "spark-1"})
+    of = labelled_template({"spark-app-name": "pi", "spark-app-selector": "spark-1"})
     assert group_of(pod("driver", of), pod("executor", of)).name == "spark-1"
 
 
 def test_a_workload_of_another_scheduler_gets_no_group() -> None:
     job = workload("Job", template(schedulerName=None))
-    assert grouped(job).pod_groups == ()
+    assert with_pod_groups(job).pod_groups == ()
     assert "set spec.schedulerName" in reclaim(job)[1]["reason"]
 
 
@@ -325,14 +339,14 @@ def test_each_manifest_with_generatename_is_a_separate_job(manifest: Document) -
 
 
 def test_workloads_are_identified_by_kind_and_name() -> None:
-    objects = grouped(workload("Job"), workload("Job", parallelism=2), workload("Deployment"))
+    objects = with_pod_groups(workload("Job"), workload("Job", parallelism=2), workload("Deployment"))
     assert [each.priority_class for each in objects.pod_groups] == ["train", "inference"]
     assert len({each.name for each in objects.pods}) == 3
 
 
 @pytest.mark.parametrize(("listed", "pods"), [("w-x7k2p", 1), ("w-6d4cf56db6-x7k2p", 1), ("w-0", 1), ("w-large", 2)])
 def test_manifest_adds_no_pods_if_its_pods_are_listed(listed: str, pods: int) -> None:
-    assert len(grouped(pod(listed), workload("Job")).pods) == pods
+    assert len(with_pod_groups(pod(listed), workload("Job")).pods) == pods
 
 
 def test_the_pods_of_a_workload_keep_their_tolerations_and_node_affinity() -> None:
@@ -367,6 +381,6 @@ def test_workload_with_too_many_pods_is_reported_as_incomplete_input() -> None:
     assert (len(objects.pods), objects.gaps) == (10_000, ("Job w: only its first 10000 pods are counted",))
 
 
-def test_completing_twice_adds_no_pods_or_groups() -> None:
-    once = grouped(workload("Job", parallelism=2), pod("alone"))
+def test_inferring_pod_groups_is_idempotent() -> None:
+    once = with_pod_groups(workload("Job", parallelism=2), pod("alone"))
     assert replace(completed(once, part_of(once)), others=once.others) == once

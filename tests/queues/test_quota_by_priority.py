@@ -69,7 +69,7 @@ def test_quota_is_granted_in_priority_order(total: float, shares: list[QueueShar
 
 
 @given(st.integers(0, 40), st.lists(st.tuples(st.integers(0, 12), st.integers(0, 12), st.integers(0, 2)), max_size=6))
-def test_shares_fit_the_capacity_and_change_only_if_quotas_exceed_it(
+def test_quota_by_priority_changes_shares_only_if_quotas_exceed_capacity(
     total: int, queues: list[tuple[int, int, int]]
 ) -> None:
     shares = [wants(f"q{n}", request, quota, priority=rank) for n, (request, quota, rank) in enumerate(queues)]
@@ -94,7 +94,9 @@ def contended(high_quota: int = 8, high_priority: int = 200, preemptibility: str
 @pytest.mark.parametrize(
     ("options", "low"), [((), 8), (("--in-quota-priority",), 8), (("--quota-by-priority",), 0), (DESIGN, 0)]
 )
-def test_the_option_is_off_by_default_and_separate_from_in_quota_reclaim(options: tuple[str, ...], low: int) -> None:
+def test_quota_by_priority_is_off_by_default_and_independent_of_in_quota_reclaim(
+    options: tuple[str, ...], low: int
+) -> None:
     assert gpu_shares(answer(contended(), "status", *options)[1]) == {"high": 8, "low": low}
 
 
@@ -115,13 +117,13 @@ def test_reclaim_follows_kai_design_examples(
     assert ([each["job"] for each in output["victims"]], output["possible"]) == (victims, bool(victims))
 
 
-def test_the_victim_does_not_reclaim_back() -> None:
+def test_evicted_job_cannot_reclaim_its_resources_back() -> None:
     status, output = answer(contended(), "simulate", *DESIGN)
     assert (status, [each["job"] for each in output["events"]]) == (0, ["default/urgent"])
     assert list(output["waiting"]) == ["default/running"]
 
 
-def test_derivation_shows_reduced_quota() -> None:
+def test_fair_share_explanation_shows_reduced_quota() -> None:
     for name, reduced in (("low", True), ("high", False)):
         options = ("--queue", name, "--quota-by-priority")
         assert ("assigned by priority" in run(contended(), "status", *options).stdout) is reduced

@@ -27,7 +27,7 @@ OFF = QueueOptions()
 ON = QueueOptions(queue_priority_in_quota_reclaim=True)
 
 
-def holds(
+def queue_with_allocation(
     name: str,
     gpu: float,
     *,
@@ -42,16 +42,19 @@ def holds(
     return share(of, allocated=amounts(gpu=gpu), non_preemptible=amounts(gpu=fixed), fair=amounts(gpu=fair))
 
 
-def asks(name: str, gpu: float, *, preemptible: bool = True) -> Reclaimer:
+def gpu_reclaimer(name: str, gpu: float, *, preemptible: bool = True) -> Reclaimer:
     return Reclaimer(name, amounts(gpu=gpu), preemptible)
 
 
-def gone(name: str, *gpus: float) -> Victims:
+def gpu_victims(name: str, *gpus: float) -> Victims:
     return Victims(name, tuple(amounts(gpu=gpu) for gpu in gpus))
 
 
 # KAI-Scheduler#2064: capacity 12, quotas 8 and 8, B runs 8, A requests 8.
-A, B = holds("a", 0, quota=8, fair=8, priority=90), holds("b", 8, quota=8, fair=8, priority=80)
+A, B = (
+    queue_with_allocation("a", 0, quota=8, fair=8, priority=90),
+    queue_with_allocation("b", 8, quota=8, fair=8, priority=80),
+)
 
 
 @pytest.mark.parametrize(
@@ -59,12 +62,22 @@ A, B = holds("a", 0, quota=8, fair=8, priority=90), holds("b", 8, quota=8, fair=
     [
         pytest.param(A, B, 8, OFF, False, id="quota protects without the flag"),
         pytest.param(A, B, 8, ON, True, id="higher priority reclaims with the flag"),
-        pytest.param(A, holds("b", 8, quota=8, fair=8, priority=90), 8, ON, False, id="equal priority"),
+        pytest.param(A, queue_with_allocation("b", 8, quota=8, fair=8, priority=90), 8, ON, False, id="equal priority"),
         pytest.param(
-            holds("a", 1, quota=8, fair=9, priority=90), B, 8, ON, False, id="the reclaimer would leave its quota"
+            queue_with_allocation("a", 1, quota=8, fair=9, priority=90),
+            B,
+            8,
+            ON,
+            False,
+            id="the reclaimer would leave its quota",
         ),
         pytest.param(
-            A, holds("b", 8, quota=2, fair=2, priority=80), 8, OFF, True, id="over-quota victim needs no flag"
+            A,
+            queue_with_allocation("b", 8, quota=2, fair=2, priority=80),
+            8,
+            OFF,
+            True,
+            id="over-quota victim needs no flag",
         ),
     ],
 )
@@ -72,35 +85,44 @@ def test_conditions_for_reclaim_from_in_quota_queue(
     a: QueueShare, b: QueueShare, ask: float, options: QueueOptions, allowed: bool
 ) -> None:
     shares = by_name([a, b])
-    assert decide_reclaim(shares, asks("a", ask), [gone("b", 4, 4)], options).allowed is allowed
+    assert decide_reclaim(shares, gpu_reclaimer("a", ask), [gpu_victims("b", 4, 4)], options).allowed is allowed
 
 
 def test_victim_cannot_reverse_in_quota_reclaim() -> None:
-    after = by_name([holds("a", 8, quota=8, fair=8, priority=90), holds("b", 0, quota=8, fair=8, priority=80)])
+    after = by_name(
+        [
+            queue_with_allocation("a", 8, quota=8, fair=8, priority=90),
+            queue_with_allocation("b", 0, quota=8, fair=8, priority=80),
+        ]
+    )
     for options in (OFF, ON):
-        assert not decide_reclaim(after, asks("b", 8), [gone("a", 8)], options).allowed
-        assert not decide_reclaim(after, asks("b", 4), [gone("a", 8)], options).allowed
+        assert not decide_reclaim(after, gpu_reclaimer("b", 8), [gpu_victims("a", 8)], options).allowed
+        assert not decide_reclaim(after, gpu_reclaimer("b", 4), [gpu_victims("a", 8)], options).allowed
 
 
-def test_queues_under_different_parents_compare_the_children_of_the_common_ancestor() -> None:
+def test_reclaim_across_parents_compares_branches_below_common_ancestor() -> None:
     shares = by_name(
         [
-            holds("north", 0, quota=8, fair=8, priority=10),
-            holds("south", 8, quota=8, fair=8, priority=20),
-            holds("a", 0, quota=8, fair=8, parent="north", priority=90),
-            holds("b", 8, quota=8, fair=8, parent="south", priority=80),
+            queue_with_allocation("north", 0, quota=8, fair=8, priority=10),
+            queue_with_allocation("south", 8, quota=8, fair=8, priority=20),
+            queue_with_allocation("a", 0, quota=8, fair=8, parent="north", priority=90),
+            queue_with_allocation("b", 8, quota=8, fair=8, parent="south", priority=80),
         ]
     )
     level = level_queues(shares, "a", "b")
     assert level is not None
     assert (level.reclaimer_side.queue.name, level.victim_side.queue.name) == ("north", "south")
-    assert not reclaimable(shares, asks("a", 8), [gone("b", 8)], ON).allowed
+    assert not reclaimable(shares, gpu_reclaimer("a", 8), [gpu_victims("b", 8)], ON).allowed
     higher = {**shares, "north": replace(shares["north"], queue=replace(shares["north"].queue, priority=30))}
-    assert reclaimable(higher, asks("a", 8), [gone("b", 8)], ON).by_strategy("b") == (Strategy.IN_QUOTA_QUEUE_PRIORITY,)
+    assert reclaimable(higher, gpu_reclaimer("a", 8), [gpu_victims("b", 8)], ON).by_strategy("b") == (
+        Strategy.IN_QUOTA_QUEUE_PRIORITY,
+    )
 
 
-def test_queue_and_its_ancestor_resolve_to_same_comparison_queue() -> None:
-    shares = by_name([holds("top", 1, quota=1, fair=1), holds("a", 1, quota=1, fair=1, parent="top")])
+def test_queue_and_its_ancestor_are_compared_at_that_ancestor() -> None:
+    shares = by_name(
+        [queue_with_allocation("top", 1, quota=1, fair=1), queue_with_allocation("a", 1, quota=1, fair=1, parent="top")]
+    )
     for pair in (("a", "top"), ("top", "a"), ("top", "top")):
         level = level_queues(shares, *pair)
         assert level is not None
@@ -110,8 +132,13 @@ def test_queue_and_its_ancestor_resolve_to_same_comparison_queue() -> None:
 
 
 def test_strategy_depends_on_allocation_before_each_eviction() -> None:
-    shares = by_name([holds("a", 0, quota=4, fair=4, priority=2), holds("b", 10, quota=4, fair=8, priority=1)])
-    verdict = reclaimable(shares, asks("a", 4), [gone("b", 3, 3, 3)], ON)
+    shares = by_name(
+        [
+            queue_with_allocation("a", 0, quota=4, fair=4, priority=2),
+            queue_with_allocation("b", 10, quota=4, fair=8, priority=1),
+        ]
+    )
+    verdict = reclaimable(shares, gpu_reclaimer("a", 4), [gpu_victims("b", 3, 3, 3)], ON)
     assert (verdict.allowed, verdict.steps) == (True, ())
     assert verdict.by_strategy("b") == (
         Strategy.MAINTAIN_FAIR_SHARE,
@@ -127,20 +154,25 @@ def test_strategy_depends_on_allocation_before_each_eviction() -> None:
     assert [dict(step.amounts).get("held") for step in steps] == [10, 7, None]
     assert dict(steps[2].values) == {"priority": 2, "victim's side": "b", "its priority": 1}
     assert all(step.holds for step in steps)
-    refused = reclaimable(shares, asks("a", 4), [gone("b", 3, 3, 3)], OFF)
+    refused = reclaimable(shares, gpu_reclaimer("a", 4), [gpu_victims("b", 3, 3, 3)], OFF)
     assert not refused.allowed
     assert len(refused.taken) == 2
     assert refused.refusal is not None
     assert refused.refusal.rule is QueueRule.GUARANTEE_QUOTA
 
 
-def test_eligibility_checks_only_reclaimer_queue() -> None:
-    shares = by_name([holds("top", 9, quota=1, fair=1), holds("a", 1, quota=2, fair=3, parent="top", fixed=1)])
-    assert can_reclaim(shares, asks("a", 2), OFF).allowed
-    refused = can_reclaim(shares, asks("a", 3), OFF)
+def test_reclaim_eligibility_ignores_ancestor_queues() -> None:
+    shares = by_name(
+        [
+            queue_with_allocation("top", 9, quota=1, fair=1),
+            queue_with_allocation("a", 1, quota=2, fair=3, parent="top", fixed=1),
+        ]
+    )
+    assert can_reclaim(shares, gpu_reclaimer("a", 2), OFF).allowed
+    refused = can_reclaim(shares, gpu_reclaimer("a", 3), OFF)
     assert (refused.allowed, refused.steps[-1].rule) == (False, QueueRule.CAN_RECLAIM_FAIR_SHARE)
-    assert can_reclaim(shares, asks("a", 1, preemptible=False), OFF).allowed
-    refused = can_reclaim(shares, asks("a", 2, preemptible=False), OFF)
+    assert can_reclaim(shares, gpu_reclaimer("a", 1, preemptible=False), OFF).allowed
+    refused = can_reclaim(shares, gpu_reclaimer("a", 2, preemptible=False), OFF)
     assert refused.refusal is not None
     assert refused.refusal == QueueStep(
         QueueRule.CAN_RECLAIM_QUOTA, "a", False, ResourceName.GPU, (("would be", 3.0), ("bound", 2.0))
@@ -150,28 +182,46 @@ def test_eligibility_checks_only_reclaimer_queue() -> None:
 @pytest.mark.parametrize(
     ("ask", "victim", "options", "kept"),
     [
-        pytest.param(9, holds("b", 9, quota=4, fair=8), OFF, True, id="over quota itself: victims over their share"),
-        pytest.param(9, holds("b", 8, quota=4, fair=8), OFF, False, id="over quota itself: no queue within its share"),
-        pytest.param(1, holds("b", 5, quota=4, fair=8), OFF, True, id="in quota: victims over quota"),
-        pytest.param(1, holds("b", 4, quota=4, fair=8), OFF, True, id="victim exactly at quota is a candidate"),
-        pytest.param(1, holds("b", 3, quota=4, fair=8), OFF, False, id="in quota: no queue below quota"),
-        pytest.param(1, holds("b", 3, quota=4, fair=8, priority=99), ON, True, id="flag: lower priority"),
-        pytest.param(1, holds("b", 3, quota=4, fair=8), ON, False, id="flag: equal priority"),
-        pytest.param(1, holds("b", 3, quota=-1, fair=8), OFF, True, id="unlimited quota is ignored"),
+        pytest.param(
+            9,
+            queue_with_allocation("b", 9, quota=4, fair=8),
+            OFF,
+            True,
+            id="over quota itself: victims over their share",
+        ),
+        pytest.param(
+            9,
+            queue_with_allocation("b", 8, quota=4, fair=8),
+            OFF,
+            False,
+            id="over quota itself: no queue within its share",
+        ),
+        pytest.param(1, queue_with_allocation("b", 5, quota=4, fair=8), OFF, True, id="in quota: victims over quota"),
+        pytest.param(
+            1, queue_with_allocation("b", 4, quota=4, fair=8), OFF, True, id="victim exactly at quota is a candidate"
+        ),
+        pytest.param(
+            1, queue_with_allocation("b", 3, quota=4, fair=8), OFF, False, id="in quota: no queue below quota"
+        ),
+        pytest.param(
+            1, queue_with_allocation("b", 3, quota=4, fair=8, priority=99), ON, True, id="flag: lower priority"
+        ),
+        pytest.param(1, queue_with_allocation("b", 3, quota=4, fair=8), ON, False, id="flag: equal priority"),
+        pytest.param(1, queue_with_allocation("b", 3, quota=-1, fair=8), OFF, True, id="unlimited quota is ignored"),
     ],
 )
 def test_victim_filter_selects_candidate_queues(
     ask: float, victim: QueueShare, options: QueueOptions, kept: bool
 ) -> None:
-    shares = by_name([holds("a", 0, quota=4, fair=20), victim])
-    assert keeps_victim(shares, asks("a", ask), "b", options).allowed is kept
-    assert keeps_victim(shares, asks("a", ask), "gone", options) == ReclaimResult(True, ())
+    shares = by_name([queue_with_allocation("a", 0, quota=4, fair=20), victim])
+    assert keeps_victim(shares, gpu_reclaimer("a", ask), "b", options).allowed is kept
+    assert keeps_victim(shares, gpu_reclaimer("a", ask), "gone", options) == ReclaimResult(True, ())
 
 
-def test_reclaimer_cannot_become_more_saturated_than_victim_sibling() -> None:
-    shares = by_name([holds("a", 4, quota=1, fair=4), holds("b", 12, quota=1, fair=8)])
-    assert reclaimable(shares, asks("a", 1), [gone("b", 1)], OFF).allowed  # 5/4 < 11/8
-    refused = reclaimable(shares, asks("a", 1), [gone("b", 3)], OFF)  # 5/4 >= 9/8
+def test_reclaim_is_rejected_if_reclaimer_would_be_more_saturated_than_victim() -> None:
+    shares = by_name([queue_with_allocation("a", 4, quota=1, fair=4), queue_with_allocation("b", 12, quota=1, fair=8)])
+    assert reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("b", 1)], OFF).allowed  # 5/4 < 11/8
+    refused = reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("b", 3)], OFF)  # 5/4 >= 9/8
     assert refused.refusal is not None
     assert refused.refusal == QueueStep(
         QueueRule.SATURATION,
@@ -181,20 +231,22 @@ def test_reclaimer_cannot_become_more_saturated_than_victim_sibling() -> None:
         (("held", 5.0), ("fair share", 4.0)),
         (("saturation", 1.25), ("times", 1.0), ("sibling", "b"), ("sibling saturation", 1.125)),
     )
-    assert not reclaimable(shares, asks("a", 1), [gone("b", 1)], QueueOptions(saturation_multiplier=2)).allowed
+    assert not reclaimable(
+        shares, gpu_reclaimer("a", 1), [gpu_victims("b", 1)], QueueOptions(saturation_multiplier=2)
+    ).allowed
     assert QueueOptions(saturation_multiplier=0.1).saturation_multiplier == 1
 
 
 def test_non_preemptible_work_must_stay_in_quota_on_every_level() -> None:
     shares = by_name(
         [
-            holds("top", 4, quota=4, fair=9, fixed=4),
-            holds("a", 0, quota=4, fair=4, parent="top"),
-            holds("b", 9, quota=1, fair=1),
+            queue_with_allocation("top", 4, quota=4, fair=9, fixed=4),
+            queue_with_allocation("a", 0, quota=4, fair=4, parent="top"),
+            queue_with_allocation("b", 9, quota=1, fair=1),
         ]
     )
-    assert reclaimable(shares, asks("a", 1), [gone("b", 1)], OFF).allowed
-    refused = reclaimable(shares, asks("a", 1, preemptible=False), [gone("b", 1)], OFF)
+    assert reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("b", 1)], OFF).allowed
+    refused = reclaimable(shares, gpu_reclaimer("a", 1, preemptible=False), [gpu_victims("b", 1)], OFF)
     assert refused.refusal is not None
     assert (refused.refusal.rule, refused.refusal.queue) == (QueueRule.NON_PREEMPTIBLE_QUOTA, "top")
 
@@ -202,15 +254,15 @@ def test_non_preemptible_work_must_stay_in_quota_on_every_level() -> None:
 def test_unknown_queue_error_names_the_queue() -> None:
     shares = by_name([A])
     with pytest.raises(BadInputError, match="nowhere") as ours:
-        can_reclaim(shares, asks("nowhere", 1), OFF)
+        can_reclaim(shares, gpu_reclaimer("nowhere", 1), OFF)
     with pytest.raises(BadInputError, match="nowhere") as theirs:
-        reclaimable(shares, asks("a", 1), [gone("nowhere", 1)], OFF)
+        reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("nowhere", 1)], OFF)
     assert ours.value.hint == theirs.value.hint == "use a queue that exists in the snapshot"
 
 
 def test_decision_reports_filtered_victim_and_reason() -> None:
-    shares = by_name([A, holds("b", 7, quota=8, fair=8, priority=80)])
-    decision = decide_reclaim(shares, asks("a", 8), [gone("b", 7)], OFF)
+    shares = by_name([A, queue_with_allocation("b", 7, quota=8, fair=8, priority=80)])
+    decision = decide_reclaim(shares, gpu_reclaimer("a", 8), [gpu_victims("b", 7)], OFF)
     assert not decision.allowed
     assert decision.scenario is None
     assert decision.gate.allowed
@@ -218,7 +270,7 @@ def test_decision_reports_filtered_victim_and_reason() -> None:
     assert "queue b" in str(decision.filtered["b"].steps[-1])
 
 
-def test_only_requested_resources_make_queue_a_candidate() -> None:
+def test_reclaim_candidates_are_chosen_by_requested_resources_only() -> None:
     """The victim is over its GPU quota but under its CPU quota, and only CPUs are requested."""
     ours = share(queue("poor", cpu=(4000, -1), gpu=(4, -1)))
     theirs = share(queue("rich", cpu=(4000, -1), gpu=(1, -1)), allocated=amounts(cpu=1000, gpu=3))
@@ -236,7 +288,7 @@ def test_only_requested_resources_make_queue_a_candidate() -> None:
     assert dict(for_cpu.steps[1].amounts) == {"allocated": 1000.0, "quota": 4000.0}
 
 
-def test_queue_exactly_at_quota_is_candidate_and_step_has_no_resource() -> None:
+def test_queue_exactly_at_quota_is_a_reclaim_candidate() -> None:
     shares = by_name(
         [share(queue("poor", cpu=(4000, -1))), share(queue("even", cpu=(1000, -1)), allocated=amounts(cpu=1000))]
     )
@@ -246,7 +298,7 @@ def test_queue_exactly_at_quota_is_candidate_and_step_has_no_resource() -> None:
     assert (last.rule, last.queue, last.holds, last.resource) == (QueueRule.QUOTA_CANDIDATE, "even", True, None)
 
 
-def test_step_names_priority_when_it_decides() -> None:
+def test_explanation_shows_queue_priority_when_it_decides_reclaim() -> None:
     shares = by_name(
         [
             share(queue("poor", priority=200, cpu=(4000, -1))),
@@ -264,18 +316,21 @@ def test_step_names_priority_when_it_decides() -> None:
 
 
 def test_over_quota_reclaimer_needs_victim_over_its_fair_share() -> None:
-    shares = by_name([holds("a", 0, quota=4, fair=20), holds("b", 9, quota=4, fair=8)])
-    assert keeps_victim(shares, asks("a", 9), "b", OFF).steps[1] == QueueStep(
+    shares = by_name([queue_with_allocation("a", 0, quota=4, fair=20), queue_with_allocation("b", 9, quota=4, fair=8)])
+    assert keeps_victim(shares, gpu_reclaimer("a", 9), "b", OFF).steps[1] == QueueStep(
         QueueRule.MAINTAIN_FAIR_SHARE, "b", True, ResourceName.GPU, (("held", 9.0), ("bound", 8.0))
     )
 
 
-def test_step_is_reported_for_victim_within_its_fair_share() -> None:
-    shares = by_name([holds("a", 0, quota=4, fair=20), holds("b", 3, quota=4, fair=8)])
-    assert QueueStep(QueueRule.MAINTAIN_FAIR_SHARE, "b", False) in keeps_victim(shares, asks("a", 9), "b", OFF).steps
+def test_explanation_shows_when_victim_is_within_its_fair_share() -> None:
+    shares = by_name([queue_with_allocation("a", 0, quota=4, fair=20), queue_with_allocation("b", 3, quota=4, fair=8)])
+    assert (
+        QueueStep(QueueRule.MAINTAIN_FAIR_SHARE, "b", False)
+        in keeps_victim(shares, gpu_reclaimer("a", 9), "b", OFF).steps
+    )
 
 
-def mixed(name: str, held: Sequence[float], fair: Sequence[float], parent: str = "") -> QueueShare:
+def multi_resource_queue(name: str, held: Sequence[float], fair: Sequence[float], parent: str = "") -> QueueShare:
     """Build a queue without quotas, with allocations and fair shares of CPU, memory and GPU."""
     none = queue(name, parent, cpu=(0, -1), memory=(0, -1), gpu=(0, -1))
     return share(none, allocated=ResourceQuantities(*held), fair=ResourceQuantities(*fair))
@@ -354,7 +409,7 @@ def test_saturation_covers_requested_and_reclaimed_resources(
     *,
     allowed: bool,
 ) -> None:
-    shares = by_name([mixed("a", *ours), mixed("b", *theirs)])
+    shares = by_name([multi_resource_queue("a", *ours), multi_resource_queue("b", *theirs)])
     wanted, victims = ResourceQuantities(*ask), Victims("b", (ResourceQuantities(*given),))
     verdict = reclaimable(shares, Reclaimer("a", wanted), [victims], OFF)
     assert len(verdict.taken) == 1
@@ -362,7 +417,7 @@ def test_saturation_covers_requested_and_reclaimed_resources(
 
 
 def test_saturation_covers_resources_of_all_victims_of_a_queue() -> None:
-    shares = by_name([mixed("a", (1, 0, 9), (9, 9, 3)), mixed("b", (9, 0, 6), (3, 9, 3))])
+    shares = by_name([multi_resource_queue("a", (1, 0, 9), (9, 9, 3)), multi_resource_queue("b", (9, 0, 6), (3, 9, 3))])
     gives = Victims("b", (ResourceQuantities(0, 0, 1), ResourceQuantities(1, 0, 0)))
     verdict = reclaimable(shares, Reclaimer("a", ResourceQuantities(1, 0, 0)), [gives], OFF)
     assert len(verdict.taken) == 2
@@ -373,51 +428,55 @@ def test_saturation_covers_resources_of_all_victims_of_a_queue() -> None:
 def test_parent_saturation_excludes_victims_in_its_own_subtree() -> None:
     shares = by_name(
         [
-            mixed("p", (0, 0, 10), (9, 9, 8)),
-            mixed("a", (0, 0, 0), (9, 9, 8), "p"),
-            mixed("c", (0, 0, 10), (9, 9, 2), "p"),
-            mixed("q", (0, 0, 9), (9, 9, 8)),
+            multi_resource_queue("p", (0, 0, 10), (9, 9, 8)),
+            multi_resource_queue("a", (0, 0, 0), (9, 9, 8), "p"),
+            multi_resource_queue("c", (0, 0, 10), (9, 9, 2), "p"),
+            multi_resource_queue("q", (0, 0, 9), (9, 9, 8)),
         ]
     )
-    assert reclaimable(shares, asks("a", 1), [gone("c", 5), gone("q", 1)], OFF).allowed
-    assert not reclaimable(shares, asks("a", 1), [gone("c", 1), gone("q", 1)], OFF).allowed
+    assert reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("c", 5), gpu_victims("q", 1)], OFF).allowed
+    assert not reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("c", 1), gpu_victims("q", 1)], OFF).allowed
 
 
 def test_quota_is_checked_on_every_level() -> None:
     """Against its sibling the reclaimer is within quota; against another top-level queue its parent is not."""
     shares = by_name(
         [
-            holds("p", 10, quota=4, fair=20),
-            holds("a", 0, quota=4, fair=20, parent="p"),
-            holds("c", 5, quota=2, fair=8, parent="p"),
-            holds("q", 5, quota=2, fair=8),
+            queue_with_allocation("p", 10, quota=4, fair=20),
+            queue_with_allocation("a", 0, quota=4, fair=20, parent="p"),
+            queue_with_allocation("c", 5, quota=2, fair=8, parent="p"),
+            queue_with_allocation("q", 5, quota=2, fair=8),
         ]
     )
-    assert reclaimable(shares, asks("a", 1), [gone("c", 1)], OFF).allowed
-    refusal = reclaimable(shares, asks("a", 1), [gone("c", 1), gone("q", 1)], OFF).refusal
+    assert reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("c", 1)], OFF).allowed
+    refusal = reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("c", 1), gpu_victims("q", 1)], OFF).refusal
     assert refusal is not None
     assert (refusal.rule, refusal.queue) == (QueueRule.UNDER_QUOTA, "p")
 
 
 def test_empty_victim_group_changes_nothing() -> None:
     shares = by_name(
-        [mixed("a", (0, 0, 2), (9, 9, 3)), mixed("b", (0, 0, 9), (9, 9, 3)), mixed("c", (0, 0, 9), (9, 9, 3))]
+        [
+            multi_resource_queue("a", (0, 0, 2), (9, 9, 3)),
+            multi_resource_queue("b", (0, 0, 9), (9, 9, 3)),
+            multi_resource_queue("c", (0, 0, 9), (9, 9, 3)),
+        ]
     )
-    wanted = asks("a", 1)
-    assert reclaimable(shares, wanted, [gone("b"), gone("c", 1)], OFF).allowed
+    wanted = gpu_reclaimer("a", 1)
+    assert reclaimable(shares, wanted, [gpu_victims("b"), gpu_victims("c", 1)], OFF).allowed
 
 
 def test_saturation_is_compared_with_each_victim_sibling() -> None:
     """The reclaimer's parent also loses a victim, but it must still not become more saturated than the other root queue."""
     shares = by_name(
         [
-            mixed("top", (0, 0, 8), (9, 9, 4)),
-            mixed("a", (0, 0, 0), (9, 9, 4), "top"),
-            mixed("b", (0, 0, 8), (9, 9, 1), "top"),
-            mixed("c", (0, 0, 9), (9, 9, 8)),
+            multi_resource_queue("top", (0, 0, 8), (9, 9, 4)),
+            multi_resource_queue("a", (0, 0, 0), (9, 9, 4), "top"),
+            multi_resource_queue("b", (0, 0, 8), (9, 9, 1), "top"),
+            multi_resource_queue("c", (0, 0, 9), (9, 9, 8)),
         ]
     )
-    assert reclaimable(shares, asks("a", 1), [gone("b", 1)], OFF).allowed
-    refused = reclaimable(shares, asks("a", 1), [gone("b", 1), gone("c", 1)], OFF)
+    assert reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("b", 1)], OFF).allowed
+    refused = reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("b", 1), gpu_victims("c", 1)], OFF)
     assert refused.refusal is not None
     assert (refused.refusal.rule, refused.refusal.queue) == (QueueRule.SATURATION, "top")

@@ -91,7 +91,7 @@ classes = st.sampled_from([("", None), ("train", 50), ("build", 100), ("build", 
 
 
 @given(pod_annotations, pod_labels, asked_for, classes, st.sampled_from([None, 16384, 81920]))
-def test_report_and_api_server_charge_a_pod_alike(
+def test_pod_charge_is_same_from_node_report_and_api_server(
     notes: dict[str, str], marks: dict[str, str], asked: str, named: tuple[str, int | None], memory: int | None
 ) -> None:
     pod = running(asked, annotations=notes, labels=marks, priority_class_name=named[0], priority=named[1])

@@ -113,7 +113,7 @@ def test_growth_must_fit_queue_and_all_ancestors(
         assert not answer.steps[-1].holds
 
 
-def test_a_rejection_names_everything_a_user_needs() -> None:
+def test_rejection_message_names_pod_queue_and_amounts() -> None:
     answer = admit(TWO, pod({"cpu": "5", "memory": "1Gi"}), LEAF, DEPT)
     assert answer.message == (
         "resize rejected: pod prod/web (PodGroup pg), queue leaf, cpu: allocated 8 cores + growth 3 cores "
@@ -159,7 +159,9 @@ def test_a_rejection_names_everything_a_user_needs() -> None:
         pytest.param(TWO, TWO, ResizeOptions(), ResizeReason.NO_GROWTH, id="limits only"),
     ],
 )
-def test_resizes_admitted_without_queue_check(old: Pod, new: Pod, options: ResizeOptions, reason: ResizeReason) -> None:
+def test_exempt_resizes_are_admitted_without_queue_check(
+    old: Pod, new: Pod, options: ResizeOptions, reason: ResizeReason
+) -> None:
     full = replace(queue("leaf", cpu=(0, 0), memory=(0, 0)), status=status("9", "9Gi"))
     answer = admit(old, new, full, options=options)
     assert (answer.allowed, answer.reason, answer.message) == (True, reason, reason.value)
@@ -223,7 +225,7 @@ def test_whole_pod_growth_is_checked_unless_pod_level_is_off() -> None:
     assert admit(old, new, LEAF, DEPT, options=ResizeOptions(pod_level=False)).reason is ResizeReason.NO_GROWTH
 
 
-def test_missing_queue_stops_check_and_queue_without_resources_is_skipped() -> None:
+def test_check_stops_at_missing_queue_and_skips_queue_without_resources() -> None:
     new = pod({"cpu": "9", "memory": "1Gi"})
     assert admit(TWO, new).allowed
     open_leaf = replace(LEAF, has_resources=False)
@@ -306,7 +308,7 @@ def test_pod_level_requests_count_unless_pod_level_is_off(old: Pod, new: Pod, de
     assert growth(old, new, pod_level=False) == containers_only
 
 
-def test_strict_mode_blocks_growth_wherever_a_bound_exists() -> None:
+def test_strict_mode_blocks_growth_if_any_limit_or_quota_is_set() -> None:
     strict = ResizeOptions(block_upsize_on_bounded_queues=True)
     answer = admit(TWO, pod({"cpu": "2001m", "memory": "1Gi"}), replace(LEAF, status=status()), options=strict)
     assert answer.rejection is not None
@@ -328,7 +330,7 @@ def test_amounts_round_up_and_memory_bound_is_truncated_to_bytes() -> None:
     assert not admit(pod({"memory": "1"}), pod({"memory": "1002"}), replace(tight, status=status())).allowed
 
 
-def test_given_charges_replace_queue_status_and_reservations_count() -> None:
+def test_explicit_charges_and_reservations_override_queue_status() -> None:
     directory = Directory.of([LEAF], [PodGroup("prod", "pg", "leaf")])
     charges = {"leaf": QueueCharge(allocated=CPUMemory(1000, 0), reserved=CPUMemory(8000, 0))}
     assert decide_resize(TWO, pod({"cpu": "3"}), directory, ResizeOptions(), charges).allowed
@@ -343,7 +345,7 @@ sizes = st.integers(0, 8).map(lambda cpu: {"cpu": str(cpu)})
 
 
 @given(sizes, sizes, sizes, st.sampled_from(["", "Infeasible", "Deferred"]), st.booleans(), st.integers(-1, 12))
-def test_strict_mode_never_admits_what_normal_mode_rejects_and_no_growth_is_always_admitted(
+def test_strict_mode_only_adds_rejections_and_non_growth_is_always_admitted(
     spec: Sizes, actual: Sizes, wanted: Sizes, reason: str, preemptible: bool, bound: int
 ) -> None:
     old, new = pod(spec, actual=(actual,), reason=reason), pod(wanted)
@@ -357,7 +359,7 @@ def test_strict_mode_never_admits_what_normal_mode_rejects_and_no_growth_is_alwa
 
 
 @pytest.mark.parametrize("bound", [0.0, 0.5])
-def test_zero_bound_is_enforced(bound: float) -> None:
+def test_zero_limit_or_quota_is_enforced(bound: float) -> None:
     """Only a negative bound is unlimited."""
     shut = replace(queue("leaf", cpu=(bound, bound)), status=status())
     answer = admit(TWO, pod({"cpu": "2001m", "memory": "1Gi"}), shut)

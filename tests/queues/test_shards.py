@@ -52,14 +52,14 @@ CLUSTER = (
 )
 
 
-def seen(objects: QueueObjects, name: str = "") -> Snapshot:
+def shard_snapshot(objects: QueueObjects, name: str = "") -> Snapshot:
     part = part_of(objects, name)
     return take_snapshot(narrowed(objects, part), QueueOptions(), None, part)
 
 
 def test_each_shard_divides_its_own_nodes_among_its_own_queues() -> None:
     objects = decode_objects([*CLUSTER, shard("default"), shard("large", partitionLabelValue="big")])
-    default, large = seen(objects), seen(objects, "large")
+    default, large = shard_snapshot(objects), shard_snapshot(objects, "large")
     assert (default.part.name, default.part.others, large.part.name) == ("default", ("large",), "large")
     assert (list(default.shares), list(large.shares)) == (["a"], ["b"])
     assert (default.total.cpu, large.total.cpu) == (8000, 40000)  # the other shard's pod on n1 belongs to no queue here
@@ -70,21 +70,21 @@ def test_each_shard_divides_its_own_nodes_among_its_own_queues() -> None:
 
 
 def test_cluster_without_shards_is_not_partitioned() -> None:
-    found = seen(decode_objects(CLUSTER))
+    found = shard_snapshot(decode_objects(CLUSTER))
     assert (list(found.shares), found.total.cpu, found.part.shard) == (["a", "b"], 57000, None)
 
 
 def test_kai_config_sets_partition_label() -> None:
     config = obj("Config", "kai-config", None, "kai.scheduler/v1", spec={"global": {"nodePoolLabelKey": "pool"}})
     objects = decode_objects([*CLUSTER, shard("default"), config])
-    assert list(seen(objects).shares) == ["a", "b"]  # no object has that label
+    assert list(shard_snapshot(objects).shares) == ["a", "b"]  # no object has that label
 
 
 def test_restrict_node_scheduling_uses_only_worker_nodes() -> None:
     marked = node("n4", None, "3")
     marked["metadata"]["labels"]["node-role.kubernetes.io/gpu-worker"] = ""
     objects = decode_objects([*CLUSTER, marked, shard("default", args={"restrict-node-scheduling": "true"})])
-    assert seen(objects).total.cpu == 3000
+    assert shard_snapshot(objects).total.cpu == 3000
 
 
 def test_job_is_looked_up_in_its_shard() -> None:
@@ -105,7 +105,7 @@ def test_ignored_setting_is_reported() -> None:
     ]
 
 
-def test_newer_setting_applies_only_with_its_profile() -> None:
+def test_setting_from_kai_main_applies_only_in_main_profile() -> None:
     arguments = {"proportion": {"arguments": {"steadyFairShareReclaim": "true", "queuePriorityInQuotaReclaim": "true"}}}
     part = part_of(decode_objects([shard("s", plugins=arguments)]))
     for profile, counts in ((Profile.V0_18, False), (Profile.MAIN, True)):

@@ -23,27 +23,29 @@ OFF = QueueOptions()
 ON = QueueOptions(queue_priority_in_quota_reclaim=True)
 
 
-def runs(name: str, of: str, *gpus: float, preemptible: bool = True) -> Job:
+def running_job(name: str, of: str, *gpus: float, preemptible: bool = True) -> Job:
     return Job(name, of, preemptible, ZERO, tuple(amounts(gpu=gpu) for gpu in gpus))
 
 
-def waits(name: str, of: str, gpu: float, *, preemptible: bool = True) -> Job:
+def pending_job(name: str, of: str, gpu: float, *, preemptible: bool = True) -> Job:
     return Job(name, of, preemptible, amounts(gpu=gpu))
 
 
-def play(total: float, queues: list[Queue], jobs: list[Job], options: QueueOptions = ON) -> SimulationOutcome:
+def run_simulation(total: float, queues: list[Queue], jobs: list[Job], options: QueueOptions = ON) -> SimulationOutcome:
     tree, problems = build(queues)
     assert not problems
     return simulate(tree, jobs, amounts(gpu=total), options, max_rounds=40)
 
 
-def told(outcome: SimulationOutcome) -> list[tuple[int, str, str]]:
+def event_summaries(outcome: SimulationOutcome) -> list[tuple[int, str, str]]:
     return [(event.round, event.kind.value, event.job) for event in outcome.events]
 
 
 def test_job_that_fits_starts_without_reclaim() -> None:
-    outcome = play(12, [queue("a", gpu=(8, -1)), queue("b", gpu=(8, -1))], [runs("b1", "b", 4), waits("a1", "a", 8)])
-    assert told(outcome) == [(1, "allocated", "a1")]
+    outcome = run_simulation(
+        12, [queue("a", gpu=(8, -1)), queue("b", gpu=(8, -1))], [running_job("b1", "b", 4), pending_job("a1", "a", 8)]
+    )
+    assert event_summaries(outcome) == [(1, "allocated", "a1")]
     assert not outcome.looped
 
 
@@ -54,43 +56,51 @@ TWO = [queue("a", gpu=(8, -1), priority=90), queue("b", gpu=(8, -1), priority=80
 @pytest.mark.parametrize(
     ("queues", "jobs", "options", "reclaims"),
     [
-        pytest.param(TWO, [runs("b1", "b", 8), waits("a1", "a", 8)], ON, True, id="higher priority in quota"),
-        pytest.param(TWO, [runs("b1", "b", 8), waits("a1", "a", 8)], OFF, False, id="not without the flag"),
+        pytest.param(
+            TWO, [running_job("b1", "b", 8), pending_job("a1", "a", 8)], ON, True, id="higher priority in quota"
+        ),
+        pytest.param(
+            TWO, [running_job("b1", "b", 8), pending_job("a1", "a", 8)], OFF, False, id="not without the flag"
+        ),
         pytest.param(
             [replace(each, priority=90) for each in TWO],
-            [runs("b1", "b", 8), waits("a1", "a", 8)],
+            [running_job("b1", "b", 8), pending_job("a1", "a", 8)],
             ON,
             False,
             id="not at equal priority",
         ),
         pytest.param(
             TWO,
-            [runs("b1", "b", 8, preemptible=False), waits("a1", "a", 8)],
+            [running_job("b1", "b", 8, preemptible=False), pending_job("a1", "a", 8)],
             ON,
             False,
             id="not from non-preemptible pods",
         ),
-        pytest.param(TWO, [runs("b1", "b", 8), waits("a1", "a", 9)], ON, False, id="not beyond its own quota"),
+        pytest.param(
+            TWO, [running_job("b1", "b", 8), pending_job("a1", "a", 9)], ON, False, id="not beyond its own quota"
+        ),
     ],
 )
 def test_in_quota_reclaim_happens_once_and_is_not_reversed(
     queues: list[Queue], jobs: list[Job], options: QueueOptions, reclaims: bool
 ) -> None:
-    outcome = play(12, queues, jobs, options)
-    assert told(outcome) == ([(1, "reclaimed", "a1")] if reclaims else [])
+    outcome = run_simulation(12, queues, jobs, options)
+    assert event_summaries(outcome) == ([(1, "reclaimed", "a1")] if reclaims else [])
     assert not outcome.looped
     held = {name: share.allocated.gpu for name, share in outcome.shares.items()}
     assert held == ({"a": 8, "b": 0} if reclaims else {"a": 0, "b": 8})
 
 
 def test_victim_queue_still_uses_free_capacity_after_reclaim() -> None:
-    outcome = play(12, TWO, [runs("b1", "b", 4, 4), waits("a1", "a", 8), waits("b2", "b", 4)])
+    outcome = run_simulation(
+        12, TWO, [running_job("b1", "b", 4, 4), pending_job("a1", "a", 8), pending_job("b2", "b", 4)]
+    )
     held = {name: share.allocated.gpu for name, share in outcome.shares.items()}
     assert held == {"a": 8, "b": 4}
     assert not outcome.looped
 
 
-def endless(options: QueueOptions) -> SimulationOutcome:
+def simulate_eviction_loop(options: QueueOptions) -> SimulationOutcome:
     """Simulate a loop found by random testing: `high` reclaims, grows beyond its quota, and `low` reclaims again."""
     rows = [  # queue, priority, minMember, CPUs of a pod, nodes
         ("high", 75, 1, 1, "n1,n2,n0,n2"),
@@ -118,19 +128,19 @@ def endless(options: QueueOptions) -> SimulationOutcome:
     return simulate(found.tree, found.jobs, found.total, options, 40, found.room)
 
 
-def test_upstream_priority_bounce_can_loop_forever() -> None:
-    outcome = endless(ON)
+def test_kai_in_quota_priority_reclaim_can_loop_forever() -> None:
+    outcome = simulate_eviction_loop(ON)
     assert outcome.looped
     assert {back.kind for event in outcome.events for back in event.take_backs} == {TakeBackKind.PRIORITY_BOUNCE}
     assert Strategy.IN_QUOTA_QUEUE_PRIORITY in {each for event in outcome.events for each in event.strategies}
 
 
-def test_forbid_take_back_or_disabling_in_quota_priority_stops_loop() -> None:
-    assert not endless(replace(ON, forbid_take_back=True)).looped
-    assert not endless(OFF).looped
+def test_eviction_loop_stops_with_forbid_take_back_or_without_in_quota_priority() -> None:
+    assert not simulate_eviction_loop(replace(ON, forbid_take_back=True)).looped
+    assert not simulate_eviction_loop(OFF).looped
 
 
-def world(random: Random) -> tuple[int, list[Queue], list[Job]]:
+def random_cluster(random: Random) -> tuple[int, list[Queue], list[Job]]:
     """Generate a few queues in one or two levels, and jobs that initially fit the cluster."""
     queues = []
     for top in range(random.randint(1, 3)):
@@ -146,24 +156,24 @@ def world(random: Random) -> tuple[int, list[Queue], list[Job]]:
         size, name = float(random.randint(1, 5)), random.choice(leaves)
         if size <= free and random.random() < 0.5:
             free -= size
-            jobs.append(runs(f"j{number}", name, size))
+            jobs.append(running_job(f"j{number}", name, size))
         else:
-            jobs.append(waits(f"j{number}", name, size))
+            jobs.append(pending_job(f"j{number}", name, size))
     return total, queues, jobs
 
 
-worlds = st.builds(world, st.randoms(use_true_random=False))
+worlds = st.builds(random_cluster, st.randoms(use_true_random=False))
 
 
 @given(worlds, st.booleans())
 def test_random_trees_never_loop_with_forbid_take_back(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, forbid_take_back=True)
-    assert not play(*found, options=options).looped
+    assert not run_simulation(*found, options=options).looped
 
 
 @given(worlds)
-def test_only_known_take_backs_loop_without_forbid_take_back(found: tuple[int, list[Queue], list[Job]]) -> None:
-    outcome = play(*found)
+def test_eviction_loops_occur_only_for_known_reversible_reclaims(found: tuple[int, list[Queue], list[Job]]) -> None:
+    outcome = run_simulation(*found)
     if outcome.looped:
         assert any(event.take_backs for event in outcome.events)
 
@@ -171,7 +181,7 @@ def test_only_known_take_backs_loop_without_forbid_take_back(found: tuple[int, l
 @given(worlds, st.booleans())
 def test_simulation_conserves_resources(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
     total, queues, jobs = found
-    outcome = play(total, queues, jobs, QueueOptions(queue_priority_in_quota_reclaim=flag))
+    outcome = run_simulation(total, queues, jobs, QueueOptions(queue_priority_in_quota_reclaim=flag))
 
     def sizes(these: list[Job]) -> dict[str, float]:
         return {job.name: job.pending.gpu + sum(piece.gpu for piece in job.running) for job in these}

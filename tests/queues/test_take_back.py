@@ -89,7 +89,7 @@ def quota_of(
         ),
     ],
 )
-def test_take_backs_are_classified_and_forbid_take_back_rejects_them(
+def test_reversible_reclaims_are_classified_and_can_be_forbidden(
     shares: list[QueueShare], ask: float, victims: list[Victims], kind: TakeBackKind | None
 ) -> None:
     reclaimer = Reclaimer("a", amounts(gpu=ask))
@@ -102,7 +102,7 @@ def test_take_backs_are_classified_and_forbid_take_back_rejects_them(
         assert kind in str(strict.steps[-1])
 
 
-def test_departments_with_zero_fair_share_reclaim_from_each_other_without_in_quota_priority() -> None:
+def test_departments_with_zero_fair_share_can_reclaim_from_each_other() -> None:
     shares = by_name(
         [
             quota_of("north", 0, 0),
@@ -173,7 +173,7 @@ arbitrary = st.builds(partial(scene, sane_limits=False), st.randoms(use_true_ran
 
 
 @given(sane, st.sampled_from(Profile))
-def test_victim_of_in_quota_strategy_alone_cannot_take_back(found: Scene, profile: Profile) -> None:
+def test_in_quota_priority_reclaim_cannot_be_reversed(found: Scene, profile: Profile) -> None:
     options = replace(ON, profile=profile)
     for back in decide_reclaim(found.shares, found.reclaimer, found.victims, options).take_backs:
         assert set(back.released_by) != {Strategy.IN_QUOTA_QUEUE_PRIORITY}
@@ -189,7 +189,7 @@ def limit_below_quota(share: QueueShare) -> bool:
 
 
 @given(arbitrary)
-def test_with_arbitrary_limits_the_only_exception_is_a_limit_below_the_quota(found: Scene) -> None:
+def test_in_quota_reclaim_is_reversible_only_if_limit_is_below_quota(found: Scene) -> None:
     for back in decide_reclaim(found.shares, found.reclaimer, found.victims, ON).take_backs:
         if back.kind is TakeBackKind.LIMIT_BELOW_QUOTA:
             level = level_queues(found.shares, found.reclaimer.queue, back.queue)
@@ -198,7 +198,7 @@ def test_with_arbitrary_limits_the_only_exception_is_a_limit_below_the_quota(fou
 
 
 @given(arbitrary)
-def test_in_quota_priority_accepts_every_reclaim_accepted_without_it(found: Scene) -> None:
+def test_enabling_in_quota_priority_never_rejects_an_allowed_reclaim(found: Scene) -> None:
     if reclaimable(found.shares, found.reclaimer, found.victims, QueueOptions()).allowed:
         assert reclaimable(found.shares, found.reclaimer, found.victims, ON).allowed
 
@@ -212,7 +212,7 @@ def test_accepted_reclaim_is_irreversible_with_forbid_take_back(found: Scene, fl
 
 
 @pytest.mark.parametrize("scenes", [4_000, pytest.param(60_000, marks=pytest.mark.exhaustive)])
-def test_take_backs_are_rare(scenes: int, record_property: Callable[[str, object], None]) -> None:
+def test_reversible_reclaims_are_rare(scenes: int, record_property: Callable[[str, object], None]) -> None:
     random, counts = Random(7), Counter[str]()
     for _ in range(scenes):
         found = scene(random, sane_limits=False)

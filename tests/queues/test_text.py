@@ -21,28 +21,31 @@ def pod(cpu: str, group: str = "pg") -> Pod:
     return decode_pod({"metadata": metadata, "spec": spec, "status": {"phase": "Running"}})
 
 
-def said(old: Pod, new: Pod, queue_name: str = "leaf") -> list[str]:
+def resize_output_lines(old: Pod, new: Pod, queue_name: str = "leaf") -> list[str]:
     directory = Directory.of([queue("leaf", cpu=(-1, 2000))], [PodGroup("prod", "pg", queue_name)])
     return list(resize_lines(decide_resize(old, new, directory, ResizeOptions())))
 
 
 def test_resize_without_growth_prints_no_growth_line() -> None:
-    assert said(pod("2"), pod("1"))[:2] == [
+    assert resize_output_lines(pod("2"), pod("1"))[:2] == [
         "admitted: no request grows beyond the pod's current size",
         "  pod group pg, queue leaf, preemptible",
     ]
 
 
 def test_a_pod_of_an_unknown_group_has_no_queue() -> None:
-    assert said(pod("1", "gone"), pod("2", "gone")) == ["admitted: the pod group does not exist", "  growth: cpu 1"]
+    assert resize_output_lines(pod("1", "gone"), pod("2", "gone")) == [
+        "admitted: the pod group does not exist",
+        "  growth: cpu 1",
+    ]
 
 
 def test_group_without_queue_is_shown_as_none() -> None:
-    assert said(pod("1"), pod("2"), "")[2] == "  pod group pg, queue (none), preemptible"
+    assert resize_output_lines(pod("1"), pod("2"), "")[2] == "  pod group pg, queue (none), preemptible"
 
 
 def test_rejection_is_not_labelled_admitted() -> None:
-    lines = said(pod("1"), pod("4"))
+    lines = resize_output_lines(pod("1"), pod("4"))
     assert lines[0].startswith("resize rejected: ")
     assert lines[1] == "  growth: cpu 3"
 

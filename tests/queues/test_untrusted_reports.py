@@ -24,7 +24,7 @@ def cores(found, queue="leaf"):
     return found.accounting.totals.of(queue).allocated.cpu / NANO
 
 
-def watching(*pods, ledger=False):
+def accountant_watching_pods(*pods, ledger=False):
     found = accountant(ledger=ledger)
     found.take_objects(objects(), 0, {each.uid: each for each in pods})
     return found
@@ -36,7 +36,7 @@ def without_pods():
     return found
 
 
-def change(found, now, **pods):
+def apply_pod_changes(found, now, **pods):
     found.take_objects(found.known.objects, now, pods)
 
 
@@ -44,24 +44,24 @@ def change(found, now, **pods):
 @pytest.mark.parametrize("phase", [None, "Failed", "Succeeded"])
 def test_deleted_or_terminated_pod_is_not_charged_despite_report(phase, now):
     job = stored("job", 8, 1)
-    found = watching(job)
+    found = accountant_watching_pods(job)
     found.take_report(full("n0", 1, job=reported(8, "job")), 0)
     found.tick(now)
-    change(found, now, job=phase and replace(job, status=replace(job.status, phase=phase)))
+    apply_pod_changes(found, now, job=phase and replace(job, status=replace(job.status, phase=phase)))
     assert cores(found) == 0
 
 
 @pytest.mark.parametrize("now", [1, STALE], ids=["alive", "stale"])
-def test_a_bound_pod_and_stored_growth_count_before_the_node_reports_them(now):
-    found = watching(stored("x", 2, 1))
+def test_bound_pod_and_its_upsize_are_charged_before_node_reports_them(now):
+    found = accountant_watching_pods(stored("x", 2, 1))
     found.take_report(full("n0", 1, x=reported(2, "x")), 0)
     found.tick(now)
-    change(found, now, new=stored("new", 3, 1), x=stored("x", 6, 2, actual=2))
+    apply_pod_changes(found, now, new=stored("new", 3, 1), x=stored("x", 6, 2, actual=2))
     assert cores(found) == 9
 
 
-def test_a_report_raises_a_size_only_while_its_node_is_alive():
-    found = watching(stored("x", 2, 1))
+def test_report_raises_pod_size_only_while_node_is_not_stale():
+    found = accountant_watching_pods(stored("x", 2, 1))
     report = full("n0", 1, x=reported(8, "x"))
     found.take_report(report, 0)
     assert cores(found) == 8
@@ -72,8 +72,8 @@ def test_a_report_raises_a_size_only_while_its_node_is_alive():
     assert cores(found) == 8
 
 
-def test_admitted_growth_stays_reserved_when_the_report_that_covered_it_goes_stale():
-    found = watching(stored("x", 2, 1), stored("y", 2, 1), ledger=True)
+def test_admitted_growth_stays_reserved_when_node_goes_stale():
+    found = accountant_watching_pods(stored("x", 2, 1), stored("y", 2, 1), ledger=True)
     found.take_report(full("n0", 1, x=reported(8, "x"), y=reported(2, "y")), 0)
     assert ask(found, stored("x", 2, 1), 8, now=120) is ResizeReason.FITS
     found.tick(121)
@@ -83,13 +83,13 @@ def test_admitted_growth_stays_reserved_when_the_report_that_covered_it_goes_sta
 def test_initial_pod_list_corrects_earlier_report():
     found = accountant()
     found.take_report(full("n0", 1, gone=reported(8, "gone"), x=reported(1, "x")), 0)
-    change(found, 1, x=stored("x", 2, 1))
+    apply_pod_changes(found, 1, x=stored("x", 2, 1))
     assert cores(found) == 2
 
 
 @pytest.mark.parametrize("node", ["n0", "n1"])
 def test_a_report_changes_neither_the_queue_nor_the_job_of_a_pod(node):
-    found = watching(stored("x", 2, 1))
+    found = accountant_watching_pods(stored("x", 2, 1))
     jobs = jobs_of_capture(captured_jobs(found))
     found.take_report(full(node, 1, x=reported(2, "other")._replace(pod_group="", queue="dept", preemptible=False)), 0)
     found.tick(100)
@@ -98,7 +98,7 @@ def test_a_report_changes_neither_the_queue_nor_the_job_of_a_pod(node):
 
 @pytest.mark.parametrize("watched", [True, False])
 def test_node_cannot_charge_more_than_its_capacity(watched):
-    found = watching(stored("x", 2, 1), stored("y", 2, 1)) if watched else without_pods()
+    found = accountant_watching_pods(stored("x", 2, 1), stored("y", 2, 1)) if watched else without_pods()
     huge = QueueAmounts(10**20, 10**30, 10**12)
     pods = dict.fromkeys("xy", reported(1)._replace(allocated=huge, requested=huge))
     found.take_report(full("n0", 1, **pods), 0)
@@ -109,14 +109,14 @@ def test_node_cannot_charge_more_than_its_capacity(watched):
     assert cores(found) == 5
 
 
-def test_deferred_resizes_beyond_the_capacity_of_the_node_count_in_full():
-    found = watching(*(stored(uid, 60, 2, actual=30, reason="Deferred") for uid in "xy"))
+def test_deferred_resizes_are_charged_in_full_even_beyond_node_capacity():
+    found = accountant_watching_pods(*(stored(uid, 60, 2, actual=30, reason="Deferred") for uid in "xy"))
     found.take_report(full("n0", 1, x=reported(61, "x"), y=reported(60, "y")), 0)
     assert cores(found) == 120
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_without_watched_pods_a_node_cannot_cancel_the_charge_of_another(first):
+def test_node_report_cannot_cancel_charge_of_pod_on_another_node(first):
     found = without_pods()
     reports = [full("n0", 1, x=reported(2, "x")), full("n1", 1, x=reported(3, "x")._replace(pod_group="", queue=""))]
     for report in reports if first else reversed(reports):
@@ -138,10 +138,12 @@ STEPS = st.lists(st.tuples(st.sampled_from(["api", "n0", "n1", "stale"]), SIZES)
 
 @given(STEPS)
 def test_charge_is_between_api_server_size_and_node_capacity(steps):
-    found, api, now = watching(), {}, 0
+    found, api, now = accountant_watching_pods(), {}, 0
     for number, (what, sizes) in enumerate(steps):
         if what == "api":
-            change(found, now, **{uid: stored(uid, sizes[uid], 1) if uid in sizes else None for uid in "uvwx"})
+            apply_pod_changes(
+                found, now, **{uid: stored(uid, sizes[uid], 1) if uid in sizes else None for uid in "uvwx"}
+            )
             api = sizes
         elif what == "stale":
             found.tick(now := now + STALE)

@@ -58,33 +58,33 @@ def test_shortened_search_respects_capacity_limits_and_protected_pods(effort):
     assert took > 100
 
 
-def borrowed(*waiting):
+def cluster_with_borrowed_gpus(*waiting):
     return read(
         node(gpu=4), queue("a", gpu=(0, -1)), queue("b", gpu=(4, -1)), job("old", "a", on="n1", gpu=4), *waiting
     )
 
 
 def test_result_reports_shortened_search():
-    objects = borrowed(job("new", "b", gpu=2))
+    objects = cluster_with_borrowed_gpus(job("new", "b", gpu=2))
     hasty = answer(objects, "new", search_effort=0)
     assert victims(hasty) == ["t/old-0"]
     assert "shortened" in hasty.reason
     assert answer(objects, "new").reason == ""
 
 
-def test_with_a_given_total_pods_of_any_node_can_be_victims():
-    found = take_snapshot(borrowed(job("new", "b", gpu=2)), QueueOptions(), amounts(gpu=4))
+def test_explicit_total_capacity_allows_victims_on_any_node():
+    found = take_snapshot(cluster_with_borrowed_gpus(job("new", "b", gpu=2)), QueueOptions(), amounts(gpu=4))
     told = ask("t/new", found.tree, found.jobs, found.shares, found.total, found.room, QueueOptions())
     assert victims(told) == ["t/old-0"]
 
 
 def test_capacity_freed_for_another_job_is_used_in_next_cycle():
-    objects = borrowed(job("first", "b", gpu=2), job("second", "b", gpu=2, day=2))
+    objects = cluster_with_borrowed_gpus(job("first", "b", gpu=2), job("second", "b", gpu=2, day=2))
     assert "the victims of t/first free enough resources" in answer(objects, "second").reason
     assert [(event.round, event.job) for event in play(objects).events] == [(1, "t/first"), (2, "t/second")]
 
 
-def test_reports_victim_that_is_scheduled_first_and_retakes_its_capacity():
+def test_reports_victim_that_would_be_rescheduled_ahead_of_the_job():
     queues = [queue("a", priority=200, gpu=(1, -1)), queue("b", gpu=(3, -1))]
     waiting = [*job("huge", "b", 2, spec={"minMember": 2}, gpu=40), *job("new", "b", gpu=2, day=2)]
     found = answer(read(node(gpu=4), queues, job("old", "a", on="n1", gpu=4), waiting), "new")
@@ -92,7 +92,7 @@ def test_reports_victim_that_is_scheduled_first_and_retakes_its_capacity():
     assert "evicting t/old would free enough resources, but that job is scheduled first" in found.reason
 
 
-def test_job_no_smaller_than_failed_job_is_skipped():
+def test_job_is_skipped_after_smaller_or_equal_job_failed():
     objects = read(
         node(cpu=8, gpu=4),
         queue("a"),

@@ -30,7 +30,7 @@ def find(name: str) -> Pod | None:
     return WEB if name == "default/web" else None
 
 
-def test_sizes_are_set_container_by_container_and_for_the_pod() -> None:
+def test_resize_request_sets_container_and_pod_level_sizes() -> None:
     new = resized(WEB, {"app.cpu": "3", "log.memory": "2Gi"})
     assert [spelt(each.resources.requests) for each in new.containers] == ["cpu=3 memory=1Gi", "cpu=2 memory=2Gi"]
     whole = resized(pod(app("cpu=1"), resources=sized("cpu=2", "cpu=9")), {".cpu": "4"})

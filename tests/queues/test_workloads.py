@@ -59,7 +59,7 @@ both = st.tuples(sizes, sizes)
 
 
 @given(both, both, both, st.sampled_from(["", "Deferred", "Infeasible"]), st.none() | sizes, st.none() | sizes)
-def test_slim_pod_has_same_charge(
+def test_compact_pod_copy_has_same_charge_as_original(
     spec: Any, wished: Any, actual: Any, reason: str, whole: Any, whole_actual: Any
 ) -> None:
     shared: dict[int, Any] = {}

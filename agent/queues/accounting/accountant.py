@@ -100,12 +100,12 @@ class Accountant:
 
     @property
     def directory(self) -> Directory:
-        """The objects used to resolve a pod's pod group, queue and priority."""
+        """The index used to look up a pod's pod group, queue and priority."""
         return self.known.directory
 
     @property
     def charging(self) -> ChargeOptions:
-        """The settings that pod charges depend on, in addition to the objects."""
+        """The settings that determine how pods are charged to queues."""
         options = self.options
         return ChargeOptions(self._registry.device_memory, options.queue_label, options.resize.scheduler_name)
 
@@ -135,22 +135,22 @@ class Accountant:
         if self.known.tree is not before.tree:
             self.accounting.move_to(self.known.tree)
         for key in list(self.cores) if changes.groups is None else changes.groups & self.cores.keys():
-            del self.cores[key]  # `_settle_cores` recomputes them
+            del self.cores[key]  # `_update_non_preemptible_pods` recomputes them
         gpu_changed = (
             self._registry.list_all(before.objects.nodes, self.known.objects.nodes) if changes.nodes else set()
         )
         if changes.nodes:
             self.node_labels = {node.name: node.labels for node in self.known.objects.nodes}
             self._set_capacities(before.objects.nodes, now)
-        self._recharge(changes.groups, gpu_changed, now)
+        self._recompute_reported_charges(changes.groups, gpu_changed, now)
         knew_pods, self.pods_known = self.pods_known, self.pods_known or pods is not None or bool(changes.pods)
         if pods is not None and not self.pods_followed:
             self.pods_followed = True
             self.accounting.watch_pods(now)
         changed_pods = {**changes.pods, **(pods or {})}
-        touched = self._groups_of(changed_pods)
-        self._observe(changed_pods, changes.groups, gpu_changed, now)
-        self._settle_cores(changes.groups, touched | self._groups_of(changed_pods), now)
+        touched = self._pod_groups_of(changed_pods)
+        self._update_observed_pods(changed_pods, changes.groups, gpu_changed, now)
+        self._update_non_preemptible_pods(changes.groups, touched | self._pod_groups_of(changed_pods), now)
         if changes.groups is None or changes.groups:
             self.ledger_watch.follow(self.ledger.reservations)
         gone: Collection[str] = ()
@@ -174,7 +174,9 @@ class Accountant:
         for name in old:
             self.accounting.set_capacity(name, None, now)
 
-    def _recharge(self, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float) -> None:
+    def _recompute_reported_charges(
+        self, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
+    ) -> None:
         """Recompute the charges of reported pods after their pod group, its priority or their node's GPUs changed.
 
         groups: the changed pod groups, or None for all.
@@ -183,10 +185,10 @@ class Accountant:
         concerned |= {node: set(report.pods) for node in nodes if (report := self.reports.get(node)) is not None}
         for node, uids in concerned.items():
             if (report := self.reports.get(node)) is not None:
-                pods = {uid: self._charge(node, uid, report.pods[uid]) for uid in uids}
+                pods = {uid: self._reported_pod_charge(node, uid, report.pods[uid]) for uid in uids}
                 self.accounting.restate(node, pods, now)
 
-    def _charge(self, node: str, uid: str, pod: ReportedPod) -> PodCharge:
+    def _reported_pod_charge(self, node: str, uid: str, pod: ReportedPod) -> PodCharge:
         if self._has_other_scheduler(uid):
             pod = pod._replace(queue="")
         charge = charge_of_reported(pod, self.directory, self._registry.device_memory.get(node))
@@ -197,7 +199,7 @@ class Accountant:
         pod = self.observed.pods.get(uid)
         return pod is not None and pod.scheduler_name not in ("", self.options.resize.scheduler_name)
 
-    def _observe(
+    def _update_observed_pods(
         self, changes: PodChanges, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
     ) -> None:
         """Recompute the charges of the API server's pods that changed or belong to the given groups or nodes.
@@ -213,12 +215,12 @@ class Accountant:
             charge, place = observed.charge(uid, self.directory, charging, self.cores), observed.place(uid)
             if (earlier := left.get(uid)) is not None and earlier != place:
                 self.accounting.observe_pod(earlier, uid, None, now)
-                self._drop_if_empty(earlier, now)
+                self._drop_node_if_empty(earlier, now)
             if place is not None:
                 self.accounting.observe_pod(place, uid, charge, now)
                 report = self.reports.get(place)
                 if report is not None and uid in report.pods and uid in changes and self._has_other_scheduler(uid):
-                    self.accounting.restate(place, {uid: self._charge(place, uid, report.pods[uid])}, now)
+                    self.accounting.restate(place, {uid: self._reported_pod_charge(place, uid, report.pods[uid])}, now)
             if charge is not None:
                 group = pod_group_of(observed.pods[uid], self.directory)
                 self.groups[uid] = charge.pod if group is None else kept_once(f"{group.namespace}/{group.name}")
@@ -227,14 +229,16 @@ class Accountant:
         self.ledger_watch.settle(changes)
         self.ledger_watch.catch_up(changes, now)
 
-    def _groups_of(self, uids: Iterable[str]) -> set[GroupKey]:
+    def _pod_groups_of(self, uids: Iterable[str]) -> set[GroupKey]:
         """Return the pod groups of these pods, if the profile supports semi-preemptible groups."""
         if self.options.queues.profile is not Profile.MAIN:
             return set()
         found = (self.groups[uid].partition("/") for uid in uids if uid in self.groups)
         return {(namespace, name) for namespace, _, name in found}
 
-    def _settle_cores(self, groups: Collection[GroupKey] | None, more: Collection[GroupKey], now: float) -> None:
+    def _update_non_preemptible_pods(
+        self, groups: Collection[GroupKey] | None, more: Collection[GroupKey], now: float
+    ) -> None:
         """Recompute the non-preemptible pods of semi-preemptible groups.
 
         groups: the changed pod groups, or None for all.
@@ -266,17 +270,17 @@ class Accountant:
                 )
                 if place is not None:
                     self.accounting.observe_pod(place, uid, charge, now)
-            self._recharge([key], (), now)
+            self._recompute_reported_charges([key], (), now)
 
-    def _drop_if_empty(self, node: str, now: float) -> None:
-        """Forget a node that has neither an object nor reports once its last pod is gone."""
+    def _drop_node_if_empty(self, node: str, now: float) -> None:
+        """Forget a node that has no pods, no Node object and no reports."""
         if node not in self._registry.listed and node not in self.reports and not self.accounting.observed_of(node):
             self.accounting.release(node, now)
 
     def take_report(self, report: NodeReport, now: float) -> Taken:
         """Apply a node report; see `Accounting`. If the result is GAP, the node must send a full report."""
         was_stale = self.accounting.is_stale(report.node)
-        charges = {uid: self._charge(report.node, uid, pod) for uid, pod in report.pods.items()}
+        charges = {uid: self._reported_pod_charge(report.node, uid, pod) for uid, pod in report.pods.items()}
         if report.base is None:
             taken = self.accounting.take_report(report.node, report.stamp, charges, now)
         else:
@@ -284,24 +288,26 @@ class Accountant:
         if taken is not Taken.GAP:
             self._registry.mark_alive(report.node, now)
             if was_stale:
-                self._settle_node(report.node)
+                self._update_node_reservations(report.node)
         if taken is Taken.APPLIED:
             first = report.node not in self.reports
             known = self.reports.get(report.node)
-            groups = self._groups_of(report.pods.keys() if known is None else report.pods.keys() | known.pods.keys())
-            touched = self._merge(report)
-            self._settle_cores((), groups | self._groups_of(touched), now)
+            groups = self._pod_groups_of(
+                report.pods.keys() if known is None else report.pods.keys() | known.pods.keys()
+            )
+            touched = self._merge_report(report)
+            self._update_non_preemptible_pods((), groups | self._pod_groups_of(touched), now)
             self.ledger_watch.settle(touched)
             touched = [*touched, *self.accounting.observed_of(report.node)] if first else touched
             self.ledger_watch.catch_up(touched, now, first=first)
         return taken
 
-    def _settle_node(self, node: str) -> None:
-        """Update the reservations of a node's pods after the node became stale or alive, which can change their charges."""
+    def _update_node_reservations(self, node: str) -> None:
+        """Update the reservations of a node's pods after the node stopped or resumed reporting."""
         if self.pods_followed:
             self.ledger_watch.settle(self.observed.of_node(node))
 
-    def _merge(self, report: NodeReport) -> Collection[str]:
+    def _merge_report(self, report: NodeReport) -> Collection[str]:
         """Merge a report into the node's full report, and return the UIDs of the pods that may have changed."""
         before, gone = self.reports.merge(report)
         whole = self.reports.get(report.node)
@@ -368,7 +374,7 @@ class Accountant:
         for node, heard in self._registry.silent(now, self.options.silent_seconds):
             if not self.accounting.is_stale(node):
                 self.accounting.silent(node, heard)
-                self._settle_node(node)
+                self._update_node_reservations(node)
         gone = self._registry.deleted(self.accounting.stale())
         for node in gone:
             self.release(node, now)

@@ -32,7 +32,7 @@ class ObservedPods:
         """Apply pod changes. Call `charge` for each changed pod afterwards."""
         for uid, pod in changes.items():
             if (old := self.pods.pop(uid, None)) is not None:
-                self._forget(uid, old)
+                self._remove_from_indexes(uid, old)
             if pod is None:
                 self.charges.pop(uid, None)
             else:
@@ -42,7 +42,7 @@ class ObservedPods:
                 if group := pod.annotations.get(POD_GROUP_ANNOTATION):
                     self._of_group.setdefault((pod.namespace, group), set()).add(uid)
 
-    def _forget(self, uid: str, pod: Pod) -> None:
+    def _remove_from_indexes(self, uid: str, pod: Pod) -> None:
         if self._names.get((pod.namespace, pod.name)) == uid:
             del self._names[pod.namespace, pod.name]
         discard(self._of_node, pod.node_name, uid)
@@ -117,8 +117,8 @@ class ReportedNodes:
             pods.pop(uid, None)
         allocatable: ResourceList = report.allocatable or ({} if before is None else before.allocatable)
         gone = old.keys() - pods.keys()
-        self._index(report.node, (old[uid] for uid in (*gone, *report.pods) if uid in old), known=False)
-        self._index(report.node, (pods[uid] for uid in report.pods if uid in pods), known=True)
+        self._update_group_index(report.node, (old[uid] for uid in (*gone, *report.pods) if uid in old), known=False)
+        self._update_group_index(report.node, (pods[uid] for uid in report.pods if uid in pods), known=True)
         self._reports[report.node] = replace(report, base=None, pods=pods, gone=(), allocatable=allocatable)
         return before, gone
 
@@ -126,7 +126,7 @@ class ReportedNodes:
         """Remove a node's report."""
         report = self._reports.pop(node, None)
         if report is not None:
-            self._index(node, report.pods.values(), known=False)
+            self._update_group_index(node, report.pods.values(), known=False)
 
     def concerned(self, groups: Collection[GroupKey]) -> dict[str, set[str]]:
         """Return the UIDs of the pods in these pod groups, by node."""
@@ -141,7 +141,7 @@ class ReportedNodes:
         """Return the UIDs of all reported pods, by node."""
         return {node: set(report.pods) for node, report in self._reports.items()}
 
-    def _index(self, node: str, pods: Iterable[ReportedPod], *, known: bool) -> None:
+    def _update_group_index(self, node: str, pods: Iterable[ReportedPod], *, known: bool) -> None:
         for pod in pods:
             if not pod.pod_group:
                 continue

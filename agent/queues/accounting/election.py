@@ -145,10 +145,12 @@ def address_of(identity: str) -> str:
 
 
 def predecessor(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
-    """Return the previous holder's identity if it released the Lease, "" if that is unknown, or None if it expired.
+    """Return the identity of the previous leader if it released the Lease cleanly.
 
     held: the last record with a holder that the candidate has seen.
     claimed: the record that the candidate's claim replaced.
+
+    Returns "" if the Lease was released by an unknown holder, and None if it expired instead.
     """
     if not is_released(claimed):
         return None

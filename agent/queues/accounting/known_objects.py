@@ -31,7 +31,7 @@ def pod_changes(before: Iterable[Pod], after: Iterable[Pod]) -> dict[str, Pod | 
 
 @dataclass(frozen=True, slots=True)
 class KnownObjects:
-    """The last known objects, with the queue tree and directory built from them."""
+    """The last known objects, with the queue tree and lookup index built from them."""
 
     objects: QueueObjects
     tree: QueueTree
@@ -40,7 +40,7 @@ class KnownObjects:
 
     @classmethod
     def none(cls) -> KnownObjects:
-        """Return the empty state from before any objects are read."""
+        """Return an empty instance, for use before any objects are read."""
         return cls(QueueObjects(), build(())[0], Directory())
 
 
@@ -55,7 +55,7 @@ class ObjectChanges:
 
 
 def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
-    """Compare the complete current objects with the known ones. Unchanged parts keep their identity."""
+    """Return the changes from the known objects to the current ones. Unchanged parts are reused, not copied."""
     had = before.objects
     if objects is had:
         return ObjectChanges(before, set(), {}, nodes=False)
@@ -67,7 +67,7 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
         had.topologies,
     ):
         directory = Directory.of(tree.queues.values(), (), objects.priority_classes, objects.topologies)
-        directory = replace(directory, pod_groups=_by_name(objects.pod_groups, before))
+        directory = replace(directory, pod_groups=_index_pod_groups(objects.pod_groups, before))
         if tree is before.tree:  # cached per-queue sums are keyed by the identity of this mapping
             directory = replace(directory, queues=before.directory.queues)
     return ObjectChanges(
@@ -78,8 +78,8 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
     )
 
 
-def _by_name(groups: Sequence[PodGroup], before: KnownObjects) -> Mapping[GroupKey, PodGroup]:
-    """Index pod groups by editing a copy of the earlier index, since few of thousands change at a time."""
+def _index_pod_groups(groups: Sequence[PodGroup], before: KnownObjects) -> Mapping[GroupKey, PodGroup]:
+    """Index pod groups by namespace and name. The previous index is copied and updated, since few groups change at a time."""
     old, found = before.objects.pod_groups, dict(before.directory.pod_groups)
     if len(found) == len(old):
         had, has = set(map(id, old)), set(map(id, groups))

@@ -60,8 +60,8 @@ class Reservation:
 
     @property
     def held(self) -> CPUMemory:
-        """The amount that is still reserved: the target minus the observed size."""
-        return _minus(self.target, self.seen)
+        """The amount that is still reserved: the admitted size minus the size that the pod is already charged for."""
+        return _subtract_clamped(self.target, self.seen)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,10 @@ class Reserved:
                 held = CPUMemory(sign * each.held.cpu_millis, sign * each.held.memory_bytes)
                 for queue in ancestry(self.queues, each.queue):
                     work, fixed = amounts.get(queue.name, (NOTHING, NOTHING))
-                    amounts[queue.name] = _plus(work, held), fixed if each.preemptible else _plus(fixed, held)
+                    amounts[queue.name] = (
+                        _add_amounts(work, held),
+                        fixed if each.preemptible else _add_amounts(fixed, held),
+                    )
         return Reserved(self.queues, amounts)
 
     def added_to(
@@ -108,7 +111,7 @@ class Ledger:
     sums: Reserved | None = field(default=None, compare=False, repr=False)
 
     def coming(self) -> Mapping[str, Reservation]:
-        """Return the reservations that still reserve a nonzero amount."""
+        """Return the reservations whose growth has not been fully reported yet."""
         return {uid: each for uid, each in self.reservations.items() if each.held != NOTHING}
 
     def reserved(self, directory: Directory) -> Reserved:
@@ -158,12 +161,15 @@ def admit(
     ledger = expire(ledger, now)
     delta = growth(old, new, pod_level=options.pod_level)
     more = CPUMemory.of(delta)
-    uid, reservation = uid_of(old), _reservation(ledger, old, new, directory, more, seen, now + limits.ttl_seconds)
+    uid, reservation = (
+        uid_of(old),
+        _build_reservation(ledger, old, new, directory, more, seen, now + limits.ttl_seconds),
+    )
     reserved = dict(charges)
     if reservation is not None:
         # The check adds the growth itself, so count only the part of this pod's reservation that exceeds it.
         before = ledger.reservations.get(uid)
-        rest = replace(reservation, target=_minus(reservation.target, more))
+        rest = replace(reservation, target=_subtract_clamped(reservation.target, more))
         path = {queue.name for queue in ancestry(directory.queues, reservation.queue)}
         reserved = ledger.reserved(directory).changed([before] if before else [], [rest]).added_to(charges, path)
     answer = decide_resize(old, new, directory, options, reserved, delta)
@@ -174,7 +180,7 @@ def admit(
     return answer, ledger.changed({uid: reservation})
 
 
-def _reservation(
+def _build_reservation(
     ledger: Ledger, old: Pod, new: Pod, directory: Directory, more: CPUMemory, seen: CPUMemory, expires: float
 ) -> Reservation | None:
     """Return the pod's reservation if this growth is admitted.
@@ -230,7 +236,7 @@ def settle(
 
 
 def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
-    """Return the size that the API server's pod may reach, or None if its generation predates the reservation.
+    """Return the size that a pod may reach after its resize, or None if the API server has not stored the resize yet.
 
     An Infeasible condition for an earlier generation is ignored, because it does not apply to the current spec.
     """
@@ -243,12 +249,14 @@ def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
 
 
 def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, limits: LedgerOptions) -> Ledger:
-    """Release reservations whose resize was not stored in time or completed long ago, or whose pod does not exist.
+    """Release the reservations that the API server's pods show to be obsolete.
 
     generations: the generation by UID of each pod that existed at time `seen`.
+
+    A reservation is obsolete if its pod does not exist, its resize was not stored in time, or its resize completed long ago.
     """
 
-    def is_void(uid: str, each: Reservation) -> bool:
+    def is_obsolete(uid: str, each: Reservation) -> bool:
         generation, passed = generations.get(uid), seen - (each.expires - limits.ttl_seconds)
         if generation is None:
             return passed >= SHOW_SECONDS
@@ -256,7 +264,7 @@ def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, li
             return passed >= STORE_SECONDS
         return passed >= REPORT_SECONDS and each.held == NOTHING
 
-    ended = [uid for uid, each in ledger.reservations.items() if is_void(uid, each)]
+    ended = [uid for uid, each in ledger.reservations.items() if is_obsolete(uid, each)]
     return ledger.changed(dict.fromkeys(ended)) if ended else ledger
 
 
@@ -282,7 +290,7 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 
 
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
-    """Conservatively add a reservation for every pod whose API object requests more than it is charged for.
+    """Reserve the difference for every pod that requests more at the API server than it is charged for.
 
     wanted: by pod UID; `target` is the size of the API server's pod, and `seen` is its charge.
 
@@ -304,10 +312,10 @@ def with_reserved(charges: Mapping[str, QueueCharge], ledger: Ledger, directory:
     return ledger.reserved(directory).added_to(charges)
 
 
-def _plus(a: CPUMemory, b: CPUMemory) -> CPUMemory:
+def _add_amounts(a: CPUMemory, b: CPUMemory) -> CPUMemory:
     return CPUMemory(a.cpu_millis + b.cpu_millis, a.memory_bytes + b.memory_bytes)
 
 
-def _minus(a: CPUMemory, b: CPUMemory) -> CPUMemory:
+def _subtract_clamped(a: CPUMemory, b: CPUMemory) -> CPUMemory:
     """Return a - b, clamped at 0."""
     return CPUMemory(max(0, a.cpu_millis - b.cpu_millis), max(0, a.memory_bytes - b.memory_bytes))

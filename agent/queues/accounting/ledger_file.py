@@ -53,20 +53,20 @@ def decode_reservation(value: object, path: str) -> Reservation:
         pod=fields["pod"].text(),
         queue=fields["queue"].text(),
         preemptible=bool(fields["preemptible"].boolean()),
-        target=_amounts(fields["target"]),
-        seen=_amounts(fields["seen"]),
+        target=_decode_amounts(fields["target"]),
+        seen=_decode_amounts(fields["seen"]),
         expires=fields["expires"].number(),
         generation=fields["generation"].count() if "generation" in fields else 0,
         behind="behind" in fields and bool(fields["behind"].boolean()),
     )
 
 
-def _amounts(fields: Field) -> CPUMemory:
+def _decode_amounts(fields: Field) -> CPUMemory:
     fields.only({"cpu_millis", "memory_bytes"})
     return CPUMemory(fields["cpu_millis"].count(), fields["memory_bytes"].count())
 
 
-class _DamageError(AgentError):
+class _CorruptLineError(AgentError):
     """A journal line is corrupted."""
 
 
@@ -106,17 +106,17 @@ def read_journal(data: bytes) -> JournalContent:
     expected = 0
     for number, line in enumerate(lines, 1):
         try:
-            text = _text(line, checked=checked)
+            text = _verify_line(line, checked=checked)
             if checked and number == 1:
                 head = Field(json.loads(text))
                 if (schema := head["schema"].count()) > SCHEMA:
                     return JournalContent({}, (), False, schema)
                 if schema < 2:
-                    raise _DamageError(f"schema {schema} has no header line")
+                    raise _CorruptLineError(f"schema {schema} has no header line")
                 expected = head["lines"].count()
             else:
-                _apply(text, found)
-        except (_DamageError, FieldError, ValueError, RecursionError) as error:
+                _apply_entry(text, found)
+        except (_CorruptLineError, FieldError, ValueError, RecursionError) as error:
             damage.append(f"line {number}: {error}")
     if checked and _has_valid_checksum(last[:-1]):
         damage.append(f"line {len(lines) + 1}: has a corrupted line ending")
@@ -125,27 +125,27 @@ def read_journal(data: bytes) -> JournalContent:
     return JournalContent(found, tuple(damage), bool(last))
 
 
-def _text(line: bytes, *, checked: bool) -> bytes:
+def _verify_line(line: bytes, *, checked: bool) -> bytes:
     """Verify a line's length and checksum, and return its JSON text."""
     if len(line) > _MAX_LINE:
-        raise _DamageError(f"is longer than {_MAX_LINE} bytes")
+        raise _CorruptLineError(f"is longer than {_MAX_LINE} bytes")
     if not checked:
         return line
     text = line[_CHECKSUM:]
     if line[:_CHECKSUM] != b"%08x " % zlib.crc32(text):
-        raise _DamageError("checksum mismatch")
+        raise _CorruptLineError("checksum mismatch")
     return text
 
 
 def _has_valid_checksum(line: bytes) -> bool:
     try:
-        _text(line, checked=True)
-    except _DamageError:
+        _verify_line(line, checked=True)
+    except _CorruptLineError:
         return False
     return True
 
 
-def _apply(text: bytes, found: dict[str, Reservation]) -> None:
+def _apply_entry(text: bytes, found: dict[str, Reservation]) -> None:
     fields = Field(json.loads(text))
     fields.only({"uid", "reservation"})
     uid, reservation = fields["uid"].text(), fields.get("reservation")
@@ -159,7 +159,7 @@ def _apply(text: bytes, found: dict[str, Reservation]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """The state that a previous leader passes to its successor."""
+    """The reservations and watch position that a previous leader passes to its successor."""
 
     reservations: Mapping[str, Reservation]
     pod_event: int  # the resourceVersion of the last pod event that it received; 0 if there was none
@@ -170,7 +170,7 @@ class HandoverError(AgentError):
 
 
 def encode_handover(handover: Handover) -> bytes:
-    """Return the pod event on a line of its own, followed by a journal."""
+    """Encode a ledger handover: one line with the last pod resourceVersion, followed by the reservations as a journal."""
     lines = [encode_line(uid, each) for uid, each in handover.reservations.items()]
     return b"".join([b"%d\n" % handover.pod_event, encode_head(len(lines)), *lines])
 

@@ -30,7 +30,7 @@ CATCH_UP_SECONDS = 60.0
 
 
 class LedgerWatch:
-    """The owner of the ledger, which updates it as pod charges change.
+    """A controller that keeps the reservation ledger consistent with pod charges.
 
     limits: the ledger's limits; None disables reservations.
     accounting: the current pod charges.
@@ -74,7 +74,7 @@ class LedgerWatch:
         self.settle([uid for uid in merged if uid in self._observed.pods])  # the watch may not have the others yet
 
     def settle(self, uids: Iterable[str]) -> None:
-        """Release reservations whose growth is charged, or whose pod is neither reported nor at the API server."""
+        """Release the reservations of these pods if their growth is now charged, or if they no longer exist."""
         concerned = [uid for uid in uids if uid in self.ledger.reservations] if self.ledger.reservations else []
         if concerned:
             charges = {uid: self._accounting.charge_of(uid) for uid in concerned}
@@ -84,19 +84,19 @@ class LedgerWatch:
                 if each is not None or uid in self._observed.charges
             }
             gone = [uid for uid in concerned if uid not in occupied]
-            decided = self._decided_sizes(concerned)
+            decided = self._stored_resize_targets(concerned)
             kept = [uid for uid in concerned if self._may_predate_resize(uid, decided)]
             self.ledger = settle(self.ledger, occupied, gone, decided, kept)
             self.follow(concerned)
 
-    def _decided_sizes(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
-        """Return the size that each pod may reach, for pods whose API object already shows the outcome of the resize."""
+    def _stored_resize_targets(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
+        """Return the target size of each pod whose resize the API server has already stored."""
         pods, charges, reservations = self._observed.pods, self._observed.charges, self.ledger.reservations
         sizes = {uid: decided_size(reservations[uid], pods[uid]) for uid in uids if uid in charges}
         return {uid: size for uid, size in sizes.items() if size is not None}
 
     def _may_predate_resize(self, uid: str, decided: Collection[str]) -> bool:
-        """Return whether the API server's pod indicates that the pod's charge may predate its resize."""
+        """Return whether a pod may still be charged for the size that it had before its resize."""
         reservation = self.ledger.reservations[uid]
         if not reservation.generation or uid not in self._observed.charges:
             return False
@@ -140,19 +140,19 @@ class LedgerWatch:
         self._lost_until = 0.0
         self._rebuilt = True
         self._catching_up_until = now + CATCH_UP_SECONDS
-        self._reserve_unseen(self._observed.charges, now)
+        self._reserve_uncharged_growth(self._observed.charges, now)
         return True
 
     def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
-        """After a rebuild, reserve growth of these pods that was not visible at the time.
+        """Reserve growth of these pods that became visible only after the ledger was rebuilt.
 
         first: the pods are from a node's first report, which is handled however late it arrives.
         """
         if now < self._catching_up_until or (first and self._rebuilt):
-            self._reserve_unseen(uids, now)
+            self._reserve_uncharged_growth(uids, now)
 
-    def _reserve_unseen(self, uids: Iterable[str], now: float) -> None:
-        """Reserve the amounts by which these pods' API objects exceed their charges."""
+    def _reserve_uncharged_growth(self, uids: Iterable[str], now: float) -> None:
+        """Reserve the amounts that these pods request at the API server but are not charged for yet."""
         if self._limits is None or self._accounting.watched:  # watched pods are charged in full
             return
         found: dict[str, Reservation] = {}

@@ -1,7 +1,7 @@
-"""The queue-related part of a node's occupancy report, the charges of its pods, and its JSON format.
+"""Node reports as the accountant uses them: their queue-related fields, pod charges and JSON format.
 
-A node's agent knows the sizes of its pods, but can only infer their queue from labels. The queue and preemptibility therefore
-come from the pod group if the accountant knows it, and otherwise from the report.
+A node's agent knows the sizes of its pods, but can only infer their queue from labels. The queue and preemptibility
+therefore come from the pod group if the accountant knows it, and otherwise from the report.
 
 An agent posts reports to an accountant, which persists the last one of each node across restarts:
 
@@ -11,9 +11,9 @@ An agent posts reports to an accountant, which persists the last one of each nod
      "gone": ["<uid>"]}
 
 Without `base` the report is full. Resource lists use the Kubernetes format. A pod with no allocation yet has an empty
-`effective`. `gpus` and `requestedGpus` count whole or fractional devices and override the GPUs in the resource lists (annotations
-can request fractions). `preemptible` is omitted if it is unknown. A pod whose `phase` is "terminal" is not charged. Other
-keys that an agent writes (`agent.formats.occupancy`) are ignored.
+`effective`. `gpus` and `requestedGpus` count whole or fractional devices and override the GPUs in the resource lists
+(annotations can request fractions). `preemptible` is omitted if it is unknown. A pod whose `phase` is "terminal" is
+not charged. Other keys that an agent writes (`agent.formats.occupancy`) are ignored.
 """
 
 from __future__ import annotations
@@ -100,13 +100,13 @@ def report_of_occupancy(occupancy: Occupancy) -> NodeReport:
     return NodeReport(
         occupancy.node,
         occupancy.stamp,
-        pods={uid: _reported_pod(pod) for uid, pod in occupancy.pods.items() if pod.phase is not PodPhase.TERMINAL},
+        pods={uid: _to_reported_pod(pod) for uid, pod in occupancy.pods.items() if pod.phase is not PodPhase.TERMINAL},
         allocatable=occupancy.allocatable,
         boot_id=occupancy.boot_id,
     )
 
 
-def _reported_pod(pod: PodOccupancy) -> ReportedPod:
+def _to_reported_pod(pod: PodOccupancy) -> ReportedPod:
     return ReportedPod(
         pod.namespace,
         pod.name,
@@ -130,35 +130,35 @@ def decode_report(body: bytes) -> NodeReport:
     if len(body) > MAX_BYTES:
         raise ReportError(f"report: {len(body)} bytes exceed the limit of {MAX_BYTES}")
     try:
-        return _report(Field(json.loads(body)))
+        return _decode_report_fields(Field(json.loads(body)))
     except (ValueError, RecursionError) as error:
         raise ReportError(f"report: not JSON: {str(error)[:200]}") from error
     except FieldError as error:
         raise ReportError(f"report: {error}") from error
 
 
-def _report(root: Field) -> NodeReport:
+def _decode_report_fields(root: Field) -> NodeReport:
     if (schema := root.get("schema").integer()) != SCHEMA:
         raise root.get("schema").error(f"{schema} is not supported, only {SCHEMA}")
     node = root.get("node")
     if not _NODE.fullmatch(name := node.text(_MAX_NAME)):
         raise node.error(f"{name[:80]!r} is not a valid node name")
     base = root.get("base")
-    pods = {_uid(uid, pod): pod for uid, pod in root.get("pods").entries(MAX_PODS)}
+    pods = {_validate_uid(uid, pod): pod for uid, pod in root.get("pods").entries(MAX_PODS)}
     ended = [uid for uid, pod in pods.items() if pod.get("phase").text(_MAX_NAME) == PodPhase.TERMINAL]
-    gone = [_uid(each.text(_MAX_NAME), each) for each in root.get("gone").elements(MAX_PODS)]
+    gone = [_validate_uid(each.text(_MAX_NAME), each) for each in root.get("gone").elements(MAX_PODS)]
     return NodeReport(
         name,
-        _stamp(root),
-        _stamp(base) if base.present else None,
-        {uid: _pod(pod) for uid, pod in pods.items() if uid not in ended},
+        _decode_stamp(root),
+        _decode_stamp(base) if base.present else None,
+        {uid: _decode_pod(pod) for uid, pod in pods.items() if uid not in ended},
         (*gone, *ended),
         decode_resources(root.get("allocatable")),
         root.get("bootId").text(_MAX_NAME),
     )
 
 
-def _stamp(root: Field) -> Stamp:
+def _decode_stamp(root: Field) -> Stamp:
     epoch, generation = root.get("epoch"), root.get("generation")
     number = generation.value
     if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < 2**63:
@@ -169,18 +169,20 @@ def _stamp(root: Field) -> Stamp:
         raise epoch.error(str(error)) from error
 
 
-def _uid(uid: str, field: Field) -> str:
+def _validate_uid(uid: str, field: Field) -> str:
     if not _UID.fullmatch(uid):
         raise field.error(f"{uid[:80]!r} is not a valid pod UID")
     return uid
 
 
-def _pod(pod: Field) -> ReportedPod:
+def _decode_pod(pod: Field) -> ReportedPod:
     namespace, name = pod.get("namespace").text(_MAX_NAME), pod.get("name").text(_MAX_NAME)
     if not namespace or not name:
         raise pod.error("must have a namespace and a name")
-    allocated = _amounts(_resources_of(pod.get("effective")), _gpus(pod.get("gpus")))
-    requested = _amounts(_resources_of(pod.get("requested")), _gpus(pod.get("requestedGpus")))
+    allocated = _to_queue_amounts(_decode_pod_resources(pod.get("effective")), _decode_gpu_count(pod.get("gpus")))
+    requested = _to_queue_amounts(
+        _decode_pod_resources(pod.get("requested")), _decode_gpu_count(pod.get("requestedGpus"))
+    )
     return ReportedPod(
         kept_once(namespace),  # intern strings that thousands of pods share
         name,
@@ -189,11 +191,11 @@ def _pod(pod: Field) -> ReportedPod:
         pod.get("preemptible").boolean(),
         allocated,
         allocated if requested == allocated else requested,
-        _gpu_memory(pod.get("gpuMemory")),
+        _decode_gpu_memory(pod.get("gpuMemory")),
     )
 
 
-def _resources_of(field: Field) -> ResourceList:
+def _decode_pod_resources(field: Field) -> ResourceList:
     """Decode a pod's resources. Negative amounts are rejected, because they would free quota for other pods."""
     resources = decode_resources(field)
     for name, amount in resources.items():
@@ -202,20 +204,20 @@ def _resources_of(field: Field) -> ResourceList:
     return resources
 
 
-def _gpu_memory(field: Field) -> GPUMemory | None:
+def _decode_gpu_memory(field: Field) -> GPUMemory | None:
     if not field.present:
         return None
     devices, mebibytes = (field.get(name).value for name in GPUMemory._fields)
-    if not (_is_count(devices) and _is_count(mebibytes)):
+    if not (_is_positive_count(devices) and _is_positive_count(mebibytes)):
         raise field.error("must have a positive number of devices and of mebibytes")
     return GPUMemory(devices, mebibytes)
 
 
-def _is_count(value: object) -> TypeGuard[int]:
+def _is_positive_count(value: object) -> TypeGuard[int]:
     return isinstance(value, int) and not isinstance(value, bool) and 0 < value <= _MAX_COUNT
 
 
-def _gpus(field: Field) -> float | None:
+def _decode_gpu_count(field: Field) -> float | None:
     value = field.value
     if value is None:
         return None
@@ -224,7 +226,7 @@ def _gpus(field: Field) -> float | None:
     return float(value)
 
 
-def _amounts(resources: ResourceList, gpus: float | None) -> QueueAmounts:
+def _to_queue_amounts(resources: ResourceList, gpus: float | None) -> QueueAmounts:
     devices = resource_gpus(resources) if gpus is None else gpus
     return QueueAmounts.of(resources, whole(devices * 100))
 
@@ -257,8 +259,8 @@ def _encode_pod(pod: ReportedPod) -> Mapping[str, object]:
         "name": pod.name,
         "queue": pod.queue,
         "podGroup": pod.pod_group,
-        "effective": _resources(pod.allocated),
-        "requested": _resources(pod.requested),
+        "effective": _encode_resources(pod.allocated),
+        "requested": _encode_resources(pod.requested),
     }
     if pod.preemptible is not None:
         document["preemptible"] = pod.preemptible
@@ -270,6 +272,6 @@ def _encode_pod(pod: ReportedPod) -> Mapping[str, object]:
     return document
 
 
-def _resources(amounts: QueueAmounts) -> dict[str, str]:
+def _encode_resources(amounts: QueueAmounts) -> dict[str, str]:
     found = {name: f"{amount}n" for name, amount in zip(("cpu", "memory"), amounts[:2], strict=True) if amount}
     return {name: str(Quantity.parse(text)) for name, text in found.items()}

@@ -1,4 +1,4 @@
-"""The resize check against an accountant's charges and ledger, including whether its state is complete enough."""
+"""The accountant's resize check, which uses current charges and reservations and detects when they are incomplete."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def decide(
     Returns the result, the reason if it is based on incomplete state, and the ledger that must be saved before
     responding.
     """
-    reserve = reserve and not _is_superseded(accountant, old, new)
+    reserve = reserve and not _is_resize_superseded(accountant, old, new)
     old = _without_outdated_status(accountant, old)
     group = pod_group_of(old, accountant.directory)
     queue = "" if group is None else group.queue
     path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-    charges, options = _charges(accountant, path, now, _freed_by_downsize(accountant, old)), accountant.options
-    directory = accountant.directory if group is None else _with_own_preemptibility(accountant, group, old)
+    charges, options = _queue_charges(accountant, path, now, _freed_by_downsize(accountant, old)), accountant.options
+    directory = accountant.directory if group is None else _with_pod_preemptibility(accountant, group, old)
     if options.ledger is None:
         answer, ledger = decide_resize(old, new, directory, options.resize, charges), accountant.ledger
     else:
@@ -78,8 +78,8 @@ def is_known(accountant: Accountant, pod: Pod) -> bool:
     return (known := accountant.observed.pods.get(uid_of(pod))) is not None and facts(known) == facts(pod)
 
 
-def _with_own_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
-    """Return a directory in which a semi-preemptible group has the preemptibility of this particular pod."""
+def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
+    """Return a lookup index in which a semi-preemptible pod group is preemptible only if this pod is."""
     key, directory = (group.namespace, group.name), accountant.directory
     if (core := accountant.cores.get(key)) is None:
         return directory
@@ -88,7 +88,7 @@ def _with_own_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) 
 
 
 def _without_outdated_status(accountant: Accountant, old: Pod) -> Pod:
-    """Return the pod without the sizes in its status if its node has since reported a smaller size.
+    """Remove the resource sizes from a pod's status if its node has since reported a smaller size.
 
     In that case a downsize has completed, and the freed quota may already be in use.
     """
@@ -105,7 +105,7 @@ def _without_outdated_status(accountant: Accountant, old: Pod) -> Pod:
     return replace(old, status=status)
 
 
-def _is_superseded(accountant: Accountant, old: Pod, new: Pod) -> bool:
+def _is_resize_superseded(accountant: Accountant, old: Pod, new: Pod) -> bool:
     """Return whether a concurrent update of the pod was stored first. The API server then retries this one."""
     stored = accountant.observed.pods.get(uid_of(old))
     return stored is not None and old.generation < new.generation <= stored.generation
@@ -139,7 +139,7 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
             for pod in (before, after)
         )
         path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-        charges, limits = _charges(accountant, path, now), LedgerOptions()
+        charges, limits = _queue_charges(accountant, path, now), LedgerOptions()
         answer, ledger = admit(ledger, old, new, directory, options.resize, limits, charges, occupies(old), now)
         if not answer.allowed:
             refused[before.namespaced_name] = answer.message
@@ -147,7 +147,10 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
 
 
 def _freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
-    """Return the part of a pod's charge that an unreported downsize has freed. Growth uses this part first."""
+    """Return the amount by which a pod's charge exceeds its current size, after a downsize that is not reported yet.
+
+    New growth of the pod uses this amount first.
+    """
     charge = accountant.accounting.charge_of(uid_of(old))
     if charge is None:
         return None
@@ -156,7 +159,7 @@ def _freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
     return None if less == NO_AMOUNTS else charge._replace(allocated=less, requested=NO_AMOUNTS)
 
 
-def _charges(
+def _queue_charges(
     accountant: Accountant, names: Iterable[str], now: float, without: PodCharge | None = None
 ) -> dict[str, QueueCharge]:
     """Return the charges of these queues for the resize check, excluding reservations.
@@ -199,6 +202,6 @@ def _depends_on_charges(accountant: Accountant, answer: ResizeAnswer) -> bool:
 
 
 def _charged_size(accountant: Accountant, old: Pod) -> CPUMemory:
-    """Return the pod's charged size, or its own size if only the queue's status accounts for it."""
+    """Return the size that a pod is charged for, or the size in its object if the accountant has no charge for it."""
     charge = accountant.accounting.charge_of(uid_of(old))
     return occupies(old) if charge is None else charge.allocated.cpu_memory()

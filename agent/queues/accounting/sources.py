@@ -1,4 +1,4 @@
-"""The charging of pods to queues from two sources: the API server's pods and the agents' node reports.
+"""Accounting of pods to queues, based on two sources: the API server's pods and the agents' node reports.
 
 If the API server's pods are watched, they determine which pods exist, on which node and in which queue. A report
 can only raise the size of a pod on its own node, for example while a downsize is incomplete. The report of a stale
@@ -41,7 +41,7 @@ class Taken(StrEnum):
 
 
 @dataclass(slots=True)
-class _Node:
+class _NodeState:
     """The accounting state of one node."""
 
     name: str
@@ -70,7 +70,7 @@ class Accounting:
         self._untrusted = untrusted_reports
         self.totals = Totals(tree)
         self._grace_seconds = patience_seconds
-        self._nodes: dict[str, _Node] = {}
+        self._nodes: dict[str, _NodeState] = {}
         self._claimants: dict[str, tuple[str, ...]] = {}  # pod UID -> the nodes that claim it, nearly always one
         self._counted: dict[str, tuple[str, PodCharge]] = {}  # pod UID -> its node and charge
         # pod UID -> other nodes' claims that are also charged
@@ -91,20 +91,20 @@ class Accounting:
         self.watched = True
         for node, state in self._nodes.items():
             if state.report is not None:
-                self._recount(node, state.claims.keys() | (state.api or {}).keys(), now)
+                self._recount_pods(node, state.claims.keys() | (state.api or {}).keys(), now)
 
     def set_capacity(self, node: str, capacity: QueueAmounts | None, now: float) -> None:
-        """Set the maximum that reports can charge for a node; None if it is unknown."""
+        """Set the capacity that caps a node's reported charges; None if it is unknown."""
         if capacity is None:
             self._capacity.pop(node, None)
         else:
             self._capacity[node] = capacity
         if (state := self._nodes.get(node)) is not None and state.report is not None:
-            self._recount(node, (), now)
+            self._recount_pods(node, (), now)
 
     def take_report(self, node: str, stamp: Stamp, pods: PodCharges, now: float) -> Taken:
         """Apply a full report, which replaces all reported pods of the node."""
-        state = self._node(node)
+        state = self._get_or_create_node(node)
         self._clear_stale(state)
         if state.stamp is not None and stamp <= state.stamp:
             return Taken.OLD
@@ -112,8 +112,8 @@ class Accounting:
         changed = {uid for uid in before.keys() | pods.keys() if before.get(uid) != pods.get(uid)}
         first = state.report is None
         state.stamp = self._stamps[node] = stamp
-        state.report = _deduplicated(pods, state.api)
-        self._recount(node, changed | state.claims.keys() | (state.api or {}).keys() if first else changed, now)
+        state.report = _reuse_equal_charges(pods, state.api)
+        self._recount_pods(node, changed | state.claims.keys() | (state.api or {}).keys() if first else changed, now)
         return Taken.APPLIED
 
     def take_changes(
@@ -129,10 +129,10 @@ class Accounting:
         if state.stamp != base:
             return Taken.GAP
         state.stamp = self._stamps[node] = stamp
-        state.report.update(_deduplicated(changed, state.api))
+        state.report.update(_reuse_equal_charges(changed, state.api))
         for uid in gone:
             state.report.pop(uid, None)
-        self._recount(node, {*changed, *gone}, now)
+        self._recount_pods(node, {*changed, *gone}, now)
         return Taken.APPLIED
 
     def restate(self, node: str, pods: PodCharges, now: float) -> None:
@@ -141,56 +141,56 @@ class Accounting:
         if state is not None and state.report is not None:
             changed = {uid for uid, charge in pods.items() if state.report.get(uid, charge) != charge}
             state.report.update((uid, pods[uid]) for uid in changed)
-            self._recount(node, changed, now)
+            self._recount_pods(node, changed, now)
 
     def observe(self, node: str, pods: PodCharges, now: float) -> None:
-        """Replace all of the API server's pods on a node, or on UNPLACED."""
-        state = self._node(node)
+        """Set the charges of a node's pods as the API server lists them. The node UNPLACED has the unscheduled pods."""
+        state = self._get_or_create_node(node)
         before = state.api or {}
         state.api = dict(pods)
-        self._recount(node, {uid for uid in before.keys() | pods.keys() if before.get(uid) != pods.get(uid)}, now)
+        self._recount_pods(node, {uid for uid in before.keys() | pods.keys() if before.get(uid) != pods.get(uid)}, now)
 
     def observe_pod(self, node: str, uid: str, pod: PodCharge | None, now: float) -> None:
         """Update one of the API server's pods on a node. None removes it."""
-        state = self._node(node)
+        state = self._get_or_create_node(node)
         state.api = {} if state.api is None else state.api
         if pod is None:
             state.api.pop(uid, None)
         else:
             state.api[uid] = pod
-        self._recount(node, {uid}, now)
+        self._recount_pods(node, {uid}, now)
 
     def silent(self, node: str, since: float) -> None:
         """Mark a node as stale. `since` is the time of its last message."""
         state = self._nodes.get(node)
         if state is not None and node not in self._stale_since:
             self._stale_since[node] = since
-            for charge in self._counted_claims(state):
+            for charge in self._charged_claims_of_node(state):
                 self._stale.add(charge)
-            self._recount_differing(state)
+            self._recount_differing_pods(state)
 
     def heard(self, node: str) -> None:
         """Mark a node as no longer stale."""
         if node in self._nodes:
             self._clear_stale(self._nodes[node])
 
-    def _clear_stale(self, state: _Node) -> None:
+    def _clear_stale(self, state: _NodeState) -> None:
         if self._stale_since.pop(state.name, None) is not None:
-            for charge in self._counted_claims(state):
+            for charge in self._charged_claims_of_node(state):
                 self._stale.remove(charge)
-            self._recount_differing(state)
+            self._recount_differing_pods(state)
 
-    def _recount_differing(self, state: _Node) -> None:
-        """Recount a node's pods after it became stale or alive. This matters only if the pods are watched."""
+    def _recount_differing_pods(self, state: _NodeState) -> None:
+        """Recompute the charges on which a node's report and the watched pods differ, after the node's staleness changed."""
         if self.watched and state.differs:
-            self._recount(state.name, list(state.differs), max(state.differs.values()))
+            self._recount_pods(state.name, list(state.differs), max(state.differs.values()))
 
-    def _counted_claims(self, state: _Node) -> Iterator[PodCharge]:
-        """Yield the node's claims that are charged."""
+    def _charged_claims_of_node(self, state: _NodeState) -> Iterator[PodCharge]:
+        """Yield the pod charges from this node that are included in the queue totals."""
         for uid in state.claims:
-            yield from (charge for node, charge in self._charged(uid) if node == state.name)
+            yield from (charge for node, charge in self._charged_claims_of_pod(uid) if node == state.name)
 
-    def _charged(self, uid: str) -> list[tuple[str, PodCharge]]:
+    def _charged_claims_of_pod(self, uid: str) -> list[tuple[str, PodCharge]]:
         return [self._counted[uid], *self._conflicts.get(uid, ())] if uid in self._counted else []
 
     def release(self, node: str, now: float) -> None:
@@ -198,19 +198,19 @@ class Accounting:
         state = self._nodes.get(node)
         if state is not None:
             state.report = state.api = None
-            self._recount(node, list(state.claims), now)
+            self._recount_pods(node, list(state.claims), now)
             self._differing.discard(node)
             del self._nodes[node]
             self._stale_since.pop(node, None)
             self._stamps.pop(node, None)
 
     def tick(self, now: float) -> None:
-        """Charge the larger size for pods on which the two sources have differed for too long."""
+        """Charge the larger size for pods on which the node report and the API server have differed for too long."""
         while self._waiting and self._waiting[0][0] + self._grace_seconds <= now:
             since, node, uid = self._waiting.popleft()
             state = self._nodes.get(node)
             if state is not None and state.differs.get(uid) == since:
-                self._recount(node, (uid,), now)
+                self._recount_pods(node, (uid,), now)
 
     def move_to(self, tree: QueueTree) -> None:
         """Switch to a new queue tree."""
@@ -253,7 +253,7 @@ class Accounting:
         return [] if state is None else list(state.claims)
 
     def nodes(self) -> Mapping[str, Stamp | None]:
-        """Return each accounted node with the stamp of its last report, or None if only the API server's pods are known."""
+        """Return the epoch and generation of each node's last report, or None for a node that has not reported."""
         return self._stamps.copy()
 
     def has_nodes(self) -> bool:
@@ -277,16 +277,16 @@ class Accounting:
         """Return the node and charge of every pod that is directly in one queue, by UID."""
         return {uid: self._counted[uid] for uid in self._of_queue.get(queue, ())}
 
-    def _node(self, name: str) -> _Node:
+    def _get_or_create_node(self, name: str) -> _NodeState:
         """Return a node's state, creating it if needed."""
         if (state := self._nodes.get(name)) is None:
-            state = self._nodes[name] = _Node(name)
+            state = self._nodes[name] = _NodeState(name)
             if name != UNPLACED:
                 self._stamps[name] = None
         return state
 
-    def _recount(self, node: str, uids: Iterable[str], now: float) -> None:
-        """Recount these pods of a node."""
+    def _recount_pods(self, node: str, uids: Iterable[str], now: float) -> None:
+        """Recompute the charges of these pods on a node, and update the queue totals."""
         state = self._nodes[node]
         for uid, new in self._merged_charges(state, uids, now).items():
             old = state.claims.get(uid)
@@ -304,14 +304,17 @@ class Accounting:
                 if old is None:
                     others = self._claimants.get(uid, ())
                     self._claimants[uid] = (*others, node) if others else state.sole_claimant
-            self._charge(uid)
+            self._update_totals_for_pod(uid)
         if state.differs:
             self._differing.add(node)
         else:
             self._differing.discard(node)
 
-    def _merged_charges(self, state: _Node, uids: Iterable[str], now: float) -> Mapping[str, PodCharge | None]:
-        """Return the merged charges of these pods, and of the node's other pods if its capacity may affect them."""
+    def _merged_charges(self, state: _NodeState, uids: Iterable[str], now: float) -> Mapping[str, PodCharge | None]:
+        """Return the charges of these pods, merged from the node report and the API server and capped to the node's capacity.
+
+        If the cap may apply, the result includes the node's other pods too.
+        """
         views = {uid: self._merged_charge(state, uid, now) for uid in uids}
         capacity = self._capacity.get(state.name) if self.watched or self._untrusted else None
         reports_more = state.report is not None and (state.api is None or bool(state.differs))
@@ -322,9 +325,9 @@ class Accounting:
         state.trimmed = bool(trimmed)
         return views | trimmed
 
-    def _charge(self, uid: str) -> None:
-        """Update the totals after a change of the claims on a pod."""
-        if old := self._charged(uid):
+    def _update_totals_for_pod(self, uid: str) -> None:
+        """Update the queue totals after any node's charge for a pod has changed."""
+        if old := self._charged_claims_of_pod(uid):
             for node, charge in old:
                 self._update_unqueued_total(node, charge, -1)
                 self.totals.remove(charge)
@@ -333,7 +336,9 @@ class Accounting:
             if queue := self._counted.pop(uid)[1].queue:
                 discard(self._of_queue, queue, uid)
             self._conflicts.pop(uid, None)
-        if new := _charged_claims([(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]):
+        if new := _select_claims_to_charge(
+            [(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]
+        ):
             for node, charge in new:
                 self._update_unqueued_total(node, charge, 1)
                 self.totals.add(charge)
@@ -354,8 +359,8 @@ class Accounting:
         if left != NO_AMOUNTS:
             self._unpaid[node] = left
 
-    def _merged_charge(self, state: _Node, uid: str, now: float) -> PodCharge | None:
-        """Return a pod's charge merged from both sources, before the node's capacity is applied."""
+    def _merged_charge(self, state: _NodeState, uid: str, now: float) -> PodCharge | None:
+        """Return a pod's charge merged from the node report and the API server, without the cap to the node's capacity."""
         seen = None if state.api is None else state.api.get(uid)
         reported = seen if state.report is None else state.report.get(uid)
         if reported == seen or (state.api is None and not self.watched):
@@ -374,18 +379,19 @@ class Accounting:
         return (reported or seen) if reported is None or seen is None else larger(reported, seen)
 
 
-def _charged_claims(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
-    """Return the claims on one pod that are charged, largest first, regardless of their order of arrival.
+def _select_claims_to_charge(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
+    """Select the charges that count when several nodes report the same pod, largest first.
 
-    A claim that the largest does not cover is charged too. Otherwise one node could cancel the charge of another node's pod.
+    A smaller charge counts too unless the largest one covers it. Otherwise one node could cancel the charge of another
+    node's pod. The result does not depend on the order in which the reports arrived.
     """
     if len(claims) < 2:
         return claims
     first, *others = sorted(claims, key=lambda claim: (claim[0] != UNPLACED, *claim[1][3:], claim[0]), reverse=True)
-    return [first, *(each for each in others if each[0] != UNPLACED and not _covers(first[1], each[1]))]
+    return [first, *(each for each in others if each[0] != UNPLACED and not _charge_covers(first[1], each[1]))]
 
 
-def _covers(charge: PodCharge, other: PodCharge) -> bool:
+def _charge_covers(charge: PodCharge, other: PodCharge) -> bool:
     return (
         charge.queue == other.queue
         and (other.preemptible or not charge.preemptible)
@@ -431,8 +437,8 @@ def discard(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
         del index[key]
 
 
-def _deduplicated(pods: PodCharges, others: PodCharges | None) -> dict[str, PodCharge]:
-    """Return the charges, reusing equal objects from the other source to save memory. Most charges are equal."""
+def _reuse_equal_charges(pods: PodCharges, others: PodCharges | None) -> dict[str, PodCharge]:
+    """Return a copy of `pods` that reuses the equal charge objects in `others`, to save memory."""
     if others is None:
         return dict(pods)
     return {

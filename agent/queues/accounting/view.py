@@ -70,7 +70,7 @@ class Capture:
         return replace(found, settings={key: each for key, each in found.settings.items() if key not in self.fixed})
 
     def within(self, part: Part, before: AccountantView | None = None) -> Capture:
-        """Return this capture narrowed to one shard, with that shard's settings.
+        """Return a copy of this state that is limited to one shard and uses that shard's settings.
 
         before: an earlier view of any shard, whose queue tree is reused if possible.
         """
@@ -102,7 +102,7 @@ def _filter_by_name(found: Mapping[str, _T], names: Set[str]) -> Mapping[str, _T
 
 @dataclass(frozen=True, slots=True)
 class AccountantView:
-    """A capture with the fair shares, exceeded bounds and reservations computed from it."""
+    """A snapshot of the accountant with computed fair shares, exceeded limits and quotas, and reservations."""
 
     capture: Capture
     tree: QueueTree
@@ -120,7 +120,7 @@ class AccountantView:
 
     @property
     def snapshot(self) -> Snapshot:
-        """This view as a Snapshot, the form that the commands build from files."""
+        """This view as a Snapshot, the type that the `pinfold queues` commands build from files."""
         taken = self.capture
         problems = taken.problems
         return Snapshot(
@@ -178,7 +178,7 @@ def view_of(
     before: AccountantView | None = None,
     shard: str | None = "",
 ) -> AccountantView:
-    """Compute the fair shares, exceeded bounds and reservations from a capture.
+    """Compute the fair shares, exceeded limits and quotas, and reservations from a copy of the accountant's state.
 
     total: the total cluster capacity, overriding the sum of the nodes.
     before: an earlier view of the same accountant and total. It does not affect the result: unchanged queues are
@@ -226,7 +226,7 @@ def view_of(
         full,
         fair,
         from_status,
-        tuple(_violations(full, known, () if before is None else before.violations, taken.options)),
+        tuple(_find_violations(full, known, () if before is None else before.violations, taken.options)),
         taken.totals.unknown(),
         {name: charge.reserved for name, charge in charges.items()},
         {name: taken.stale.of(name) for name in taken.stale.charged()},
@@ -244,13 +244,17 @@ def _with_fair_share(share: QueueShare, fair_share: ResourceQuantities) -> Queue
     )
 
 
-def _violations(
+def _find_violations(
     shares: Mapping[str, QueueShare],
     known: Mapping[str, QueueShare],
     passed: Iterable[BoundViolation],
     options: QueueOptions,
 ) -> Iterator[BoundViolation]:
-    """Yield the exceeded bounds of `shares`, reusing the results in `passed` for shares that are unchanged from `known`."""
+    """Yield the limits and quotas that the queues in `shares` exceed.
+
+    known: the shares of an earlier view.
+    passed: the violations of that view, which are reused for unchanged queues.
+    """
     found: dict[str, list[BoundViolation]] = {}
     for each in passed:
         found.setdefault(each.queue, []).append(each)
@@ -276,7 +280,7 @@ def _shared_capacity(taken: Capture) -> ResourceQuantities:
 
 @dataclass(frozen=True, slots=True)
 class CapturedJobs:
-    """A copy of the state that jobs are built from."""
+    """A copy of the pods and pod groups from which jobs can be built without holding the accountant's lock."""
 
     counted: Mapping[str, tuple[str, PodCharge]]  # node and charge by pod UID
     groups: Mapping[str, str]  # the job by pod UID

@@ -23,9 +23,9 @@ class WatchedPods:
 
     def __init__(self, labels: Collection[str]) -> None:
         self._labels = labels
-        self._clear()
+        self._clear_caches()
 
-    def _clear(self) -> None:
+    def _clear_caches(self) -> None:
         self._reader = QueuePods()
         self._reads = 0
         self._shared: dict[int, Any] = {}
@@ -35,7 +35,7 @@ class WatchedPods:
     def read(self, document: Mapping[str, Any]) -> Pod:
         """Decode a pod. Raises PodError."""
         if len(self._templates) >= _MAX_TEMPLATES or self._reads >= _MAX_READS:
-            self._clear()
+            self._clear_caches()
         self._reads += 1
         with suppress(AttributeError, KeyError, TypeError):  # malformed pod: the reader reports the error
             document = self._without_unused_fields(document)
@@ -61,10 +61,10 @@ class WatchedPods:
         metadata, spec = document["metadata"], document["spec"]
         labels = queue_labels(metadata.get("labels") or {}, self._labels)
         annotations = queue_annotations(metadata.get("annotations") or {})
-        if spec.get("nodeName") and "affinity" in spec and _is_daemon(metadata):
+        if spec.get("nodeName") and "affinity" in spec and _is_daemonset_pod(metadata):
             spec = {**spec, "affinity": None}  # a DaemonSet pod's affinity names its node
         return {**document, "metadata": {**metadata, "labels": labels, "annotations": annotations}, "spec": spec}
 
 
-def _is_daemon(metadata: Mapping[str, Any]) -> bool:
+def _is_daemonset_pod(metadata: Mapping[str, Any]) -> bool:
     return any(owner.get("kind") == "DaemonSet" for owner in metadata.get("ownerReferences") or ())

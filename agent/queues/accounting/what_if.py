@@ -62,7 +62,7 @@ def decode_resize_question(document: object, find: FindPod) -> tuple[Pod, Pod]:
     try:
         root = Field(document)
         if root.get("oldPod").present:
-            return _pod(root.get("oldPod")), _pod(root.get("newPod"))
+            return _decode_pod_field(root.get("oldPod")), _decode_pod_field(root.get("newPod"))
         named = root.get("pod")
         if (old := find(named.text(_MAX_NAME))) is None:
             raise named.error("pod not found; send oldPod and newPod instead")
@@ -83,11 +83,11 @@ def resized(pod: Pod, sizes: Mapping[str, str]) -> Pod:
         container, _, resource = target.rpartition(".")
         if resource not in ("cpu", "memory"):
             raise QuestionError(f"{target!r} is not CONTAINER.cpu or CONTAINER.memory")
-        pod = _with_request(pod, container, resource, Quantity.parse(amount))
+        pod = _with_resource_request(pod, container, resource, Quantity.parse(amount))
     return pod
 
 
-def _with_request(pod: Pod, container: str, resource: str, amount: Quantity) -> Pod:
+def _with_resource_request(pod: Pod, container: str, resource: str, amount: Quantity) -> Pod:
     if not container:
         if pod.resources is None:
             raise BadInputError(f"pod {pod.namespaced_name} has no pod-level resources", hint="name a container")
@@ -131,14 +131,14 @@ def decode_reclaim_question(document: object, options: QueueOptions) -> ReclaimQ
     """
     try:
         root = Field(document)
-        options = _with_flags(root, options)
+        options = _apply_option_overrides(root, options)
         if name := root.get("job").text(_MAX_NAME):
             return ReclaimQuestion(name, None, options)
         queue = root.get("queue")
         if not queue.text(_MAX_NAME):
             raise queue.error("is required unless job is set")
         preemptible = root.get("preemptible").boolean()
-        amounts = ResourceQuantities(*(_number(root.get("resources").get(each)) for each in RESOURCES))
+        amounts = ResourceQuantities(*(_decode_amount(root.get("resources").get(each)) for each in RESOURCES))
         job = Job("what-if", queue.text(_MAX_NAME), preemptible is not False, amounts)
         return ReclaimQuestion(job.name, job, options)
     except FieldError as error:
@@ -155,12 +155,12 @@ def decode_simulation_question(document: object, options: QueueOptions) -> tuple
         rounds = root.get("rounds").integer()
         if rounds is not None and not 1 <= rounds <= MAX_ROUNDS:
             raise root.get("rounds").error(f"must be between 1 and {MAX_ROUNDS}")
-        return rounds or DEFAULT_ROUNDS, _with_flags(root, options)
+        return rounds or DEFAULT_ROUNDS, _apply_option_overrides(root, options)
     except FieldError as error:
         raise QuestionError(str(error), hint=error.hint) from error
 
 
-def _with_flags(root: Field, options: QueueOptions) -> QueueOptions:
+def _apply_option_overrides(root: Field, options: QueueOptions) -> QueueOptions:
     flag, forbid = root.get("queuePriorityInQuotaReclaim").boolean(), root.get("forbidTakeBack").boolean()
     return replace(
         options,
@@ -169,7 +169,7 @@ def _with_flags(root: Field, options: QueueOptions) -> QueueOptions:
     )
 
 
-def _pod(field: Field) -> Pod:
+def _decode_pod_field(field: Field) -> Pod:
     if not isinstance(field.value, dict):
         raise field.error("must be a pod")
     try:
@@ -178,7 +178,7 @@ def _pod(field: Field) -> Pod:
         raise field.error(str(error)) from error
 
 
-def _number(field: Field) -> float:
+def _decode_amount(field: Field) -> float:
     value = field.value
     if value is None:
         return 0.0

@@ -40,7 +40,7 @@ def quantities(amounts: ResourceQuantities) -> dict[str, float]:
 
 
 def encode_step(step: QueueStep) -> dict[str, Any]:
-    """Encode one step of a derivation."""
+    """Encode one step of a decision's explanation: the rule, its queue and its values."""
     return {
         "rule": step.rule.name,
         "says": str(step.rule),
@@ -174,11 +174,11 @@ def encode_answer(answer: JobAnswer) -> dict[str, Any]:
         "refused": {kind.value: why for kind, why in answer.refused.items()},
         "pods": [] if event is None else list(event.pods),
         "nodes": [] if event is None else list(event.nodes),
-        "ignoredConstraints": _encode_ignored(answer.ignored),
+        "ignoredConstraints": _encode_ignored_constraints(answer.ignored),
     }
 
 
-def _encode_ignored(ignored: Iterable[IgnoredConstraint]) -> list[dict[str, Any]]:
+def _encode_ignored_constraints(ignored: Iterable[IgnoredConstraint]) -> list[dict[str, Any]]:
     return [{"constraint": each.constraint.name, "jobs": list(each.jobs), "message": str(each)} for each in ignored]
 
 
@@ -207,7 +207,7 @@ def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
 
 
 def _encode_take_back(found: TakeBack) -> dict[str, Any]:
-    """Encode one way in which victims could immediately reverse a reclaim."""
+    """Encode a case in which evicted jobs could immediately reclaim their resources back."""
     return {
         "kind": found.kind.value,
         "queue": found.queue,
@@ -241,7 +241,7 @@ def encode_outcome(outcome: SimulationOutcome, take_backs: Mapping[str, int]) ->
         "events": [_encode_event(event) for event in outcome.events],
         "waiting": {job.name: quantities(job.pending) for job in outcome.jobs if job.waiting and job.queue},
         "reasons": dict(outcome.reasons),
-        "ignoredConstraints": _encode_ignored(outcome.ignored),
+        "ignoredConstraints": _encode_ignored_constraints(outcome.ignored),
         "queues": [_encode_share(share) for share in outcome.shares.values()],
     }
 
@@ -255,7 +255,7 @@ def encode_view(view: AccountantView) -> dict[str, Any]:
     """Encode an accountant's queue status, with its missing and stale nodes."""
     document = encode_snapshot(view.snapshot, list(view.violations))
     for share in document["queues"]:
-        share |= _of_queue(view, share["name"])
+        share |= _encode_reserved_and_stale(view, share["name"])
     taken = view.capture
     return {
         "time": moment(taken.taken),
@@ -267,14 +267,14 @@ def encode_view(view: AccountantView) -> dict[str, Any]:
     }
 
 
-def _of_queue(view: AccountantView, name: str) -> dict[str, Any]:
-    found: dict[str, Any] = {"reserved": _cpu_memory(view.reserved.get(name, NOTHING))}
+def _encode_reserved_and_stale(view: AccountantView, name: str) -> dict[str, Any]:
+    found: dict[str, Any] = {"reserved": _encode_cpu_memory(view.reserved.get(name, NOTHING))}
     if name in view.stale:
         found["stale"] = quantities(view.stale[name].allocated.quantities())
     return found
 
 
-def _cpu_memory(amounts: CPUMemory) -> dict[str, int]:
+def _encode_cpu_memory(amounts: CPUMemory) -> dict[str, int]:
     return {RESOURCES[0].value: amounts.cpu_millis, RESOURCES[1].value: amounts.memory_bytes}
 
 
@@ -283,8 +283,8 @@ def encode_queue(view: AccountantView, name: str, jobs: Iterable[Job]) -> dict[s
     path = [each.name for each in view.tree.path(name)]
     return {
         "time": moment(view.capture.taken),
-        "queue": {**_encode_share(view.shares[name]), **_of_queue(view, name)},
-        "path": [{**_encode_share(view.shares[each]), **_of_queue(view, each)} for each in path],
+        "queue": {**_encode_share(view.shares[name]), **_encode_reserved_and_stale(view, name)},
+        "path": [{**_encode_share(view.shares[each]), **_encode_reserved_and_stale(view, each)} for each in path],
         "children": list(view.tree.children.get(name, ())),
         "fairShare": [encode_step(step) for step in view.fair.derivation(view.tree, name)],
         "violations": [_encode_violation(each) for each in view.violations if each.queue in path],
@@ -322,7 +322,7 @@ def encode_reservations(view: AccountantView) -> dict[str, Any]:
     return {
         "time": moment(view.capture.taken),
         "reservations": [encode_reservation(uid, each) for uid, each in view.capture.ledger.coming().items()],
-        "byQueue": {name: _cpu_memory(amounts) for name, amounts in view.reserved.items()},
+        "byQueue": {name: _encode_cpu_memory(amounts) for name, amounts in view.reserved.items()},
     }
 
 
@@ -333,8 +333,8 @@ def encode_reservation(uid: str, reservation: Reservation) -> dict[str, Any]:
         "pod": reservation.pod,
         "queue": reservation.queue,
         "preemptible": reservation.preemptible,
-        "target": _cpu_memory(reservation.target),
-        "held": _cpu_memory(reservation.held),
+        "target": _encode_cpu_memory(reservation.target),
+        "held": _encode_cpu_memory(reservation.held),
         "expires": moment(reservation.expires),
     }
 

@@ -82,7 +82,7 @@ _UNIT_WORDS = re.compile(r" (cores?|GPUs?)$")
 def render_page(view: AccountantView) -> str:
     """Render the complete HTML document."""
     shard = f"?shard={safe(view.part.name)}" if view.part.others else ""
-    parts = [_summary(view), _problems(view), _queues(view), _reservations(view)]
+    parts = [_render_summary(view), _render_problems(view), _render_queues(view), _render_reservations(view)]
     moment = datetime.fromtimestamp(view.capture.taken, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -95,7 +95,7 @@ def render_page(view: AccountantView) -> str:
     )
 
 
-def _summary(view: AccountantView) -> str:
+def _render_summary(view: AccountantView) -> str:
     taken = view.capture
     stale = len(taken.stale_since)
     pills = []
@@ -134,7 +134,7 @@ def _summary(view: AccountantView) -> str:
     return f'<section aria-label="Summary">{" ".join(pills)}<ul class="facts">{items}</ul></section>'
 
 
-def _problems(view: AccountantView) -> str:
+def _render_problems(view: AccountantView) -> str:
     lines = list(remark_lines(view))
     if not lines:
         return ""
@@ -144,7 +144,7 @@ def _problems(view: AccountantView) -> str:
     return f'<section class="trouble"><h2>Problems</h2><ul>{items}</ul></section>'
 
 
-def _queues(view: AccountantView) -> str:
+def _render_queues(view: AccountantView) -> str:
     if not view.shares:
         return "<section><h2>Queues</h2><p>No queues found.</p></section>"
     shown = [
@@ -160,7 +160,7 @@ def _queues(view: AccountantView) -> str:
         '<li><i class="key quota"></i>quota</li><li><i class="key fair"></i>fair share</li>'
         '<li><i class="key limit"></i>limit</li></ul>'
     )
-    rows = "".join(_tree_rows(view, shown))
+    rows = "".join(_render_tree_rows(view, shown))
     return (
         f'<section style="--columns:{len(shown)}"><h2>Queues</h2>{legend}<div class="tree">'
         f'<div class="row head"><span>queue, priority</span>{head}</div>{rows}</div></section>'
@@ -173,7 +173,7 @@ def _is_resource_used(share: QueueShare, position: int) -> bool:
     return any(amount[position] > 0 for amount in amounts)
 
 
-def _tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
+def _render_tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
     """Yield the collapsible rows of the queue tree. Uses a stack instead of recursion, because a tree can be deep."""
     tree = view.tree
     stack: list[tuple[str, int] | None] = [(name, 0) for name in reversed(tree.children.get("", ()))]
@@ -183,7 +183,7 @@ def _tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
             yield "</details>"
             continue
         name, depth = top
-        row = _row(view, name, depth, shown)
+        row = _render_queue_row(view, name, depth, shown)
         if tree.is_leaf(name):
             yield f'<div class="row">{row}</div>'
             continue
@@ -192,7 +192,7 @@ def _tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
         stack += [(child, depth + 1) for child in reversed(tree.children.get(name, ()))]
 
 
-def _row(view: AccountantView, name: str, depth: int, shown: list[int]) -> str:
+def _render_queue_row(view: AccountantView, name: str, depth: int, shown: list[int]) -> str:
     share = view.shares[name]
     title = safe(name)
     if share.queue.display_name and share.queue.display_name != name:
@@ -201,10 +201,10 @@ def _row(view: AccountantView, name: str, depth: int, shown: list[int]) -> str:
     priority = f'<span class="soft">{share.queue.priority}</span>'
     label = f'<span class="name" style="--depth:{min(depth, 12)}">{title} {priority}{mark}</span>'
     reserved = view.reserved.get(name, NOTHING)
-    return label + "".join(_cell(view, share, position, reserved) for position in shown)
+    return label + "".join(_render_resource_cell(view, share, position, reserved) for position in shown)
 
 
-def _cell(view: AccountantView, share: QueueShare, position: int, reserved: CPUMemory) -> str:
+def _render_resource_cell(view: AccountantView, share: QueueShare, position: int, reserved: CPUMemory) -> str:
     resource, queue = RESOURCES[position], share.queue
     held, fixed = share.allocated[position], share.allocated_non_preemptible[position]
     quota, fair, limit = queue.deserved[position], share.fair_share[position], queue.limit[position]
@@ -213,14 +213,14 @@ def _cell(view: AccountantView, share: QueueShare, position: int, reserved: CPUM
     if limit == UNLIMITED and full < view.total[position]:
         full = min(view.total[position], full * 1.25)
     over = any(each.queue == queue.name and each.resource is resource for each in view.violations)
-    says = _caption(resource, held, quota, fair, limit)
+    says = _format_bar_caption(resource, held, quota, fair, limit)
     bar = '<span class="bar none"></span>'
     if full > 0:
-        bar = _bar(full, held, fixed, coming, quota, fair, limit, over=over, says=says)
+        bar = _render_bar(full, held, fixed, coming, quota, fair, limit, over=over, says=says)
     return f'<span class="cell">{bar}<span class="says"><b>{resource}</b> {says}</span></span>'
 
 
-def _bar(
+def _render_bar(
     full: float,
     held: float,
     fixed: float,
@@ -246,7 +246,7 @@ def _bar(
     return f'<span class="bar" role="img" aria-label="{says}">{"".join(parts)}</span>'
 
 
-def _caption(resource: ResourceName, held: float, quota: float, fair: float, limit: float) -> str:
+def _format_bar_caption(resource: ResourceName, held: float, quota: float, fair: float, limit: float) -> str:
     allocated, deserved, share, most = (
         "∞" if amount == UNLIMITED else safe(_UNIT_WORDS.sub("", format_amount(resource, amount)))
         for amount in (held, quota, fair, limit)
@@ -254,7 +254,7 @@ def _caption(resource: ResourceName, held: float, quota: float, fair: float, lim
     return f"{allocated} · quota {deserved} · fair share {share} · limit {most}"
 
 
-def _reservations(view: AccountantView) -> str:
+def _render_reservations(view: AccountantView) -> str:
     reservations = view.capture.ledger.coming()
     if not reservations:
         return ""

@@ -117,16 +117,16 @@ def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUM
     """
     amounts = (*_AMOUNTS[:2], "RESERVED", *_AMOUNTS[2:]) if reserved else _AMOUNTS
     rows: list[tuple[str, ...]] = [(*_HEAD, *amounts)]
-    for name, depth in _depth_first(tree, "", 0):
+    for name, depth in _walk_depth_first(tree, "", 0):
         share, first = shares[name], True
         for position, resource in enumerate(RESOURCES):
-            if not _is_shown(share, position):
+            if not _is_resource_shown(share, position):
                 continue
             label = ("  " * depth + name, str(share.queue.priority)) if first else ("", "")
-            cells = _cells(share, resource, position)
+            cells = _format_amount_cells(share, resource, position)
             if reserved:
-                cells = (*cells[:2], _reserved(reserved.get(name, NOTHING), resource, position), *cells[2:])
-            rows.append((*label, resource.value, _bar(share, position), *cells))
+                cells = (*cells[:2], _format_reserved(reserved.get(name, NOTHING), resource, position), *cells[2:])
+            rows.append((*label, resource.value, _draw_allocation_bar(share, position), *cells))
             first = False
         if first:
             rows.append(("  " * depth + name, str(share.queue.priority), *[""] * (len(rows[0]) - 2)))
@@ -135,7 +135,7 @@ def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUM
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def _depth_first(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, int]]:
+def _walk_depth_first(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, int]]:
     """Yield each queue with its depth, depth first. Uses a stack instead of recursion, because a tree can be deep."""
     stack = [(name, depth) for name in reversed(tree.children.get(parent, ()))]
     while stack:
@@ -144,13 +144,13 @@ def _depth_first(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str
         stack += [(child, level + 1) for child in reversed(tree.children.get(name, ()))]
 
 
-def _is_shown(share: QueueShare, position: int) -> bool:
+def _is_resource_shown(share: QueueShare, position: int) -> bool:
     if share.allocated[position] > 0 or share.request[position] > 0 or share.fair_share[position] > 0:
         return True
     return share.queue.deserved[position] > 0 or share.queue.limit[position] > 0
 
 
-def _cells(share: QueueShare, resource: ResourceName, position: int) -> tuple[str, ...]:
+def _format_amount_cells(share: QueueShare, resource: ResourceName, position: int) -> tuple[str, ...]:
     columns = (
         share.allocated,
         share.allocated_non_preemptible,
@@ -162,12 +162,12 @@ def _cells(share: QueueShare, resource: ResourceName, position: int) -> tuple[st
     return tuple(format_amount(resource, amounts[position]) for amounts in columns)
 
 
-def _reserved(amounts: CPUMemory, resource: ResourceName, position: int) -> str:
+def _format_reserved(amounts: CPUMemory, resource: ResourceName, position: int) -> str:
     """Format a reserved amount. GPUs are blank, because only CPU and memory can be resized."""
     return format_amount(resource, amounts[position]) if position < len(amounts) else ""
 
 
-def _bar(share: QueueShare, position: int) -> str:
+def _draw_allocation_bar(share: QueueShare, position: int) -> str:
     """Draw the allocation as a bar scaled to the largest of allocation, fair share, quota and limit."""
     held, fair = share.allocated[position], share.fair_share[position]
     bounds = [amount for amount in (share.queue.deserved[position], share.queue.limit[position]) if amount != UNLIMITED]
@@ -189,7 +189,7 @@ def resize_lines(answer: ResizeAnswer) -> Iterator[str]:
     if answer.group is not None:
         kind = "preemptible" if answer.preemptible else "non-preemptible"
         yield f"  pod group {answer.group.name}, queue {answer.group.queue or '(none)'}, {kind}"
-    yield from _steps(answer.steps)
+    yield from _format_steps(answer.steps)
 
 
 _DECISIONS = {
@@ -216,7 +216,7 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
             yield f"not {kind}: {why}"
     if answer.proposal is not None:
         yield from reclaim_lines(job.name, answer.proposal)
-    yield from _victim_lines(answer.victims, {} if event is None else event.moves)
+    yield from _format_victims(answer.victims, {} if event is None else event.moves)
     yield from (f"not checked: {each}" for each in answer.ignored)
     if event is None:
         yield f"decision: not scheduled: {answer.reason}"
@@ -227,7 +227,7 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     yield f"decision: {_DECISIONS[event.kind]}" + (f"; on {nodes}" if nodes else "") + late
 
 
-def _victim_lines(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> Iterator[str]:
+def _format_victims(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> Iterator[str]:
     """Yield one line for each job whose pods are evicted or moved.
 
     moves: the new node of each moved pod.
@@ -249,15 +249,15 @@ def _victim_lines(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> It
 def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
     """Yield each reclaim rule that was checked for a job, with its values."""
     yield f"{job} is eligible to reclaim: " + ("yes" if proposal.decision.gate.allowed else "no")
-    yield from _steps(proposal.decision.gate.steps)
+    yield from _format_steps(proposal.decision.gate.steps)
     gives = {name: _is_reclaimable(proposal, name) for name in proposal.candidates}
     for name in sorted(gives, key=lambda each: not gives[each])[:_MAX_CANDIDATES]:
         refusal, steps = proposal.refusals.get(name), proposal.candidates[name].steps
         yield f"queue {name}: " + ("reclaimable" if gives[name] else "not reclaimable")
-        yield from _steps(steps if refusal is None else (*steps, refusal))
+        yield from _format_steps(steps if refusal is None else (*steps, refusal))
     if (more := len(gives) - _MAX_CANDIDATES) > 0:
         yield f"and {format_count(more, 'more queue')}; use -o json to list all"
-    yield from _steps(proposal.decision.steps[len(proposal.decision.gate.steps) :])
+    yield from _format_steps(proposal.decision.steps[len(proposal.decision.gate.steps) :])
     for back in proposal.decision.take_backs:
         strategies = ", ".join(dict.fromkeys(back.by))
         yield f"warning: queue {back.queue} could immediately reclaim the resources back ({back.kind}, by {strategies})"
@@ -272,7 +272,7 @@ def _is_reclaimable(proposal: ReclaimProposal, queue: str) -> bool:
 def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Mapping[str, int]) -> Iterator[str]:
     """Yield the events of a simulation, its outcome and the final queue tree."""
     for event in outcome.events:
-        yield _event(event)
+        yield _format_event(event)
     yield f"{format_count(outcome.rounds, 'round')}: " + (
         "jobs evict each other in a loop" if outcome.looped else "no further changes"
     )
@@ -291,7 +291,7 @@ def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Ma
     yield from tree_lines(tree, outcome.shares)
 
 
-def _event(event: SimulatedEvent) -> str:
+def _format_event(event: SimulatedEvent) -> str:
     pods = "" if len(event.pods) < 2 else f" with {len(event.pods)} pods"
     text = f"round {event.round}: {event.job} starts{pods} (queue {event.queue})"
     victims = ", ".join(event.victims)
@@ -308,7 +308,7 @@ def _event(event: SimulatedEvent) -> str:
             return f"{text}, preempting lower-priority {victims}"
 
 
-def _steps(steps: Iterable[QueueStep]) -> Iterator[str]:
+def _format_steps(steps: Iterable[QueueStep]) -> Iterator[str]:
     """Yield one line per distinct step. Rules are rechecked for every victim, often with the same values."""
     yield from dict.fromkeys(f"  {step}" for step in steps)
 

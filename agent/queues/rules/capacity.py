@@ -66,7 +66,7 @@ class CapacityAnswer:
 
 
 def explained(answer: CapacityAnswer) -> str:
-    """Return the rejection message with the change that would allow the job, or "" if it is schedulable."""
+    """Return the rejection message with a hint on which limit or quota would admit the job, or "" if it is schedulable."""
     step = answer.failed
     if step is None or step.resource is None:
         return ""
@@ -107,7 +107,7 @@ def job_over_capacity(
 
     An exceeded limit at the root is therefore reported before an exceeded quota at the leaf. An unknown queue passes.
     """
-    limit = _over_limit(ancestry(shares, queue), requested, options)
+    limit = _check_limits(ancestry(shares, queue), requested, options)
     if not limit.schedulable or preemptible:
         return limit
     quota = non_preemptible_over_quota(shares, queue, requested, preemptible=preemptible, options=options)
@@ -122,22 +122,25 @@ def non_preemptible_over_quota(
         return CapacityAnswer(True, ())
     path = ancestry(shares, queue)
     checks = [(share, share.allocated_non_preemptible, share.queue.deserved) for share in path]
-    return _check(QueueRule.QUOTA, NON_PREEMPTIBLE_OVER_QUOTA, checks, requested, options.profile.tolerance)
+    return _check_bounds(QueueRule.QUOTA, NON_PREEMPTIBLE_OVER_QUOTA, checks, requested, options.profile.tolerance)
 
 
-def _over_limit(path: Sequence[QueueShare], requested: ResourceQuantities, options: QueueOptions) -> CapacityAnswer:
+def _check_limits(path: Sequence[QueueShare], requested: ResourceQuantities, options: QueueOptions) -> CapacityAnswer:
     checks = [(share, share.allocated, share.queue.limit) for share in path]
-    return _check(QueueRule.LIMIT, OVER_LIMIT, checks, requested, options.profile.tolerance)
+    return _check_bounds(QueueRule.LIMIT, OVER_LIMIT, checks, requested, options.profile.tolerance)
 
 
-def _check(
+def _check_bounds(
     rule: QueueRule,
     reason: str,
     checks: Iterable[tuple[QueueShare, ResourceQuantities, ResourceQuantities]],
     requested: ResourceQuantities,
     tolerance: float,
 ) -> CapacityAnswer:
-    """Check each requested and bounded resource from leaf to root until one fails. A sum of -1 is not special here."""
+    """Check the request against each queue's limits or quotas from leaf to root, stopping at the first failure.
+
+    A total of -1 is an ordinary number here, not "unlimited".
+    """
     steps = []
     for share, allocated, bounds in checks:
         for resource, held, more, bound in zip(RESOURCES, allocated, requested, bounds, strict=True):

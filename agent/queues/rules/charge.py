@@ -1,4 +1,4 @@
-"""Pod charges, and their sums for every queue.
+"""The resources that each pod counts against its queue (its charge), and their sums for every queue.
 
 Amounts are exact integers in billionths of a CPU, byte or GPU, finer than any Kubernetes quantity, so sums never
 drift. Only the rules use floats in the scheduler's units. An update is linear in the depth of the tree.
@@ -44,7 +44,9 @@ class QueueAmounts(NamedTuple):
     @classmethod
     def of(cls, resources: ResourceList, gpu_hundredths: int = 0) -> QueueAmounts:
         """Build amounts from the exact CPU and memory of a resource list and a GPU count in hundredths."""
-        return _interned(_nanos(resources.get(CPU)), _nanos(resources.get(MEMORY)), gpu_hundredths * GPU_HUNDREDTH)
+        return _interned(
+            _to_billionths(resources.get(CPU)), _to_billionths(resources.get(MEMORY)), gpu_hundredths * GPU_HUNDREDTH
+        )
 
     def quantities(self) -> ResourceQuantities:
         """Convert to the scheduler's units: millicores, bytes and devices."""
@@ -59,13 +61,13 @@ NO_AMOUNTS = QueueAmounts()
 _interned = lru_cache(4096)(QueueAmounts)  # thousands of pods have the same size
 
 
-def _nanos(amount: Quantity | None) -> int:
+def _to_billionths(amount: Quantity | None) -> int:
     """Convert a quantity to billionths, which is always exact. Integer arithmetic is ten times faster than Fraction."""
     return 0 if amount is None else amount.number.numerator * NANO // amount.number.denominator
 
 
 class PodCharge(NamedTuple):
-    """The resources that one pod is charged to its queue for."""
+    """The resources that one pod counts against its queue."""
 
     pod: str  # "namespace/name", for display
     queue: str  # "" if the pod belongs to no queue
@@ -98,7 +100,7 @@ def with_core(charge: PodCharge, core: Collection[str] | None) -> PodCharge:
 
 @dataclass(frozen=True, slots=True)
 class ChargeOptions:
-    """The settings that a pod's charge depends on, in addition to the objects."""
+    """The settings that determine how pods are charged to queues."""
 
     device_memory_mib: Mapping[str, int]  # memory of one GPU, by node name
     queue_label: str = QUEUE_LABEL  # KAI's configurable queue label
@@ -134,11 +136,11 @@ def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCha
     """
     if pod.status.phase not in ("Pending", "Running"):
         return None
-    return _charge(pod, _amounts(pod, options), directory, options)
+    return _build_pod_charge(pod, _amounts(pod, options), directory, options)
 
 
 class PodCharges:
-    """A cache for `pod_charge`. Pods of one template share their objects (`agent.formats.queue_pods`) and amounts."""
+    """A caching version of `pod_charge` that computes the amounts only once per pod template."""
 
     def __init__(self, directory: Directory, options: ChargeOptions) -> None:
         self._directory, self._options = directory, options
@@ -155,7 +157,7 @@ class PodCharges:
         if (amounts := self._amounts.get(key)) is None:
             amounts = self._amounts[key] = _amounts(pod, self._options)
             self._pods.append(pod)
-        return _charge(pod, amounts, self._directory, self._options)
+        return _build_pod_charge(pod, amounts, self._directory, self._options)
 
 
 def _amounts(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
@@ -168,7 +170,7 @@ def _amounts(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmoun
     return NO_AMOUNTS, NO_AMOUNTS if pod.scheduling_gates else waiting_amounts(pod, options.smallest_device_mib)
 
 
-def _charge(
+def _build_pod_charge(
     pod: Pod, amounts: tuple[QueueAmounts, QueueAmounts], directory: Directory, options: ChargeOptions
 ) -> PodCharge:
     group = pod_group_of(pod, directory)
@@ -203,7 +205,7 @@ class QueueTotals:
     pods: int = 0  # the number of charged pods
 
     def without(self, part: PodCharge) -> QueueTotals:
-        """Return the totals with part of one pod's allocation subtracted."""
+        """Return the totals with the allocated amounts of `part` subtracted. The pod count does not change."""
         fixed = NO_AMOUNTS if part.preemptible else part.allocated
         return replace(
             self,
@@ -234,7 +236,10 @@ class Totals:
         return copied
 
     def within(self, tree: QueueTree) -> Totals:
-        """Return the sums for a subset of the tree, without recomputing them. It must include the ancestors of its queues."""
+        """Return the sums for a subset of the queues, without recomputing them.
+
+        tree: the subset, which must include the ancestors of each of its queues.
+        """
         others = self._tree.queues.keys() - tree.queues.keys()
         part = Totals(tree)
         part._own = {name: own for name, own in self._own.items() if name not in others}
@@ -248,16 +253,16 @@ class Totals:
             return  # only limits or status changed
         self._paths, self._sums = {}, {}
         for name, own in self._own.items():
-            for above in self._path(name):
-                _add(self._sums, above, own)
+            for above in self._path_to_root(name):
+                _add_to_sums(self._sums, above, own)
 
     def add(self, charge: PodCharge) -> None:
-        """Charge a pod."""
-        self._change(charge, 1)
+        """Add a pod's charge to its queue and the queue's ancestors."""
+        self._update_sums(charge, 1)
 
     def remove(self, charge: PodCharge) -> None:
         """Remove a charge that was added earlier."""
-        self._change(charge, -1)
+        self._update_sums(charge, -1)
 
     def of(self, queue: str) -> QueueTotals:
         """Return the totals of one queue, which are zero if nothing is charged to it."""
@@ -297,16 +302,16 @@ class Totals:
             )
         return shares
 
-    def _change(self, charge: PodCharge, sign: int) -> None:
+    def _update_sums(self, charge: PodCharge, sign: int) -> None:
         fixed = NO_AMOUNTS if charge.preemptible else charge.allocated
         amounts = [*charge.allocated, *fixed, *charge.requested, 1]
         if sign < 0:
             amounts = [-amount for amount in amounts]
-        _add(self._own, charge.queue, amounts)
-        for name in self._path(charge.queue):
-            _add(self._sums, name, amounts)
+        _add_to_sums(self._own, charge.queue, amounts)
+        for name in self._path_to_root(charge.queue):
+            _add_to_sums(self._sums, name, amounts)
 
-    def _path(self, queue: str) -> tuple[str, ...]:
+    def _path_to_root(self, queue: str) -> tuple[str, ...]:
         path = self._paths.get(queue)
         if path is None:
             path = tuple(each.name for each in self._tree.path(queue)) or (queue,)
@@ -314,7 +319,7 @@ class Totals:
         return path
 
 
-def _add(sums: dict[str, Sequence[int]], name: str, amounts: Sequence[int]) -> None:
+def _add_to_sums(sums: dict[str, Sequence[int]], name: str, amounts: Sequence[int]) -> None:
     held = sums.get(name)
     total = list(amounts) if held is None else list(map(add, held, amounts))
     if total[-1]:

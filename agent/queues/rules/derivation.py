@@ -1,4 +1,4 @@
-"""The derivation of a decision: one step for each rule that was applied, with its queue, resource and values."""
+"""The explanation of a queue decision: one step for each rule that was applied, with its queue, resource and values."""
 
 from __future__ import annotations
 

@@ -37,7 +37,10 @@ class Division:
 
 @dataclass(frozen=True, slots=True)
 class FairShares:
-    """The fair share of every queue, and the divisions behind it by parent name ("" divides the cluster)."""
+    """The fair share of every queue, and how each parent's share was divided among its children.
+
+    divisions: by parent name; the key "" is the division of the whole cluster.
+    """
 
     shares: Mapping[str, ResourceQuantities]
     divisions: Mapping[str, tuple[Division, Division, Division]]
@@ -49,7 +52,7 @@ class FairShares:
 
     def phases(self, tree: QueueTree, name: str) -> tuple[tuple[QueueStep, QueueStep, QueueStep], ...]:
         """Return the queue's deserved, over-quota and left-over steps for each resource."""
-        return tuple(_steps(division, name) for division in self.divisions[tree.queues[name].parent])
+        return tuple(_derivation_steps(division, name) for division in self.divisions[tree.queues[name].parent])
 
 
 def divide_cluster(
@@ -83,7 +86,7 @@ def divide_cluster(
         group = [replace(shares[name], usage=usage[name]) if usage else shares[name] for name in names]
         levels = _priority_levels(group)
         cpu, memory, gpu = (
-            _divide(resource, position, amount, names, group, levels, options)
+            _divide_resource(resource, position, amount, names, group, levels, options)
             for position, (resource, amount) in enumerate(zip(RESOURCES, amounts, strict=True))
         )
         divisions[parent] = (cpu, memory, gpu)
@@ -127,7 +130,7 @@ def _priority_levels(group: Sequence[QueueShare]) -> list[list[int]]:
     return [by_priority[priority] for priority in sorted(by_priority, reverse=True)]
 
 
-def _divide(
+def _divide_resource(
     resource: ResourceName,
     index: int,
     amount: float,
@@ -136,7 +139,7 @@ def _divide(
     levels: Sequence[Sequence[int]],
     options: QueueOptions,
 ) -> Division:
-    """Divide one resource among one sibling group: quota first, then over-quota by level, then left-over units."""
+    """Divide one resource among sibling queues: first the quotas, then the surplus by priority, then rounding remainders."""
     most = [requestable(share.request[index], share.queue.limit[index]) for share in group]
     quota = [share.queue.deserved[index] for share in group]
     fair = [
@@ -146,7 +149,7 @@ def _divide(
     remainder = reduce(sub, fair, amount)
     reduced = frozenset[int]()
     if options.quota_by_priority and remainder < 0:
-        granted = _grant_by_priority(amount, fair, levels)
+        granted = _assign_quotas_by_priority(amount, fair, levels)
         reduced = frozenset(position for position, due in enumerate(fair) if granted[position] < due)
         fair, remainder = granted, 0.0
     deserved = tuple(fair)
@@ -156,7 +159,7 @@ def _divide(
         weights = [share.queue.over_quota_weight[index] for share in group]
         owed: list[dict[int, float]] = []  # by level: position -> the fraction of a unit lost to rounding down
         for level in levels:
-            remainder, fractions = _over_quota(remainder, level, most, weights, usage, fair, options.k_value)
+            remainder, fractions = _distribute_over_quota(remainder, level, most, weights, usage, fair, options.k_value)
             if options.profile is Profile.MAIN:
                 remainder = _distribute_remainder(remainder, fractions, group, fair, left_over)
             else:
@@ -168,7 +171,7 @@ def _divide(
     return Division(resource, amount, names, deserved, left_over, fair, remainder, reduced, usage)
 
 
-def _grant_by_priority(amount: float, due: Sequence[float], levels: Sequence[Sequence[int]]) -> list[float]:
+def _assign_quotas_by_priority(amount: float, due: Sequence[float], levels: Sequence[Sequence[int]]) -> list[float]:
     """Assign deserved quotas in priority order when their sum exceeds `amount`.
 
     Queues at the priority level where the amount runs out share the rest in proportion to their deserved quotas.
@@ -183,7 +186,7 @@ def _grant_by_priority(amount: float, due: Sequence[float], levels: Sequence[Seq
     return granted
 
 
-def _over_quota(
+def _distribute_over_quota(
     remainder: float,
     level: Sequence[int],
     most: Sequence[float],
@@ -261,7 +264,7 @@ def _distribute_remainder(
     return remainder
 
 
-def _steps(division: Division, name: str) -> tuple[QueueStep, QueueStep, QueueStep]:
+def _derivation_steps(division: Division, name: str) -> tuple[QueueStep, QueueStep, QueueStep]:
     position = division.names.index(name)
     deserved, fair = division.deserved[position], division.fair_share[position]
     left_over = division.left_over.get(position, 0.0)

@@ -20,7 +20,10 @@ class Profile(StrEnum):
 
     @property
     def tolerance(self) -> float:
-        """The amount by which a value may exceed a bound. Main tolerates float error, as in 0.1 + 0.2 GPUs with quota 0.3."""
+        """The amount by which a value may exceed a limit or quota.
+
+        KAI's main branch tolerates float error, so that 0.1 + 0.2 GPUs fit a quota of 0.3.
+        """
         return 1e-9 if self is Profile.MAIN else 0.0
 
     @classmethod

@@ -109,7 +109,7 @@ def compare(left: Contender, right: Contender, total: ResourceQuantities, option
 
 
 def _compare(left: Standing, right: Standing, options: QueueOptions) -> Order:
-    if options.queue_priority_in_quota_reclaim and _differ_in_quota(left, right):
+    if options.queue_priority_in_quota_reclaim and _in_quota_with_different_priority(left, right):
         return _order_by_rule(OrderRule.IN_QUOTA_PRIORITY, left.values[2], right.values[2])
     for rule, ours, theirs in zip(_BY_QUEUE, left.values, right.values, strict=True):
         if ours != theirs:
@@ -121,7 +121,7 @@ def _compare(left: Standing, right: Standing, options: QueueOptions) -> Order:
     return _order_by_rule(OrderRule.CREATION_TIME, left.created, right.created)
 
 
-def _differ_in_quota(left: Standing, right: Standing) -> bool:
+def _in_quota_with_different_priority(left: Standing, right: Standing) -> bool:
     """Return whether both queues stay within quota with their jobs and have different priorities."""
     return not left.values[1] and not right.values[1] and left.values[2] != right.values[2]
 
@@ -145,7 +145,7 @@ def comes_first(left: Standing, right: Standing, options: QueueOptions) -> bool:
     """Return whether the left queue is scheduled first. A complete tie is broken by name."""
     if left.enters is not None and right.enters is not None and left.enters != right.enters:
         return left.enters
-    if not options.queue_priority_in_quota_reclaim or not _differ_in_quota(left, right):
+    if not options.queue_priority_in_quota_reclaim or not _in_quota_with_different_priority(left, right):
         if left.values != right.values:
             return left.values < right.values
         if left.share == right.share:
@@ -160,7 +160,7 @@ def in_order(contenders: Iterable[Contender], total: ResourceQuantities, options
     """Return the queues sorted in scheduling order."""
     standings = [(standing(each, total, options), each) for each in contenders]
 
-    def difference(left: tuple[Standing, Contender], right: tuple[Standing, Contender]) -> int:
+    def compare_sort_keys(left: tuple[Standing, Contender], right: tuple[Standing, Contender]) -> int:
         return -1 if comes_first(left[0], right[0], options) else 1
 
-    return [each for _, each in sorted(standings, key=cmp_to_key(difference))]
+    return [each for _, each in sorted(standings, key=cmp_to_key(compare_sort_keys))]

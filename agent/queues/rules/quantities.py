@@ -94,7 +94,7 @@ def allocatable_share(share: QueueShare) -> ResourceQuantities:
 
 
 def over_fair_share(share: QueueShare) -> bool:
-    """Return whether a queue's allocation exceeds its fair share in every resource. -1 is not special here."""
+    """Return whether a queue's allocation exceeds its fair share in every resource. -1 counts as a number, not as unlimited."""
     return all(fair < held for fair, held in zip(share.fair_share, share.allocated, strict=True))
 
 
@@ -109,7 +109,7 @@ def format_amount(resource: ResourceName, amount: float) -> str:
     if resource is ResourceName.CPU:
         if whole is None or whole % 10:
             return f"{amount if whole is None else whole}m"
-        return f"{_thousandths(whole)} {'core' if whole == 1000 else 'cores'}"
+        return f"{_format_thousandths(whole)} {'core' if whole == 1000 else 'cores'}"
     if resource is ResourceName.GPU:
         return f"{amount if whole is None else whole} {'GPU' if whole == 1 else 'GPUs'}"
     if whole is None:
@@ -140,7 +140,7 @@ def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[st
     return [f"{each // 10**9}{f'.{each % 10**9:09}'.rstrip('0') if each % 10**9 else ''} GB" for each in whole]
 
 
-def _thousandths(number: int) -> str:
+def _format_thousandths(number: int) -> str:
     """Format a number of thousandths as an exact decimal. A float would be rounded from the seventh digit."""
     whole, rest = divmod(abs(number), 1000)
     return f"{'-' if number < 0 else ''}{whole}{f'.{rest:03}'.rstrip('0') if rest else ''}"

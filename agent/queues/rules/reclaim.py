@@ -36,7 +36,7 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueLevel:
-    """The two queues that are compared: the ancestors of reclaimer and victim just below their lowest common ancestor."""
+    """The two queues that a reclaim compares: the reclaimer's and the victim's branch below their lowest common ancestor."""
 
     reclaimer_side: QueueShare
     victim_side: QueueShare
@@ -79,7 +79,7 @@ def level_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -
 
 
 def _deepest_level(reclaimer_path: Sequence[QueueShare], victim_path: Sequence[QueueShare]) -> QueueLevel | None:
-    """Return the result of `level_queues` for two paths that run from leaf to root."""
+    """Return the pair of queues at which two leaf-to-root paths diverge, or None if a path is empty."""
     ours = theirs = None
     for ours, theirs in zip(reversed(reclaimer_path), reversed(victim_path), strict=False):
         if ours is not theirs:
@@ -106,18 +106,18 @@ def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
 def _within_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Return a step that passes if every resource fits its bound, and otherwise names the first that does not."""
-    return _bound_step(rule, share, held, bounds, options, holds_within=True, label="would be")
+    """Check that every resource fits its bound. If one does not, the returned step fails and names it."""
+    return _check_bound(rule, share, held, bounds, options, holds_within=True, label="would be")
 
 
 def _exceeds_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Return a step that passes if some resource exceeds its bound, and names that resource."""
-    return _bound_step(rule, share, held, bounds, options, holds_within=False, label="held")
+    """Check that some resource exceeds its bound. If one does, the returned step passes and names it."""
+    return _check_bound(rule, share, held, bounds, options, holds_within=False, label="held")
 
 
-def _bound_step(
+def _check_bound(
     rule: QueueRule,
     share: QueueShare,
     held: ResourceQuantities,
@@ -154,7 +154,7 @@ class Reclaimer:
 
 @dataclass(frozen=True, slots=True)
 class Victims:
-    """Preemptible pods of one queue in eviction order, with one amount per gang core or elastic pod."""
+    """The preemptible pods of one queue in eviction order. Pods that must be evicted together share one amount."""
 
     queue: str
     resources: tuple[ResourceQuantities, ...]
@@ -175,7 +175,7 @@ class ReclaimScenario:
         self._under_quota: dict[str, QueueStep] = {}
 
     def take(self, group: Victims) -> QueueStep | None:
-        """Evict the victims of one queue. Return the step that rejects one of them, or None."""
+        """Add one queue's victims to the scenario. Return the failed check if a victim may not be evicted, or None."""
         path = ancestry(self._shares, group.queue)
         level = _deepest_level(self._path, path)
         if level is None:
@@ -191,7 +191,7 @@ class ReclaimScenario:
             if not fits(held, allocatable, self._tolerance):
                 strategy = Strategy.MAINTAIN_FAIR_SHARE
             else:
-                found = self._quota_strategy(level, held)
+                found = self._select_quota_strategy(level, held)
                 if isinstance(found, QueueStep):
                     return found
                 strategy = found
@@ -213,8 +213,8 @@ class ReclaimScenario:
             del self.taken[taken:]
         return refusal
 
-    def _quota_strategy(self, level: QueueLevel, held: ResourceQuantities) -> Strategy | QueueStep:
-        """Return the applicable strategy that requires the reclaimer to stay in quota, or the step that rules them out."""
+    def _select_quota_strategy(self, level: QueueLevel, held: ResourceQuantities) -> Strategy | QueueStep:
+        """Return the quota-based reclaim strategy that allows an eviction, or the failed check if none does."""
         theirs = level.victim_side
         under_quota = self._reclaimer_under_quota(level.reclaimer_side)
         if not under_quota.holds:
@@ -238,7 +238,10 @@ class ReclaimScenario:
         return self._under_quota[name]
 
     def out_of_bounds(self) -> QueueStep | None:
-        """Check saturation and non-preemptible quota from the reclaimer's queue up. Return the failing step, or None."""
+        """Check the saturation and non-preemptible quota of the reclaimer's queue and its ancestors.
+
+        Returns the first failed check, or None.
+        """
         request = self._reclaimer.resources
         wanted = _resource_mask(request)
         losers: dict[str, list[QueueShare]] = {}
@@ -252,7 +255,7 @@ class ReclaimScenario:
                 if sibling is ours:
                     continue
                 involved = wanted | self._involved.get(sibling.queue.name, 0)
-                if (refusal := self._oversaturated(ours, held, sibling, involved)) is not None:
+                if (refusal := self._check_saturation(ours, held, sibling, involved)) is not None:
                     return refusal
             if not self._reclaimer.preemptible:
                 non_preemptible = plus(ours.allocated_non_preemptible, request)
@@ -263,7 +266,7 @@ class ReclaimScenario:
                     return step
         return None
 
-    def _oversaturated(
+    def _check_saturation(
         self, ours: QueueShare, held: ResourceQuantities, sibling: QueueShare, involved: int
     ) -> QueueStep | None:
         left = self._remaining[sibling.queue.name]
@@ -324,7 +327,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 
 
 def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, options: QueueOptions) -> ReclaimResult:
-    """Check whether a queue's pods pass the victim filter. Unknown queues pass, as upstream."""
+    """Check whether a queue's pods are candidates for reclaim. As in KAI, those of an unknown queue are."""
     level = level_queues(shares, reclaimer.queue, victim_queue)
     if level is None:
         return ReclaimResult(True, ())
@@ -339,14 +342,15 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
         return ReclaimResult(over.holds, (under_quota, over))
     if options.queue_priority_in_quota_reclaim and ours.queue.priority > theirs.queue.priority:
         return ReclaimResult(True, (under_quota, _priority_step(level, holds=True)))
-    candidate = _quota_candidate(theirs, reclaimer.resources)
+    candidate = _check_quota_candidate(theirs, reclaimer.resources)
     return ReclaimResult(candidate.holds, (under_quota, candidate))
 
 
-def _quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
-    """Check whether a queue is over a finite quota in some requested resource, or under quota in none of them.
+def _check_quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
+    """Check whether a queue is a reclaim candidate based on its quota.
 
-    The comparison has no tolerance in any profile.
+    It is one if it exceeds a finite quota in some requested resource, or is below its quota in none of them. The
+    comparison has no tolerance in any profile.
     """
     under: QueueStep | None = None
     for resource, more, held, quota in zip(RESOURCES, wanted, victim.allocated, victim.queue.deserved, strict=True):

@@ -31,7 +31,10 @@ from agent.queues.rules.tree import ancestry
 
 
 class TakeBackKind(StrEnum):
-    """The cause of a take-back. Only LIMIT_BELOW_QUOTA affects victims that the in-quota strategy alone allowed."""
+    """The reason why evicted jobs could immediately reclaim their resources back.
+
+    Only LIMIT_BELOW_QUOTA affects victims that the in-quota strategy alone allowed.
+    """
 
     MIXED_STRATEGIES = "mixed-strategies"  # another strategy allowed this victim in a scenario with in-quota victims
     PRIORITY_BOUNCE = "priority-bounce"  # other strategies pushed a higher-priority queue below its quota
@@ -41,7 +44,7 @@ class TakeBackKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TakeBack:
-    """Victims in `queue` that could immediately reclaim `resources` back from the reclaimer."""
+    """A reversible reclaim: the evicted jobs of `queue` could immediately reclaim `resources` back."""
 
     kind: TakeBackKind
     queue: str
@@ -81,7 +84,7 @@ def take_backs(
     taken = iter(verdict.taken)
     for group in victims:
         released = tuple(next(taken).strategy for _ in group.resources)
-        for resources, strategies in _attempts(group, released):
+        for resources, strategies in _reverse_reclaims_to_try(group, released):
             back = Reclaimer(group.queue, resources)
             if (
                 not can_reclaim(after, back, options).allowed
@@ -91,10 +94,10 @@ def take_backs(
             answer = reclaimable(after, back, gain, options)
             if answer.allowed:
                 by = answer.by_strategy(reclaimer.queue)
-                yield TakeBack(_take_back_kind(strategies, by, mixed=mixed), group.queue, resources, strategies, by)
+                yield TakeBack(_classify_take_back(strategies, by, mixed=mixed), group.queue, resources, strategies, by)
 
 
-def _attempts(
+def _reverse_reclaims_to_try(
     group: Victims, released: tuple[Strategy, ...]
 ) -> Iterator[tuple[ResourceQuantities, tuple[Strategy, ...]]]:
     """Yield the reverse reclaims to try: each victim alone, then all victims of the queue together."""
@@ -104,7 +107,7 @@ def _attempts(
         yield summed(group.resources), released
 
 
-def _take_back_kind(released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool) -> TakeBackKind:
+def _classify_take_back(released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool) -> TakeBackKind:
     if all(strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for strategy in released):
         return TakeBackKind.LIMIT_BELOW_QUOTA
     if mixed:

@@ -92,7 +92,7 @@ def status_charge(queue: Queue) -> QueueCharge:
     return QueueCharge(CPUMemory.of(queue.status.allocated), CPUMemory.of(queue.status.allocated_non_preemptible))
 
 
-def _charge(queue: Queue, charges: Mapping[str, QueueCharge] | None) -> QueueCharge:
+def _queue_charge(queue: Queue, charges: Mapping[str, QueueCharge] | None) -> QueueCharge:
     return status_charge(queue) if charges is None else charges.get(queue.name, QueueCharge())
 
 
@@ -106,7 +106,7 @@ class _Bound(NamedTuple):
     bound: float
 
 
-def _bounds(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_Bound]:
+def _limits_and_quotas(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_Bound]:
     """Return a queue's limits and quotas in the order in which they are checked, skipping unlimited (negative) ones."""
     kinds = [(BoundKind.LIMIT, charge.allocated, charge.reserved, queue.limit)]
     if not preemptible:
@@ -138,26 +138,26 @@ def _checks(
     for queue in path:
         bounds = [
             each
-            for each in _bounds(queue, _charge(queue, charges), preemptible=preemptible)
+            for each in _limits_and_quotas(queue, _queue_charge(queue, charges), preemptible=preemptible)
             if delta.get(each.resource)
         ]
         if strict:
             for bound in sorted(bounds, key=lambda each: each.resource):  # cpu: limit, quota; then memory
                 rule = QueueRule.STRICT_LIMIT if bound.kind is BoundKind.LIMIT else QueueRule.STRICT_QUOTA
-                yield _step(rule, queue, bound, more[bound.resource], holds=False), bound
+                yield _build_step(rule, queue, bound, more[bound.resource], holds=False), bound
         for bound in bounds:
             amount = more[bound.resource]
             holds = bound.allocated + bound.reserved + amount <= bound.bound
-            yield _step(_rule(bound), queue, bound, amount, holds=holds), bound
+            yield _build_step(_rule_for_bound(bound), queue, bound, amount, holds=holds), bound
 
 
-def _rule(bound: _Bound) -> QueueRule:
+def _rule_for_bound(bound: _Bound) -> QueueRule:
     if bound.kind is BoundKind.LIMIT:
         return QueueRule.RESERVED_LIMIT if bound.reserved else QueueRule.LIMIT
     return QueueRule.RESERVED_QUOTA if bound.reserved else QueueRule.QUOTA
 
 
-def _step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, holds: bool) -> QueueStep:
+def _build_step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, holds: bool) -> QueueStep:
     amounts = [("allocated", float(bound.allocated)), ("growth", float(delta)), (bound.kind.value, bound.bound)]
     if bound.reserved:
         amounts.insert(1, ("reserved", float(bound.reserved)))
@@ -170,7 +170,11 @@ def _headroom(
     """Return the largest growth of the failed step's resource that would fit every queue on the path."""
     if failed.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA):
         return 0
-    bounds = [each for queue in path for each in _bounds(queue, _charge(queue, charges), preemptible=preemptible)]
+    bounds = [
+        each
+        for queue in path
+        for each in _limits_and_quotas(queue, _queue_charge(queue, charges), preemptible=preemptible)
+    ]
     free = min(each.bound - each.allocated - each.reserved for each in bounds if each.resource is failed.resource)
     return max(0, int(free))
 
@@ -200,7 +204,7 @@ class ResizeReason(StrEnum):
 
 
 class AdmissionMode(StrEnum):
-    """The reason that a bound rejects growth: the growth does not fit (CAPACITY), or the bound exists (STRICT)."""
+    """How a limit or quota rejects growth: because the growth exceeds it (CAPACITY), or merely because it is set (STRICT)."""
 
     CAPACITY = "capacity"
     STRICT = "strict"
@@ -208,7 +212,10 @@ class AdmissionMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """The first bound that a resize would exceed. Amounts are in millicores or bytes; `allocated` excludes `reserved`."""
+    """The first limit or quota that a resize would exceed.
+
+    Amounts are in millicores or bytes; `allocated` excludes `reserved`.
+    """
 
     queue: str
     resource: ResourceName
@@ -274,7 +281,7 @@ def decide_resize(
         preemptible = None
     elif preemptible is None:
         preemptible = is_preemptible(group, directory)
-    early = _admitted_early(old, new, group, delta, options, allocated=allocated)
+    early = _reason_to_skip_check(old, new, group, delta, options, allocated=allocated)
     if early is not None or group is None or preemptible is None:
         reason = early or ResizeReason.POD_GROUP_NOT_FOUND
         return ResizeAnswer(True, reason, reason.value, delta, allocated, preemptible, group)
@@ -283,15 +290,15 @@ def decide_resize(
     for step, bound in _checks(path, delta, charges, preemptible=preemptible, strict=strict):
         steps.append(step)
         if not step.holds:
-            rejection = _rejection(step, bound, _headroom(path, step, charges, preemptible=preemptible))
-            message = _message(old, group, rejection)
+            rejection = _build_rejection(step, bound, _headroom(path, step, charges, preemptible=preemptible))
+            message = _format_rejection_message(old, group, rejection)
             reason = ResizeReason.REJECTED
             return ResizeAnswer(False, reason, message, delta, allocated, preemptible, group, rejection, tuple(steps))
     fits = ResizeReason.FITS
     return ResizeAnswer(True, fits, fits.value, delta, allocated, preemptible, group, steps=tuple(steps))
 
 
-def _admitted_early(
+def _reason_to_skip_check(
     old: Pod,
     new: Pod,
     group: PodGroup | None,
@@ -314,7 +321,7 @@ def _admitted_early(
     return None if delta else ResizeReason.NO_GROWTH
 
 
-def _rejection(step: QueueStep, bound: _Bound, room: int) -> Rejection:
+def _build_rejection(step: QueueStep, bound: _Bound, room: int) -> Rejection:
     mode = (
         AdmissionMode.STRICT
         if step.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA)
@@ -326,7 +333,7 @@ def _rejection(step: QueueStep, bound: _Bound, room: int) -> Rejection:
     )
 
 
-def _message(pod: Pod, group: PodGroup, rejection: Rejection) -> str:
+def _format_rejection_message(pod: Pod, group: PodGroup, rejection: Rejection) -> str:
     """Return the rejection message, with the values that a user or an administrator needs to act on it."""
 
     amounts = (rejection.allocated, rejection.reserved, rejection.delta, rejection.bound, rejection.room)

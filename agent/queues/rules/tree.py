@@ -55,12 +55,12 @@ class QueueTree:
         return not self.children.get(name)
 
 
-class _WithParent(Protocol):
+class _HasParent(Protocol):
     @property
     def parent(self) -> str: ...
 
 
-_Q = TypeVar("_Q", bound=_WithParent)
+_Q = TypeVar("_Q", bound=_HasParent)
 
 
 def ancestry(queues: Mapping[str, _Q], name: str) -> list[_Q]:
@@ -88,10 +88,10 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
     bad_numbers: dict[str, str] = {}
     for queue in queues:
         if not queue.name:
-            problems.append(_problem(queue, QueueRefusal.NAMELESS, "has no name", "set metadata.name"))
+            problems.append(_queue_problem(queue, QueueRefusal.NAMELESS, "has no name", "set metadata.name"))
         elif queue.name in accepted:
             problems.append(
-                _problem(
+                _queue_problem(
                     queue,
                     QueueRefusal.DUPLICATE,
                     "is defined more than once; the first definition is used",
@@ -100,7 +100,7 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
             )
         else:
             accepted[queue.name] = queue
-            if (reason := _bad_number(queue)) is not None:
+            if (reason := _find_invalid_number(queue)) is not None:
                 bad_numbers[queue.name] = reason
     refused = dict.fromkeys(bad_numbers, QueueRefusal.NUMBER)
     rooted: set[str] = set()
@@ -109,14 +109,14 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
     for name, queue in accepted.items():
         if name in refused:
             why = QueueRefusal.REFUSED_PARENT if queue.parent in unreadable else refused[name]
-            problems.append(_explain(queue, why, bad_numbers.get(name, "")))
-    return _ordered({name: queue for name, queue in accepted.items() if name not in refused}), tuple(problems)
+            problems.append(_explain_rejection(queue, why, bad_numbers.get(name, "")))
+    return _build_sorted_tree({name: queue for name, queue in accepted.items() if name not in refused}), tuple(problems)
 
 
 def _classify_ancestry(
     name: str, queues: Mapping[str, Queue], refused: dict[str, QueueRefusal], rooted: set[str]
 ) -> None:
-    """Follow a queue's parents, and mark every queue on the way as rooted or rejected."""
+    """Follow a queue's parents, and record each visited queue as either connected to the root or rejected."""
     walked: dict[str, int] = {}
     while name and name not in rooted and name not in refused and name in queues and name not in walked:
         walked[name] = len(walked)
@@ -134,7 +134,7 @@ def _classify_ancestry(
         refused.setdefault(member, QueueRefusal.REFUSED_PARENT)
 
 
-def _bad_number(queue: Queue) -> str | None:
+def _find_invalid_number(queue: Queue) -> str | None:
     for kind, amounts in (
         ("quota", queue.deserved),
         ("limit", queue.limit),
@@ -148,42 +148,42 @@ def _bad_number(queue: Queue) -> str | None:
     return None
 
 
-def _problem(queue: Queue, refusal: QueueRefusal, message: str, hint: str) -> QueueProblem:
+def _queue_problem(queue: Queue, refusal: QueueRefusal, message: str, hint: str) -> QueueProblem:
     return QueueProblem(queue.name, refusal, message, hint)
 
 
-def _explain(queue: Queue, refusal: QueueRefusal, reason: str) -> QueueProblem:
+def _explain_rejection(queue: Queue, refusal: QueueRefusal, reason: str) -> QueueProblem:
     match refusal:
         case QueueRefusal.NUMBER:
-            return _problem(
+            return _queue_problem(
                 queue, refusal, reason, f"use a finite number, or {UNLIMITED:g} for an unlimited quota or limit"
             )
         case QueueRefusal.CYCLE:
-            return _problem(
+            return _queue_problem(
                 queue,
                 refusal,
                 f"is its own ancestor through parent {queue.parent}",
                 "change parentQueue on one of the queues in the cycle",
             )
         case QueueRefusal.MISSING_PARENT:
-            return _problem(
+            return _queue_problem(
                 queue, refusal, f"parent {queue.parent} does not exist", "create the parent or correct parentQueue"
             )
         case _:
-            return _problem(queue, refusal, f"parent {queue.parent} was rejected", "correct the parent first")
+            return _queue_problem(queue, refusal, f"parent {queue.parent} was rejected", "correct the parent first")
 
 
-def _ordered(queues: Mapping[str, Queue]) -> QueueTree:
+def _build_sorted_tree(queues: Mapping[str, Queue]) -> QueueTree:
     children: dict[str, list[str]] = {}
     for name in sorted(queues):
         children.setdefault(queues[name].parent, []).append(name)
     return QueueTree(
-        {name: queues[name] for name in _walk(children)},
+        {name: queues[name] for name in _walk_breadth_first(children)},
         {parent: tuple(names) for parent, names in children.items()},
     )
 
 
-def _walk(children: Mapping[str, Iterable[str]]) -> Iterator[str]:
+def _walk_breadth_first(children: Mapping[str, Iterable[str]]) -> Iterator[str]:
     """Yield all queue names, parents before children."""
     level = list(children.get("", ()))
     while level:

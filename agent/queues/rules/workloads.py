@@ -40,7 +40,10 @@ class Directory:
     topologies: Mapping[str, Topology] = field(default_factory=dict)  # empty if the input has none
 
     def levels(self, topology: str, level: str) -> tuple[str, ...]:
-        """Return a topology's node labels down to `level`, which may be an alias. An empty level returns none."""
+        """Return a topology's node label keys from the widest level down to `level`, which may be an alias.
+
+        The result is empty if `level` is empty.
+        """
         if not level:
             return ()
         known = self.topologies.get(topology)
@@ -61,7 +64,7 @@ class Directory:
         priority_classes: Iterable[PriorityClass] = (),
         topologies: Iterable[Topology] = (),
     ) -> Directory:
-        """Build a directory from these objects. For a duplicate name, the first object wins."""
+        """Build the index from these objects. For a duplicate name, the first object wins."""
         directory: tuple[dict[str, Queue], dict[tuple[str, str], PodGroup], dict[str, PriorityClass]] = ({}, {}, {})
         for queue in queues:
             directory[0].setdefault(queue.name, queue)

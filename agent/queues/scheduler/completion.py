@@ -1,4 +1,4 @@
-"""Adds the pod groups and priority classes that manifests and partial exports lack, and reports what was assumed.
+"""Inference of the pod groups and priority classes that manifests and partial exports omit, with notes on each assumption.
 
 The content of a pod group comes from `agent.queues.scheduler.pod_grouper`.
 Source: KAI-Scheduler pkg/podgrouper/pod_controller.go, deployments/kai-scheduler/templates/priorityclasses.
@@ -48,9 +48,9 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
     }
     existing = {*given, *carried, *assumed}
     global_default = next((each.name for each in objects.priority_classes if each.global_default), "")
-    defaults, no_defaults = _kind_defaults(objects, part)
+    defaults, no_defaults = _defaults_by_workload_kind(objects, part)
     queues = {queue.name for queue in objects.queues}
-    grouping = _Grouping(objects, PodGrouper(part, queues, existing, global_default, defaults, profile), now)
+    grouping = _PodGroupAssignment(objects, PodGrouper(part, queues, existing, global_default, defaults, profile), now)
     pods = tuple(grouping.pods())
     groups = (*objects.pod_groups, *grouping.groups)
     used = {group.priority_class for group in groups}
@@ -90,8 +90,8 @@ def job_without_pods(objects: QueueObjects, name: str) -> Job | None:
     return None if found is None else Job(name, "", True, hindrance=f"the {found.kind} creates no pods: {found.idle}")
 
 
-class _Grouping:
-    """The assignment of a collection's pods to pod groups. Read the attributes after `pods` is exhausted."""
+class _PodGroupAssignment:
+    """The assignment of input pods to pod groups. Its attributes are complete only after `pods` has been fully iterated."""
 
     def __init__(self, objects: QueueObjects, grouper: PodGrouper, now: float) -> None:
         self.groups: list[PodGroup] = []
@@ -101,7 +101,9 @@ class _Grouping:
         planned = {id(pod) for workload in objects.workloads for pod in workload.pods}
         self._listed = [pod for pod in objects.pods if id(pod) not in planned]
         self._known: set[GroupKey] = {(group.namespace, group.name) for group in objects.pod_groups}
-        self._taken = self._known | {(pod.namespace, _group_name(pod)) for pod in objects.pods if _is_external(pod)}
+        self._taken = self._known | {
+            (pod.namespace, _group_name(pod)) for pod in objects.pods if _skips_pod_grouper(pod)
+        }
         self._taken |= {(pod.namespace, _group_name(pod)) for pod in self._listed}
         self._pod_names = {pod.namespaced_name for pod in self._listed}
         self._serial = count(1)
@@ -119,9 +121,9 @@ class _Grouping:
             number if each.generated else (each.kind, each.namespace, each.name): each
             for number, each in enumerate(self._objects.workloads)
         }
-        planned = [pod for workload in workloads.values() for pod in self._of_workload(workload)]
+        planned = [pod for workload in workloads.values() for pod in self._group_workload_pods(workload)]
         for pod in self._listed:
-            yield self._without_owner(_with_scheduler(pod))
+            yield self._group_ownerless_pod(_with_default_scheduler(pod))
         yield from planned
 
     def notes(self) -> Iterator[str]:
@@ -137,52 +139,52 @@ class _Grouping:
         if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
             yield f"PodGroup {_shorten_list(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: add it"
 
-    def _of_workload(self, workload: Workload) -> Iterator[Pod]:
+    def _group_workload_pods(self, workload: Workload) -> Iterator[Pod]:
         subject, name = f"{workload.kind} {visible(workload.namespace)}/{visible(workload.name)}", ""
         if workload.idle:
             self._remarks.append(f"{subject} creates no pods: {workload.idle}")
-        for pod in (self._with_free_name(_with_scheduler(each)) for each in workload.pods):
-            if workload.kind == "Pod" or _is_external(pod):
-                yield self._without_owner(pod)
+        for pod in (self._with_unique_name(_with_default_scheduler(each)) for each in workload.pods):
+            if workload.kind == "Pod" or _skips_pod_grouper(pod):
+                yield self._group_ownerless_pod(pod)
             elif pod.scheduler_name not in self._ours:
-                yield _in_group(pod, "")
+                yield _with_group_annotation(pod, "")
             else:
                 if (separate := self._grouper.groups_each_pod(workload)) or not name:
                     name = self._unique_group_name(pod.namespace, pod.name if separate else workload.name)
-                    self._reported.append(self._add(name, workload, pod))
+                    self._reported.append(self._add_group(name, workload, pod))
                     self._remarks += (f"{subject}: {each}" for each in self._grouper.ignored_annotations(workload, pod))
-                yield _in_group(pod, name)
+                yield _with_group_annotation(pod, name)
 
-    def _without_owner(self, pod: Pod) -> Pod:
+    def _group_ownerless_pod(self, pod: Pod) -> Pod:
         """Assign a group to a pod whose owner is unknown or does not determine it, and create the group if it is missing."""
         name = _group_name(pod)
-        if _is_external(pod) and not pod.node_name:
+        if _skips_pod_grouper(pod) and not pod.node_name:
             if name:
                 self._external.add(f"{pod.namespace}/{name}")
             return pod
         if name:
             if pod.scheduler_name in (*self._ours, _OTHER_SCHEDULER) and (pod.namespace, name) not in self._known:
-                self._add_omitted(name, pod)
+                self._add_missing_group(name, pod)
             return pod
         owner = as_owner(pod)
         if pod.scheduler_name not in self._ours or not self._grouper.queue(owner, pod):
             return pod
         name = spark_application(pod) or self._unique_group_name(pod.namespace, pod.name)
         if (pod.namespace, name) not in self._known:
-            self._add(name, owner, pod)
-        return _in_group(pod, name)
+            self._add_group(name, owner, pod)
+        return _with_group_annotation(pod, name)
 
-    def _add_omitted(self, name: str, pod: Pod) -> None:
-        """Add a group that a pod names and the export omits. The pod's metadata stands in for that of its owner."""
+    def _add_missing_group(self, name: str, pod: Pod) -> None:
+        """Create a pod group that a pod refers to but the input lacks, using the pod's metadata in place of its owner's."""
         owner = as_owner(pod)
         if workload_of(name) != pod.name:  # KAI reads topology annotations from the owner only
             owner = replace(owner, annotations={})
-        group = self._add(name, owner, pod)
+        group = self._add_group(name, owner, pod)
         if (least := min_member(pod.annotations.get(MIN_MEMBER_ANNOTATION, ""))) is not None:
             group = self.groups[-1] = replace(group, min_member=least)
         self._reported.append(group)
 
-    def _add(self, name: str, owner: Workload, pod: Pod) -> PodGroup:
+    def _add_group(self, name: str, owner: Workload, pod: Pod) -> PodGroup:
         created = _creation_time(pod)
         unknown = 0 if pod.node_name or pod.uid else self._newest
         group = self._grouper.group(name, owner, pod, created or unknown, created or self._now)
@@ -198,7 +200,7 @@ class _Grouping:
             return name
         return f"pg-{name}-00000000-0000-0000-0000-{next(self._serial):012x}"
 
-    def _with_free_name(self, pod: Pod) -> Pod:
+    def _with_unique_name(self, pod: Pod) -> Pod:
         """Return a manifest's pod, renamed if another pod already has its name."""
         while pod.namespaced_name in self._pod_names:
             pod = replace(pod, name=f"{pod.name}-{next(self._serial)}")
@@ -210,7 +212,7 @@ def _group_name(pod: Pod) -> str:
     return pod.annotations.get(POD_GROUP_ANNOTATION, "")
 
 
-def _is_external(pod: Pod) -> bool:
+def _skips_pod_grouper(pod: Pod) -> bool:
     return pod.annotations.get(SKIP_GROUPER_ANNOTATION) == "true"
 
 
@@ -218,18 +220,18 @@ def _creation_time(pod: Pod) -> int:
     return int(unix_time(pod.creation_timestamp) or 0)
 
 
-def _with_scheduler(pod: Pod) -> Pod:
+def _with_default_scheduler(pod: Pod) -> Pod:
     return pod if pod.scheduler_name or pod.node_name else replace(pod, scheduler_name=_OTHER_SCHEDULER)
 
 
-def _in_group(pod: Pod, name: str) -> Pod:
+def _with_group_annotation(pod: Pod, name: str) -> Pod:
     if _group_name(pod) == name:
         return pod
     return replace(pod, annotations={**pod.annotations, POD_GROUP_ANNOTATION: name})
 
 
-def _kind_defaults(objects: QueueObjects, part: Part) -> tuple[Mapping[str, KindDefaults], str]:
-    """Return the defaults in the ConfigMap that KAI's Config names, and the reason if they are unavailable."""
+def _defaults_by_workload_kind(objects: QueueObjects, part: Part) -> tuple[Mapping[str, KindDefaults], str]:
+    """Return the per-workload-kind defaults from KAI's ConfigMap, and an error message if they cannot be read."""
     if not (name := str(part.settings.get(DEFAULTS_CONFIG_MAP, ""))):
         return {}, ""
     subject = f"ConfigMap {visible(name)}, which has KAI's default priority classes,"

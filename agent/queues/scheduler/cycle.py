@@ -91,7 +91,7 @@ class SimulatedEvent:
 
 @dataclass(slots=True)
 class Attempts:
-    """The reasons that the actions of one cycle recorded for a job."""
+    """The explanations recorded for one job during a scheduling cycle, such as why each action failed to start it."""
 
     refused: dict[EventKind, str] = field(default_factory=dict)
     proposal: ReclaimProposal | None = None
@@ -164,10 +164,10 @@ class Cycle:
         """Run all configured actions in order, and yield their events."""
         self.attempts = {}
         if number > 1:
-            self._advance()
+            self._prepare_next_cycle()
         for action in self._options.actions:
             if action == "allocate":
-                yield from self._allocate(number)
+                yield from self._run_allocate_action(number)
             elif action == "stalegangeviction":
                 yield from self.evict_stale(number)
             elif (kind := _EVICTING_ACTIONS.get(action)) is not None:
@@ -175,14 +175,14 @@ class Cycle:
                 if kind is not EventKind.CONSOLIDATED:
                     yield from self._evict_for_resizes(number, kind)
 
-    def _advance(self) -> None:
-        """Prepare the next cycle: terminating pods are gone, pods waiting for them run, and evicted pods are pending."""
+    def _prepare_next_cycle(self) -> None:
+        """Advance to the next cycle: remove terminating pods, start the pods that waited for them, and requeue evicted pods."""
         self._room.idle = self._waiting = None
         self._idle = self._room.idle = self._room.copy()
         for work in list(self._moved.values()):
             if work.evicted or work.promised:
                 work.waiting, work.evicted, work.promised = [*work.evicted, *work.waiting], (), ()
-                self._reorder(work)
+                self._update_job_order(work)
 
     def has_room(self, work: Work) -> bool:
         """Return whether the next pods of a job could start now."""
@@ -231,7 +231,7 @@ class Cycle:
         enters = None if self._steady is None else self._steady.may_enter
         return Turns(works, self.shares, self._total, self._options, enters=enters)
 
-    def _allocate(self, number: int) -> Iterator[SimulatedEvent]:
+    def _run_allocate_action(self, number: int) -> Iterator[SimulatedEvent]:
         turns, started = self._ordered_jobs(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
@@ -256,7 +256,7 @@ class Cycle:
         if nodes is None:
             return no_room(pods, self._room)
         located = [self._room.located(pod, node) for pod, node in zip(pods, nodes, strict=True)]
-        self._start(work, located, at_once=self._bind(located))
+        self._start_pods(work, located, at_once=self._bind_to_idle_capacity(located))
         started.setdefault(job.name, []).extend((pod.name, node) for pod, node in zip(pods, nodes, strict=True))
         return None
 
@@ -274,8 +274,8 @@ class Cycle:
             fair = divide_cluster(self._tree, self.shares, self._total, self._options).shares
             self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
 
-    def _bind(self, pods: Sequence[JobPod]) -> bool:
-        """Allocate idle capacity to all pods and return True, or to none if any must wait for a terminating pod."""
+    def _bind_to_idle_capacity(self, pods: Sequence[JobPod]) -> bool:
+        """Bind all pods to idle node capacity and return True. If any must wait for a terminating pod, bind none."""
         for count, pod in enumerate(pods):
             if not self._idle.fits(pod, pod.node or ""):
                 for bound in pods[:count]:
@@ -287,11 +287,11 @@ class Cycle:
     def _run_evicting_action(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
         """Run a consolidation, reclaim or preempt action, trying each pending job once."""
         turns = self._waiting = self._ordered_jobs(kind)
-        search = VictimSearch(self._session(), self._now, self._effort)
+        search = VictimSearch(self._create_session(), self._now, self._effort)
         failures = Failures(by_queue=kind is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
             self._open.discard(work.job.name)
-            event = self._try_job(work, kind, search, failures, number) if work.next_pods() else None
+            event = self._try_start_with_victims(work, kind, search, failures, number) if work.next_pods() else None
             if event is None and kind is EventKind.RECLAIMED and work.next_pods():
                 event = self._reclaim_steady_fair_share(work, number)
             turns.done()
@@ -299,14 +299,14 @@ class Cycle:
                 yield event
         self._effort = search.effort
 
-    def _session(self) -> Session:
+    def _create_session(self) -> Session:
         waiting: dict[str, list[Work]] = {}
         for work in self._pending.values():
             for share in ancestry(self.shares, work.job.queue):
                 waiting.setdefault(share.queue.name, []).append(work)
         return Session(self.works, waiting, self.shares, self._total, self._room, self._options)
 
-    def _try_job(
+    def _try_start_with_victims(
         self, work: Work, kind: EventKind, search: VictimSearch, failures: Failures, number: int
     ) -> SimulatedEvent | None:
         """Search for victims for one job, and apply the result if there is one."""
@@ -316,29 +316,31 @@ class Cycle:
         if barred or precedent:
             found = Finding()
         elif kind is EventKind.CONSOLIDATED:
-            found = search.consolidate(work, self._victims)
+            found = search.consolidate(work, self._eviction_order)
         elif kind is EventKind.RECLAIMED:
-            found = search.reclaim(work, reclaimer, self._victims())
+            found = search.reclaim(work, reclaimer, self._eviction_order())
         else:
             found = search.preempt(work, self._lower_priority_jobs(work))
         self.shortened |= found.shortened
         if work.job.name == self._explained:
-            self._explain(work, kind, found, precedent)
+            self._record_search_reasons(work, kind, found, precedent)
         if found.outcome is None:
             if not barred and not precedent:
                 failures.add(work)
             return None
-        event = self._commit(work, found.outcome, number, kind)
+        event = self._apply_outcome(work, found.outcome, number, kind)
         if found.proposal is None or (scenario := found.proposal.decision.scenario) is None:
             return event
         strategies = tuple(dict.fromkeys(each.strategy for each in scenario.taken))
         return replace(event, strategies=strategies, take_backs=found.proposal.decision.take_backs)
 
-    def _explain(self, work: Work, kind: EventKind, found: Finding, precedent: str) -> None:
+    def _record_search_reasons(self, work: Work, kind: EventKind, found: Finding, precedent: str) -> None:
         """Record the reasons for the result of a victim search."""
         attempts, shares, options = self.attempts.setdefault(work.job.name, Attempts()), self.shares, self._options
         if kind is EventKind.RECLAIMED:
-            proposal = found.proposal or search_reclaim(work, self._victims(), shares, self._room, options, self._now)
+            proposal = found.proposal or search_reclaim(
+                work, self._eviction_order(), shares, self._room, options, self._now
+            )
             every = candidates(self.works.values(), shares, proposal.reclaimer, options)
             attempts.proposal = replace(proposal, candidates=every)
             why = "" if proposal.possible else why_no_reclaim(attempts.proposal)
@@ -354,13 +356,13 @@ class Cycle:
         if self._steady is None:
             return None
         steady, shares = self._steady, self.shares
-        trial = search_steady(work, self._victims(), shares, self._room, self._options, self._now, steady)
+        trial = search_steady(work, self._eviction_order(), shares, self._room, self._options, self._now, steady)
         nodes = None if trial is None else trial.nodes()
         if trial is None or nodes is None or not trial.taken:
             return None
         self.attempts.setdefault(work.job.name, Attempts()).note = told(steady, work.job.queue)
         pods = [pod._replace(node=node) for pod, node in zip(trial.pods, nodes, strict=True)]
-        event = self._commit(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
+        event = self._apply_outcome(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
         return replace(event, strategies=(Strategy.STEADY_FAIR_SHARE,))
 
     def _evict_for_resizes(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
@@ -369,7 +371,7 @@ class Cycle:
             if not is_met(work.job.gang, work.held) or work.job.delayed_until > self._now:
                 continue
             for pod in growing(work, self._room):
-                order = self._victims() if kind is EventKind.RECLAIMED else self._lower_priority_jobs(work)
+                order = self._eviction_order() if kind is EventKind.RECLAIMED else self._lower_priority_jobs(work)
                 pieces = make_room_for(
                     pod,
                     work,
@@ -388,7 +390,7 @@ class Cycle:
                     name, queue = work.job.name, work.job.queue
                     yield SimulatedEvent(number, kind, name, queue, victims, pods=(pod.name,), nodes=(pod.node or "",))
 
-    def _victims(self) -> Turns:
+    def _eviction_order(self) -> Turns:
         if self._order is None:
             self._order = victim_order(self.works.values(), self.shares, self._total, self._options)
         return self._order
@@ -398,7 +400,7 @@ class Cycle:
         lower = (each for each in self._of_queue[work.job.queue] if each.job.priority < work.job.priority)
         return victim_order(lower, self.shares, self._total, self._options)
 
-    def _commit(self, work: Work, outcome: Outcome, number: int, kind: EventKind) -> SimulatedEvent:
+    def _apply_outcome(self, work: Work, outcome: Outcome, number: int, kind: EventKind) -> SimulatedEvent:
         """Evict or move the victims, and start the job on the freed capacity."""
         job, pieces = work.job, outcome.displaced()
         self.victims[job.name] = tuple(pieces)
@@ -406,7 +408,7 @@ class Cycle:
         for owner, pods in (*((self.works[name], [pod]) for name, pod in outcome.placed), (work, outcome.started)):
             for pod in pods:
                 self._room.take(pod, pod.node or "")
-            self._start(owner, pods, at_once=False)
+            self._start_pods(owner, pods, at_once=False)
         if not outcome.evicted():  # no eviction was needed: pods moved, or an earlier job's victims freed enough
             kind = EventKind.CONSOLIDATED if pieces else EventKind.ALLOCATED
         return SimulatedEvent(
@@ -430,9 +432,9 @@ class Cycle:
             charge_shares(self.shares, victim.job.queue, minus(ZERO, piece.resources), minus(ZERO, fixed))
             for pod in piece.pods:
                 self._room.give_back(pod)
-            self._reorder(victim)
+            self._update_job_order(victim)
 
-    def _start(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
+    def _start_pods(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
         """Start pods on the nodes where their resources are already allocated.
 
         at_once: False if the pods must wait for terminating pods to exit.
@@ -453,10 +455,10 @@ class Cycle:
         core = work.job.core(work.held if work.job.semi_preemptible else pods)
         fixed = summed(pod.amounts for pod in core if pod.name in names)
         charge_shares(self.shares, work.job.queue, summed(pod.amounts for pod in pods), fixed)
-        self._reorder(work)
+        self._update_job_order(work)
 
-    def _reorder(self, work: Work) -> None:
-        """Update the job and victim orders after a job's pods changed. An action still tries each job only once."""
+    def _update_job_order(self, work: Work) -> None:
+        """Update the scheduling and eviction orders after a job's pods changed."""
         self._moved[work.job.name] = work
         if work.waiting and work.job.name in self._schedulable:
             self._pending[work.job.name] = work
@@ -519,7 +521,7 @@ def _decide_job(
                 late = ", ".join(dict.fromkeys(pod.node or "nodes" for pod in work.held if pod.name in work.promised))
                 reason = f"it starts when the terminating pods on {late} have exited"
             return JobAnswer(
-                job, event, _with_search_caveat(reason, cycle), attempts.refused, attempts.proposal, victims
+                job, event, _with_shortened_search_note(reason, cycle), attempts.refused, attempts.proposal, victims
             )
         before.append(event)
     attempts = cycle.attempts.get(name, Attempts())
@@ -546,8 +548,8 @@ def _decide_job(
         reason = lacks
     else:
         reason = f"{lacks}; {refused[EventKind.RECLAIMED]}"
-    return JobAnswer(job, None, _with_search_caveat(reason, cycle), refused, attempts.proposal)
+    return JobAnswer(job, None, _with_shortened_search_note(reason, cycle), refused, attempts.proposal)
 
 
-def _with_search_caveat(reason: str, cycle: Cycle) -> str:
+def _with_shortened_search_note(reason: str, cycle: Cycle) -> str:
     return "; ".join(filter(None, (reason, SHORTENED if cycle.shortened else "")))

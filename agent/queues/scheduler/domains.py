@@ -39,7 +39,7 @@ def domains(
     wanted = summed(pod.amounts for pod in pods)
     levels: list[list[_Domain]] = [[list(room.free if among is None else among)]]
     for label in max(required, preferred, key=len):
-        levels.append([inner for outer in levels[-1] for inner in _divide(room, outer, label, wanted)])
+        levels.append([inner for outer in levels[-1] for inner in _split_domain(room, outer, label, wanted)])
     ranks = {  # a gang that needs several preferred domains begins with the emptiest
         node: -(_RANKS * place // len(levels[-1])) if preferred else (among or {}).get(node, 0)
         for place, domain in enumerate(levels[-1], 1)
@@ -54,7 +54,7 @@ def domains(
                 yield nodes
 
 
-def _divide(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
+def _split_domain(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
     """Split a domain by the next level's label, fullest first. Nodes without the label are excluded."""
     inner: dict[str, list[str]] = {}
     for node in outer:

@@ -50,7 +50,7 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
     """Build the gang of a pod group."""
     topology = levels(group.topology, group.topology_level), levels(group.topology, group.preferred_level)
     if not group.subgroups:
-        return _gang_with_core_size("", group.min_member, (), group.min_non_preemptible, topology)
+        return _build_gang("", group.min_member, (), group.min_non_preemptible, topology)
     below: dict[str, list[Subgroup]] = {}
     for each in group.subgroups:
         below.setdefault(each.parent, []).append(each)
@@ -62,14 +62,14 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
             least = len(parts) if each.min_subgroups is None else each.min_subgroups
         named = each.topology or group.topology
         own = levels(named, each.topology_level), levels(named, each.preferred_level)
-        return _gang_with_core_size(each.name, least, parts, each.min_non_preemptible, own)
+        return _build_gang(each.name, least, parts, each.min_non_preemptible, own)
 
     parts = tuple(part(each, 1) for each in below.get("", ()))
     least = len(parts) if group.min_subgroups is None else group.min_subgroups
-    return _gang_with_core_size("", least, parts, group.min_non_preemptible, topology)
+    return _build_gang("", least, parts, group.min_non_preemptible, topology)
 
 
-def _gang_with_core_size(
+def _build_gang(
     name: str, least: int, parts: tuple[Gang, ...], core: int | None, levels: Sequence[tuple[str, ...]]
 ) -> Gang:
     return Gang(name, least, parts, least if core is None else max(core, least), *levels)
@@ -79,12 +79,12 @@ def is_met(gang: Gang, pods: Sequence[JobPod]) -> bool:
     """Return whether these pods satisfy the gang's minimum."""
     if not gang.parts:
         return len(pods) >= gang.least
-    return sum(is_met(part, _pods_of(part, pods)) for part in gang.parts) >= gang.least
+    return sum(is_met(part, _pods_of_subgroup(part, pods)) for part in gang.parts) >= gang.least
 
 
 def beyond_minimum(gang: Gang, pods: Sequence[JobPod]) -> int:
-    """Return -1 if a leaf is below its minimum, 0 if all leaves are exactly at it, and otherwise 1."""
-    more = [len(_pods_of(leaf, pods)) - leaf.least for leaf in gang.leaves()]
+    """Compare the pods with the gang's minimums: -1 if any subgroup has too few, 0 if all have exactly enough, else 1."""
+    more = [len(_pods_of_subgroup(leaf, pods)) - leaf.least for leaf in gang.leaves()]
     return -1 if min(more) < 0 else int(max(more) > 0)
 
 
@@ -93,7 +93,10 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
     if not gang.parts:
         wanted = max(gang.least - len(held), 1)
         return waiting[:wanted] if len(waiting) >= wanted else ()
-    parts = [(part, _pods_of(part, held), _pods_of(part, waiting)) for part in _ordered_subgroups(gang, held)]
+    parts = [
+        (part, _pods_of_subgroup(part, held), _pods_of_subgroup(part, waiting))
+        for part in _ordered_subgroups(gang, held)
+    ]
     missing = gang.least - sum(is_met(part, runs) for part, runs, _ in parts)
     if missing <= 0:
         return next((found for part in parts if (found := next_to_start(*part))), ())
@@ -105,7 +108,7 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
 
 
 def next_to_go(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """Return the next pods to evict: a pod above a minimum, else a subgroup above a minimum, else all pods."""
+    """Return the next pods to evict: a surplus pod if there is one, else a surplus subgroup, else all pods."""
     return next_surplus(gang, held) or tuple(held)
 
 
@@ -113,7 +116,7 @@ def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
     """Return the next pod or subgroup to evict without going below the minimum, or nothing if there is no surplus."""
     if not gang.parts:
         return (held[-1],) if len(held) > gang.least else ()
-    parts = [(part, _pods_of(part, held)) for part in reversed(_ordered_subgroups(gang, held))]
+    parts = [(part, _pods_of_subgroup(part, held)) for part in reversed(_ordered_subgroups(gang, held))]
     for part, pods in parts:
         if found := next_surplus(part, pods):
             return found
@@ -123,19 +126,20 @@ def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
 
 
 def next_elastic(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """Return the next pods to evict from a semi-preemptible job, or nothing if only its core is running."""
-    return next_surplus(_core_gang(gang), held)
+    """Return the next preemptible pods to evict from a semi-preemptible job, or nothing if none are running."""
+    return next_surplus(_non_preemptible_gang(gang), held)
 
 
 def core_of(gang: Gang, held: Sequence[JobPod]) -> Sequence[JobPod]:
     """Return the non-preemptible running pods of a semi-preemptible job.
 
-    Subgroups that meet their minimum come first, then by name, so that the core is stable.
+    Subgroups that meet their minimum are preferred, and ties are broken by name, so that the result is stable.
     """
     if not gang.parts:
         return held[: gang.core]
     parts = sorted(
-        ((part, _pods_of(part, held)) for part in gang.parts), key=lambda each: (not is_met(*each), each[0].name)
+        ((part, _pods_of_subgroup(part, held)) for part in gang.parts),
+        key=lambda each: (not is_met(*each), each[0].name),
     )
     return [pod for part, pods in parts[: gang.core] for pod in core_of(part, pods)]
 
@@ -149,11 +153,11 @@ def place(
     """
     if not (gang.topology or gang.preferred or gang.parts):
         return room.place(pods, among)
-    found = _place(gang, room, pods, held, among) if room.may_hold(pods) else None
+    found = _place_recursively(gang, room, pods, held, among) if room.may_hold(pods) else None
     return None if found is None else tuple(found[pod.name] for pod in pods)
 
 
-def _place(
+def _place_recursively(
     gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None
 ) -> dict[str, str] | None:
     """Place the pods of a gang recursively, and return the node by pod name, or None on failure."""
@@ -168,7 +172,7 @@ def _place(
             continue
         found: dict[str, str] = {}
         for part in _ordered_subgroups(gang, held):
-            inside = _place(part, room, _pods_of(part, pods), _pods_of(part, held), nodes)
+            inside = _place_recursively(part, room, _pods_of_subgroup(part, pods), _pods_of_subgroup(part, held), nodes)
             if inside is None:
                 for pod in pods:
                     if pod.name in found:
@@ -180,24 +184,24 @@ def _place(
     return None
 
 
-def _core_gang(gang: Gang) -> Gang:
-    """Return the gang with its non-preemptible core as its minimum."""
-    return replace(gang, least=gang.core, parts=tuple(map(_core_gang, gang.parts)))
+def _non_preemptible_gang(gang: Gang) -> Gang:
+    """Return a copy of the gang whose minimums are its numbers of non-preemptible pods or subgroups."""
+    return replace(gang, least=gang.core, parts=tuple(map(_non_preemptible_gang, gang.parts)))
 
 
 def _ordered_subgroups(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
     """Return the subgroups in scheduling order: first those below their minimum, then those least above it."""
 
     def rank(part: Gang) -> tuple[bool, bool, float, str]:
-        pods = _pods_of(part, held)
-        has = sum(is_met(each, _pods_of(each, pods)) for each in part.parts) if part.parts else len(pods)
+        pods = _pods_of_subgroup(part, held)
+        has = sum(is_met(each, _pods_of_subgroup(each, pods)) for each in part.parts) if part.parts else len(pods)
         met = has >= part.least
         return met, met and not part.least, has / (part.least or 1) if met else 0.0, part.name
 
     return sorted(gang.parts, key=rank)
 
 
-def _pods_of(part: Gang, pods: Sequence[JobPod]) -> Sequence[JobPod]:
+def _pods_of_subgroup(part: Gang, pods: Sequence[JobPod]) -> Sequence[JobPod]:
     """Return the pods that belong to a subgroup."""
     if not part.name:
         return pods

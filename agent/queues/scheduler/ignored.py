@@ -22,7 +22,7 @@ _EFFECTS = {
 
 @dataclass(frozen=True, slots=True)
 class IgnoredConstraint:
-    """A kind of constraint, and the jobs that have it."""
+    """A kind of scheduling constraint that the simulation does not check, and the jobs that use it."""
 
     constraint: Constraint
     jobs: tuple[str, ...]  # "namespace/name"
@@ -47,7 +47,9 @@ def ignored_constraints(
     found: dict[str, list[str]] = {}
     without_nodes = WHOLE in room.free
     for job in jobs:
-        for constraint in set(_of_job(job, displaced=job.name in displaced, without_nodes=without_nodes)):
+        for constraint in set(
+            _unchecked_constraints_of(job, displaced=job.name in displaced, without_nodes=without_nodes)
+        ):
             found.setdefault(constraint, []).append(job.name)
     ignored = [
         IgnoredConstraint(each, tuple(sorted(found[each], key=lambda name: (name != first, name))))
@@ -59,15 +61,15 @@ def ignored_constraints(
     return tuple(ignored)
 
 
-def _of_job(job: Job, *, displaced: bool, without_nodes: bool) -> Iterator[str]:
+def _unchecked_constraints_of(job: Job, *, displaced: bool, without_nodes: bool) -> Iterator[str]:
     for pod in job.pods:
         if pod.node is not None and not displaced:
             yield from (each for each in pod.unchecked if each in _WHILE_RUNNING)
         elif job.queue:
             yield from pod.unchecked
-            if without_nodes and (pod.selector or pod.needs.affinity or _has_topology(job)):
+            if without_nodes and (pod.selector or pod.needs.affinity or _has_topology_constraint(job)):
                 yield Constraint.NODE_PLACEMENT
 
 
-def _has_topology(job: Job) -> bool:
+def _has_topology_constraint(job: Job) -> bool:
     return any(part.topology for part in job.gang.all_parts())

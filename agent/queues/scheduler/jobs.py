@@ -71,7 +71,9 @@ class Job:
     def with_pods(self, pods: Iterable[JobPod]) -> Job:
         """Return a copy of the job with these pods, and with `pending` and `running` recomputed."""
         every = tuple(pods)
-        return replace(self, pods=every, pending=_pending(every), running=_running(every, self.min_member))
+        return replace(
+            self, pods=every, pending=_sum_pending_requests(every), running=_eviction_unit_sizes(every, self.min_member)
+        )
 
     @property
     def held(self) -> tuple[JobPod, ...]:
@@ -99,11 +101,11 @@ class Job:
         return tuple(pod for pod in self.pods if pod.node is None)
 
 
-def _pending(pods: Sequence[JobPod]) -> ResourceQuantities:
+def _sum_pending_requests(pods: Sequence[JobPod]) -> ResourceQuantities:
     return summed(pod.amounts for pod in pods if pod.node is None)
 
 
-def _running(pods: Sequence[JobPod], core: int) -> tuple[ResourceQuantities, ...]:
+def _eviction_unit_sizes(pods: Sequence[JobPod], core: int) -> tuple[ResourceQuantities, ...]:
     held = [pod for pod in pods if pod.node is not None]
     return tuple(summed(pod.amounts for pod in piece) for piece in pieces_of(held, core))
 
@@ -150,7 +152,7 @@ def jobs_of_members(
     """
     groups = {f"{group.namespace}/{group.name}": group for group in directory.pod_groups.values()}
     return [
-        _job(name, found, groups.get(name), directory, options, profile, succeeded=name in succeeded)
+        _build_job(name, found, groups.get(name), directory, options, profile, succeeded=name in succeeded)
         for name, found in sorted(members.items())
     ]
 
@@ -159,11 +161,11 @@ def core_names(group: PodGroup, members: list[Member], directory: Directory, opt
     """Return the non-preemptible running pods of a semi-preemptible group, as "namespace/name"."""
     if not members:
         return frozenset()
-    job = _job(f"{group.namespace}/{group.name}", members, group, directory, options, Profile.MAIN)
+    job = _build_job(f"{group.namespace}/{group.name}", members, group, directory, options, Profile.MAIN)
     return frozenset(pod.name for pod in job.core(job.held))
 
 
-def _job(
+def _build_job(
     name: str,
     members: list[Member],
     group: PodGroup | None,
@@ -174,17 +176,21 @@ def _job(
     succeeded: bool = False,
 ) -> Job:
     if len(members) > 1:
-        members.sort(key=_start_order)
+        members.sort(key=_start_order_key)
     first = members[0].charge
-    gated = [each.pod for each in members if each.pod is not None and _is_gated(each)]
+    gated = [each.pod for each in members if each.pod is not None and _has_scheduling_gate(each)]
     largest = options.largest_device_mib if any(_requests_gpu_memory(each) for each in members) else None
-    pods = tuple(_job_pod(each, largest) for each in members if not _is_gated(each))
+    pods = tuple(_job_pod(each, largest) for each in members if not _has_scheduling_gate(each))
     gates = ", ".join(dict.fromkeys(gate for pod in gated for gate in pod.scheduling_gates))
     idle = f"its pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
     gang = _SINGLE if group is None else gang_of(group, directory.levels)
     least = gang.least if not gang.parts else sum(leaf.least for leaf in gang.leaves())
     why = _unschedulable_reason(pods, gang, members, len(gated), gates, group, directory, options)
-    pending, running, priority = _pending(pods), _running(pods, least), _priority(members, group, directory)
+    pending, running, priority = (
+        _sum_pending_requests(pods),
+        _eviction_unit_sizes(pods, least),
+        _job_priority(members, group, directory),
+    )
     if group is None:
         return Job(name, first.queue, first.preemptible, pending, running, pods, 1, priority, 0, why, idle, gang=gang)
     semi = group.preemptibility is Preemptibility.SEMI_PREEMPTIBLE and profile is Profile.MAIN
@@ -214,7 +220,7 @@ def _requests_gpu_memory(member: Member) -> bool:
     return member.pod is not None and MEMORY_MIB in member.pod.annotations
 
 
-def _is_gated(member: Member) -> bool:
+def _has_scheduling_gate(member: Member) -> bool:
     return member.pod is not None and bool(member.pod.scheduling_gates) and member.charge.allocated == NO_AMOUNTS
 
 
@@ -297,7 +303,7 @@ def _shared_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
     return asked.devices, tuple(text for key, text in sorted(pod.labels.items()) if key.startswith(_GPU_GROUP))
 
 
-def _start_order(member: Member) -> tuple[object, ...]:
+def _start_order_key(member: Member) -> tuple[object, ...]:
     """Return the sort key for start order: running pods, then leaders, then by task priority, age and name."""
     pod, waits = member.pod, member.charge.allocated == NO_AMOUNTS
     if pod is None:
@@ -309,7 +315,7 @@ def _start_order(member: Member) -> tuple[object, ...]:
     return waits, not leads, labelled, -int(text or 0) if number else 0, pod.creation_timestamp, member.charge.pod
 
 
-def _priority(members: Sequence[Member], group: PodGroup | None, directory: Directory) -> int:
+def _job_priority(members: Sequence[Member], group: PodGroup | None, directory: Directory) -> int:
     if group is not None:
         return priority_of(group.priority_class, directory)
     pod = members[0].pod
@@ -331,12 +337,12 @@ def workload_of(group: str) -> str:
 
 
 def first_pod_of(workload: str) -> str:
-    """Return the name of a manifest's first pod, which finds the job if its pod group has another name."""
+    """Return the name of the first pod generated for a workload manifest, which can be used to look up its job."""
     return f"{workload}-0"
 
 
 def job_named(jobs: Iterable[Job], name: str) -> Job | None:
-    """Return the job with this "namespace/name" as its own name, its workload's name or the name of one of its pods.
+    """Find a job by "namespace/name", where the name is that of its pod group, its workload or one of its pods.
 
     Returns None if there is no match or the name is ambiguous.
     """

@@ -41,7 +41,7 @@ class NodeFacts:
     @classmethod
     def of(cls, node: ClusterNode) -> NodeFacts:
         """Extract the scheduling properties of a Node object."""
-        extras = {name: float(amount.number) for name, amount in node.allocatable.items() if _is_other_resource(name)}
+        extras = {name: float(amount.number) for name, amount in node.allocatable.items() if _is_extra_resource(name)}
         return cls(node.labels, node.taints, node.not_ready, node.gpu_memory_mib is not None, extras)
 
 
@@ -51,9 +51,9 @@ NO_NEEDS = NodeNeeds()
 def needs_of(pod: Pod) -> NodeNeeds:
     """Return a pod's requirements for its node."""
     extras: list[tuple[str, float]] = []
-    if any(_is_other_resource(name) for each in pod.containers for name in each.resources.requests):
+    if any(_is_extra_resource(name) for each in pod.containers for name in each.resources.requests):
         requests = pod_requests(pod, SizingOptions())
-        extras = sorted((name, float(amount.number)) for name, amount in requests.items() if _is_other_resource(name))
+        extras = sorted((name, float(amount.number)) for name, amount in requests.items() if _is_extra_resource(name))
     memory = MEMORY_MIB in pod.annotations
     if not (pod.node_affinity or pod.tolerations or extras or memory):
         return NO_NEEDS
@@ -63,7 +63,7 @@ def needs_of(pod: Pod) -> NodeNeeds:
 _needs = lru_cache(10_000)(NodeNeeds)  # interns equal values
 
 
-def _is_other_resource(name: str) -> bool:
+def _is_extra_resource(name: str) -> bool:
     return name not in (CPU, MEMORY) and not is_gpu(name)
 
 
@@ -77,7 +77,9 @@ def why_not(selector: tuple[tuple[str, str], ...], needs: NodeNeeds, node: NodeF
     for key, value in selector:
         if node.labels.get(key) != value:
             return f"it does not have the label {key}={value}"
-    if needs.affinity and not any(all(_matches(each, node.labels) for each in term) for term in needs.affinity):
+    if needs.affinity and not any(
+        all(_matches_requirement(each, node.labels) for each in term) for term in needs.affinity
+    ):
         wanted = needs.affinity[0][0]
         return f"its labels do not match the pod's node affinity ({wanted.key} {wanted.operator} {', '.join(wanted.values)})"
     for taint in node.taints:
@@ -104,7 +106,7 @@ def _tolerates(toleration: Toleration, taint: Taint) -> bool:
     return (toleration.key, toleration.value) == (taint.key, taint.value)
 
 
-def _matches(wanted: NodeRequirement, labels: Mapping[str, str]) -> bool:
+def _matches_requirement(wanted: NodeRequirement, labels: Mapping[str, str]) -> bool:
     value = labels.get(wanted.key)
     match wanted.operator:
         case "In":

@@ -48,7 +48,7 @@ class PodGrouper:
         delay_start: the Unix time from which a preemption delay counts.
         """
         topology = owner.annotations.get(_TOPOLOGY, "")
-        delay = _duration(_PREEMPTION_DELAY, owner, pod)
+        delay = _duration_annotation(_PREEMPTION_DELAY, owner, pod)
         node_pool = {key: value for key, value in pod.labels.items() if key == self.part.label}
         return PodGroup(
             pod.namespace,
@@ -62,7 +62,7 @@ class PodGrouper:
             topology=topology,
             topology_level=owner.annotations.get(_REQUIRED_LEVEL, "") if topology else "",
             preferred_level=owner.annotations.get(_PREFERRED_LEVEL, "") if topology else "",
-            stale_seconds=_duration(_STALENESS, owner, pod, signed=True),
+            stale_seconds=_duration_annotation(_STALENESS, owner, pod, signed=True),
             labels={**node_pool, **owner.labels},
         )
 
@@ -72,15 +72,15 @@ class PodGrouper:
 
     def queue(self, owner: Workload, pod: Pod) -> str:
         """Return the queue's name; "" if the labels name none and there is no default queue."""
-        if (queue := _label(self.part.queue_label, owner, pod)) is not None:
+        if (queue := _owner_or_pod_label(self.part.queue_label, owner, pod)) is not None:
             return queue
-        if project := _label(_PROJECT_LABEL, owner, pod):
+        if project := _owner_or_pod_label(_PROJECT_LABEL, owner, pod):
             return f"{project}-{pod.labels[self.part.label]}" if self.part.label in pod.labels else project
         return DEFAULT_QUEUE if DEFAULT_QUEUE in self.queues else ""
 
     def requested_class(self, owner: Workload, pod: Pod) -> str:
-        """Return the priority class that the labels or the pod name, whether or not it exists."""
-        if (labelled := _label(PRIORITY_CLASS_LABEL, owner, pod)) is not None:
+        """Return the priority class requested by a label or by the pod's spec, whether or not that class exists."""
+        if (labelled := _owner_or_pod_label(PRIORITY_CLASS_LABEL, owner, pod)) is not None:
             return labelled
         return pod.priority_class_name or (self.global_default if pod.priority is None else "")
 
@@ -89,37 +89,37 @@ class PodGrouper:
         for key in (MIN_MEMBER_ANNOTATION, _TOPOLOGY, _REQUIRED_LEVEL, _PREFERRED_LEVEL):
             if key in pod.annotations and key not in owner.annotations:
                 yield f"{key} has no effect in the pod template: set it in the workload's own metadata"
-        if MIN_MEMBER_ANNOTATION in owner.annotations and not self._reads_min_member(owner):
+        if MIN_MEMBER_ANNOTATION in owner.annotations and not self._supports_min_member(owner):
             yield f"KAI-Scheduler {self.profile} ignores {MIN_MEMBER_ANNOTATION} on this workload"
         if _TOPOLOGY not in owner.annotations and owner.annotations.keys() & {_REQUIRED_LEVEL, _PREFERRED_LEVEL}:
             yield f"its topology placement has no effect without the annotation {_TOPOLOGY}"
 
     def _priority_class(self, owner: Workload, pod: Pod) -> str:
-        candidates = self.requested_class(owner, pod), self._defaults(owner).priority_class
+        candidates = self.requested_class(owner, pod), self._defaults_for_kind(owner).priority_class
         fallback = _DEPLOYMENT_CLASS if owner.kind == "Deployment" else DEFAULT_CLASS
         return next((name for name in candidates if name in self.priority_classes), fallback)
 
     def _preemptibility(self, owner: Workload, pod: Pod) -> Preemptibility:
         labelled = (each.labels.get(PREEMPTIBILITY_LABEL) for each in (owner, pod))
-        candidates = *labelled, self._defaults(owner).preemptibility.lower()
+        candidates = *labelled, self._defaults_for_kind(owner).preemptibility.lower()
         return next((_PREEMPTIBILITIES[each] for each in candidates if each in _PREEMPTIBILITIES), Preemptibility.UNSET)
 
-    def _defaults(self, owner: Workload) -> KindDefaults:
+    def _defaults_for_kind(self, owner: Workload) -> KindDefaults:
         kind = "Job" if owner.kind == "CronJob" else owner.kind
         return self.defaults.get(f"{kind}.{owner.api_group}") or self.defaults.get(kind, KindDefaults())
 
-    def _reads_min_member(self, owner: Workload) -> bool:
+    def _supports_min_member(self, owner: Workload) -> bool:
         if owner.kind == "StatefulSet":
             return self.profile is Profile.MAIN and not owner.sequential
         return owner.kind in ("Job", "Deployment") and not self.groups_each_pod(owner)
 
     def _min_member(self, owner: Workload) -> int:
         least = min_member(owner.annotations.get(MIN_MEMBER_ANNOTATION, ""))
-        return least if least is not None and self._reads_min_member(owner) else 1
+        return least if least is not None and self._supports_min_member(owner) else 1
 
 
 def as_owner(pod: Pod) -> Workload:
-    """Return a pod as its own owner."""
+    """Return a Workload that represents a pod without an owner."""
     return Workload("Pod", "", pod.namespace, pod.name, pod.labels, pod.annotations)
 
 
@@ -128,11 +128,11 @@ def spark_application(pod: Pod) -> str:
     return pod.labels.get("spark-app-selector", "") if "spark-app-name" in pod.labels else ""
 
 
-def _label(key: str, owner: Workload, pod: Pod) -> str | None:
+def _owner_or_pod_label(key: str, owner: Workload, pod: Pod) -> str | None:
     return owner.labels.get(key, pod.labels.get(key))
 
 
-def _duration(key: str, owner: Workload, pod: Pod, *, signed: bool = False) -> float | None:
+def _duration_annotation(key: str, owner: Workload, pod: Pod, *, signed: bool = False) -> float | None:
     """Return the first valid duration in the annotations of the owner and the pod, in seconds."""
     for text in (each.annotations[key] for each in (owner, pod) if key in each.annotations):
         negative = signed and text.startswith("-")

@@ -119,10 +119,10 @@ def no_room(pods: Sequence[JobPod], room: Room) -> str:
     barred = Counter(filter(None, (rest.why_not(pod, node) for node in nodes)))
     others = len(nodes) - barred.total()
     if barred and not others:
-        return before + _describe_ineligible(barred, len(nodes))
+        return before + _describe_ineligible_nodes(barred, len(nodes))
     lacking, also = (
         amounts_text(rest.shortage(pods[placed:])),
-        f"; {_describe_ineligible(barred, len(nodes))}" if barred else "",
+        f"; {_describe_ineligible_nodes(barred, len(nodes))}" if barred else "",
     )
     if lacking:
         return f"{before}{'every node' if not barred else 'every other node'} lacks at least {lacking}{also}"
@@ -139,7 +139,7 @@ def no_room(pods: Sequence[JobPod], room: Room) -> str:
 _MAX_NODES_COUNTED = 500  # the maximum number of nodes whose rejection reasons are counted
 
 
-def _describe_ineligible(barred: Counter[str], nodes: int) -> str:
+def _describe_ineligible_nodes(barred: Counter[str], nodes: int) -> str:
     """Describe why nodes are ineligible, most frequent reason first."""
     parts = []
     for why, count in barred.most_common(3):

@@ -26,7 +26,7 @@ from agent.queues.scheduler.turns import Turns, Work
 
 @dataclass(frozen=True, slots=True)
 class VictimPiece:
-    """A unit of eviction from a running job: an elastic pod, or the core of a gang."""
+    """Pods of a running job that are evicted together: one pod above the gang's minimum, or all pods within it."""
 
     job: Job
     resources: ResourceQuantities
@@ -86,11 +86,14 @@ class Trial:
         return placed
 
     def lacking(self) -> ResourceQuantities:
-        """Return the job's shortage on the node that comes closest to fitting it."""
+        """Return the resources that the job still lacks, on the node that comes closest to fitting it."""
         return self._room.shortage(self.pods)
 
     def may_help(self, pods: Iterable[JobPod]) -> bool:
-        """Return whether evicting any of these pods could help: it frees a scarce resource, or a bound blocks the job."""
+        """Return whether evicting any of these pods could help the job start.
+
+        That is the case if a pod uses a resource that its node is short of, or if a limit or quota blocks the job.
+        """
         if self._is_bounded is None:
             self._is_bounded = not self.capacity().schedulable
         return self._is_bounded or any(self._room.lacks(self.request, pod) for pod in pods)
@@ -102,23 +105,23 @@ class Trial:
     def take(self, piece: VictimPiece) -> None:
         """Remove a victim from the trial cluster."""
         self.taken.append(piece)
-        self._move(piece, -1)
+        self._remove_or_restore_victim(piece, -1)
 
     def spare(self) -> None:
-        """Restore the victims that the job does not need, most important first and a gang's core before its elastic pods."""
+        """Restore the victims whose eviction the job does not need, in reverse eviction order."""
         needed: set[str] = set()
         kept: list[VictimPiece] = []
         for piece in reversed(self.taken):
             if piece.job.name not in needed:
-                self._move(piece, 1)
+                self._remove_or_restore_victim(piece, 1)
                 if self.nodes() is not None:
                     continue
-                self._move(piece, -1)
+                self._remove_or_restore_victim(piece, -1)
                 needed.add(piece.job.name)
             kept.append(piece)
         self.taken = kept[::-1]
 
-    def _move(self, piece: VictimPiece, sign: int) -> None:
+    def _remove_or_restore_victim(self, piece: VictimPiece, sign: int) -> None:
         self._is_bounded = None
         for above in ancestry(self._all_shares, piece.job.queue):
             if (share := self._shares.get(above.queue.name)) is not None:
@@ -210,7 +213,7 @@ def search_reclaim(
 
 
 class Givers:
-    """A cache of the victim filter for one reclaimer.
+    """A cached check of which queues one pending job may reclaim from.
 
     All descendants of a sibling of the reclaimer's queue, or of a sibling of one of its ancestors, share one result.
     """
@@ -222,12 +225,12 @@ class Givers:
         self._path = {share.queue.name for share in ancestry(shares, reclaimer.queue)}
 
     def includes(self, queue: str) -> bool:
-        """Return whether a queue and all its ancestors pass the victim filter."""
+        """Return whether a queue and all its ancestors are candidates for reclaim."""
         path = ancestry(self._shares, queue)
         return bool(path) and all(self.may_give(share.queue.name) for share in reversed(path))
 
     def may_give(self, queue: str) -> bool:
-        """Return whether a queue passes the victim filter. Call it for parents before children."""
+        """Return whether a queue is a candidate for reclaim. Call it for parents before children."""
         if queue in self._path:
             return queue != self._reclaimer.queue
         parent = self._shares[queue].parent
@@ -241,7 +244,7 @@ class Givers:
 def candidates(
     works: Iterable[Work], shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 ) -> dict[str, ReclaimResult]:
-    """Return the victim filter's result for every queue with evictable pods, in the order of `works`."""
+    """Check each other queue that has evictable pods for whether it is a candidate for reclaim, in the order of `works`."""
     queues = dict.fromkeys(each.job.queue for each in works if can_give(each) and each.job.queue in shares)
     return {name: keeps_victim(shares, reclaimer, name, options) for name in queues if name != reclaimer.queue}
 

@@ -116,8 +116,8 @@ class Room:
     def take(self, pod: JobPod, node: str) -> None:
         """Allocate the pod's resources on the node."""
         if (node := self.home(node)) in self.free:
-            self._set(node, minus(self.free[node], pod.amounts))
-            self._use_other_resources(node, pod, -1.0)
+            self._set_free_resources(node, minus(self.free[node], pod.amounts))
+            self._update_extra_resources(node, pod, -1.0)
             if pod.shares and node != WHOLE:
                 known = pod.devices if pod.node == node else ()
                 found = shared_gpus.take(pod.amounts.gpu, pod.shares, self._parts.get(node, {}), known)
@@ -126,28 +126,28 @@ class Room:
     def give_back(self, pod: JobPod) -> None:
         """Release the pod's resources on its node."""
         if pod.node is not None and self.home(pod.node) in self.free:
-            self._add_free(self.home(pod.node), pod.amounts)
-            self._use_other_resources(pod.node, pod, 1.0)
+            self._add_free_resources(self.home(pod.node), pod.amounts)
+            self._update_extra_resources(pod.node, pod, 1.0)
             if devices := self._has_parts.pop((pod.node, pod.name), None):
                 self._parts[pod.node] = shared_gpus.give_back(pod.amounts.gpu, self._parts[pod.node], devices)
 
-    def _use_other_resources(self, node: str, pod: JobPod, sign: float) -> None:
+    def _update_extra_resources(self, node: str, pod: JobPod, sign: float) -> None:
         if extras := self._extras.get(node):
             used = {name: extras[name] + sign * amount for name, amount in pod.needs.extras if name in extras}
             self._extras[node] = {**extras, **used}
 
-    def _add_free(self, node: str, amounts: ResourceQuantities) -> None:
-        self._set(node, plus(self.free[node], amounts))
+    def _add_free_resources(self, node: str, amounts: ResourceQuantities) -> None:
+        self._set_free_resources(node, plus(self.free[node], amounts))
         self._grown.append(node)
 
     def _cpu_sort_key(self, node: str) -> tuple[bool, float, str]:
         return self._capacity[node].gpu > 0, self.free[node].cpu, node
 
-    def _set(self, node: str, free: ResourceQuantities) -> None:
+    def _set_free_resources(self, node: str, free: ResourceQuantities) -> None:
         del self._by_gpus[bisect_left(self._by_gpus, (self.free[node].gpu, node))]
         del self._by_cpus[bisect_left(self._by_cpus, self._cpu_sort_key(node))]
         if self._free_in_all is not None:
-            self._free_in_all = plus(minus(self._free_in_all, _clamped(self.free[node])), _clamped(free))
+            self._free_in_all = plus(minus(self._free_in_all, _clamp_at_zero(self.free[node])), _clamp_at_zero(free))
         self.free[node] = free
         insort(self._by_gpus, (free.gpu, node))
         insort(self._by_cpus, self._cpu_sort_key(node))
@@ -159,7 +159,7 @@ class Room:
         for want, more in zip(pod.amounts, free, strict=True):
             if want > 0 and want - more > self._tolerance:
                 return False
-        if pod.amounts.gpu and (pod.shares or node in self._parts) and not self._has_devices(pod, node):
+        if pod.amounts.gpu and (pod.shares or node in self._parts) and not self._has_free_gpu_devices(pod, node):
             return False
         return not self.why_not(pod, node)
 
@@ -169,18 +169,19 @@ class Room:
             return ""
         return why_not(pod.selector, pod.needs, self._facts.get(node, _NO_FACTS), self._extras.get(node, {}))
 
-    def _has_devices(self, pod: JobPod, node: str) -> bool:
+    def _has_free_gpu_devices(self, pod: JobPod, node: str) -> bool:
         free, parts = self.free[node].gpu, self._parts.get(node, {})
         return node == WHOLE or shared_gpus.fits(pod.amounts.gpu, pod.shares, free, parts)
 
     def has_only_parts(self, pod: JobPod) -> bool:
-        """Return whether some node has enough free GPU capacity for the pod, but fragmented across shared devices."""
+        """Return whether a node has enough free GPU capacity for the pod in total, but fragmented across shared devices."""
         return any(
-            free.gpu >= pod.amounts.gpu > 0 and not self._has_devices(pod, node) for node, free in self.free.items()
+            free.gpu >= pod.amounts.gpu > 0 and not self._has_free_gpu_devices(pod, node)
+            for node, free in self.free.items()
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Return whether the pod uses a resource of which its node has less free than `wanted`."""
+        """Return whether a running pod uses any resource for which its node cannot satisfy `wanted`."""
         if pod.node is None or (free := self.free.get(self.home(pod.node))) is None:
             return False
         held = pod.amounts
@@ -240,7 +241,10 @@ class Room:
         return not joins, waits, wastes_gpus, fullness, node
 
     def may_hold(self, pods: Sequence[JobPod]) -> bool:
-        """Return whether the pods might fit. False is definite; True is definite only for identical, unconstrained pods."""
+        """Quickly check whether the pods might fit on the nodes.
+
+        False means that they do not fit. True guarantees a fit only for identical pods without constraints.
+        """
         if not self.has_in_all(pods):
             return False
         for pod, count in Counter(pod._replace(name="", part="") for pod in pods).items():
@@ -268,7 +272,7 @@ class Room:
     def free_in_all(self) -> ResourceQuantities:
         """Return the total free resources of all nodes."""
         if self._free_in_all is None:
-            self._free_in_all = summed(map(_clamped, self.free.values()))
+            self._free_in_all = summed(map(_clamp_at_zero, self.free.values()))
         return self._free_in_all
 
     def has_in_all(self, pods: Sequence[JobPod]) -> bool:
@@ -276,7 +280,7 @@ class Room:
         return max(minus(summed(pod.amounts for pod in pods), self.free_in_all())) <= shared_gpus.NOISE
 
     def first_without_place(self, pods: Sequence[JobPod]) -> tuple[int, Room]:
-        """Place pods in order, and return the index of the first that does not fit with the capacity left at that point.
+        """Place pods in order, and return the index of the first one that does not fit and the capacity left for it.
 
         If all pods fit, the index is that of the last pod.
         """
@@ -289,12 +293,12 @@ class Room:
         return len(pods) - 1, tried
 
     def shortage(self, pods: Sequence[JobPod]) -> ResourceQuantities:
-        """Return the shortage of the first pod that does not fit, on the node that comes closest.
+        """Return the resources that the first unplaceable pod lacks, on the node that comes closest to fitting it.
 
         If the cluster is treated as a single node, return the shortage of all the pods.
         """
         if WHOLE in self.free:
-            return _missing(summed(pod.amounts for pod in pods), self.free[WHOLE])
+            return _shortfall(summed(pod.amounts for pod in pods), self.free[WHOLE])
         position, tried = self.first_without_place(pods)
         return tried._smallest_shortfall(pods[position])
 
@@ -302,18 +306,18 @@ class Room:
         size = pod.amounts, pod.selector, pod.shares, pod.needs
         seen, least = self._lacked.get(size, (0, pod.amounts))
         nodes: Iterable[str] = set(self._grown[seen:]) if size in self._lacked else self.free
-        gaps = [least, *(_missing(pod.amounts, self.free[node]) for node in nodes if not self.why_not(pod, node))]
+        gaps = [least, *(_shortfall(pod.amounts, self.free[node]) for node in nodes if not self.why_not(pod, node))]
         least = min(gaps, key=lambda gap: (sum(each > 0 for each in gap), gap.gpu, gap.cpu, gap.memory))
         self._lacked[size] = len(self._grown), least
         return least
 
 
-def _clamped(free: ResourceQuantities) -> ResourceQuantities:
+def _clamp_at_zero(free: ResourceQuantities) -> ResourceQuantities:
     """Clamp a node's free resources at 0, so that an overcommitted node counts as full."""
     return ResourceQuantities(max(0.0, free[0]), max(0.0, free[1]), max(0.0, free[2]))
 
 
-def _missing(wanted: ResourceQuantities, free: ResourceQuantities) -> ResourceQuantities:
+def _shortfall(wanted: ResourceQuantities, free: ResourceQuantities) -> ResourceQuantities:
     """Return the amount by which each requested resource exceeds the free amount."""
     gaps = (max(0.0, want - more) if want > 0 else 0.0 for want, more in zip(wanted, free, strict=True))
     return ResourceQuantities(*(round(gap, 9) or gap for gap in gaps))  # round away float error

@@ -57,14 +57,14 @@ class Outcome:
 
     def displaced(self) -> list[VictimPiece]:
         """Return the victims that are moved or evicted."""
-        return list(_without_victims(self.victims, self.stayed))
+        return list(_exclude_pods(self.victims, self.stayed))
 
     def evicted(self) -> list[VictimPiece]:
         """Return the victims that could not be placed again."""
-        return list(_without_victims(self.victims, self.stayed | {each.pod.name for each in self.placed}))
+        return list(_exclude_pods(self.victims, self.stayed | {each.pod.name for each in self.placed}))
 
 
-def _without_victims(pieces: Iterable[VictimPiece], names: set[str]) -> Iterator[VictimPiece]:
+def _exclude_pods(pieces: Iterable[VictimPiece], names: set[str]) -> Iterator[VictimPiece]:
     for piece in pieces:
         if pods := tuple(pod for pod in piece.pods if pod.name not in names):
             yield VictimPiece.of(piece.job, pods)
@@ -91,7 +91,7 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
             # victims can use only the job's candidate nodes
             if only_gpus and not all(pod.amounts.gpu for pod in turn.next_pods()):
                 among = dict.fromkeys((*session.room.with_free_gpus(), *(pod.node or "" for pod in before.values())), 0)
-            pods = _place(turn, shares, room, among, session.options)
+            pods = _place_next_pods(turn, shares, room, among, session.options)
             if turn is work:
                 outcome.started = pods
                 if not pods:
@@ -102,7 +102,7 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
     return outcome
 
 
-def _place(
+def _place_next_pods(
     work: Work, shares: ChainMap[str, QueueShare], room: Room, among: Mapping[str, int] | None, options: QueueOptions
 ) -> list[JobPod]:
     """Place a job's next pods and charge its queues. Return the placed pods, or none if they do not fit."""

@@ -84,17 +84,17 @@ class Part:
         return replace(
             base.with_settings(self.settings, given),
             past_usage=self.whole.usage or base.past_usage,
-            ignored_settings=tuple(key for key in self._changed_settings() if key not in READ_SETTINGS),
+            ignored_settings=tuple(key for key in self._non_default_settings() if key not in READ_SETTINGS),
         )
 
-    def _changed_settings(self) -> Iterator[str]:
-        """Yield the settings that differ from KAI's defaults and that only `QueueOptions` could apply."""
+    def _non_default_settings(self) -> Iterator[str]:
+        """Yield the keys of the non-default settings, except those that shard selection and accounting already apply."""
         for key in sorted(self.settings.keys() - _APPLIED_SETTINGS):
             if self.settings[key] != _KAI_DEFAULTS.get(key) and not (key == "usageDBConfig" and self.whole.usage):
                 yield key
 
     def usage_remarks(self, options: QueueOptions) -> Iterator[str]:
-        """Yield notes about a k-value without past usage, and about past usage of queues that do not exist."""
+        """Yield notes if `kValue` is set without past usage, or if past usage is given for a queue that does not exist."""
         if options.k_value_given and options.k_value and not options.past_usage:
             yield (
                 f"the k-value {options.k_value:g} has no effect without past usage: "
@@ -132,7 +132,7 @@ class Part:
                     more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
                     yield f"no SchedulingShard selects {kind} {', '.join(lost[:3])}{more}: see the label {self.label}"
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
-        for key in self._changed_settings():
+        for key in self._non_default_settings():
             if key not in READ_SETTINGS:
                 yield f"{owner} sets {key}, which this result does not take into account"
             elif profile is Profile.V0_18 and key in LATER_SETTINGS:
@@ -184,12 +184,12 @@ def shard_of_job(objects: QueueObjects, job: str) -> str:
     if not objects.shards:
         return ""
     pod = next((each for each in objects.pods if each.namespaced_name == job), None)
-    if pod is None and not any(job in _names(each) for each in objects.pod_groups):
+    if pod is None and not any(job in _group_and_workload_names(each) for each in objects.pod_groups):
         pod = next((each for each in objects.pods if each.namespaced_name == first_pod_of(job)), None)
     names = {job}
     if pod is not None and (own := pod.annotations.get(POD_GROUP_ANNOTATION)):
         names.add(f"{pod.namespace}/{own}")
-    groups = (each for each in objects.pod_groups if not names.isdisjoint(_names(each)))
+    groups = (each for each in objects.pod_groups if not names.isdisjoint(_group_and_workload_names(each)))
     group = next(groups, None)
     if group is None and pod is None:
         return ""
@@ -204,7 +204,7 @@ def shard_of_job(objects: QueueObjects, job: str) -> str:
     return shard
 
 
-def _names(group: PodGroup) -> tuple[str, str]:
+def _group_and_workload_names(group: PodGroup) -> tuple[str, str]:
     return f"{group.namespace}/{group.name}", f"{group.namespace}/{workload_of(group.name)}"
 
 
@@ -222,11 +222,11 @@ def narrowed(objects: QueueObjects, part: Part) -> QueueObjects:
         queues=tuple(queue for queue in objects.queues if part.has(queue.labels)),
         pod_groups=groups,
         nodes=nodes,
-        pods=tuple(_pods(objects.pods, part, foreign, {node.name for node in nodes})),
+        pods=tuple(_pods_of_shard(objects.pods, part, foreign, {node.name for node in nodes})),
     )
 
 
-def _pods(
+def _pods_of_shard(
     pods: Collection[Pod], part: Part, foreign: Collection[tuple[str, str]], nodes: Collection[str]
 ) -> Iterator[Pod]:
     """Yield the shard's pods, plus other shards' pods on its nodes, which use capacity but belong to no queue."""

@@ -43,22 +43,24 @@ class Solver:
 
     def solve(self, work: Work) -> Outcome | None:
         """Return an outcome in which the job's next pods start, or None if no scenario was found."""
-        return self._solve_incrementally(work, _node_by_node) or self._solve_incrementally(work, _multi_node_scenarios)
+        return self._solve_incrementally(work, _single_node_scenarios) or self._solve_incrementally(
+            work, _multi_node_scenarios
+        )
 
     def _solve_incrementally(self, work: Work, scenarios: _Pass) -> Outcome | None:
-        """Solve for a doubling number of pods, bisect after a failure, and finish with all pods."""
+        """Search for victims for 1, 2, 4, ... of the job's pods, bisecting after a failure, and then for all of them."""
         every = len(work.next_pods())
         solved, failed, kept = 0, every + 1, list[VictimPiece]()
         while failed - solved > 1:
             count = min(every, max(1, 2 * solved)) if failed > every else (solved + failed) // 2
-            if (outcome := self._step(work.first(count), kept, scenarios)) is None:
+            if (outcome := self._find_scenario(work.first(count), kept, scenarios)) is None:
                 failed = count
             else:
                 solved = count
                 kept = [each for each in outcome.victims if any(pod.name not in outcome.stayed for pod in each.pods)]
-        return self._step(work, kept, scenarios) if solved else None
+        return self._find_scenario(work, kept, scenarios) if solved else None
 
-    def _step(self, work: Work, kept: _Victims, scenarios: _Pass) -> Outcome | None:
+    def _find_scenario(self, work: Work, kept: _Victims, scenarios: _Pass) -> Outcome | None:
         pods, room = work.next_pods(), self._session.room.copy()
         gone = {pod.name for piece in kept for pod in piece.pods}
         for piece in kept:
@@ -88,12 +90,15 @@ def _remove_from_nodes(room: Room, piece: VictimPiece) -> None:
         room.give_back(pod)
 
 
-def _nodes(room: Room, pods: Sequence[JobPod]) -> list[str]:
+def _nodes_of_pods(room: Room, pods: Sequence[JobPod]) -> list[str]:
     return list(dict.fromkeys(room.home(pod.node) for pod in pods if pod.node is not None))
 
 
-def _node_by_node(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
-    """Yield single-node scenarios: for each node of the newest candidate's job, the candidates of all jobs there."""
+def _single_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
+    """Yield sets of victims that each free a single node.
+
+    After each new candidate, one set is yielded for each node of its job: all candidates so far whose jobs run there.
+    """
     has_room = room.may_hold(pods)  # if so, only a limit can block the job
     sizes = {pod._replace(name="") for pod in pods}
     joined: dict[str, VictimPiece] = {}  # by job
@@ -103,23 +108,23 @@ def _node_by_node(room: Room, pods: Sequence[JobPod], candidates: Iterator[Victi
         job = piece.job
         joined[job.name] = VictimPiece.of(job, joined[job.name].pods + piece.pods) if job.name in joined else piece
         _remove_from_nodes(room, piece)
-        for node in _nodes(room, piece.pods):
+        for node in _nodes_of_pods(room, piece.pods):
             jobs_on.setdefault(node, {})[job.name] = None
             if any(room.fits(pod, node) for pod in sizes):
                 useful.add(node)
         if not (has_room or useful):
             continue
-        nodes = sorted(_nodes(room, (*job.pods, *piece.pods)))
+        nodes = sorted(_nodes_of_pods(room, (*job.pods, *piece.pods)))
         for names in dict.fromkeys(tuple(jobs_on[node]) for node in nodes if node in jobs_on):
             victims = [joined[name] for name in names]
             if has_room or (
-                any(useful.intersection(_nodes(room, each.pods)) for each in victims) and room.may_hold(pods)
+                any(useful.intersection(_nodes_of_pods(room, each.pods)) for each in victims) and room.may_hold(pods)
             ):
                 yield victims
 
 
 def _multi_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
-    """Yield multi-node scenarios after each new candidate.
+    """Yield sets of victims that span several nodes, after each new candidate.
 
     The first uses the fewest nodes that provide the GPUs, smallest nodes first. Later ones add 1, 2, 4, ... more nodes.
     """
@@ -133,7 +138,7 @@ def _multi_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterat
         return max(0.0, room.free.get(node, ZERO).gpu)
 
     for piece in candidates:
-        before, touched = lacking, _nodes(room, piece.pods)
+        before, touched = lacking, _nodes_of_pods(room, piece.pods)
         for node in touched:
             lacking += 0.0 if node in on_node else gpus(node)
             on_node.setdefault(node, []).append(len(joined))

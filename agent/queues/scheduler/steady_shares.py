@@ -42,7 +42,11 @@ class SteadyShares:
         return job.gpu > 0 and share.allocated.gpu < self.keeps[share.queue.name]
 
     def is_balanced(self, level: QueueLevel, held: float, left: float, options: QueueOptions) -> bool:
-        """Return whether the saturation rule allows `held` GPUs on the reclaimer's side and `left` on the victim's side."""
+        """Return whether a reclaim passes the saturation check with steady fair shares.
+
+        held: the GPUs of the reclaimer's branch after the reclaim.
+        left: the GPUs of the victim's branch after the reclaim.
+        """
         ours, theirs = level.reclaimer_side.queue.name, level.victim_side.queue.name
         if held <= self.keeps[ours]:
             return True
@@ -65,9 +69,10 @@ class _RemainingGPUs:
         self._reclaimer, self._path = reclaimer, {share.queue.name for share in ancestry(shares, reclaimer)}
 
     def may_give(self, queue: str) -> bool:
-        """Return whether a queue is above its protected amount while the reclaimer's side is below its own.
+        """Return whether GPUs may be reclaimed from a queue.
 
-        Call it for parents before children.
+        The queue must have more than its protected number of GPUs, and the reclaimer's branch fewer than its own. Call it
+        for parents before children.
         """
         if queue in self._path:
             return queue != self._reclaimer

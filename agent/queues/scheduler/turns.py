@@ -35,7 +35,7 @@ class Work:
         self._first: Sequence[JobPod] = ()
 
     def first(self, count: int) -> Work:
-        """Return a copy of the job in which only the first `count` of its next pods must start."""
+        """Return a copy of the job that needs to start only the first `count` of its pending pods."""
         part = copy(self)
         part._first = self.next_pods()[:count]
         return part
@@ -70,7 +70,7 @@ class Work:
         return not {pod.name for pod in pods} & {pod.name for pod in self.job.core([*self.held, *pods])}
 
     def next_piece(self, *, whole: bool = True) -> tuple[JobPod, ...]:
-        """Return the next pods to evict: one pod above the minimum, or else all the rest. Empty if none are evictable.
+        """Return the next pods to evict: one pod above the gang's minimum, or else all its pods. Empty if none are evictable.
 
         whole: False protects the pods within the minimum.
         """
@@ -85,7 +85,10 @@ class Work:
         return any(pod.node == node for pod in self.held)
 
     def next_piece_on(self, node: str, *, whole: bool = True) -> tuple[JobPod, ...]:
-        """Return the next pods to evict to free resources on a node: a surplus pod on it, or else as `next_piece`."""
+        """Return the next pods to evict to free resources on a node.
+
+        If the job has pods above its minimum, only such a pod on that node is returned. Otherwise see `next_piece`.
+        """
         if not self.next_piece(whole=False):
             return self.next_piece(whole=whole)
         there = next((pod for pod in reversed(self.held) if pod.node == node), None)
@@ -171,12 +174,12 @@ class Turns:
         for name in sorted(depth, key=lambda each: -depth[each]):  # children before parents
             heapify(self._queues.get(name, []))
             self._queues.setdefault(shares[name].parent, []).append(
-                _QueueHeapEntry(name, self._queue_standing(name), 0, self)
+                _QueueHeapEntry(name, self._queue_sort_key(name), 0, self)
             )
         heapify(self._queues.get("", []))
 
     def fork(self, counts: Callable[[str], bool] | None = None, beside: str = "") -> Turns:
-        """Return a copy-on-write copy of this order, for a trial.
+        """Return a copy-on-write copy of this job order, which a search can consume without changing the original.
 
         counts: returns whether to include a queue. An excluded queue is dropped with all its descendants.
         beside: a queue whose ancestors are reordered, because only some of their children are included.
@@ -184,11 +187,11 @@ class Turns:
         fork = Turns((), self._shares, self._total, self._options, last_first=self._last_first)
         fork._base, fork._counts = self, counts or self._counts
         if self._base is None and self._outdated > len(self._versions) / 4:
-            self._drop_outdated()
-        fork._reposition([share.queue.name for share in ancestry(self._shares, beside)])
+            self._drop_outdated_entries()
+        fork._reinsert_queues([share.queue.name for share in ancestry(self._shares, beside)])
         return fork
 
-    def _drop_outdated(self) -> None:
+    def _drop_outdated_entries(self) -> None:
         """Drop the outdated queue entries, which every fork would otherwise have to skip."""
         self._outdated = 0
         for turns in self._queues.values():
@@ -208,15 +211,15 @@ class Turns:
         """
         while True:
             parent, self._path = "", []
-            while (turns := self._queues_of(parent)) and self._has_valid_entry(turns):
+            while (turns := self._child_queue_heap(parent)) and self._has_valid_entry(turns):
                 parent = heappop(turns).name
                 self._path.insert(0, parent)
             if not self._path:
                 return None
-            jobs = self._jobs_of(parent)
+            jobs = self._job_heap(parent)
             while jobs and useful is not None and not useful(jobs[0].work):
                 heappop(jobs)
-                jobs = self._jobs_of(parent)
+                jobs = self._job_heap(parent)
             if jobs:
                 work = heappop(jobs).work
                 self._bump_version("job", work.job.name)  # invalidates the job's older entries
@@ -233,7 +236,7 @@ class Turns:
             self._taken[self._path[0]] = plus(self._taken.get(self._path[0], ZERO), taken)
         if again is not None:
             self._push_job(again)
-        self._reposition(self._path)
+        self._reinsert_queues(self._path)
 
     def changed(self, work: Work, *, belongs: bool) -> None:
         """Reorder after a job and the shares of its queues have changed.
@@ -244,21 +247,21 @@ class Turns:
             self._bump_version("job", work.job.name)
             if belongs:
                 self._push_job(work)
-            self._reposition([share.queue.name for share in ancestry(self._shares, work.job.queue)])
+            self._reinsert_queues([share.queue.name for share in ancestry(self._shares, work.job.queue)])
 
     def _push_job(self, work: Work) -> None:
         version = self._version("job", work.job.name)
-        jobs = self._jobs_of(work.job.queue)
+        jobs = self._job_heap(work.job.queue)
         heappush(jobs, _JobHeapEntry(work, version, last_first=self._last_first))
 
-    def _reposition(self, path: Sequence[str]) -> None:
+    def _reinsert_queues(self, path: Sequence[str]) -> None:
         """Reinsert the queues on a leaf-to-root path at their current positions."""
         for name in path:
             version = self._bump_version("queue", name)
             self._outdated += 1
-            if self._jobs_of(name) or self._has_valid_entry(self._queues_of(name)):
-                turn = _QueueHeapEntry(name, self._queue_standing(name), version, self)
-                heappush(self._queues_of(self._shares[name].parent), turn)
+            if self._job_heap(name) or self._has_valid_entry(self._child_queue_heap(name)):
+                turn = _QueueHeapEntry(name, self._queue_sort_key(name), version, self)
+                heappush(self._child_queue_heap(self._shares[name].parent), turn)
 
     def _version(self, kind: str, name: str) -> int:
         found = self._versions.get((kind, name))
@@ -270,19 +273,19 @@ class Turns:
         version = self._versions[kind, name] = self._version(kind, name) + 1
         return version
 
-    def _jobs_of(self, queue: str) -> list[_JobHeapEntry]:
+    def _job_heap(self, queue: str) -> list[_JobHeapEntry]:
         """Return the job heap of a queue, after dropping outdated entries from its top."""
         jobs = self._jobs.get(queue)
         if jobs is None:
-            jobs = self._jobs[queue] = [] if self._base is None else list(self._base._jobs_of(queue))
+            jobs = self._jobs[queue] = [] if self._base is None else list(self._base._job_heap(queue))
         while jobs and jobs[0].version != self._version("job", jobs[0].work.job.name):
             heappop(jobs)
         return jobs
 
-    def _queues_of(self, parent: str) -> list[_QueueHeapEntry]:
+    def _child_queue_heap(self, parent: str) -> list[_QueueHeapEntry]:
         turns = self._queues.get(parent)
         if turns is None:
-            turns = self._queues[parent] = [] if self._base is None else list(self._base._queues_of(parent))
+            turns = self._queues[parent] = [] if self._base is None else list(self._base._child_queue_heap(parent))
         return turns
 
     def _has_valid_entry(self, turns: list[_QueueHeapEntry]) -> bool:
@@ -294,16 +297,16 @@ class Turns:
             heappop(turns)
         return bool(turns)
 
-    def _queue_standing(self, name: str) -> Standing:
+    def _queue_sort_key(self, name: str) -> Standing:
         share, leaf = self._shares[name], name
-        while not self._jobs_of(leaf):
-            if not self._has_valid_entry(below := self._queues_of(leaf)):
+        while not self._job_heap(leaf):
+            if not self._has_valid_entry(below := self._child_queue_heap(leaf)):
                 return standing(Contender(share), self._total, self._options)
             leaf = below[0].name
         if self._last_first:  # rank a queue as if its next victim were already evicted
-            victims = self._taken.get(leaf, ZERO), self._jobs_of(leaf)[0].work.allocated()
+            victims = self._taken.get(leaf, ZERO), self._job_heap(leaf)[0].work.allocated()
             return standing(Contender(share, ZERO, victims), self._total, self._options)
-        job = summed(pod.amounts for pod in self._jobs_of(leaf)[0].work.next_pods())
+        job = summed(pod.amounts for pod in self._job_heap(leaf)[0].work.next_pods())
         found = standing(Contender(share, job), self._total, self._options)
         if self._enters is None or not job.gpu:
             return found

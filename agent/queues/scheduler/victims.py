@@ -65,7 +65,7 @@ class VictimSearch:
         # With more jobs than this, KAI tries a random subset in each cycle. Jobs that fit elsewhere eventually succeed.
         chooses = 0 < options.most_moved < len(self._evictable_jobs) - can_give(work) - 1
 
-        def piece_of(victim: Work) -> tuple[JobPod, ...]:
+        def pods_to_evict(victim: Work) -> tuple[JobPod, ...]:
             piece = victim.next_piece() if victim.job is not work.job else ()
             return () if chooses and any(room.node_for(pod) is None for pod in piece) else piece
 
@@ -75,7 +75,7 @@ class VictimSearch:
 
         turns = order().fork()
         turns.changed(work, belongs=False)
-        return self._search(work, turns, piece_of, allows)
+        return self._search(work, turns, pods_to_evict, allows)
 
     def reclaim(self, work: Work, reclaimer: Reclaimer, order: Turns) -> Finding:
         """Search for victims in other queues that the reclaim rules allow. A pod that moves does not count as reclaimed."""
@@ -95,10 +95,10 @@ class VictimSearch:
                 refusals.append(decision.steps[-1])
             return decision.allowed
 
-        def piece_of(victim: Work) -> tuple[JobPod, ...]:
+        def pods_to_evict(victim: Work) -> tuple[JobPod, ...]:
             return self._next_victim_pods(victim, work) if givers.includes(victim.job.queue) else ()
 
-        found = self._search(work, order.fork(givers.may_give, reclaimer.queue), piece_of, allows)
+        found = self._search(work, order.fork(givers.may_give, reclaimer.queue), pods_to_evict, allows)
         if (outcome := found.outcome) is None:
             return found._replace(refusal=refusals[-1] if refusals else None)
         nodes = tuple(pod.node or "" for pod in outcome.started)
@@ -108,11 +108,11 @@ class VictimSearch:
     def preempt(self, work: Work, lower: Turns) -> Finding:
         """Search for lower-priority victims in the job's own queue."""
 
-        def piece_of(victim: Work) -> tuple[JobPod, ...]:
+        def pods_to_evict(victim: Work) -> tuple[JobPod, ...]:
             is_lower = victim.job.queue == work.job.queue and victim.job.priority < work.job.priority
             return self._next_victim_pods(victim, work) if is_lower else ()
 
-        return self._search(work, lower, piece_of, lambda _: True)
+        return self._search(work, lower, pods_to_evict, lambda _: True)
 
     def _next_victim_pods(self, victim: Work, taker: Work) -> tuple[JobPod, ...]:
         shares, options = self._session.shares, self._session.options
@@ -122,35 +122,39 @@ class VictimSearch:
         self,
         work: Work,
         order: Turns,
-        piece_of: Callable[[Work], tuple[JobPod, ...]],
+        pods_to_evict: Callable[[Work], tuple[JobPod, ...]],
         allows: Callable[[Outcome], bool],
     ) -> Finding:
         pods = work.next_pods()
         if not self._capacity_without_victims.may_hold(pods):
             return Finding()
         if self.effort > 0:
-            solver = Solver(self._session, self._ordered_candidates(order.fork(), piece_of), allows, _MAX_SCENARIOS)
+            solver = Solver(
+                self._session, self._ordered_candidates(order.fork(), pods_to_evict), allows, _MAX_SCENARIOS
+            )
             outcome = solver.solve(work)
             shortened = solver.gave_up or self.effort <= 0
             self.effort -= solver.effort
             if outcome is not None or not shortened:
                 return Finding(outcome, solver.ahead, shortened)
-        solver = Solver(self._session, self._by_node(order, piece_of, pods), allows, _MAX_SCENARIOS_SHORTENED)
+        solver = Solver(
+            self._session, self._candidates_by_node(order, pods_to_evict, pods), allows, _MAX_SCENARIOS_SHORTENED
+        )
         return Finding(solver.solve(work), solver.ahead, shortened=solver.effort > 0 or order.next() is not None)
 
     def _ordered_candidates(
-        self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]]
+        self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]]
     ) -> Iterator[VictimPiece]:
         """Yield the candidate victims in the order that KAI uses."""
         while self.effort > 0 and (victim := order.next()) is not None:
             self.effort -= 1
-            pods = piece_of(victim)
+            pods = pods_to_evict(victim)
             order.done(victim.without(pods) if pods else None, victim.allocated() if pods else None)
             if pods:
                 yield VictimPiece.of(victim.job, pods)
 
-    def _by_node(
-        self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
+    def _candidates_by_node(
+        self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
     ) -> Iterator[VictimPiece]:
         """Yield each candidate victim together with the others on its nodes. Nodes that can never fit a pod are skipped."""
         room, seen, left = self._session.room, set[str](), _MAX_NODES_SHORTENED * len(pods)
@@ -167,10 +171,13 @@ class VictimSearch:
         while left and (first := order.next(useful=lambda each: each.job.name not in seen and bool(nodes_of(each)))):
             left -= 1
             order.done(None, first.allocated())
-            for victim in (first, *(each for node in nodes_of(first) for each in self._on_node.get(node, ()))):
+            for victim in (
+                first,
+                *(each for node in nodes_of(first) for each in self._evictable_jobs_by_node.get(node, ())),
+            ):
                 rest = None if victim.job.name in seen else victim
                 seen.add(victim.job.name)
-                while rest is not None and (piece := piece_of(rest)):
+                while rest is not None and (piece := pods_to_evict(rest)):
                     yield VictimPiece.of(victim.job, piece)
                     rest = rest.without(piece)
 
@@ -179,7 +186,7 @@ class VictimSearch:
         return [each for each in self._session.works.values() if can_give(each)]
 
     @cached_property
-    def _on_node(self) -> dict[str, list[Work]]:
+    def _evictable_jobs_by_node(self) -> dict[str, list[Work]]:
         """The jobs with evictable pods on each node, least important first."""
         found: dict[str, list[Work]] = {}
         for work in sorted(self._evictable_jobs, key=Work.rank, reverse=True):
@@ -194,7 +201,7 @@ class VictimSearch:
 
 
 def _group_evictions(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
-    """Group the evicted pods as the reclaim rules count them: a job's surplus pods one by one, then its minimum as one."""
+    """Group evicted pods into reclaim units: each pod above a job's minimum alone, then the pods within it together."""
     names = {pod.name for piece in lost for pod in piece.pods}
     of_job: dict[str, list[VictimPiece]] = {}
     for piece in victims:
@@ -216,7 +223,9 @@ def _group_evictions(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]
 
 
 class Failures:
-    """The smallest job of each scheduling signature for which an action failed. KAI skips later jobs that are no smaller."""
+    """A record of the jobs that an action failed to start, used to skip similar jobs of the same or a larger size, as
+    KAI does.
+    """
 
     def __init__(self, *, by_queue: bool) -> None:
         self._by_queue = by_queue
@@ -224,27 +233,27 @@ class Failures:
 
     def precedent(self, work: Work) -> str:
         """Return the name of the failed job that causes this one to be skipped, or "" if it is not skipped."""
-        failed = self._smallest.get(self._signature(work))
+        failed = self._smallest.get(self._scheduling_signature(work))
         if failed is None or any(
-            ours != theirs and _within_bounds(ours, theirs) for ours, theirs in _sizes(work, failed)
+            ours != theirs and _within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)
         ):
             return ""
         return failed.job.name
 
     def add(self, work: Work) -> None:
         """Record that the action found no victims for a job."""
-        failed = self._smallest.setdefault(self._signature(work), work)
-        if all(_within_bounds(ours, theirs) for ours, theirs in _sizes(work, failed)):
-            self._smallest[self._signature(work)] = work
+        failed = self._smallest.setdefault(self._scheduling_signature(work), work)
+        if all(_within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)):
+            self._smallest[self._scheduling_signature(work)] = work
 
-    def _signature(self, work: Work) -> object:
+    def _scheduling_signature(self, work: Work) -> object:
         job = work.job
         pods = Counter((pod.part, pod.selector, pod.needs) for pod in work.waiting)
         levels = tuple((part.topology, part.preferred) for part in job.gang.all_parts())
         return job.queue if self._by_queue else "", job.priority, levels, frozenset(pods.items())
 
 
-def _sizes(work: Work, other: Work) -> Iterator[tuple[Sequence[float], Sequence[float]]]:
+def _paired_pod_sizes(work: Work, other: Work) -> Iterator[tuple[Sequence[float], Sequence[float]]]:
     return zip(sorted(pod.amounts for pod in work.waiting), sorted(pod.amounts for pod in other.waiting), strict=False)
 
 

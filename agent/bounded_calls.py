@@ -79,7 +79,7 @@ class BoundedCalls:
         call = Call(name, make)
         with self._lock:
             if name in self._calls:
-                raise _timeout()
+                raise _timeout_error()
             if len(self._calls) >= _MOST:
                 raise TimeoutError(errno.ETIMEDOUT, f"not attempted: {_MOST} other calls are blocked")
             self._calls[name] = call
@@ -103,11 +103,11 @@ class BoundedCalls:
             with self._lock:
                 call.late = self._calls.get(call.name) is call
             if call.late:
-                raise _timeout() from error
+                raise _timeout_error() from error
         return call.result.result()
 
     def wait_for_effect(self, call: Call[None], has_effect: Callable[[], bool]) -> None:
-        """Wait until the call completes or `has_effect` returns true. In the second case it continues in the background."""
+        """Wait until the call completes, or until `has_effect` returns true while the call is still running."""
         end, step = time.monotonic() + self._wait, _POLL_SECONDS if self.late else _FIRST_POLL_SECONDS
         while not futures.wait([call.result], min(step, self._wait)).done:
             effective = has_effect()
@@ -118,7 +118,7 @@ class BoundedCalls:
                     break
                 if effective:
                     return
-                raise _timeout()
+                raise _timeout_error()
         call.result.result()
 
     def __del__(self) -> None:
@@ -149,11 +149,14 @@ class BoundedCalls:
 
 
 def _run_queued_calls(work: SimpleQueue[Callable[[], bool]]) -> None:
-    """Run queued calls. An idle thread has no reference to its owner, so the owner can be garbage-collected."""
+    """Run calls from the work queue until one returns False.
+
+    An idle thread has no reference to its `BoundedCalls`, so that object can be garbage-collected.
+    """
     while work.get()():
         pass
 
 
-def _timeout() -> TimeoutError:
-    """Return an error with a constant message, so that it is logged only once."""
+def _timeout_error() -> TimeoutError:
+    """Return a TimeoutError whose message is constant, so that repeated timeouts are logged only once."""
     return TimeoutError(errno.ETIMEDOUT, "timed out")

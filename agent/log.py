@@ -31,12 +31,12 @@ def say(logger: logging.Logger, level: int, event: str, **facts: object) -> None
     logger.log(level, event, extra={"facts": kept})
 
 
-def _facts(record: logging.LogRecord) -> dict[str, object]:
+def _record_fields(record: logging.LogRecord) -> dict[str, object]:
     facts: dict[str, object] = getattr(record, "facts", {})
     return facts
 
 
-def _value(value: object) -> str:
+def _format_value(value: object) -> str:
     text = visible(str(value))
     return json.dumps(text) if " " in text or '"' in text or "=" in text else text
 
@@ -51,7 +51,10 @@ class PlainFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         text = " ".join(
-            [visible(record.getMessage()), *(f"{key}={_value(value)}" for key, value in _facts(record).items())]
+            [
+                visible(record.getMessage()),
+                *(f"{key}={_format_value(value)}" for key, value in _record_fields(record).items()),
+            ]
         )
         if record.exc_info:
             text = f"{text}\n{self.formatException(record.exc_info)}"
@@ -71,7 +74,7 @@ class JSONFormatter(logging.Formatter):
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(),
             "level": record.levelname.lower(),
             "event": record.getMessage(),
-            **{key: str(value) for key, value in _facts(record).items()},
+            **{key: str(value) for key, value in _record_fields(record).items()},
         }
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
@@ -91,8 +94,8 @@ def is_journal_stream(stream: TextIO) -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{facts.st_dev}:{facts.st_ino}"
 
 
-def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """Return False for the traceback that gRPC logs whenever a client disconnects before the response is sent.
+def _is_not_grpc_disconnect(record: logging.LogRecord) -> bool:
+    """Return False for the harmless traceback that gRPC logs when a client disconnects before the response is sent.
 
     See _handle_exceptions in grpcio's _cygrpc/aio/server.pyx.pxi. The exception is matched by name, because most
     commands never import grpc.
@@ -116,44 +119,44 @@ class NonBlockingHandler(logging.Handler):
         self._dropped = 0
         self._written = threading.Condition()
         self._waiting = 0
-        threading.Thread(target=self._write, name="log", daemon=True).start()
+        threading.Thread(target=self._write_loop, name="log", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
         if self._dropped and not self._lines.full():
             dropped, self._dropped = self._dropped, 0
-            self._put(self._loss_warning(_DROPPED, dropped))
-        self._put(self._line(record))
+            self._enqueue(self._lost_lines_warning(_DROPPED, dropped))
+        self._enqueue(self._encode_record(record))
 
-    def _loss_warning(self, why: str, lines: int) -> bytes:
+    def _lost_lines_warning(self, why: str, lines: int) -> bytes:
         facts = {"facts": {"lines": lines}}
-        return self._line(
+        return self._encode_record(
             logging.makeLogRecord({"levelno": logging.WARNING, "levelname": "WARNING", "msg": why, **facts})
         )
 
-    def _line(self, record: logging.LogRecord) -> bytes:
+    def _encode_record(self, record: logging.LogRecord) -> bytes:
         return f"{self.format(record)}\n".encode(errors="backslashreplace")
 
-    def _put(self, line: bytes) -> None:
+    def _enqueue(self, line: bytes) -> None:
         with self._written:
             self._waiting += 1
         try:
             self._lines.put_nowait(line)
         except queue.Full:
             self._dropped += 1
-            self._done()
+            self._mark_line_done()
 
-    def _write(self) -> None:
+    def _write_loop(self) -> None:
         lost, begun = 0, b""
         while True:
             line = self._lines.get()
             if lost:  # terminate a partly written line first, so that the warning starts on a new line
-                line = begun + self._loss_warning(_LOST, lost) + line
+                line = begun + self._lost_lines_warning(_LOST, lost) + line
             left = self._write_line(line)
             if left:  # the reader has closed the stream, or the disk is full
                 lost, begun = lost + 1, b"\n" if begun or len(left) < len(line) else b""
             else:
                 lost, begun = 0, b""
-            self._done()
+            self._mark_line_done()
 
     def _write_line(self, line: bytes) -> bytes:
         """Write a line and return the part that could not be written."""
@@ -166,7 +169,7 @@ class NonBlockingHandler(logging.Handler):
                 break
         return line
 
-    def _done(self) -> None:
+    def _mark_line_done(self) -> None:
         with self._written:
             self._waiting -= 1
             self._written.notify_all()
@@ -187,5 +190,5 @@ def set_up(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
     else:
         handler.setFormatter(JSONFormatter())
     if not verbose:
-        handler.addFilter(_is_worth_logging)
+        handler.addFilter(_is_not_grpc_disconnect)
     logging.basicConfig(handlers=[handler], level=logging.DEBUG if verbose else logging.INFO, force=True)

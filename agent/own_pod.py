@@ -1,4 +1,4 @@
-"""Detects whether this process runs in one of the chart's pods, which have no systemd and need different hints."""
+"""Detects whether this process runs in a pod of pinfold's Helm chart, where hints must not refer to systemd."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 
 def own_pod(environment: Mapping[str, str] = os.environ) -> tuple[str, str] | None:
-    """Return the pod's namespace and name; None outside such a pod."""
+    """Return the namespace and name of this process's pod; None if it does not run in a pod of the Helm chart."""
     name = environment.get("PINFOLD_POD", "")
     return (environment.get("PINFOLD_NAMESPACE", ""), name) if name else None
 

@@ -37,7 +37,7 @@ class Worker(threading.Thread):
 
     @property
     def problem(self) -> str:
-        """The last crash; empty if the worker has recovered."""
+        """The error message of the last crash; empty if the worker has recovered."""
         error, until = self._crash
         return error if time.monotonic() < until else ""
 
@@ -55,14 +55,14 @@ class Worker(threading.Thread):
             return
 
     def record_crash(self, error: Exception, retry_seconds: float) -> None:
-        """Report an unexpected error. `work` calls this for a step that it retries itself."""
+        """Log an unexpected error and mark the worker as failing. `work` calls this for errors that it retries itself."""
         text = f"{type(error).__name__}: {error}"
         self._crash = text, time.monotonic() + retry_seconds + RECOVERY_SECONDS
         facts = {"worker": self.name, "error": text, "retry_seconds": f"{retry_seconds:.1f}"}
         _log.error("worker crashed", exc_info=error, extra={"facts": facts})
 
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Stop the thread. One that cannot be interrupted within the timeout exits with the process."""
+        """Stop the thread and wait for it. If it is still blocked after the timeout, it runs until the process exits."""
         self.stopping.set()
         end = time.monotonic() + (STOP_SECONDS if timeout_seconds is None else timeout_seconds)
         while self.is_alive() and time.monotonic() < end:
@@ -107,11 +107,11 @@ class Follower:
         self.worker = Worker(name, self._run, self._interrupt)
 
     def record_response(self) -> None:
-        """Record a good response from the server; `work` calls this."""
+        """Record a successful response from the server, so that the backoff can be reset."""
         self._healthy_since = min(self._healthy_since, time.monotonic())
 
     def refresh(self) -> None:
-        """Call `work` now, or as soon as it has returned. A backoff is interrupted only if `eager`."""
+        """Schedule the next call of `work` immediately. This interrupts a backoff only if `eager` is set."""
         self._due.set()
 
     def _interrupt(self) -> None:
@@ -140,9 +140,9 @@ class Follower:
             self._due.clear()
 
     def _was_healthy(self) -> bool:
-        """Return whether to reset the backoff.
+        """Return whether the server was healthy for long enough to reset the backoff.
 
-        A single good response resets it only once a minute, since a server may break every connection.
+        A single successful response resets it at most once a minute, because a server may drop every connection.
         """
         now = time.monotonic()
         if now - self._healthy_since >= STEADY_SECONDS:
@@ -160,7 +160,7 @@ def backoff(
     longest_seconds: float = LONGEST_WAIT_SECONDS,
     first_seconds: float | None = None,
 ) -> float:
-    """Return the seconds to wait: exponential, with jitter so that the nodes of a cluster do not retry together.
+    """Return the retry delay in seconds: exponential backoff, with jitter so that nodes do not retry at the same time.
 
     failures: the consecutive failures before this one.
     retry_after: the minimum delay that the server requested.

@@ -53,7 +53,7 @@ def run_script(path: Path, source: str, *arguments: Path, **environment: str) ->
 
 @pytest.mark.parametrize("own_file", ["agent.py", "agent/__init__.py"])
 @pytest.mark.parametrize("first_import", ["", "import agent\n"], ids=["pinfold first", "agent first"])
-def test_client_works_and_leaves_a_shadowing_agent_unchanged(
+def test_client_import_does_not_disturb_user_module_named_agent(
     own_file: str, first_import: str, socket: Path, tmp_path: Path
 ) -> None:
     (tmp_path / own_file).parent.mkdir(exist_ok=True)
@@ -68,7 +68,9 @@ def test_client_works_in_a_script_named_agent(protobuf: str, socket: Path, tmp_p
     assert run_script(tmp_path / "agent.py", source, socket, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=protobuf) == ["db"]
 
 
-def test_submodules_of_a_shadowing_package_are_not_confused_with_pinfolds(socket: Path, tmp_path: Path) -> None:
+def test_submodules_of_user_package_named_agent_are_not_confused_with_pinfold_modules(
+    socket: Path, tmp_path: Path
+) -> None:
     (tmp_path / "agent").mkdir()
     for name in ("__init__", "client", "proto"):
         (tmp_path / "agent" / f"{name}.py").write_text('NAME = "own"\n')
@@ -77,7 +79,7 @@ def test_submodules_of_a_shadowing_package_are_not_confused_with_pinfolds(socket
 
 
 @pytest.mark.parametrize("order", ["pinfold.client, agent.client", "agent.client, pinfold.client"])
-def test_both_names_give_the_same_objects_if_nothing_shadows(order: str, tmp_path: Path) -> None:
+def test_pinfold_and_agent_packages_export_the_same_client_objects(order: str, tmp_path: Path) -> None:
     source = f"""\
 import {order}
 from agent.proto import node_v1_pb2
@@ -90,7 +92,7 @@ print(agent.client.NodeNow.__module__)
 
 
 @pytest.mark.long
-def test_mypy_sees_the_types_despite_a_shadowing_agent(tmp_path: Path) -> None:
+def test_mypy_resolves_client_types_despite_user_module_named_agent(tmp_path: Path) -> None:
     (tmp_path / "agent.py").write_text(OWN_AGENT)
     (tmp_path / "main.py").write_text(
         "import agent\n"

@@ -85,7 +85,7 @@ def test_account_can_read_create_and_renew_only_its_own_lease() -> None:
     assert verbs == {"get": [lease.name], "update": [lease.name], "create": None}
 
 
-def test_the_webhook_reaches_the_service_and_its_path() -> None:
+def test_webhook_configuration_matches_service_and_path() -> None:
     hook = of_kind("ValidatingWebhookConfiguration")["webhooks"][0]
     service, target = of_kind("Service"), hook["clientConfig"]["service"]
     assert (target["name"], target["namespace"]) == (service["metadata"]["name"], service["metadata"]["namespace"])

@@ -142,7 +142,7 @@ def some_steps(history: list[Step]) -> list[Step]:
     return [history[index - 2 * (rng.random() < 0.1)] for index in range(2, len(history)) if rng.random() < 0.6]
 
 
-def test_skipping_steady_pods_changes_no_plan(history: list[Step]) -> None:
+def test_skipping_unchanged_pods_gives_the_same_plan(history: list[Step]) -> None:
     steady, skipped = SteadyPods(), 0
     for step in history:
         state, seen = step.last.state, step.seen
@@ -156,7 +156,7 @@ def test_skipping_steady_pods_changes_no_plan(history: list[Step]) -> None:
     assert skipped
 
 
-def test_pods_with_one_name_are_not_skipped() -> None:
+def test_pods_with_the_same_name_are_not_skipped() -> None:
     twins = [replace(pod(uid, cpu="100m"), name="db") for uid in "ab"]
     state = State(EPOCH, pods={each.uid: PodRecord(each, source="kubelet") for each in twins})
     assert SteadyPods().scope(CONFIGURATIONS[0], state, [DesiredPod(each, "kubelet") for each in twins]).uids == [
@@ -165,13 +165,13 @@ def test_pods_with_one_name_are_not_skipped() -> None:
     ]
 
 
-def test_scope_of_another_state_is_ignored(history: list[Step]) -> None:
+def test_reconcile_scope_computed_for_another_state_is_ignored(history: list[Step]) -> None:
     for step in history[::4]:
         seen = replace(step.seen, scope=SteadyPods().scope(step.managers, step.plan.state, step.seen.wanted))
         assert decide(step.managers, ROOM, step.last.state, seen, step.last.refused, retry=step.retry) == step.plan
 
 
-def test_state_file_equals_full_encoding(some_steps: list[Step]) -> None:
+def test_incremental_state_encoding_equals_full_encoding(some_steps: list[Step]) -> None:
     encoder = state_format.StateEncoder()
     for state in (step.plan.state for step in some_steps):
         data = encoder.encode(state)
@@ -179,7 +179,7 @@ def test_state_file_equals_full_encoding(some_steps: list[Step]) -> None:
         assert json.dumps(state_format.encode_grants(state.grants), separators=(",", ":"))[1:-1].encode() in data
 
 
-def test_decision_log_snapshot_equals_full_encoding(some_steps: list[Step]) -> None:
+def test_incremental_snapshot_encoding_equals_full_encoding(some_steps: list[Step]) -> None:
     encoder = SnapshotEncoder()
     for step in some_steps:
         starts: tuple[State | str, ...] = (step.last.state, "")
@@ -191,7 +191,7 @@ def test_decision_log_snapshot_equals_full_encoding(some_steps: list[Step]) -> N
             assert encoder.encode(following, step.last.state) == json.dumps(whole, separators=(",", ":"))
 
 
-def test_podresources_equal_full_computation(some_steps: list[Step]) -> None:
+def test_incremental_podresources_equal_full_computation(some_steps: list[Step]) -> None:
     views, encoder, devices, rng = PodResourcesViews(), AnswersEncoder(), PassedDevices(), random.Random(0)
     gpu = Passed(v1.ContainerResources(devices=[v1.ContainerDevices(resource_name="gpu")]).SerializeToString())
     for state in (step.plan.state for step in some_steps):
@@ -204,7 +204,7 @@ def test_podresources_equal_full_computation(some_steps: list[Step]) -> None:
         assert encoder.encode(views.of(state, CPUSet(6), devices)) == AnswersEncoder().encode(full)
 
 
-def test_reports_equal_full_computation(some_steps: list[Step]) -> None:
+def test_incremental_reports_equal_full_computation(some_steps: list[Step]) -> None:
     node = NodeIdentity("n1")
     maker, encoder, splits, fingerprints = OccupancyMaker(node), OccupancyEncoder(), PodSplits(), Fingerprints()
     base, received = maker.report(State(EPOCH), CONFIGURATIONS[0], ROOM, 0), dict[str, Any]()
@@ -222,7 +222,7 @@ def test_reports_equal_full_computation(some_steps: list[Step]) -> None:
         assert fingerprints.of(names) == fingerprint(names)
 
 
-def test_events_equal_those_of_checking_every_pod(some_steps: list[Step]) -> None:
+def test_incremental_events_equal_full_computation(some_steps: list[Step]) -> None:
     incremental, full = PodEvents(State(EPOCH)), PodEvents(State(EPOCH))
     for state in (step.plan.state for step in some_steps):
         copied = replace(state, pods={uid: replace(record) for uid, record in state.pods.items()})
@@ -230,7 +230,7 @@ def test_events_equal_those_of_checking_every_pod(some_steps: list[Step]) -> Non
 
 
 @pytest.mark.parametrize("seed", SEEDS[:20])
-def test_source_view_equals_that_of_a_first_list(seed: int) -> None:
+def test_incrementally_updated_pod_list_equals_a_fresh_list(seed: int) -> None:
     rng, listed, objects = random.Random(seed), ListedPods("apiserver"), dict[int, Any]()
     versions = {number: [api_pod(rng, number) for _ in range(2)] for number in range(4)}
     for _ in range(60):

@@ -20,7 +20,7 @@ from agent.log import PlainFormatter, is_journal_stream
 REFUSED = [sys.executable, "-m", "agent", "config", "show", "--set", "cpuManagerPolicie=static"]
 
 
-def told(command: list[str], log: Path, journal: str | None) -> list[str]:
+def stderr_lines(command: list[str], log: Path, journal: str | None) -> list[str]:
     """Run a command and return its stderr lines. `journal` controls whether JOURNAL_STREAM identifies that stream."""
     with log.open("w") as stream:
         facts = os.fstat(stream.fileno())
@@ -41,7 +41,7 @@ def told(command: list[str], log: Path, journal: str | None) -> list[str]:
     ],
 )
 def test_error_has_error_priority_in_the_journal(tmp_path: Path, journal: str | None, prefix: str) -> None:
-    error, hint = told(REFUSED, tmp_path / "log", journal)
+    error, hint = stderr_lines(REFUSED, tmp_path / "log", journal)
     assert error == f"{prefix}pinfold: error: flag: cpuManagerPolicie: unknown key"
     assert hint.startswith(f"{prefix}         hint:")
 
@@ -56,11 +56,13 @@ LOG = "import logging; from agent.log import say, set_up; set_up(); say(logging.
 
 @pytest.mark.parametrize(("level", "priority"), [("logging.INFO", 6), ("logging.WARNING", 4), ("logging.ERROR", 3)])
 def test_a_log_line_has_its_priority_for_the_journal(tmp_path: Path, level: str, priority: int) -> None:
-    assert told([sys.executable, "-c", LOG.format(level)], tmp_path / "log", "{}") == [f"<{priority}>event cpus=1-2"]
+    assert stderr_lines([sys.executable, "-c", LOG.format(level)], tmp_path / "log", "{}") == [
+        f"<{priority}>event cpus=1-2"
+    ]
 
 
-def test_log_lines_are_json_on_other_streams(tmp_path: Path) -> None:
-    (line,) = told([sys.executable, "-c", LOG.format("logging.INFO")], tmp_path / "log", "8:1")
+def test_logs_are_json_if_stream_is_neither_journal_nor_terminal(tmp_path: Path) -> None:
+    (line,) = stderr_lines([sys.executable, "-c", LOG.format("logging.INFO")], tmp_path / "log", "8:1")
     assert {key: value for key, value in json.loads(line).items() if key != "time"} == {
         "level": "info",
         "event": "event",
@@ -155,7 +157,7 @@ def test_terminal_output_is_plain_text_with_control_characters_escaped(
     assert line == f"{level} refused pod=a\\u001b[2J\\nb"
 
 
-def test_no_log_call_formats_values_into_its_event() -> None:
+def test_log_event_names_contain_no_formatted_values() -> None:
     calls = [
         (path.name, node)
         for path in (Path(__file__).parents[1] / "agent").rglob("*.py")

@@ -30,7 +30,7 @@ def user_facing_strings(source: str) -> Iterator[str]:
             yield node.value
 
 
-def test_help_texts_and_messages_are_user_facing_but_other_docstrings_are_not() -> None:
+def test_user_facing_strings_include_help_and_messages_but_not_docstrings() -> None:
     source = '"""module"""\n@click.command()\ndef run():\n    """help"""\ndef other():\n    """internal"""\n    f(f"hint{x}")'
     assert list(user_facing_strings(source)) == ["help", "hint"]
 

@@ -34,7 +34,7 @@ def modules() -> dict[str, list[str]]:
     return found
 
 
-def fetch(module: str, name: str) -> tuple[Any, list[str]]:
+def import_with_warnings(module: str, name: str) -> tuple[Any, list[str]]:
     """Import a name, and return the object and the warnings that were emitted."""
     with warnings.catch_warnings(record=True) as seen:
         warnings.simplefilter("always")
@@ -45,7 +45,7 @@ def fetch(module: str, name: str) -> tuple[Any, list[str]]:
     return found, [str(each.message) for each in seen]
 
 
-def calls(parameters: str) -> Iterator[tuple[list[str], dict[str, str]]]:
+def argument_combinations(parameters: str) -> Iterator[tuple[list[str], dict[str, str]]]:
     """Yield ways to call a function: all positional, all by keyword, and required only. Each value is its parameter's name."""
     signature = inspect.signature(eval(f"lambda {parameters}: 0"))
     known = [each for each in signature.parameters.values() if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
@@ -61,7 +61,7 @@ def test_every_deprecated_name_resolves_to_its_replacement(module: str, lines: l
     for line in lines:
         name, _, members = line.partition(": ")
         name, _, parameters = name.partition("(")
-        found, told = fetch(module, name)
+        found, told = import_with_warnings(module, name)
         home = getattr(found, "__module__", None)
         if inspect.isclass(found) and str(home).startswith("agent."):
             assert getattr(sys.modules[str(home)], found.__name__) is found, f"{module}.{name} is a second {found}"
@@ -71,13 +71,13 @@ def test_every_deprecated_name_resolves_to_its_replacement(module: str, lines: l
         if module in moved.MODULES:
             assert told, f"{module}.{name}: no warning"
         if parameters:
-            accepts(found, parameters.removesuffix(")"), f"{module}.{line}")
+            assert_accepts_parameters(found, parameters.removesuffix(")"), f"{module}.{line}")
 
 
-def accepts(found: Any, parameters: str, line: str) -> None:
+def assert_accepts_parameters(found: Any, parameters: str, line: str) -> None:
     signature = inspect.signature(found)
     renamed = moved.INSIDE.get(f"{found.__module__}.{found.__qualname__}", {})
-    for args, kwargs in calls(parameters):
+    for args, kwargs in argument_combinations(parameters):
         try:
             bound = signature.bind(*args, **{renamed.get(name, name): value for name, value in kwargs.items()})
         except TypeError as error:
@@ -87,7 +87,7 @@ def accepts(found: Any, parameters: str, line: str) -> None:
 
 
 def test_warning_contains_the_new_name() -> None:
-    _, told = fetch("agent.policy.judgement", "judge")
+    _, told = import_with_warnings("agent.policy.judgement", "judge")
     assert told == ["agent.policy.judgement.judge is now agent.policy.admission.pod.admit_pod"]
 
 
@@ -121,13 +121,13 @@ def test_removed_names_without_a_replacement_still_work() -> None:
 @pytest.mark.parametrize("spread", ["spread_cores", "distribute_across_cores"])
 def test_deprecated_pick_functions_accept_separate_options(spread: str) -> None:
     topology = regular(8, sockets=2, numa=2, smt=2)
-    packed, _ = fetch("agent.policy.cpu_packed", "pick_packed")
-    distributed, _ = fetch("agent.policy.cpu_distributed", "pick_distributed")
+    packed, _ = import_with_warnings("agent.policy.cpu_packed", "pick_packed")
+    distributed, _ = import_with_warnings("agent.policy.cpu_distributed", "pick_distributed")
     assert packed(topology, 0xFF, 2, prefer_uncore=False, **{spread: True}) == 0b11
     assert distributed(topology, 0xFF, 4, group_size=2, min_numa_nodes=2, **{spread: False}) == 0b01010101
 
 
-def test_earlier_pickles_load() -> None:
+def test_pickles_from_earlier_releases_load() -> None:
     with pytest.deprecated_call():
         found = pickle.loads(b"cagent.policy.verdict\nVerdict\n.")
     assert found.__module__ == "agent.policy.admission.result"

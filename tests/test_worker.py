@@ -145,7 +145,7 @@ def test_repeated_crashes_back_off(monkeypatch) -> None:
     assert counts == [0, 1, 2]
 
 
-def test_refresh_ends_the_backoff_of_an_eager_follower(monkeypatch):
+def test_refresh_interrupts_backoff_in_eager_mode(monkeypatch):
     monkeypatch.setattr("agent.worker.FIRST_WAIT_SECONDS", 3600.0)
     errors = []
     follower = Follower("test", lambda: 1 / 0, errors.append, lambda: None, longest_seconds=3600.0, eager=True)

@@ -20,7 +20,7 @@ from pydantic_core import ErrorDetails
 
 from agent.config.kubelet.distributions import DEFAULT_ROOT
 from agent.config.kubelet.merged import read_kubelet_config
-from agent.config.kubelet.start import kubelet_start
+from agent.config.kubelet.start import find_kubelet
 from agent.config.schema import Config, Section
 from agent.config.yaml_file import ConfigError, read_yaml
 
@@ -62,7 +62,7 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     warnings: list[str] = []
-    for file in _files(path):
+    for file in _find_config_files(path):
         document, lines = read_yaml(file)
         if not document:
             warnings.append(f"{file}: file is empty, so the defaults apply")
@@ -71,19 +71,19 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
             raise ConfigError(f"{file}: this is a kubelet config, not a pinfold configuration", hint=hint)
         origins = {key: where for key, where in origins.items() if not _is_overridden(key, document)}
         origins |= {key: f"{file}:{line}" for key, line in lines.items()}
-        values = _overlay(values, document)
+        values = _merge_sections(values, document)
     given = {**values, **(flags or {})}
     own = frozenset(key.split(".")[0] for key in given)
     kubelet_file, kubelet_directory = (
         Path(each) if isinstance(each := given.get(key), str) else None for key in ("kubeletConfig", "kubeletConfigDir")
     )
     if kubelet_file is not None or kubelet_directory is not None:
-        start = kubelet_start(*_kubelet_paths(values, flags or {}))
+        start = find_kubelet(*_kubelet_paths(values, flags or {}))
         below = read_kubelet_config(kubelet_file, kubelet_directory, start)
-        values, origins = {**below.values, **values}, {**_origins_for(below.origins, below.values), **origins}
+        values, origins = {**below.values, **values}, {**_filter_origins(below.origins, below.values), **origins}
         warnings += below.warnings
     for key, value in (flags or {}).items():
-        _set(values, key, value)
+        _set_dotted_key(values, key, value)
         origins[key] = "flag"
     try:
         return LoadedConfig(Config.model_validate(values), origins, tuple(warnings), own)
@@ -91,7 +91,7 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
         raise ConfigError(_format_errors(error, origins), hint=_spelling_hint(error)) from error
 
 
-def _origins_for(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
+def _filter_origins(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
     return {key: where for key, where in origins.items() if key.partition(".")[0] in values}
 
 
@@ -104,7 +104,7 @@ def _kubelet_paths(values: Mapping[str, Any], flags: Mapping[str, Any]) -> tuple
     return below, below / str(own or DEFAULT_ROOT).lstrip("/")
 
 
-def _files(path: Path | None) -> Iterator[Path]:
+def _find_config_files(path: Path | None) -> Iterator[Path]:
     main = path if path is not None else DEFAULT_PATH
     drop_ins = main.parent / "config.d"
     try:
@@ -128,7 +128,7 @@ def _is_overridden(key: str, document: Mapping[str, Any]) -> bool:
     return True
 
 
-def _set(values: dict[str, Any], key: str, value: Any) -> None:
+def _set_dotted_key(values: dict[str, Any], key: str, value: Any) -> None:
     steps, _ = locate(key)
     for number, step in enumerate(steps[:-1], 1):
         if values.get(step) is None:
@@ -156,7 +156,7 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
         given = (
             ""
             if isinstance(fault["input"], Mapping) or fault["type"] in _ERRORS_WITHOUT_VALUE
-            else f" (given: {_as_written(fault['input'], where)})"
+            else f" (given: {_original_spelling(fault['input'], where)})"
         )
         faults.append(f"{where}: {key}: {what}{given}")
     return "\n".join(faults)
@@ -165,10 +165,10 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
 def _spelling_hint(error: ValidationError) -> str | None:
     """Return a hint for unknown keys that resemble valid ones; None if there are none."""
     unknown = [_dotted_key(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"]
-    if dotted := next((key for key in unknown if "." in key and _closest_key(key) == key), ""):
+    if dotted := next((key for key in unknown if "." in key and _most_similar_key(key) == key), ""):
         section, _, name = dotted.rpartition(".")
         return f"use nested YAML keys: write `{section}:`, then `{name}:` indented on the next line"
-    meant = [found for key in unknown if (found := _closest_key(key))]
+    meant = [found for key in unknown if (found := _most_similar_key(key))]
     return f"did you mean {', '.join(meant)}? see `pinfold docs configuration` for all keys" if meant else None
 
 
@@ -189,7 +189,7 @@ _MESSAGES = {
 }
 
 
-def _as_written(value: object, where: str) -> str:
+def _original_spelling(value: object, where: str) -> str:
     """Return a value as it is spelled in its file, for example 0660 instead of the parsed 432."""
     file, _, line = where.rpartition(":")
     if isinstance(value, int) and not isinstance(value, bool) and file:
@@ -223,11 +223,14 @@ def locate(key: str) -> tuple[tuple[str, ...], bool]:
             del parts[:taken]
         else:
             return (*steps, *parts), False
-    return tuple(steps), _is_text(schema)
+    return tuple(steps), _is_string_type(schema)
 
 
 def _enclosing_value_path(key: str) -> tuple[str, ...]:
-    """Return the path of the enclosing value that a file replaces as a whole: `systemReserved` for `systemReserved.cpu`."""
+    """Return the path of the map or list that contains a key, such as `systemReserved` for `systemReserved.cpu`.
+
+    A configuration file replaces such a value as a whole.
+    """
     steps: list[str] = []
     schema: Any = Config
     for step in key.split("."):
@@ -239,7 +242,7 @@ def _enclosing_value_path(key: str) -> tuple[str, ...]:
     return tuple(steps)
 
 
-def _closest_key(key: str) -> str:
+def _most_similar_key(key: str) -> str:
     """Return the most similar valid key in the same section; "" if none is similar."""
     *sections, name = key.split(".")
     schema: Any = Config
@@ -253,7 +256,7 @@ def _closest_key(key: str) -> str:
     return ".".join([*sections, known[found[0]]]) if found else ""
 
 
-def _overlay(below: Mapping[str, Any], above: Mapping[str, Any], schema: Any = Config) -> dict[str, Any]:
+def _merge_sections(below: Mapping[str, Any], above: Mapping[str, Any], schema: Any = Config) -> dict[str, Any]:
     """Merge `above` into `below`. Sections are merged by key; other values, including maps, are replaced."""
     result = dict(below)
     for key, value in above.items():
@@ -261,7 +264,7 @@ def _overlay(below: Mapping[str, Any], above: Mapping[str, Any], schema: Any = C
         inner = _base_type(field.annotation) if field is not None else None
         here = result.get(key)
         if _is_section(inner) and isinstance(value, Mapping) and isinstance(here, Mapping):
-            result[key] = _overlay(here, value, inner)
+            result[key] = _merge_sections(here, value, inner)
         else:
             result[key] = value
     return result
@@ -281,7 +284,7 @@ def _is_section(schema: Any) -> bool:
     return isinstance(schema, type) and issubclass(schema, Section)
 
 
-def _is_text(schema: Any) -> bool:
+def _is_string_type(schema: Any) -> bool:
     if get_origin(schema) is Literal:
         return all(isinstance(each, str) for each in get_args(schema))
     return schema is str

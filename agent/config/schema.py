@@ -594,7 +594,7 @@ class HostIsolationSection(Section):
 
 
 class BackendTraits(NamedTuple):
-    """The properties of an `enforcement.backend`. Code checks these instead of the backend's name."""
+    """The capabilities of an enforcement backend. Code checks these instead of the backend's name."""
 
     writes_directly: bool = False  # pinfold writes the containers' cgroups, itself or through systemd
     through_runtime: bool = False  # the container runtime writes the containers' cgroups

@@ -43,10 +43,10 @@ def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], 
         raise ConfigError(
             f"{path}: expected a mapping (KEY: VALUE), found {'a list' if isinstance(value, list) else 'a scalar'}"
         )
-    return value, dict(_lines(document.lines, ""))
+    return value, dict(_key_line_numbers(document.lines, ""))
 
 
-def _lines(places: Lines, prefix: str) -> Iterator[tuple[str, int]]:
+def _key_line_numbers(places: Lines, prefix: str) -> Iterator[tuple[str, int]]:
     for key, inner in places.members.items():
         yield f"{prefix}{key}", inner.line
-        yield from _lines(inner, f"{prefix}{key}.")
+        yield from _key_line_numbers(inner, f"{prefix}{key}.")

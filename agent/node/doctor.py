@@ -22,7 +22,7 @@ from agent.model.machine import CPUTopology
 from agent.node.cgroups.hierarchy import detect
 from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import Manager
-from agent.node.machine.processes import foreign_processes
+from agent.node.machine.processes import host_processes_on_cpus
 from agent.node.other_managers import PINNING_PROGRAMS, other_managers
 from agent.own_pod import hint_for_deployment
 
@@ -78,7 +78,7 @@ _SERVICES = {  # process name -> severity, how it interferes with pinning, and a
 
 def kernel(root: Path) -> Iterator[CheckResult]:
     """Check the version of the running kernel."""
-    text = _text(root / "proc/sys/kernel/osrelease")
+    text = _read_text(root / "proc/sys/kernel/osrelease")
     match = re.match(r"(\d+)\.(\d+)", text)
     if match is None:
         yield CheckResult("kernel", Severity.WARNING, f"version unknown: {text[:60]!r}")
@@ -170,7 +170,7 @@ def services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
 
     own: the PIDs of the agent that is being checked.
     """
-    seen = {_text(path) for path in (root / "proc").glob("[0-9]*/comm")}
+    seen = {_read_text(path) for path in (root / "proc").glob("[0-9]*/comm")}
     here = [name for name in _SERVICES if name in seen]
     others = list(other_managers(root / "proc", own))
     for other in others:
@@ -231,7 +231,7 @@ def host_processes(
     try:
         hierarchy = detect(mount)
         owners = {pid for group in groups if hierarchy.exists(group) for pid in hierarchy.processes(group)}
-        found = [process.info["name"] for process in foreign_processes(exclusive, owners)]
+        found = [process.info["name"] for process in host_processes_on_cpus(exclusive, owners)]
     except (AgentError, OSError) as error:
         yield CheckResult("strangers", Severity.WARNING, f"cannot list processes: {error}", "run as root")
         return
@@ -260,7 +260,7 @@ def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[C
 
     written: the state files, whose modification times must not be in the future.
     """
-    source = _text(root / "sys/devices/system/clocksource/clocksource0/current_clocksource")
+    source = _read_text(root / "sys/devices/system/clocksource/clocksource0/current_clocksource")
     if now_seconds < _EARLIEST_SECONDS:
         yield CheckResult(
             "clock", Severity.FAILURE, "the system clock is not set", "set it, or start a time service before the agent"
@@ -283,7 +283,7 @@ def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[C
     yield CheckResult("clock", Severity.OK, f"clock source {source or 'unknown'}")
 
 
-def _is_reachable(path: Path) -> bool:
+def _path_exists(path: Path) -> bool:
     try:
         return path.exists()
     except OSError:
@@ -296,7 +296,7 @@ def directories(paths: Mapping[str, Path]) -> Iterator[CheckResult]:
     paths: configuration key -> directory.
     """
     for key, path in paths.items():
-        there = next(each for each in (path, *path.parents) if _is_reachable(each))
+        there = next(each for each in (path, *path.parents) if _path_exists(each))
         if not os.access(there, os.W_OK | os.X_OK):
             hint = "run as root, or make the agent's user the owner of the directory"
             yield CheckResult("directories", Severity.FAILURE, f"{key}: {there} is not writable", hint)
@@ -311,7 +311,7 @@ def directories(paths: Mapping[str, Path]) -> Iterator[CheckResult]:
             yield CheckResult("directories", Severity.OK, f"{key}: {there}")
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(errors="replace").strip("\0 \n")
     except OSError:

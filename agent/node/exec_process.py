@@ -1,4 +1,4 @@
-"""Runs a command inside cgroups, and ensures that it does not outlive the process that its supervisor stops.
+"""Runs a command inside cgroups, and ensures that the command terminates when the calling process does.
 
 There are three processes. The caller stays in its original cgroup, forwards signals, and waits, because the agent
 needs an init container's exit code. Its child, the guard, joins the cgroups. The guard is forked before they are
@@ -79,15 +79,15 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
         caller, pid = os.getpid(), os.fork()
         if pid == 0:
             os.close(going)  # otherwise the guard would not notice that its parent has exited
-            _guard(caller, where, command, before, writing)
+            _run_guard_process(caller, where, command, before, writing)
         os.close(where)
         os.close(writing)
         with os.fdopen(reading, "rb") as results:
-            directories = _prepare_and_send(prepare, pid, going, before)
-            status = _wait(pid)
+            directories = _prepare_cgroups_for_guard(prepare, pid, going, before)
+            status = _wait_forwarding_signals(pid)
             match results.readline().decode().split():
                 case ["failed", step, number]:
-                    raise _failure(int(step), int(number), directories, command)
+                    raise _startup_error(int(step), int(number), directories, command)
                 case ["ended", reported]:
                     status = int(reported)
         code = os.waitstatus_to_exitcode(status)
@@ -96,10 +96,13 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _prepare_and_send(
+def _prepare_cgroups_for_guard(
     prepare: Callable[[int], Sequence[Path]], pid: int, going: int, mask: set[int | signal.Signals]
 ) -> Sequence[Path]:
-    """Prepare the cgroups and send their directories to the waiting guard. A signal meanwhile terminates both processes."""
+    """Prepare the cgroups and send their directories to the waiting guard process.
+
+    A signal that arrives during this step terminates both the caller and the guard.
+    """
     try:
         with os.fdopen(going, "wb") as go:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -114,8 +117,10 @@ def _prepare_and_send(
     return directories
 
 
-def _guard(caller: int, where: int, command: Sequence[str], mask: set[int | signal.Signals], results: int) -> NoReturn:
-    """In the guard: join the cgroups, run the command, and write the result to `results`.
+def _run_guard_process(
+    caller: int, where: int, command: Sequence[str], mask: set[int | signal.Signals], results: int
+) -> NoReturn:
+    """Run the guard process: join the cgroups, run the command, and write the result to `results`.
 
     The result is "ended <wait status>", or "failed <index of the directory, or -1 for the command> <errno>".
     """
@@ -141,7 +146,7 @@ def _guard(caller: int, where: int, command: Sequence[str], mask: set[int | sign
         os.setsid()
         with suppress(OSError):  # its inherited memory must not make it the OOM killer's choice in the container
             Path("/proc/self/oom_score_adj").write_text("-1000")
-        os.write(results, f"ended {_supervise(caller, pid)}\n".encode())
+        os.write(results, f"ended {_supervise_command(caller, pid)}\n".encode())
     except OSError as error:
         os.write(results, f"failed {joining} {error.errno}\n".encode())
     finally:
@@ -157,10 +162,10 @@ def _exec_command(command: Sequence[str], mask: set[int | signal.Signals]) -> No
     os.execvp(command[0], list(command))
 
 
-def _supervise(caller: int, pid: int) -> int:
+def _supervise_command(caller: int, pid: int) -> int:
     """Forward signals to the command until it exits or the caller dies, and return its wait status.
 
-    A command that exits on its own may leave a daemon behind. One that was terminated takes its descendants with it.
+    If the command was terminated, its descendants are terminated too. If it exited normally, they keep running.
     """
     is_terminated = False
     while os.getppid() == caller:
@@ -213,7 +218,7 @@ def _prctl(option: int, value: int | bytes) -> None:
         raise OSError(ctypes.get_errno(), "prctl failed")
 
 
-def _failure(joining: int, number: int, directories: Sequence[Path], command: Sequence[str]) -> AgentError:
+def _startup_error(joining: int, number: int, directories: Sequence[Path], command: Sequence[str]) -> AgentError:
     if joining < 0:
         return CommandNotStartedError(command[0], number)
     directory = directories[joining]
@@ -221,7 +226,7 @@ def _failure(joining: int, number: int, directories: Sequence[Path], command: Se
     return explain(version, Action.ATTACH, directory, OSError(number, os.strerror(number)))
 
 
-def _wait(pid: int) -> int:
+def _wait_forwarding_signals(pid: int) -> int:
     """Forward signals to the guard until it exits, and return its wait status."""
     while True:
         ended, status = os.waitpid(pid, os.WNOHANG)

@@ -41,9 +41,14 @@ def drop_ins(cpus: CPUSet, version: int) -> Mapping[PurePosixPath, str]:
     if not cpus:
         raise ValueError("no CPUs for host services")
     if version == 2:
-        return {_unit_drop_in_path(unit): _text(part, "AllowedCPUs", str(cpus)) for unit, part in HOST_UNITS.items()}
-    manager = {PurePosixPath("system.conf.d", FILE_NAME): _text("Manager", "CPUAffinity", str(cpus))}
-    return manager | {_unit_drop_in_path(unit): _text("Service", "CPUAffinity", _EVERY_CPU) for unit in _RUNTIMES}
+        return {
+            _unit_drop_in_path(unit): _format_drop_in(part, "AllowedCPUs", str(cpus))
+            for unit, part in HOST_UNITS.items()
+        }
+    manager = {PurePosixPath("system.conf.d", FILE_NAME): _format_drop_in("Manager", "CPUAffinity", str(cpus))}
+    return manager | {
+        _unit_drop_in_path(unit): _format_drop_in("Service", "CPUAffinity", _EVERY_CPU) for unit in _RUNTIMES
+    }
 
 
 def every_path() -> tuple[PurePosixPath, ...]:
@@ -53,7 +58,7 @@ def every_path() -> tuple[PurePosixPath, ...]:
 
 
 def host_unit_of(group: PurePosixPath) -> str:
-    """Return the host unit that contains the cgroup, and whose drop-in would restrict it too; "" if there is none."""
+    """Return the top-level host unit (such as system.slice) that contains the cgroup; "" if there is none."""
     return group.parts[0] if group.parts and group.parts[0] in HOST_UNITS else ""
 
 
@@ -61,7 +66,7 @@ def _unit_drop_in_path(unit: str) -> PurePosixPath:
     return PurePosixPath("system", f"{unit}.d", FILE_NAME)
 
 
-def _text(section: str, key: str, value: str) -> str:
+def _format_drop_in(section: str, key: str, value: str) -> str:
     return f"{MARK}\n[{section}]\n{key}={value}\n"
 
 
@@ -111,7 +116,7 @@ def plan(
     changes: list[FileChange] = []
     for name in sorted({*every_path, *wanted}):
         path = directory / name
-        here, content = _read(path, mark), wanted.get(name)
+        here, content = _read_drop_in(path, mark), wanted.get(name)
         if content is None:
             if here is not None:
                 changes.append(FileChange(path, FileAction.REMOVE))
@@ -133,14 +138,14 @@ def apply(changes: Iterable[FileChange], files: FileOps | None = None, *, prune:
     for change in changes:
         try:
             if change.verb is FileAction.REMOVE:
-                _remove(change.path, files, prune=prune)
+                _remove_drop_in(change.path, files, prune=prune)
             elif change.verb is not FileAction.KEEP:
-                _write(change.path, change.content, files)
+                _write_drop_in(change.path, change.content, files)
         except OSError as error:
             raise DropInError(f"{change.path}: {error.strerror}") from error
 
 
-def _read(path: Path, mark: str) -> str | None:
+def _read_drop_in(path: Path, mark: str) -> str | None:
     try:
         text = read_up_to(FileOps(), path, _MAX_BYTES).decode("utf-8", "replace")
     except FileNotFoundError:
@@ -152,13 +157,13 @@ def _read(path: Path, mark: str) -> str | None:
     return text
 
 
-def _write(path: Path, content: str, files: FileOps) -> None:
+def _write_drop_in(path: Path, content: str, files: FileOps) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(files, path, content.encode(), 0o644)
     sync_directory(files, path.parent)
 
 
-def _remove(path: Path, files: FileOps, *, prune: bool) -> None:
+def _remove_drop_in(path: Path, files: FileOps, *, prune: bool) -> None:
     files.unlink(path)
     sync_directory(files, path.parent)
     if prune:

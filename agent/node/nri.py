@@ -65,7 +65,7 @@ class NRIClient:
         self._path = path
         self._subscriber = subscriber
         self._socket: socket.socket | None = None
-        self._worker = Worker("nri", self._run, lambda: _shut_down(self._socket))
+        self._worker = Worker("nri", self._run, lambda: _shut_down_socket(self._socket))
 
     @property
     def running(self) -> bool:
@@ -77,7 +77,7 @@ class NRIClient:
         self._worker.start()
 
     def stop(self) -> None:
-        """Close the connection; containers start without waiting from now on."""
+        """Close the NRI connection. Containers then start without waiting for the agent."""
         self._worker.stop()
 
     def _run(self) -> None:
@@ -115,7 +115,7 @@ class NRIClient:
             except TimeoutError as error:
                 raise NRIError(f"{self._path}: timed out after {_TIMEOUT_SECONDS:g} s") from error
             except OSError as error:
-                raise _unreachable(self._path, error) from error
+                raise _connection_error(self._path, error) from error
             finally:
                 self._socket = None
 
@@ -173,7 +173,10 @@ class _Session:
             return nri.rejection(call, error)
 
     def _handle_event(self, event: ContainerEvent) -> Message | None:
-        """Pass an event to the subscriber and return the response. A bug is logged and does not block the container's start."""
+        """Pass an event to the subscriber and return the response.
+
+        An unexpected exception is logged and does not block the container's start.
+        """
         try:
             settings = self._subscriber.handle(event)
         except nri.CreationRejectedError:
@@ -195,11 +198,11 @@ def check_socket(path: Path) -> NRIError | None:
         try:
             connection.connect(str(path))
         except OSError as error:
-            return _unreachable(path, error)
+            return _connection_error(path, error)
     return None
 
 
-def _unreachable(path: Path, error: OSError) -> NRIError:
+def _connection_error(path: Path, error: OSError) -> NRIError:
     match error.errno:
         case errno.ENOENT:
             return RuntimeAbsentError(f"{path}: socket not found", hint=_ENABLE_NRI_HINT)
@@ -211,7 +214,7 @@ def _unreachable(path: Path, error: OSError) -> NRIError:
             return NRIError(f"{path}: {error.strerror or error}")
 
 
-def _shut_down(connection: socket.socket | None) -> None:
+def _shut_down_socket(connection: socket.socket | None) -> None:
     if connection is not None:
         with contextlib.suppress(OSError):  # closed meanwhile, or not connected yet
             connection.shutdown(socket.SHUT_RDWR)

@@ -57,16 +57,20 @@ def other_managers(proc: Path, own: Collection[int] = ()) -> Iterator[OtherManag
 
     own: the PIDs of this node's own agent.
     """
-    here = _namespace(proc / "self")
+    here = _read_pid_namespace(proc / "self")
     for process in sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name)):
-        name, pid = _text(process / "comm").strip(), int(process.name)
+        name, pid = _read_text(process / "comm").strip(), int(process.name)
         if name in PINNING_PROGRAMS:
             yield OtherManager(name, pid, *PINNING_PROGRAMS[name])
-        elif pid not in own and _is_agent(_text(process / "cmdline").split("\0")) and _namespace(process) in ("", here):
+        elif (
+            pid not in own
+            and _is_agent_command_line(_read_text(process / "cmdline").split("\0"))
+            and _read_pid_namespace(process) in ("", here)
+        ):
             yield OtherManager("pinfold", pid, *_SECOND_AGENT)
 
 
-def _is_agent(words: Sequence[str]) -> bool:
+def _is_agent_command_line(words: Sequence[str]) -> bool:
     """Return whether a command line is `pinfold run` or `python -m agent run`, with a backend that writes cgroups."""
     names = [word.rpartition("/")[2] for word in words[:4]]
     if names[0].startswith("python"):
@@ -74,14 +78,14 @@ def _is_agent(words: Sequence[str]) -> bool:
     return names[:1] in (["pinfold"], ["agent"]) and names[1:2] == ["run"] and "enforcement.backend=none" not in words
 
 
-def _namespace(process: Path) -> str:
+def _read_pid_namespace(process: Path) -> str:
     try:
         return str((process / "ns/pid").readlink())
     except OSError:
         return ""
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(errors="replace")
     except OSError:

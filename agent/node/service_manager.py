@@ -31,17 +31,17 @@ class ServiceManager:
         return cls(environment.get("NOTIFY_SOCKET", ""), watchdog)
 
     def ready(self, status: str) -> None:
-        self._send(f"READY=1\nSTATUS={_line(status)}")
+        self._send(f"READY=1\nSTATUS={_to_single_line(status)}")
 
     def reloading(self) -> None:
-        """Report a reload. Type=notify-reload requires a timestamp to distinguish it from earlier reloads."""
+        """Notify systemd that a reload has started, with the timestamp that Type=notify-reload requires."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
         self._send("STOPPING=1")
 
     def status(self, status: str) -> None:
-        self._send(f"STATUS={_line(status)}")
+        self._send(f"STATUS={_to_single_line(status)}")
 
     def alive(self) -> None:
         """Send a watchdog keep-alive."""
@@ -66,5 +66,5 @@ def from_environment() -> ServiceManager:
     return ServiceManager.of(os.environ, os.getpid())
 
 
-def _line(text: str) -> str:
+def _to_single_line(text: str) -> str:
     return text.replace("\n", " ")

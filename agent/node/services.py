@@ -1,4 +1,4 @@
-"""Validates the services that `pinfold pin` accepts, and locates the drop-in that moves one into its slice."""
+"""Checks whether `pinfold pin` can pin a systemd service, and locates the drop-in that moves it into its slice."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _DROP_IN = "zz-pinfold.conf"  # drop-ins apply in lexical order, and `systemctl 
 
 
 class ServiceError(BadInputError):
-    """A unit that cannot be pinned."""
+    """The systemd unit cannot be pinned."""
 
 
 def service_name(text: str) -> str:
@@ -57,7 +57,7 @@ def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
         if any(bus.unit_property(service, "Service", setting)):
             hint = f"reset it: add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
             raise ServiceError(f"{service} sets {setting}=, which conflicts with pinning", hint=hint)
-    if (own := slice_of(bus, service)) not in ("system.slice", _template_slice(service), wanted_slice):
+    if (own := slice_of(bus, service)) not in ("system.slice", _default_template_slice(service), wanted_slice):
         hint = f"to move it out of that slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
         raise ServiceError(
             f"{service} sets Slice={own}, and pinning would remove it from that slice and its limits", hint=hint
@@ -78,7 +78,7 @@ def drop_in_path(service: str) -> PurePosixPath:
     return PurePosixPath(f"{service}.d", _DROP_IN)
 
 
-def _template_slice(service: str) -> str:
+def _default_template_slice(service: str) -> str:
     """Return the default slice of a template's instance (systemd.service(5), "Default Dependencies")."""
     prefix, is_instance, _ = service.partition("@")
     escaped = re.sub(r"^\.|[\\-]", lambda found: f"\\x{ord(found[0]):02x}", prefix)

@@ -77,7 +77,7 @@ def test_growth_is_distinguished_from_noise(values: list[float], growing: bool) 
 
 
 @pytest.mark.parametrize(("step", "growing"), [(1, False), (2, True)])
-def test_single_step_grows_by_only_its_height(step, growing):
+def test_one_time_step_in_a_metric_counts_as_growth_of_only_that_step(step, growing):
     assert trend("threads", "", [(number, 22 + step * (number >= 60)) for number in range(120)], 1).growing is growing
 
 
@@ -94,7 +94,7 @@ def test_too_few_samples_give_no_trend() -> None:
 
 
 @pytest.mark.parametrize(("rise", "overfull"), [(7.5, False), (8.5, True)])
-def test_warm_up_growth_is_excluded_from_the_trend_but_limited(rise: float, overfull: bool) -> None:
+def test_warm_up_growth_has_its_own_limit_and_is_excluded_from_the_trend(rise: float, overfull: bool) -> None:
     samples = [(100.0 + number, 10 + rise * min(number / 30, 1)) for number in range(100)]
     found = trend("things", "MiB", samples, grain=1.5, warm_up=30, room=8)
     assert found is not None

@@ -70,7 +70,7 @@ def test_recording_preserves_results_of_other_benchmarks(tmp_path: Path) -> None
     assert set(record.decode((tmp_path / "results.json").read_text())) == {"hints", "restart"}
 
 
-def test_row_shows_its_reference_and_whether_its_target_is_met() -> None:
+def test_result_row_shows_reference_timing_and_whether_target_is_met() -> None:
     assert dict(zip(HEAD, cells(ROW), strict=True)) == {
         "what": "restart",
         "p50": "2 ms",
@@ -116,7 +116,7 @@ def test_slope_equals_the_power_law_exponent(points: list[tuple[float, float]], 
     assert fitted_slope(points) == (None if slope is None else pytest.approx(slope))
 
 
-def test_steepness_is_based_on_the_upper_half_of_a_series() -> None:
+def test_steep_scaling_is_detected_from_the_larger_input_sizes() -> None:
     bent = Series("bent", ((1.0, 1.0), (10.0, 1.0), (100.0, 1.0), (1000.0, 100.0), (10_000.0, 10_000.0)))
     assert bent.steep
     assert not CURVE.series[0].steep
@@ -130,13 +130,13 @@ def test_svg_is_deterministic_and_labels_its_lines() -> None:
     assert "a machine & a day" in texts
 
 
-def test_a_figure_counts_every_call() -> None:
+def test_timing_sample_count_equals_number_of_calls() -> None:
     calls = iter(range(100))
     assert repeated(lambda: next(calls), 0.0, least=7).count == 7
     assert next(calls) == 7
 
 
-def test_the_probe_charges_a_stall_to_every_request_that_it_delays() -> None:
+def test_latency_probe_adds_a_stall_to_every_delayed_request() -> None:
     now, costs = [0.0], iter([3.5, 0.0, 0.0, 0.0, 0.0])
 
     def advance(seconds: float) -> None:

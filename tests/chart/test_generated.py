@@ -8,14 +8,14 @@ from release.chart import chart_files, example_files
 from tests.e2e import packages
 
 
-def outdated(files):
+def outdated_files(files):
     return [path.name for path, text in files.items() if path.read_text() != text]
 
 
 def test_the_schema_version_and_monitoring_files_are_current():
-    assert outdated(chart_files()) == [], "run `make generate`"
+    assert outdated_files(chart_files()) == [], "run `make generate`"
 
 
 @pytest.mark.real
 def test_the_manifests_are_rendered_from_the_chart():
-    assert outdated(example_files(str(packages.helm() / "helm"))) == [], "run `make generate`"
+    assert outdated_files(example_files(str(packages.helm() / "helm"))) == [], "run `make generate`"

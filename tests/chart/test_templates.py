@@ -53,7 +53,7 @@ def host_path(template, path):
     return None
 
 
-def granted(objects):
+def granted_permissions(objects):
     rules = objects["ClusterRole/pinfold"]["rules"]
     return {f"{verb} {resource}" for rule in rules for resource in rule["resources"] for verb in rule["verbs"]}
 
@@ -64,7 +64,7 @@ def test_helm_lint_passes():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_defaults_fit_every_captured_machine(rendered):
+def test_default_values_are_valid_on_every_fixture_machine(rendered):
     defaults = config(rendered({}))
     machines = [path.parent for path in (ROOT / "fixtures/sysfs").glob("*/sys")]
     assert len(machines) > 1
@@ -82,7 +82,7 @@ def test_the_defaults_fit_every_captured_machine(rendered):
         ("microk8s", None, "/var/snap/microk8s/common/var/lib/kubelet"),
     ],
 )
-def test_a_preset_configures_and_mounts_its_paths_for_the_agent_and_the_cleanup(rendered, preset, socket, kubelet):
+def test_distribution_preset_sets_host_paths_in_agent_and_cleanup_pods(rendered, preset, socket, kubelet):
     socket = socket or next(each.runtime for each in DISTRIBUTIONS if each.name.lower() == preset)
     objects = rendered({"distribution": preset})
     for template in (pod(objects), pod(objects, "pinfold-cleanup")):
@@ -91,7 +91,7 @@ def test_a_preset_configures_and_mounts_its_paths_for_the_agent_and_the_cleanup(
         assert host_path(template, found.node.kubeletRoot) == kubelet
 
 
-def test_pools_are_disjoint_and_override_only_their_own_keys(rendered):
+def test_node_pools_do_not_overlap_and_override_only_the_keys_they_set(rendered):
     own = {"reservedSystemCPUs": "0,64", "enforcement": {"nri": None, "unplaced": "share"}}
     own["reports"] = {"kubernetes": {"events": False}}
     pools = {"large": {"labelValues": ["m.metal", "c.metal"], "config": own}, "edge": {"distribution": "k3s"}}
@@ -121,7 +121,7 @@ def test_only_the_pool_whose_configuration_changes_is_rolled_out(rendered):
     assert pod(before, "pinfold-pool-a") != pod(after, "pinfold-pool-a")
 
 
-def test_numbers_from_the_command_line_become_the_strings_that_the_agent_requires(rendered):
+def test_numeric_set_values_are_converted_to_strings(rendered):
     found = config(rendered({}, "--set=config.reservedSystemCPUs=0,config.kubeReserved.cpu=2"))
     assert (found.reservedSystemCPUs, found.kubeReserved) == ("0", {"cpu": "2"})
     found = config(rendered({"config": {"kubeReserved": {"cpu": 0.5, "memory": 1073741824}}}))
@@ -134,26 +134,26 @@ def test_null_removes_a_default(rendered):
     )
     assert pod(objects)["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux"}
     assert "ports" not in pod(objects)["spec"]["containers"][0]
-    assert granted(objects) == {"get nodes", "list pods", "watch pods"}
+    assert granted_permissions(objects) == {"get nodes", "list pods", "watch pods"}
 
 
-def test_the_status_for_the_plugin_is_published_unless_the_topology_object_is_off(rendered):
+def test_kubectl_plugin_status_is_published_unless_node_resource_topology_is_disabled(rendered):
     assert config(rendered({})).reports.kubernetes.status
     without = rendered({"config": {"reports": {"kubernetes": {"nodeResourceTopology": False}}}})
     assert not config(without).reports.kubernetes.status
 
 
-def test_eviction_is_permitted_only_if_a_pool_uses_it(rendered):
+def test_eviction_permission_is_granted_only_if_a_node_pool_enables_eviction(rendered):
     evicting = rendered({"pools": {"a": {"config": {"enforcement": {"eviction": {}}}}}})
-    assert granted(evicting) - granted(rendered({})) == {"create pods/eviction"}
+    assert granted_permissions(evicting) - granted_permissions(rendered({})) == {"create pods/eviction"}
 
 
-def test_an_invalid_policy_does_not_reach_the_cleanup(rendered):
+def test_invalid_agent_config_does_not_affect_the_cleanup_pod(rendered):
     wrong = rendered({"config": {"reservedSystemCPUs": "x", "enforcement": {"nri": None}}})
     assert pod(wrong, "pinfold-cleanup") == pod(rendered({}), "pinfold-cleanup")
 
 
-def test_another_namespace_is_used_everywhere(rendered):
+def test_custom_namespace_is_used_in_all_objects(rendered):
     monitoring = {name: {"enabled": True} for name in ("podMonitor", "prometheusRule", "dashboard")}
     objects = rendered({"monitoring": monitoring}, "--namespace=other", *WITH_ACCOUNTANT)
     assert [name for name, each in objects.items() if "kube-system" in json.dumps(each)] == []
@@ -230,7 +230,7 @@ def mounts_host(objects, name):
 
 
 @pytest.mark.parametrize("value", [True, {}, {"interrupts": False}, False], ids=str)
-def test_only_pools_that_set_host_isolation_mount_the_hosts_files(rendered, value):
+def test_host_files_are_mounted_only_in_node_pools_with_host_isolation(rendered, value):
     objects = rendered({"pools": {"quiet": {"config": {"enforcement": {"hostIsolation": value}}}}})
     assert [mounts_host(objects, name) for name in ("pinfold", "pinfold-cleanup")] == [False, False]
     assert [mounts_host(objects, f"{name}-pool-quiet") for name in ("pinfold", "pinfold-cleanup")] == [True, True]
@@ -248,7 +248,7 @@ def test_a_pool_can_turn_host_isolation_off(rendered, value):
 
 
 @pytest.mark.parametrize(("installed", "expected"), [("true", True), ("{}", True), ("false", False), ("null", False)])
-def test_the_mounts_stay_for_one_revision_after_host_isolation_was_removed(tmp_path, installed, expected):
+def test_host_mounts_are_kept_for_one_helm_revision_after_host_isolation_is_removed(tmp_path, installed, expected):
     """The copy of the chart renders no object, so that the API server need not know their kinds."""
     chart = shutil.copytree(CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("templates"))
     (chart / "templates").mkdir()

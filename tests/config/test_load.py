@@ -280,7 +280,7 @@ def kubelet_memory(tmp_path: Path, text: str, *drop_ins: str, gib: int = 16) -> 
         pytest.param("", ["evictionHard: {nodefs.available: 5%}"], 0, id="a kubelet without a file has no defaults"),
     ],
 )
-def test_kubelet_config_reserves_the_same_memory_as_in_the_kubelet(
+def test_reserved_memory_from_kubelet_config_matches_the_kubelet_calculation(
     tmp_path: Path, text: str, drop_ins: list[str], expected: int
 ) -> None:
     assert kubelet_memory(tmp_path, text, *drop_ins) == expected

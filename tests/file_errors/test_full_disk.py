@@ -49,7 +49,7 @@ def test_failed_spool_write_keeps_existing_reports(leave_free: LeaveFree) -> Non
     assert files() == {"/data/2.json": b"the second report"}
 
 
-def test_accountant_keeps_the_last_report_of_a_node(leave_free: LeaveFree) -> None:
+def test_accountant_keeps_last_node_report_when_disk_is_full(leave_free: LeaveFree) -> None:
     with AccountantStore(Path("/data")) as store:
         store.save_report(report(1, {"p1": 1.0}))
         fails_then_succeeds(lambda: store.save_report(report(2, {"p1": 2.0})), StoreError, leave_free)
@@ -62,7 +62,7 @@ def test_failed_ledger_compaction_frees_its_space(leave_free: LeaveFree) -> None
         fails_then_succeeds(store.rewrite, StoreError, leave_free)
 
 
-def test_support_archive_can_be_retried_under_the_same_name(leave_free: LeaveFree) -> None:
+def test_support_archive_can_be_retried_with_same_name_after_disk_full_error(leave_free: LeaveFree) -> None:
     path = Path("/data/support.tar.gz")
     fails_then_succeeds(lambda: SupportArchive(1 << 20).write(path, {}, 0), AgentError, leave_free)
     assert is_support_archive(path)

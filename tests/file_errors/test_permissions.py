@@ -29,7 +29,7 @@ def test_unreadable_configuration_is_not_replaced_by_defaults(disk: FakeFilesyst
         load(Path("/data/config.yaml"))
 
 
-def test_unreadable_state_is_neither_set_aside_nor_replaced_by_the_previous_one() -> None:
+def test_unreadable_state_file_is_not_treated_as_corrupt() -> None:
     with StateStore(Path("/data")) as store:
         store.load(NOW)
         store.save(small_state(1))
@@ -42,7 +42,7 @@ def test_unreadable_state_is_neither_set_aside_nor_replaced_by_the_previous_one(
 
 
 @pytest.mark.parametrize(("name", "mode"), [("", 0), ("pods", 0), ("pods", 0o400), ("pods/db.yaml", 0)])
-def test_unreadable_manifest_keeps_its_pod(disk: FakeFilesystem, name: str, mode: int) -> None:
+def test_pod_is_kept_when_its_manifest_becomes_unreadable(disk: FakeFilesystem, name: str, mode: int) -> None:
     disk.create_file("/data/pods/db.yaml", contents=pod_text("db", "2"))
     source = ManifestDirectory(Path("/data/pods"))
     (pod,) = source.list().pods
@@ -61,7 +61,7 @@ def test_unreadable_queue_objects_are_reported(disk: FakeFilesystem, name: str, 
         ObjectFiles([Path("/data/queues")]).read()
 
 
-def test_doctor_reports_a_directory_below_an_inaccessible_one(disk: FakeFilesystem) -> None:
+def test_doctor_reports_directory_with_inaccessible_parent(disk: FakeFilesystem) -> None:
     disk.create_dir("/data/state")
     Path("/data").chmod(0)
     (result,) = directories({"state.directory": Path("/data/state")})

@@ -62,7 +62,7 @@ def test_cpu_that_goes_offline_during_the_read_is_omitted(root: Path, before_ope
 
 
 @pytest.mark.parametrize("moment", [f"{CPU}/possible", f"{CPU}/cpu3/topology/core_id", f"{NODE}/node1/meminfo"])
-def test_cpu_that_goes_offline_and_returns_during_the_read_keeps_its_place(
+def test_topology_is_unchanged_if_cpu_goes_offline_and_online_during_the_read(
     root: Path, before_open: BeforeOpen, moment: str
 ) -> None:
     expected = read_topology(root)

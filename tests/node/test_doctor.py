@@ -17,7 +17,7 @@ from tests.policy.cpu_machines import regular
 OK, WARNING, FAILURE = Severity.OK, Severity.WARNING, Severity.FAILURE
 
 
-def put(root: Path, name: str, text: str) -> None:
+def write_file(root: Path, name: str, text: str) -> None:
     (root / name).parent.mkdir(parents=True, exist_ok=True)
     (root / name).write_text(text)
 
@@ -40,7 +40,7 @@ def levels(findings: Iterable[CheckResult]) -> list[Severity]:
     ],
 )
 def test_checks_the_kernel_version(tmp_path: Path, version: str, level: Severity) -> None:
-    put(tmp_path, "proc/sys/kernel/osrelease", f"{version}\n")
+    write_file(tmp_path, "proc/sys/kernel/osrelease", f"{version}\n")
     assert levels(doctor.kernel(tmp_path)) == [level]
 
 
@@ -86,8 +86,8 @@ def test_reports_a_detected_but_unconfigured_runtime() -> None:
     ],
 )
 def test_reports_services_that_interfere_with_pinning(tmp_path: Path, name: str, level: Severity) -> None:
-    put(tmp_path, "proc/17/comm", f"{name}\n")
-    put(tmp_path, "proc/self/comm", "numad\n")  # not a process id
+    write_file(tmp_path, "proc/17/comm", f"{name}\n")
+    write_file(tmp_path, "proc/self/comm", "numad\n")  # not a process id
     assert levels(doctor.services(tmp_path)) == [level]
 
 
@@ -100,14 +100,14 @@ def test_checks_that_reserved_cpus_are_whole_cores(reserved: str, expected: list
 
 
 def test_checks_the_clock(tmp_path: Path) -> None:
-    put(tmp_path, "state", "")
+    write_file(tmp_path, "state", "")
     now = (tmp_path / "state").stat().st_mtime
     source = "sys/devices/system/clocksource/clocksource0/current_clocksource"
-    put(tmp_path, source, "tsc")
+    write_file(tmp_path, source, "tsc")
     assert levels(doctor.clock(tmp_path, now, [tmp_path / "state", tmp_path / "absent"])) == [OK]
     assert levels(doctor.clock(tmp_path, now - 3600, [tmp_path / "state"])) == [WARNING, OK]
     assert levels(doctor.clock(tmp_path, 0.0, [])) == [FAILURE]
-    put(tmp_path, source, "hpet")
+    write_file(tmp_path, source, "hpet")
     assert levels(doctor.clock(tmp_path, now, [])) == [WARNING]
 
 

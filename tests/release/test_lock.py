@@ -28,6 +28,6 @@ def test_the_lock_has_only_hashed_pins_and_no_index():
     assert "://" not in LOCK.read_text()
 
 
-def test_the_runtime_section_has_indirect_dependencies_and_no_tools():
+def test_runtime_lock_section_includes_transitive_dependencies_but_no_dev_tools():
     assert {"pydantic-core", "pysocks"} <= locked("runtime").keys()
     assert not {"pytest", "hatchling", "ruff"} & locked("runtime").keys()

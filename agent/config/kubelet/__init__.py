@@ -1,1 +1,4 @@
-"""Discovery of this node's kubelet. `locate` is the entry point; to add a distribution, add a row in `distributions`."""
+"""Discovery of this node's kubelet.
+
+The module `locate` is the entry point. To support another Kubernetes distribution, add it to `distributions`.
+"""

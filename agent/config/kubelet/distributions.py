@@ -24,7 +24,7 @@ class Launcher(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Distribution:
-    """The defaults of one distribution. Paths are the host's; flags override them."""
+    """The kubelet defaults of one Kubernetes distribution. Paths refer to the host, and kubelet flags override them."""
 
     name: str
     source: str
@@ -32,7 +32,8 @@ class Distribution:
     processes: tuple[str, ...] = ()  # process names (`comm`) of programs that embed a kubelet
     units: tuple[str, ...] = ("kubelet.service",)  # glob patterns
     config: str = ""  # the kubelet's --config
-    generated: bool = False  # that file is rewritten at each start, so it does not predict the next one
+    # the config file is regenerated at each start, so it may not show the next start's settings
+    generated: bool = False
     data: str = ""  # the distribution's data directory
     runtime: str = _CONTAINERD
 

@@ -37,7 +37,7 @@ def parse_kubelet_flags(arguments: Sequence[str]) -> KubeletFlags:
     values: dict[str, Any] = {}
     flags: dict[str, str] = {}
     malformed = []
-    for name, text in _pairs(arguments):
+    for name, text in _split_flags(arguments):
         if name in _PATHS:
             paths[name] = text
             continue
@@ -59,7 +59,7 @@ def parse_kubelet_flags(arguments: Sequence[str]) -> KubeletFlags:
     return KubeletFlags(config, config_dir, root_dir, values, flags, tuple(malformed))
 
 
-def _pairs(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _split_flags(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield the name and value of each relevant flag.
 
     Both `--name=value` and `--name value` are accepted, and `_` may replace `-` in a name.
@@ -72,24 +72,24 @@ def _pairs(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
             continue
         name, given, text = argument[2:].partition("=")
         name = name.replace("_", "-")
-        if name in _KEYS and _KEYS[name][1] is _boolean:  # a boolean flag never consumes the next argument
+        if name in _KEYS and _KEYS[name][1] is _parse_boolean:  # a boolean flag never consumes the next argument
             yield name, text if given else "true"
         elif name in _PATHS or name in _KEYS:
             yield name, text if given else next(left, "")
 
 
-def _map(text: str, between: str = "=") -> dict[str, str]:
+def _parse_map(text: str, between: str = "=") -> dict[str, str]:
     pairs = [part.partition(between) for part in text.split(",") if part]
     if any(not found for _, found, _ in pairs):
         raise ValueError(f"expected name{between}value")
     return {name.strip(): value.strip() for name, _, value in pairs}
 
 
-def _thresholds(text: str) -> dict[str, str]:
-    return _map(text, "<")
+def _parse_thresholds(text: str) -> dict[str, str]:
+    return _parse_map(text, "<")
 
 
-def _one_pair(text: str) -> dict[str, str]:
+def _parse_key_value(text: str) -> dict[str, str]:
     """Parse a single name=value pair. CPU Manager options use one flag each, because their values may contain commas."""
     name, found, value = text.partition("=")
     if not found:
@@ -100,17 +100,17 @@ def _one_pair(text: str) -> dict[str, str]:
 _TRUE, _FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
 
 
-def _boolean(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     if text not in (*_TRUE, *_FALSE):
         raise ValueError(f"{text} is neither true nor false")
     return text in _TRUE
 
 
-def _gates(text: str) -> dict[str, bool]:
-    return {name: _boolean(value) for name, value in _map(text).items()}
+def _parse_feature_gates(text: str) -> dict[str, bool]:
+    return {name: _parse_boolean(value) for name, value in _parse_map(text).items()}
 
 
-def _reserved_memory(text: str) -> list[dict[str, Any]] | None:
+def _parse_reserved_memory(text: str) -> list[dict[str, Any]] | None:
     """Parse a value such as `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`. Return None (no override) if it is empty."""
     if not text:
         return None
@@ -119,30 +119,30 @@ def _reserved_memory(text: str) -> list[dict[str, Any]] | None:
         node, colon, limits = part.partition(":")
         if not colon or not node.isdecimal():
             raise ValueError("expected NODE:type=quantity[,type=quantity...]")
-        found.append({"numaNode": int(node), "limits": _map(limits)})
+        found.append({"numaNode": int(node), "limits": _parse_map(limits)})
     return found
 
 
 _PATHS = ("config", "config-dir", "root-dir")
 _KEYS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "cpu-manager-policy": ("cpuManagerPolicy", str),
-    "cpu-manager-policy-options": ("cpuManagerPolicyOptions", _one_pair),
+    "cpu-manager-policy-options": ("cpuManagerPolicyOptions", _parse_key_value),
     "reserved-cpus": ("reservedSystemCPUs", str),
-    "system-reserved": ("systemReserved", _map),
-    "kube-reserved": ("kubeReserved", _map),
-    "eviction-hard": ("evictionHard", _thresholds),
+    "system-reserved": ("systemReserved", _parse_map),
+    "kube-reserved": ("kubeReserved", _parse_map),
+    "eviction-hard": ("evictionHard", _parse_thresholds),
     "memory-manager-policy": ("memoryManagerPolicy", str),
-    "reserved-memory": ("reservedMemory", _reserved_memory),
+    "reserved-memory": ("reservedMemory", _parse_reserved_memory),
     "topology-manager-policy": ("topologyManagerPolicy", str),
     "topology-manager-scope": ("topologyManagerScope", str),
-    "topology-manager-policy-options": ("topologyManagerPolicyOptions", _map),
-    "feature-gates": ("featureGates", _gates),
+    "topology-manager-policy-options": ("topologyManagerPolicyOptions", _parse_map),
+    "feature-gates": ("featureGates", _parse_feature_gates),
     "container-runtime-endpoint": ("containerRuntimeEndpoint", str),
-    "cpu-cfs-quota": ("cpuCFSQuota", _boolean),
+    "cpu-cfs-quota": ("cpuCFSQuota", _parse_boolean),
     "cpu-cfs-quota-period": ("cpuCFSQuotaPeriod", str),
     "max-pods": ("maxPods", int),
     "pods-per-core": ("podsPerCore", int),
     "cgroup-root": ("cgroupRoot", str),
-    "cgroups-per-qos": ("cgroupsPerQOS", _boolean),
+    "cgroups-per-qos": ("cgroupsPerQOS", _parse_boolean),
     "address": ("address", str),
 }

@@ -18,7 +18,7 @@ _KUBELET_ARG = "kubelet-arg"
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
+class LaunchArguments:
     """The arguments with which a distribution starts its kubelet.
 
     originals: the source path of each drop-in that the distribution copies at every start, by drop-in name.
@@ -28,24 +28,27 @@ class Launch:
     originals: Mapping[str, str] = field(default_factory=dict)
 
 
-def launch_of(
+def kubelet_launch_arguments(
     distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
-) -> Launch | None:
-    """Return the kubelet's arguments; None if the command starts no kubelet. Raises ConfigError.
+) -> LaunchArguments | None:
+    """Return the kubelet's arguments; None if the command starts no kubelet.
 
     root: the host's root directory.
-    command, environment: of the distribution's unit or process.
+    command: the command line of the distribution's unit or process.
+    environment: the environment variables of that unit or process.
+
+    Raises ConfigError.
     """
     match distribution.launcher:
         case Launcher.DIRECT:
             program = next((at for at, word in enumerate(command) if word.rpartition("/")[2] == "kubelet"), None)
-            return None if program is None else Launch(tuple(command[program + 1 :]))
+            return None if program is None else LaunchArguments(tuple(command[program + 1 :]))
         case Launcher.RANCHER:
-            return _rancher(distribution, root, command, environment)
+            return _rancher_kubelet_args(distribution, root, command, environment)
         case Launcher.K0S:
-            return _k0s(distribution, root, command)
+            return _k0s_kubelet_args(distribution, root, command)
         case Launcher.KUBELITE:
-            return _kubelite(distribution, root, command)
+            return _microk8s_kubelet_args(distribution, root, command)
     assert_never(distribution.launcher)
 
 
@@ -67,12 +70,16 @@ def _host_path(root: Path, path: str) -> Path:
     return root / path.lstrip("/")
 
 
-def _rancher(distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]) -> Launch:
+def _rancher_kubelet_args(
+    distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
+) -> LaunchArguments:
     program = PurePosixPath(distribution.data).name
     file = environment.get(f"{program.upper()}_CONFIG_FILE") or next(iter(_flag_values(command, "--config", "-c")), "")
     if "://" in file:
         raise ConfigError(f"{distribution.name} reads its configuration from a URL")
-    settings = _rancher_settings(_host_path(root, file or f"/etc/rancher/{program}/config.yaml"), required=bool(file))
+    settings = _read_rancher_config(
+        _host_path(root, file or f"/etc/rancher/{program}/config.yaml"), required=bool(file)
+    )
     data = _last_flag_value(command, "--data-dir", "-d") or next(
         reversed(settings.get("data-dir", ())), distribution.data
     )
@@ -87,18 +94,18 @@ def _rancher(distribution: Distribution, root: Path, command: Sequence[str], env
     pairs[:0] = [(endpoint, each) for each in (*settings.get(endpoint, ()), *_flag_values(command, f"--{endpoint}"))]
     drop_ins = f"{data}/agent/etc/kubelet.conf.d"
     if not path_exists(_host_path(root, drop_ins)):  # older releases pass everything as flags
-        return Launch(tuple(f"--{name}={text}" for name, text in pairs))
+        return LaunchArguments(tuple(f"--{name}={text}" for name, text in pairs))
     flags = (f"--{name}={text}" for name, text in pairs if name not in _RANCHER_COPIES)
     originals = {_RANCHER_COPIES[name]: text for name, text in pairs if name in _RANCHER_COPIES}
-    return Launch(
+    return LaunchArguments(
         (f"--config-dir={drop_ins}", *flags), {k: v for k, v in originals.items() if not v.startswith(drop_ins)}
     )
 
 
-def _rancher_settings(file: Path, *, required: bool) -> Mapping[str, list[str]]:
+def _read_rancher_config(file: Path, *, required: bool) -> Mapping[str, list[str]]:
     """Merge a file and its drop-ins: `key` replaces the earlier values, and `key+` appends to them."""
     merged: dict[str, list[str]] = {}
-    for path in _rancher_files(file, required=required):
+    for path in _rancher_config_files(file, required=required):
         for key, value in read_yaml(path, as_kubelet=True)[0].items():
             values: Any = value if isinstance(value, list) else [] if value is None else [value]
             name = str(key).removesuffix("+")
@@ -106,7 +113,7 @@ def _rancher_settings(file: Path, *, required: bool) -> Mapping[str, list[str]]:
     return merged
 
 
-def _rancher_files(file: Path, *, required: bool) -> Iterator[Path]:
+def _rancher_config_files(file: Path, *, required: bool) -> Iterator[Path]:
     """Yield the configuration file and its drop-ins. Raises ConfigError if they are inaccessible rather than missing."""
     try:
         names = {each.name for each in file.parent.iterdir()}
@@ -120,7 +127,7 @@ def _rancher_files(file: Path, *, required: bool) -> Iterator[Path]:
     yield from (each for each in drop_ins if each.suffix.lower() in (".yaml", ".yml"))
 
 
-def _k0s(distribution: Distribution, root: Path, command: Sequence[str]) -> Launch | None:
+def _k0s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments | None:
     has_worker = any(word.removesuffix("=true") in ("worker", "--enable-worker", "--single") for word in command)
     if not has_worker:
         return None
@@ -128,10 +135,10 @@ def _k0s(distribution: Distribution, root: Path, command: Sequence[str]) -> Laun
     files = (distribution.config, f"{data}/kubelet-config.yaml")  # the second one before 1.32
     config = next((each for each in files if path_exists(_host_path(root, each))), files[0])
     own = (f"--root-dir={_last_flag_value(command, '--kubelet-root-dir') or f'{data}/kubelet'}", f"--config={config}")
-    return Launch((*own, *_last_flag_value(command, "--kubelet-extra-args").split()))
+    return LaunchArguments((*own, *_last_flag_value(command, "--kubelet-extra-args").split()))
 
 
-def _kubelite(distribution: Distribution, root: Path, command: Sequence[str]) -> Launch:
+def _microk8s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments:
     """Parse the arguments file as kubelite does: remove quotes, split at spaces, then expand the snap's variables."""
     variables = {
         "SNAP": "/snap/microk8s/current",
@@ -145,4 +152,6 @@ def _kubelite(distribution: Distribution, root: Path, command: Sequence[str]) ->
         raise ConfigError(f"{file}: file is missing, empty or unreadable")
     lines = (line for line in map(str.strip, text.splitlines()) if not line.startswith("#"))
     words = re.sub("['\"]", "", " ".join(lines)).split()
-    return Launch(tuple(re.sub(r"\$\{?(\w+)\}?", lambda found: variables.get(found[1], ""), word) for word in words))
+    return LaunchArguments(
+        tuple(re.sub(r"\$\{?(\w+)\}?", lambda found: variables.get(found[1], ""), word) for word in words)
+    )

@@ -1,6 +1,6 @@
 """Locates this node's kubelet: its process or unit, root directory, effective settings and runtime socket.
 
-Settings that were not found are never replaced by defaults: they are None, and `Kubelet.problem` has the reason.
+If the settings cannot be found, no defaults are assumed: they are None, and `Kubelet.problem` contains the reason.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.kubelet.merged import CONFIGZ, KubeletConfig, decode_configz, read_kubelet_config
-from agent.config.kubelet.start import KubeletStart, installed_kubelet, kubelet_start
+from agent.config.kubelet.start import KubeletStart, find_installed_kubelet, find_kubelet
 from agent.config.kubelet.units import path_exists
 from agent.config.schema import Config
 from agent.config.yaml_file import ConfigError
@@ -80,12 +80,12 @@ def locate_kubelet(
     """
     root = Path(config.node.root)
     configured = root / config.node.kubeletRoot.lstrip("/")
-    start = (installed_kubelet if stopped else kubelet_start)(root, configured)
+    start = (find_installed_kubelet if stopped else find_kubelet)(root, configured)
     if start is None and earlier is not None:
-        start = installed_kubelet(earlier.root, configured) or replace(earlier, runs=False)
-    directory = _root_directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
-    file, drop_ins = _config_paths(config, directory, start)
-    problem = _incomplete_reason(start) if start is not None and not config.has_kubelet_config else ""
+        start = find_installed_kubelet(earlier.root, configured) or replace(earlier, runs=False)
+    directory = _resolve_root_directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
+    file, drop_ins = _resolve_config_paths(config, directory, start)
+    problem = _why_flags_are_incomplete(start) if start is not None and not config.has_kubelet_config else ""
     try:
         on_disk = read_kubelet_config(file, drop_ins, start)
     except ConfigError as error:
@@ -94,7 +94,7 @@ def locate_kubelet(
     return Kubelet(directory, start, file, on_disk, decode_configz(configz), problem, _find_runtime_socket(root, start))
 
 
-def _incomplete_reason(start: KubeletStart) -> str:
+def _why_flags_are_incomplete(start: KubeletStart) -> str:
     """Return why the kubelet's flags or drop-ins may be incomplete, or "" if they are complete."""
     if start.gap or start.flags is None:
         return start.gap or f"the command line of {start.origin} cannot be read"
@@ -103,8 +103,11 @@ def _incomplete_reason(start: KubeletStart) -> str:
     return ""
 
 
-def _root_directory(configured: Path, start: KubeletStart | None, *, is_explicit: bool) -> Path:
-    """Return the kubelet's --root-dir, unless `configured` is a mount of it or was chosen by the admin."""
+def _resolve_root_directory(configured: Path, start: KubeletStart | None, *, is_explicit: bool) -> Path:
+    """Return the kubelet's root directory.
+
+    This is its --root-dir, unless `configured` is a mount of that directory or was set by the administrator.
+    """
     if start is None or start.flags is None:
         return configured
     own = start.path(start.root_dir)
@@ -117,15 +120,18 @@ def _root_directory(configured: Path, start: KubeletStart | None, *, is_explicit
     return own
 
 
-def _config_paths(config: Config, directory: Path, start: KubeletStart | None) -> tuple[Path | None, Path | None]:
-    """Return the kubelet's --config, and a --config-dir that overrides the one in its flags."""
+def _resolve_config_paths(
+    config: Config, directory: Path, start: KubeletStart | None
+) -> tuple[Path | None, Path | None]:
+    """Return the kubelet's config file, and the drop-in directory if one overrides its --config-dir flag."""
     flags, usual = start.flags if start is not None else None, directory / "config.yaml"
     file, drop_ins = (None if each is None else Path(each) for each in (config.kubeletConfig, config.kubeletConfigDir))
     if start is not None and flags is not None and flags.config:
         named = start.path(flags.config)
         if path_exists(named):
             return named, drop_ins
-        is_mounted = flags.config == f"{start.root_dir}/config.yaml"  # and so is found in `directory`
+        # a file in the kubelet's root directory is accessible under `directory`
+        is_mounted = flags.config == f"{start.root_dir}/config.yaml"
         return file or (usual if is_mounted else named), drop_ins
     if config.has_kubelet_config:
         return file, drop_ins

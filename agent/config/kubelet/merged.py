@@ -1,4 +1,7 @@
-"""Merges the kubelet config as the kubelet does: --config file < --config-dir < flags (cmd/kubelet/app/server.go)."""
+"""Merges the kubelet config as the kubelet does (cmd/kubelet/app/server.go).
+
+Flags override the drop-ins in --config-dir, which override the --config file.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +43,14 @@ _Merged = tuple[dict[str, Any], dict[str, str]]  # a configuration, and the orig
 class KubeletConfig:
     """The keys of a kubelet's configuration that pinfold reads."""
 
-    values: Mapping[str, Any]  # of KUBELET_KEYS
-    origins: Mapping[str, str]  # by dotted key
+    values: Mapping[str, Any]  # the values of KUBELET_KEYS
+    origins: Mapping[str, str]  # the file and line, or the flag, that set each dotted key
     warnings: tuple[str, ...] = ()  # misspelled keys and flags
-    node: Mapping[str, Any] = field(default_factory=dict)  # of NODE_KEYS
+    node: Mapping[str, Any] = field(default_factory=dict)  # the values of NODE_KEYS
 
 
 def decode_configz(body: bytes) -> KubeletConfig | None:
-    """Parse a response to GET /configz; None if it is anything else."""
+    """Parse the kubelet's response to GET /configz; None if the body is not a valid response."""
     try:
         document = json.loads(body)["kubeletconfig"]
     except (ValueError, TypeError, LookupError, RecursionError):
@@ -72,18 +75,18 @@ def read_kubelet_config(file: Path | None, directory: Path | None, start: Kubele
     """
     if file is not None and directory is None and path_exists(file) and file.is_dir():
         file, directory = None, file
-    directory = directory or _config_dir(start)
-    document, origins = _read_base(file)
-    for drop_in in _drop_ins(directory, _original_paths(start)) if directory is not None else ():
-        document, origins = _with_drop_in(document, origins, drop_in)
-    warnings = list(_misspelt_keys(document, origins, file or directory))
+    directory = directory or _existing_config_dir(start)
+    document, origins = _read_main_config(file)
+    for drop_in in _find_drop_ins(directory, _drop_in_source_paths(start)) if directory is not None else ():
+        document, origins = _apply_drop_in(document, origins, drop_in)
+    warnings = list(_misspelled_key_warnings(document, origins, file or directory))
     if start is not None and start.flags is not None:
-        document, origins = _with_flags(document, origins, start.flags, start.origin)
+        document, origins = _apply_flags(document, origins, start.flags, start.origin)
         warnings += [f"{start.origin}: {each}: the kubelet rejects this flag" for each in start.flags.malformed]
     return _select_used_keys(document, origins, warnings)
 
 
-def _config_dir(start: KubeletStart | None) -> Path | None:
+def _existing_config_dir(start: KubeletStart | None) -> Path | None:
     """Return the kubelet's --config-dir, if it exists."""
     if start is None or start.flags is None or not start.flags.config_dir:
         return None
@@ -91,15 +94,15 @@ def _config_dir(start: KubeletStart | None) -> Path | None:
     return named if path_exists(named) and named.is_dir() else None
 
 
-def _original_paths(start: KubeletStart | None) -> Mapping[str, Path]:
+def _drop_in_source_paths(start: KubeletStart | None) -> Mapping[str, Path]:
     return {} if start is None else {name: start.path(text) for name, text in start.originals.items()}
 
 
-def _read_base(file: Path | None) -> _Merged:
+def _read_main_config(file: Path | None) -> _Merged:
     """Read the --config file and add the default eviction thresholds."""
     if file is None:
         return {"evictionHard": {}}, {}
-    document, lines = _read_file(file)
+    document, lines = _read_config_file(file)
     given = document.get("evictionHard")
     if given is None:
         document["evictionHard"] = dict(DEFAULT_EVICTION_HARD)
@@ -108,20 +111,22 @@ def _read_base(file: Path | None) -> _Merged:
     return document, {key: f"{file}:{line}" for key, line in lines.items()}
 
 
-def _with_drop_in(document: Mapping[str, Any], origins: Mapping[str, str], drop_in: Path) -> _Merged:
-    patch, lines = _read_file(drop_in)
+def _apply_drop_in(document: Mapping[str, Any], origins: Mapping[str, str], drop_in: Path) -> _Merged:
+    patch, lines = _read_config_file(drop_in)
     kept = _drop_nested_origins(origins, [key for key, value in patch.items() if not isinstance(value, dict)])
-    return _merge_patch(document, patch), kept | {key: f"{drop_in}:{line}" for key, line in lines.items()}
+    return _apply_merge_patch(document, patch), kept | {key: f"{drop_in}:{line}" for key, line in lines.items()}
 
 
-def _misspelt_keys(document: Mapping[str, Any], origins: Mapping[str, str], source: Path | None) -> Iterator[str]:
+def _misspelled_key_warnings(
+    document: Mapping[str, Any], origins: Mapping[str, str], source: Path | None
+) -> Iterator[str]:
     read = {key.lower(): key for key in (*KUBELET_KEYS, *NODE_KEYS)}
     for key in sorted(map(str, document.keys() - ALL_KEYS)):
         if near := difflib.get_close_matches(key.lower(), read, n=1, cutoff=0.78):
             yield f"{origins.get(key, source)}: {key} has no effect, did you mean {read[near[0]]}?"
 
 
-def _with_flags(document: Mapping[str, Any], origins: Mapping[str, str], flags: KubeletFlags, source: str) -> _Merged:
+def _apply_flags(document: Mapping[str, Any], origins: Mapping[str, str], flags: KubeletFlags, source: str) -> _Merged:
     """Apply the command-line flags. A flag replaces a whole map, except for feature gates, which are merged."""
     gates = flags.values.get("featureGates", {})
     merged = _drop_nested_origins(origins, [key for key in flags.values if key != "featureGates"])
@@ -141,7 +146,7 @@ def _select_used_keys(document: Mapping[str, Any], origins: Mapping[str, str], w
 
 
 def _stringify_amounts(reservations: Any) -> Any:
-    """Convert the amounts in reservedMemory to strings. It is the only key whose amounts may be plain numbers."""
+    """Convert the amounts in reservedMemory to strings. Only this kubelet key accepts plain numbers as amounts."""
     if not isinstance(reservations, list):
         return reservations
     return [
@@ -158,7 +163,7 @@ def _drop_nested_origins(origins: Mapping[str, str], replaced: list[str]) -> dic
     return {key: where for key, where in origins.items() if not key.startswith(inside)}
 
 
-def _read_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
+def _read_config_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
     document, lines = read_yaml(path, as_kubelet=True)
     if not document:
         raise ConfigError(
@@ -174,7 +179,7 @@ def _read_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
     return document, lines
 
 
-def _drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
+def _find_drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
     """Yield every *.conf file under the directory, recursively and in lexical order, as the kubelet does.
 
     originals: the source paths to read instead of the copied entries, by entry name.
@@ -185,12 +190,12 @@ def _drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> I
         raise ConfigError(f"{directory}: {error.strerror}", hint="check the path and its permissions") from error
     for name, entry in sorted(entries.items()):
         if entry.is_dir() and not entry.is_symlink():
-            yield from _drop_ins(entry)
+            yield from _find_drop_ins(entry)
         elif name.endswith(".conf"):
             yield entry
 
 
-def _merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
+def _apply_merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
     """Apply a JSON Merge Patch (RFC 7386): maps are merged, other values are replaced, and null removes a key."""
     merged = dict(below)
     for key, value in patch.items():
@@ -198,7 +203,7 @@ def _merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str
             merged.pop(key, None)
         elif isinstance(value, Mapping):
             inner = merged.get(key)
-            merged[key] = _merge_patch(inner if isinstance(inner, Mapping) else {}, value)
+            merged[key] = _apply_merge_patch(inner if isinstance(inner, Mapping) else {}, value)
         else:
             merged[key] = value
     return merged

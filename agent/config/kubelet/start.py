@@ -11,7 +11,7 @@ from pathlib import Path
 
 from agent.config.kubelet.distributions import DEFAULT_ROOT, DISTRIBUTIONS, Distribution, Launcher
 from agent.config.kubelet.flags import KubeletFlags, parse_kubelet_flags
-from agent.config.kubelet.launchers import launch_of
+from agent.config.kubelet.launchers import kubelet_launch_arguments
 from agent.config.kubelet.units import find_units, is_enabled, path_exists, read_text
 from agent.config.yaml_file import ConfigError
 
@@ -31,7 +31,7 @@ class KubeletStart:
     flags: KubeletFlags | None = None  # None if none are known
     gap: str = ""  # why some flags may be missing
     distribution: Distribution | None = None  # None if the layout is not in the table
-    originals: Mapping[str, str] = field(default_factory=dict)  # see `Launch`
+    originals: Mapping[str, str] = field(default_factory=dict)  # see `LaunchArguments`
 
     @property
     def complete(self) -> bool:
@@ -48,23 +48,23 @@ class KubeletStart:
         return self.root / text.lstrip("/") if text.startswith("/") else self.cwd / text
 
 
-def kubelet_start(root: Path, directory: Path) -> KubeletStart | None:
+def find_kubelet(root: Path, directory: Path) -> KubeletStart | None:
     """Return this node's kubelet; None if there is neither a kubelet process nor a unit that starts one.
 
     root: the directory with proc/ and etc/.
     directory: where the kubelet's root directory is expected. Of several kubelets, the one that uses it is preferred.
     """
-    return running_kubelet(root / "proc", directory) or installed_kubelet(root, directory)
+    return find_running_kubelet(root / "proc", directory) or find_installed_kubelet(root, directory)
 
 
-def running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
-    """Return the kubelet that uses this directory, or else the host's own, whatever its --root-dir.
+def find_running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
+    """Return the running kubelet whose root directory is `directory`, or else the one in the host's PID namespace.
 
     Kubelets of other nodes may run on the same machine in separate PID namespaces, as with kind.
     """
     of_host = None
     for process, name in _kubelet_processes(proc):
-        start, is_nested = _start_from_process(process, name), _is_nested(process)
+        start, is_nested = _kubelet_from_process(process, name), _is_in_nested_pid_namespace(process)
         uses_it = _is_same_file(process / "root" / start.root_dir.lstrip("/"), directory)
         if uses_it:
             return start
@@ -73,9 +73,16 @@ def running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
     return of_host
 
 
-def installed_kubelet(root: Path, directory: Path) -> KubeletStart | None:
-    """Return the kubelet that a unit starts: the one that uses this directory, preferring enabled units."""
-    found = [start for distribution in _distributions_by_unit() for start in _starts_from_units(distribution, root)]
+def find_installed_kubelet(root: Path, directory: Path) -> KubeletStart | None:
+    """Return the kubelet that a systemd unit would start; None if there is no such unit.
+
+    Enabled units are preferred, and then those whose kubelet has `directory` as its root directory.
+    """
+    found = [
+        start
+        for distribution in _distributions_with_distinct_units()
+        for start in _kubelets_from_units(distribution, root)
+    ]
     return min(
         found,
         key=lambda start: (
@@ -95,8 +102,8 @@ def _kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
             yield process, name
 
 
-def _is_nested(process: Path) -> bool | None:
-    """Return whether a process is in a PID namespace below that of /proc; None if that cannot be seen."""
+def _is_in_nested_pid_namespace(process: Path) -> bool | None:
+    """Return whether a process is in a child PID namespace of `/proc`; None if this cannot be determined."""
     if found := _NESTED_PID_NAMESPACE.search(read_text(process / "status")):
         return found[1] is not None
     with suppress(OSError):
@@ -112,49 +119,50 @@ def _is_same_file(one: Path, other: Path) -> bool | None:
         return None
 
 
-def _start_from_process(process: Path, name: str) -> KubeletStart:
+def _kubelet_from_process(process: Path, name: str) -> KubeletStart:
     proc, command = process.parent, read_text(process / "cmdline").split("\0")
-    # These links need CAP_SYS_PTRACE, which pinfold's unit lacks. Unlike them, the alternatives outlive the process.
+    # Following these links requires CAP_SYS_PTRACE, which pinfold's unit lacks. The fallback paths also stay valid
+    # after the process exits.
     root, cwd = (each if path_exists(each) else proc.parent for each in (process / "root", process / "cwd"))
     root = next((each for each in (proc.parent, proc / "1/root") if _is_same_file(each, root)), root)
     start = KubeletStart(f"process {process.name}", root, cwd, True)
     if name == _KUBELET:
         flags = parse_kubelet_flags(command[1:]) if any(command) else None
-        return replace(start, flags=flags, distribution=_distribution_of(flags) if flags is not None else None)
+        return replace(start, flags=flags, distribution=_detect_distribution(flags) if flags is not None else None)
     distribution = _EMBEDDING_PROCESSES[name]
     if distribution.launcher is Launcher.RANCHER:  # k3s overwrites its command line, to hide the token
-        units = sorted(_starts_from_units(distribution, root), key=lambda each: not is_enabled(root, each.origin))
+        units = sorted(_kubelets_from_units(distribution, root), key=lambda each: not is_enabled(root, each.origin))
         if units:
             return replace(units[0], origin=f"{start.origin}, {units[0].origin}", runs=True)
         start = replace(start, gap=f"{distribution.name} hides its command line, and no systemd unit was found")
-    return _with_launcher_flags(start, distribution, command, {}) or start
+    return _add_distribution_flags(start, distribution, command, {}) or start
 
 
-def _distributions_by_unit() -> Iterator[Distribution]:
-    """Yield one distribution for each distinct set of units. Those that start the kubelet directly share one unit."""
+def _distributions_with_distinct_units() -> Iterator[Distribution]:
+    """Yield one distribution for each distinct set of systemd unit names, because many share kubelet.service."""
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 
-def _starts_from_units(distribution: Distribution, root: Path) -> Iterator[KubeletStart]:
+def _kubelets_from_units(distribution: Distribution, root: Path) -> Iterator[KubeletStart]:
     for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
         start = KubeletStart(unit.name, root, root, False)
         if distribution.launcher is not Launcher.DIRECT:
             program = distribution.data.rpartition("/")[2]
             if any(program in word.rpartition("/")[2] for word in unit.command):
-                yield from filter(None, [_with_launcher_flags(start, distribution, unit.command, unit.environment)])
+                yield from filter(None, [_add_distribution_flags(start, distribution, unit.command, unit.environment)])
         elif (
-            found := _with_launcher_flags(start, distribution, unit.command, {})
+            found := _add_distribution_flags(start, distribution, unit.command, {})
         ) is not None and found.flags is not None:
-            yield replace(found, distribution=_distribution_of(found.flags))
+            yield replace(found, distribution=_detect_distribution(found.flags))
         elif unit.command:
             yield replace(start, gap=f"{unit.name} starts the kubelet through {unit.command[0]}")
 
 
-def _with_launcher_flags(
+def _add_distribution_flags(
     start: KubeletStart, distribution: Distribution, command: Sequence[str], environment: Mapping[str, str]
 ) -> KubeletStart | None:
     try:
-        launch = launch_of(distribution, start.root, command, environment)
+        launch = kubelet_launch_arguments(distribution, start.root, command, environment)
     except ConfigError as error:
         return replace(start, gap=str(error), distribution=distribution)
     if launch is None:
@@ -163,7 +171,7 @@ def _with_launcher_flags(
     return replace(start, flags=flags, distribution=distribution, originals=launch.originals)
 
 
-def _distribution_of(flags: KubeletFlags) -> Distribution | None:
+def _detect_distribution(flags: KubeletFlags) -> Distribution | None:
     """Recognize a distribution by the paths in its kubelet's command line."""
     paths = (flags.config, flags.config_dir, flags.root_dir)
     for each in DISTRIBUTIONS:

@@ -44,7 +44,7 @@ def find_units(root: Path, pattern: str) -> Iterator[Unit]:
 
 
 def is_enabled(root: Path, unit: str) -> bool:
-    """Return whether a target wants or requires the unit."""
+    """Return whether the systemd unit is enabled, that is, wanted or required by a target."""
     links = (root / unit_dir for unit_dir in _UNIT_DIRECTORIES)
     wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))
     return any(os.path.lexists(directory / unit) for directory in wanted)
@@ -56,20 +56,20 @@ def read_unit(root: Path, unit: str) -> Unit | None:
     plain: dict[str, str] = {}
     files: list[str] = []
     for path in _unit_files(root, unit):
-        for key, value in _settings(read_text(path)):
+        for key, value in _parse_service_section(read_text(path)):
             lists = {"ExecStart": commands, "EnvironmentFile": files}
             if key == "Environment":
-                plain = {**plain, **_assignments(_words(value))} if value else {}
+                plain = {**plain, **_parse_assignments(_split_words(value))} if value else {}
             elif key in lists:
                 lists[key][:] = [*lists[key], value] if value else []
     if not commands:
         return None
     variables = dict(plain)
     for name in files:
-        variables |= _assignments(
-            _environment(read_text(root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")))
+        variables |= _parse_assignments(
+            _parse_environment_file(read_text(root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")))
         )
-    words = [part for word in _words(commands[0]) for part in _expand_variables(word, variables)]
+    words = [part for word in _split_words(commands[0]) for part in _expand_variables(word, variables)]
     return Unit(unit, tuple(re.sub(r"\\+x20", " ", word) for word in words), variables)
 
 
@@ -87,9 +87,9 @@ def _unit_files(root: Path, unit: str) -> Iterator[Path]:
     yield from (drop_ins[name] for name in sorted(drop_ins))
 
 
-def _settings(text: str) -> Iterator[tuple[str, str]]:
+def _parse_service_section(text: str) -> Iterator[tuple[str, str]]:
     section = ""
-    for line in _lines(text):
+    for line in _logical_lines(text):
         if line.startswith("["):
             section = line
         elif section == "[Service]" and "=" in line:
@@ -97,7 +97,7 @@ def _settings(text: str) -> Iterator[tuple[str, str]]:
             yield key.strip(), value.strip()
 
 
-def _lines(text: str) -> Iterator[str]:
+def _logical_lines(text: str) -> Iterator[str]:
     """Yield the logical lines: skip comments, and join lines that end with a backslash."""
     kept = (line for line in text.splitlines() if not line.lstrip().startswith(("#", ";")))
     for line in re.sub(r"\\(\n|$)", " ", "\n".join(kept)).splitlines():
@@ -105,18 +105,18 @@ def _lines(text: str) -> Iterator[str]:
             yield line.strip()
 
 
-def _environment(text: str) -> Iterator[str]:
-    for line in _lines(text):
+def _parse_environment_file(text: str) -> Iterator[str]:
+    for line in _logical_lines(text):
         name, _, value = line.partition("=")
         quoted = value[:1] in ("'", '"')
-        yield f"{name.strip()}={' '.join(_words(value)) if quoted else value}"
+        yield f"{name.strip()}={' '.join(_split_words(value)) if quoted else value}"
 
 
-def _assignments(words: Iterator[str] | Sequence[str]) -> Mapping[str, str]:
+def _parse_assignments(words: Iterator[str] | Sequence[str]) -> Mapping[str, str]:
     return {name: value for name, found, value in (word.partition("=") for word in words) if found}
 
 
-def _words(text: str) -> list[str]:
+def _split_words(text: str) -> list[str]:
     try:
         return shlex.split(text.replace(r"\x20", r"\\x20"))  # keeps systemd's escape of a space
     except ValueError:  # an unbalanced quote; systemd would not start the unit either
@@ -126,7 +126,7 @@ def _words(text: str) -> list[str]:
 def _expand_variables(word: str, variables: Mapping[str, str]) -> list[str]:
     """Expand variables as systemd does: a bare $NAME is split into words, and ${NAME} is substituted in place."""
     if alone := re.fullmatch(r"\$(\w+)", word):
-        return _words(variables.get(alone[1], ""))
+        return _split_words(variables.get(alone[1], ""))
     return [re.sub(r"\$\{(\w+)\}", lambda found: variables.get(found[1], ""), word)]
 
 

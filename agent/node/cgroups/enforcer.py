@@ -50,7 +50,7 @@ class ApplyResult:
     gone: the cgroups that were removed in the meantime.
     failed: the cgroups that could not be written, with the error.
     seconds: the time from the first write to the last.
-    gap_seconds: the isolation gap of this change.
+    gap_seconds: the isolation gap: how long other containers could still run on newly exclusive CPUs.
     """
 
     written: int = 0
@@ -89,7 +89,7 @@ class Enforcer(Protocol):
 
 
 class ObserveOnly:
-    """Backend `none`: reads nothing and writes nothing."""
+    """The enforcement backend `none`, which neither reads nor writes cgroups."""
 
     name = "none"
 
@@ -146,7 +146,7 @@ class CgroupEnforcer:
     def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupSnapshot:
         found = self._find()
         groups = found
-        if pod is not None:  # `find` may have skipped the others
+        if pod is not None:  # `find` may have skipped the cgroups of other pods
             found = {key: group for key, group in found.items() if _belongs_to_pod(key, pod)}
             groups = {key: group for key, group in self._groups.items() if not _belongs_to_pod(key, pod)} | found
         # A restarted container has a new cgroup under the same key; earlier writes went to the old one.
@@ -201,7 +201,8 @@ class CgroupEnforcer:
                 continue
             last = self._clock()
             timeline.append((pin, last))
-            # Used only to distinguish drift from a new intent. Writes are planned from the kernel's files alone.
+            # Used only to distinguish drift from a change of the desired settings. Writes are planned from the kernel's
+            # files alone.
             self._written[pin.key] = self._written.get(pin.key, Settings()).overlaid(pin.settings)
         written = sum(time is not None for _, time in timeline)
         return ApplyResult(

@@ -60,7 +60,7 @@ class CgroupBusyError(CgroupError):
     """The operation is blocked by the cgroup's tasks, by a child cgroup, or by a child's larger cpuset."""
 
 
-class EmptySetError(CgroupError):
+class EmptyCpusetError(CgroupError):
     """A cpuset without CPUs or memory nodes cannot contain tasks."""
 
     hint = "set cpuset.cpus and cpuset.mems before adding tasks, and do not clear them while the cgroup has tasks"
@@ -164,9 +164,9 @@ _MEANINGS: dict[tuple[int, Action | None, int], _Meaning] = {
         "it is a threaded cgroup, or below one",
         "use a cgroup whose cgroup.type is domain",
     ),
-    (0, Action.ATTACH, errno.ENOSPC): (EmptySetError, "it has no CPUs or no memory nodes yet", None),
-    (0, Action.CPUS, errno.ENOSPC): (EmptySetError, "a cgroup with tasks must have at least one CPU", None),
-    (0, Action.MEMS, errno.ENOSPC): (EmptySetError, "a cgroup with tasks must have at least one memory node", None),
+    (0, Action.ATTACH, errno.ENOSPC): (EmptyCpusetError, "it has no CPUs or no memory nodes yet", None),
+    (0, Action.CPUS, errno.ENOSPC): (EmptyCpusetError, "a cgroup with tasks must have at least one CPU", None),
+    (0, Action.MEMS, errno.ENOSPC): (EmptyCpusetError, "a cgroup with tasks must have at least one memory node", None),
     (0, Action.CREATE, errno.ENOSPC): (CgroupLimitError, "the cgroup limit has been reached", None),
     (0, Action.CREATE, errno.EAGAIN): (CgroupLimitError, "the cgroup limit has been reached", None),
     (0, Action.CPUS, errno.ERANGE): (

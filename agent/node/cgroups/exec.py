@@ -115,7 +115,7 @@ class ExecCgroups:
         self._known: Mapping[CgroupKey, PurePosixPath] = {}
 
     def open(self) -> None:
-        """Create the parent cgroup, or refresh the cpuset that it inherits. Called at start and after hotplug.
+        """Create the parent cgroup, or refresh the cpuset that it inherits. Called at startup and after CPU hotplug.
 
         Raises CgroupError.
         """
@@ -139,7 +139,7 @@ class ExecCgroups:
             has, _ = self._hierarchy.bounds(parent)
         except CgroupGoneError:
             return None
-        if cpus <= has or cpus <= has | self._hierarchy.partitioned():
+        if cpus <= has or cpus <= has | self._hierarchy.partition_cpus():
             return None
         what = f"this cgroup limits its containers to CPUs {has}, which excludes {cpus - has}"
         return OutsideParentError(self._hierarchy.directories(parent)[0], what)
@@ -147,15 +147,16 @@ class ExecCgroups:
     def prepare(
         self, key: ContainerCgroup, pod: Settings, container: Settings, process: Process | None = None
     ) -> tuple[Path, ...]:
-        """Create a container's cgroup with its settings, and return the directories whose cgroup.procs a process must join.
+        """Create a container's cgroup with its settings, and return the cgroup directories that a process must join.
 
-        pod, container: the settings of the two cgroups (`agent.policy.cgroups.intents`).
+        pod: the settings of the pod cgroup (`agent.policy.cgroups.intents`).
+        container: the settings of the container cgroup.
         process: the requesting process. Under systemd, it becomes the scope's first process.
 
         Raises CgroupError, CgroupNameError or TaskError.
         """
         group = self.group(key)
-        if self._units is not None and self._is_unit(group):
+        if self._units is not None and self._is_systemd_unit(group):
             self._units.prepare(group, pod, container, process)
             return self._hierarchy.directories(group)
         self._hierarchy.create(group.parent)
@@ -168,17 +169,17 @@ class ExecCgroups:
 
     def label(self, uid: str, text: str) -> None:
         """Label the pod's cgroup, so that the pod can be identified if the state is lost."""
-        write_label(self._hierarchy.directories(self._pod_group(uid)), text)
+        write_label(self._hierarchy.directories(self._pod_cgroup(uid)), text)
 
     def labelled(self, uid: str) -> str:
         """Return the label of the pod's cgroup; "" if it has none."""
-        return read_label(self._hierarchy.directories(self._pod_group(uid)))
+        return read_label(self._hierarchy.directories(self._pod_cgroup(uid)))
 
     def group(self, key: ContainerCgroup) -> PurePosixPath:
         """Return the container's cgroup. Raises CgroupNameError if its UID or name is not a valid path component."""
-        if self._slice is not None and self._is_unit(self._pod_group(key.pod)):
+        if self._slice is not None and self._is_systemd_unit(self._pod_cgroup(key.pod)):
             return container_scope(self._slice, key.pod, key.container)
-        return self._plain_cgroup(key)
+        return self._non_systemd_cgroup(key)
 
     def processes(self, key: ContainerCgroup) -> tuple[int, ...]:
         """Return the container's PIDs in ascending order; empty if it has no cgroup."""
@@ -192,29 +193,34 @@ class ExecCgroups:
         return bool(self.processes(key))
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return all pod and container cgroups, including those of pods missing from the state. Other names are ignored."""
+        """Return all pod and container cgroups, including those of pods that are missing from the state.
+
+        Cgroups with unrecognized names are ignored.
+        """
         found: dict[CgroupKey, PurePosixPath] = {}
         if self._slice is not None:
-            for name in self._names(self._slice):
+            for name in self._child_names(self._slice):
                 with contextlib.suppress(CgroupNameError):
-                    found.update(self._containers(uid_of_slice(self._slice, name), self._slice / name))
+                    found.update(self._find_container_cgroups(uid_of_slice(self._slice, name), self._slice / name))
         plain: dict[CgroupKey, PurePosixPath] = {}
-        for uid in self._names(self._parent):
+        for uid in self._child_names(self._parent):
             with contextlib.suppress(CgroupNameError):
-                plain.update(self._containers(uid, self._plain_cgroup(PodCgroup(uid))))
+                plain.update(self._find_container_cgroups(uid, self._non_systemd_cgroup(PodCgroup(uid))))
         self._known = plain
         return found | plain
 
     def running(self, uid: str) -> tuple[str, ...]:
         """Return the names of the pod's containers that have processes."""
-        keys = (key for key in self._containers(uid, self._pod_group(uid)) if isinstance(key, ContainerCgroup))
+        keys = (
+            key for key in self._find_container_cgroups(uid, self._pod_cgroup(uid)) if isinstance(key, ContainerCgroup)
+        )
         return tuple(key.container for key in keys if self.processes(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:
         """Remove the cgroup and its children unless they have tasks, and return whether it is gone."""
-        group = self.group(key) if isinstance(key, ContainerCgroup) else self._pod_group(key.pod)
+        group = self.group(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup(key.pod)
         try:
-            if self._units is None or not self._is_unit(group):
+            if self._units is None or not self._is_systemd_unit(group):
                 self._hierarchy.remove(group)
             elif self._hierarchy.processes(group):
                 return False
@@ -226,9 +232,9 @@ class ExecCgroups:
             return True
         return not self._hierarchy.exists(group)
 
-    def _pod_group(self, uid: str) -> PurePosixPath:
+    def _pod_cgroup(self, uid: str) -> PurePosixPath:
         """Return the pod's existing cgroup, or else the path at which it would be created."""
-        plain = self._plain_cgroup(PodCgroup(uid))
+        plain = self._non_systemd_cgroup(PodCgroup(uid))
         if self._slice is None or (self._units is not None and self._hierarchy.exists(plain)):
             return plain
         with contextlib.suppress(CgroupNameError):  # too long for a unit name, so no such unit exists
@@ -237,28 +243,28 @@ class ExecCgroups:
                 return unit
         return plain
 
-    def _plain_cgroup(self, key: ContainerCgroup | PodCgroup) -> PurePosixPath:
+    def _non_systemd_cgroup(self, key: ContainerCgroup | PodCgroup) -> PurePosixPath:
         """Return the path of a pod or container cgroup that is not a systemd unit. Raises CgroupNameError."""
         container = key.container if isinstance(key, ContainerCgroup) else None
         return self._known.get(key) or exec_cgroup(self._parent, key.pod, container)
 
-    def _is_unit(self, group: PurePosixPath) -> bool:
+    def _is_systemd_unit(self, group: PurePosixPath) -> bool:
         return self._slice is not None and group.is_relative_to(self._slice)
 
-    def _containers(self, uid: str, pod: PurePosixPath) -> dict[CgroupKey, PurePosixPath]:
+    def _find_container_cgroups(self, uid: str, pod: PurePosixPath) -> dict[CgroupKey, PurePosixPath]:
         """Return the pod cgroup `pod` and the container cgroups in it."""
         found: dict[CgroupKey, PurePosixPath] = {PodCgroup(uid): pod}
-        for name in self._names(pod):
+        for name in self._child_names(pod):
             with contextlib.suppress(CgroupNameError):
-                if self._slice is not None and self._is_unit(pod):
+                if self._slice is not None and self._is_systemd_unit(pod):
                     name = container_of_scope(self._slice, uid, name)
                     found[ContainerCgroup(uid, name)] = container_scope(self._slice, uid, name)
                 else:
                     key = ContainerCgroup(uid, name)
-                    found[key] = self._plain_cgroup(key)
+                    found[key] = self._non_systemd_cgroup(key)
         return found
 
-    def _names(self, group: PurePosixPath) -> list[str]:
+    def _child_names(self, group: PurePosixPath) -> list[str]:
         try:
             return self._hierarchy.children(group)
         except CgroupGoneError:

@@ -40,7 +40,7 @@ class CgroupFiles(Protocol):
 
 
 class KernelFiles:
-    """The real system calls."""
+    """Cgroup file operations that make the real system calls."""
 
     def read(self, path: str) -> str:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -91,7 +91,7 @@ class BoundedFiles:
         self.children = files.children
 
     def is_migrating(self) -> bool:
-        """Return whether the kernel may still be moving pages for one of these writes."""
+        """Return whether a `cpuset.mems` write is in progress, during which the kernel may be migrating pages."""
         return any(name.endswith(_MEMS) for name in self._calls.names())
 
     def write(self, path: str, text: str) -> None:
@@ -118,8 +118,8 @@ class BoundedFiles:
 
 
 @lru_cache(maxsize=128)
-def parse_ids(text: str) -> CPUSet:
-    """Parse a list of CPUs or memory nodes. Most cgroups of a node have the same one."""
+def parse_cpuset_cached(text: str) -> CPUSet:
+    """Parse a list of CPUs or memory nodes. The result is cached, because most cgroups have the same list."""
     return CPUSet.parse(text)
 
 
@@ -137,24 +137,24 @@ def directory(mount: str, group: PurePosixPath) -> str:
     return mount if text == "." else f"{mount}/{text}"
 
 
-def levels(group: PurePosixPath) -> list[PurePosixPath]:
+def cgroup_and_ancestors(group: PurePosixPath) -> list[PurePosixPath]:
     """Return the cgroup's ancestors, starting at the hierarchy root, followed by the cgroup itself."""
     return [*reversed(group.parents), group]
 
 
-def subgroups(path: str, files: CgroupFiles) -> list[str]:
+def cgroup_and_descendants(path: str, files: CgroupFiles) -> list[str]:
     """Return the directory and all its descendant cgroups, parents first. A cgroup removed meanwhile has no children."""
     found = [path]
     level = [path]
     for _ in range(MAX_DEPTH):
-        level = [f"{below}/{name}" for below in level for name in _children(below, files)]
+        level = [f"{below}/{name}" for below in level for name in _list_children(below, files)]
         if not level:
             break
         found += level
     return found
 
 
-def _children(path: str, files: CgroupFiles) -> list[str]:
+def _list_children(path: str, files: CgroupFiles) -> list[str]:
     try:
         return files.children(path)
     except OSError:

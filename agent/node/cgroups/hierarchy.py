@@ -29,10 +29,10 @@ class Hierarchy(Protocol):
         """The available controllers among cpuset, cpu, memory and (on v1) cpuacct."""
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
-        """Return the directories whose cgroup.procs a process must join: one on v2, and one per controller on v1."""
+        """Return the cgroup's directories: one on cgroup v2, and one per controller on v1."""
 
     def directory(self, controller: str, group: PurePosixPath) -> str | None:
-        """Return the directory that has this controller's files for the group; None if v1 has not mounted it."""
+        """Return the cgroup's directory for this controller; None if the controller is not mounted on cgroup v1."""
 
     def exists(self, group: PurePosixPath) -> bool: ...
 
@@ -40,7 +40,7 @@ class Hierarchy(Protocol):
         """Return the sorted names of the direct child cgroups."""
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
-        """Read the group's CPUs, and those of its other settings that are set in `only`."""
+        """Read the cgroup's current CPUs, and the other settings that `only` selects."""
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         """Return the cgroup's memory usage in bytes, including page cache; None without the memory controller."""
@@ -66,7 +66,7 @@ class Hierarchy(Protocol):
     def has_own_tasks(self, group: PurePosixPath) -> bool:
         """Return whether the cgroup itself has a task. cgroup v1 shows only tasks in the caller's PID namespace."""
 
-    def partitioned(self) -> CPUSet:
+    def partition_cpus(self) -> CPUSet:
         """Return the CPUs in cpuset partitions, which tasks outside the partitions cannot use."""
 
     def remove(self, group: PurePosixPath) -> None:
@@ -117,12 +117,12 @@ def _v1_mounts(root: Path, files: CgroupFiles) -> Mapping[str, Path]:
     mounts: dict[str, Path] = {}
     for name in names:
         for controller in name.split(","):
-            if controller in _V1_PROBE_FILES and _readable(root / name / _V1_PROBE_FILES[controller], files):
+            if controller in _V1_PROBE_FILES and _file_exists(root / name / _V1_PROBE_FILES[controller], files):
                 mounts[controller] = root / name
     return mounts
 
 
-def _readable(path: Path, files: CgroupFiles) -> bool:
+def _file_exists(path: Path, files: CgroupFiles) -> bool:
     try:
         files.read(str(path))
     except OSError as error:

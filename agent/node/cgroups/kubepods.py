@@ -38,23 +38,23 @@ _SEARCH_DEPTH = 6
 def locate_kubepods(
     hierarchy: Hierarchy, cgroup_root: str = "/", uids: Collection[str] = (), last: Kubepods | None = None
 ) -> Kubepods | None:
-    """Return the kubelet's top cgroup; None if it has not created one.
+    """Return the kubelet's top-level (kubepods) cgroup; None if the kubelet has not created it.
 
     cgroup_root: the kubelet's `cgroupRoot`. If that is "/" and none of the pods is there, the hierarchy is searched.
-    uids: some of its pods. They distinguish its cgroup from those of other kubelets, and from one left by the other driver.
-    last: the previous result, which saves the search.
+    uids: the UIDs of some of its pods, used to rule out the cgroups of other kubelets or of a previous cgroup driver.
+    last: the previous result, which is tried first to avoid a search.
     """
     candidates = (last, *(Kubepods.below(driver, cgroup_root) for driver in Driver))
     expected = [top for top in dict.fromkeys(candidates) if top is not None and hierarchy.exists(top.path)]
-    searched = (Kubepods(group) for group in outside_kubepods(hierarchy) if is_kubepods(group.name))
+    searched = (Kubepods(group) for group in cgroups_outside_kubepods(hierarchy) if is_kubepods(group.name))
     for top in chain(expected, searched if uids and not cgroup_root.strip("/") else ()):
-        if any(_pod_group(hierarchy, top, uid) for uid in uids):
+        if any(_find_pod_cgroup(hierarchy, top, uid) for uid in uids):
             return top
-    return max(expected, key=lambda top: len(_names(hierarchy, top.path)), default=None)
+    return max(expected, key=lambda top: len(_child_names(hierarchy, top.path)), default=None)
 
 
-def outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
-    """Yield the cgroups near the top of the hierarchy, breadth first, without the content of any kubepods."""
+def cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
+    """Yield the cgroups in the top levels of the hierarchy, breadth first, without descending into kubepods."""
     level = [PurePosixPath()]
     for _ in range(_SEARCH_DEPTH):
         parents, level = level, []
@@ -69,10 +69,10 @@ _Children = tuple[tuple[PurePosixPath, ParsedCgroup], ...]
 
 
 class KubepodsScan:
-    """One pass over a kubelet's cgroups. Raises CgroupError if the hierarchy cannot be read.
+    """A single scan of the kubelet's cgroups. Its methods raise CgroupError if the hierarchy cannot be read.
 
-    before: the previous pass. Its paths are reused, because parsing one takes longer than finding it.
-    complete: also list the pods in which `before` has found all known containers, for `container_ids`.
+    before: the previous scan. Its parsed paths are reused, because parsing is slower than listing directories.
+    complete: list every pod cgroup, even if `before` found all its known containers. `container_ids` requires this.
     """
 
     def __init__(
@@ -100,22 +100,22 @@ class KubepodsScan:
             parent = self._top.qos(qos)
             if qos is not QOSClass.GUARANTEED and self._hierarchy.exists(parent):
                 found[QOSCgroup(qos)] = parent
-            for group, parsed in self._children(parent):
+            for group, parsed in self._list_child_cgroups(parent):
                 if parsed.uid and parsed.qos is qos:
                     found[PodCgroup(parsed.uid)] = group
-                    found.update(self._known_containers(group, by_pod.get(parsed.uid, set()), ids))
+                    found.update(self._cached_container_cgroups(group, by_pod.get(parsed.uid, set()), ids))
         return found
 
     def pod(self, uid: str, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return the part of `all` that belongs to one pod, without reading the others."""
-        group = _pod_group(self._hierarchy, self._top, uid)
-        return {} if group is None else {PodCgroup(uid): group, **dict(self._containers(group, ids))}
+        """Return the pod and container cgroups of one pod, without reading those of other pods."""
+        group = _find_pod_cgroup(self._hierarchy, self._top, uid)
+        return {} if group is None else {PodCgroup(uid): group, **dict(self._find_container_cgroups(group, ids))}
 
     def container_ids(self) -> frozenset[str]:
-        """Return the ids of all container cgroups that this pass has seen, known or not."""
+        """Return the IDs of all container cgroups found by this scan, including those of unknown containers."""
         return frozenset(parsed.container_id for _, children in self._listed.values() for _, parsed in children) - {""}
 
-    def _known_containers(
+    def _cached_container_cgroups(
         self, pod: PurePosixPath, own: set[str], ids: Mapping[str, ContainerCgroup]
     ) -> Mapping[CgroupKey, PurePosixPath]:
         """Return a pod's container cgroups, reusing the previous pass if possible.
@@ -125,24 +125,24 @@ class KubepodsScan:
         """
         settled, found = self._found_before.get(pod, (None, None))
         if found is None or settled != own or self._complete:
-            before, found = found, dict(self._containers(pod, ids))
+            before, found = found, dict(self._find_container_cgroups(pod, ids))
             settled = {key.instance for key in found if isinstance(key, ContainerCgroup)} if found == before else None
         self._found[pod] = settled, found
         return found
 
-    def _containers(
+    def _find_container_cgroups(
         self, pod: PurePosixPath, ids: Mapping[str, ContainerCgroup]
     ) -> Iterator[tuple[CgroupKey, PurePosixPath]]:
-        for group, parsed in self._children(pod):
+        for group, parsed in self._list_child_cgroups(pod):
             if (known := ids.get(parsed.container_id)) is not None:
                 key = ContainerCgroup(known.pod, known.container, parsed.container_id)
                 yield key, group
                 if has_crun_subgroup(self._hierarchy, group):
                     yield replace(key, inner=True), group / CRUN_SUBGROUP
 
-    def _children(self, parent: PurePosixPath) -> _Children:
+    def _list_child_cgroups(self, parent: PurePosixPath) -> _Children:
         if (listed := self._listed.get(parent)) is None:
-            names, listed = _names(self._hierarchy, parent), self._earlier.get(parent)
+            names, listed = _child_names(self._hierarchy, parent), self._earlier.get(parent)
             if listed is None or listed[0] != names:
                 groups = (parent / name for name in names)
                 listed = names, tuple((group, parsed) for group in groups if (parsed := parse_cgroup(group)))
@@ -153,7 +153,7 @@ class KubepodsScan:
 def find_kubepods(
     hierarchy: Hierarchy, top: Kubepods, ids: Mapping[str, ContainerCgroup]
 ) -> Mapping[CgroupKey, PurePosixPath]:
-    """Return `KubepodsScan.all` of a single pass."""
+    """Scan the kubelet's cgroups once, and return the QoS, pod and known container cgroups."""
     return KubepodsScan(hierarchy, top).all(ids)
 
 
@@ -162,13 +162,13 @@ def pod_processes(
 ) -> tuple[int, ...]:
     """Return the PIDs of a kubelet-managed pod, including the pause container's. Raises CgroupError."""
     top = locate_kubepods(hierarchy, cgroup_root, (uid,), last)
-    if top is not None and (group := _pod_group(hierarchy, top, uid)) is not None:
+    if top is not None and (group := _find_pod_cgroup(hierarchy, top, uid)) is not None:
         with contextlib.suppress(CgroupGoneError):
             return hierarchy.processes(group)
     return ()
 
 
-def _pod_group(hierarchy: Hierarchy, top: Kubepods, uid: str) -> PurePosixPath | None:
+def _find_pod_cgroup(hierarchy: Hierarchy, top: Kubepods, uid: str) -> PurePosixPath | None:
     with contextlib.suppress(CgroupNameError):  # no kubelet creates a cgroup for such a UID
         return next((group for qos in _CLASSES if hierarchy.exists(group := top.pod(qos, uid))), None)
     return None
@@ -189,7 +189,7 @@ def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
     return False
 
 
-def _names(hierarchy: Hierarchy, group: PurePosixPath) -> list[str]:
+def _child_names(hierarchy: Hierarchy, group: PurePosixPath) -> list[str]:
     try:
         return hierarchy.children(group)
     except CgroupGoneError:
@@ -245,9 +245,9 @@ class KubeletCgroups:
         if top is None:
             return {}
         if self._only is not None:
-            return KubepodsScan(self._hierarchy, top).pod(self._only, self._known())
+            return KubepodsScan(self._hierarchy, top).pod(self._only, self._known_containers_by_id())
         scan = self._scan = KubepodsScan(self._hierarchy, top, self._scan, complete=self._query_runtime is not None)
-        found = scan.all(self._known())
+        found = scan.all(self._known_containers_by_id())
         if self._query_runtime is None or not self._should_query_runtime(scan):
             return found
         try:
@@ -256,24 +256,27 @@ class KubeletCgroups:
             # a runtime keeps its containers across a restart, so its last response stays valid
             self._unknown_since = {}
             return found
-        return scan.all(self._known())
+        return scan.all(self._known_containers_by_id())
 
     @contextmanager
     def only(self, uid: str) -> Iterator[None]:
-        """Make `find` look for one pod and not call the runtime, which is waiting for the agent."""
+        """Restrict `find` to one pod within the `with` block.
+
+        `find` then does not query the container runtime, which is blocked waiting for the agent.
+        """
         self._only = uid
         try:
             yield
         finally:
             self._only = None
 
-    def _known(self) -> Instances:
+    def _known_containers_by_id(self) -> Instances:
         return {**self.listed, **self._from_runtime}
 
     def _should_query_runtime(self, scan: KubepodsScan) -> bool:
         """Return whether to query the runtime: an unknown container appeared recently, or the last response is stale."""
         now = self._clock()
-        unknown = scan.container_ids() - self._known().keys()
+        unknown = scan.container_ids() - self._known_containers_by_id().keys()
         self._unknown_since = {each: self._unknown_since.get(each, now) for each in unknown}
         young = any(now - since < _UNKNOWN_CONTAINER_SECONDS for since in self._unknown_since.values())
         return young or now - self._queried_at >= _REFRESH_SECONDS

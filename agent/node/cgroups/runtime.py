@@ -176,14 +176,14 @@ class RuntimeWriter:
         if self._is_migrating():
             self._hierarchy.write(group, lacking(self._hierarchy.observe(group), settings))
             return
-        self._update(group, parsed.container_id, settings)
+        self._send_updates(group, parsed.container_id, settings)
         try:
-            self._verify(group, settings)
+            self._verify_applied(group, settings)
         except NotEffectiveError:  # containerd applies the previous settings to a container that it is still starting
-            self._update(group, parsed.container_id, settings)
-            self._verify(group, settings)
+            self._send_updates(group, parsed.container_id, settings)
+            self._verify_applied(group, settings)
 
-    def _update(self, group: PurePosixPath, container_id: str, settings: Settings) -> None:
+    def _send_updates(self, group: PurePosixPath, container_id: str, settings: Settings) -> None:
         """Send one update per setting, and raise the first error after all calls."""
         failures: list[CgroupError] = []
         for resources in _one_message_per_setting(settings):
@@ -208,11 +208,11 @@ class RuntimeWriter:
                 hint="mount /sys/fs/cgroup read-write, or set enforcement.containersOnly: true to accept this",
             ) from error
 
-    def _verify(self, group: PurePosixPath, settings: Settings) -> None:
+    def _verify_applied(self, group: PurePosixPath, settings: Settings) -> None:
         seen = self._hierarchy.observe(group)
         if settings.cpus is not None and not seen.has_cpus(settings.cpus):
             found = f"{seen.effective} (configured: {str(seen.cpus)!r})"
-            if seen.effective and seen.effective <= self._hierarchy.partitioned():
+            if seen.effective and seen.effective <= self._hierarchy.partition_cpus():
                 raise PartitionError(str(group), f"the cgroup is in a cpuset partition, so its tasks keep CPUs {found}")
             raise NotEffectiveError(
                 str(group), f"the runtime accepted CPUs {settings.cpus}, but the container has {found}"
@@ -238,7 +238,10 @@ class StoredCpusets:
         self._stored: dict[str, CPUSet] = {}
 
     def hold(self, settings: Mapping[PurePosixPath, Settings]) -> None:
-        """Update the stored cpusets that are not within the cgroups' current `settings`. Failures are retried next time."""
+        """Update each cpuset stored in the runtime that contains CPUs which its cgroup no longer has.
+
+        A failed update is retried on the next call.
+        """
         stored: dict[str, CPUSet] = {}
         for group, each in settings.items():
             parsed = parse_cgroup(group)
@@ -251,7 +254,7 @@ class StoredCpusets:
     def replace(self, container_id: str, cpus: CPUSet) -> None:
         """Replace the container's stored cpuset with `cpus`, if it has one. Raises CgroupError."""
         if self._client.stored_cpus(container_id) not in (CPUSet(), cpus):
-            self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(cpus)))
+            self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))
 
     def _sync_stored_cpus(self, container_id: str, cpus: CPUSet) -> CPUSet:
         known = self._stored.get(container_id)
@@ -259,7 +262,7 @@ class StoredCpusets:
             known = self._client.stored_cpus(container_id)
         if known <= cpus:
             return known
-        self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(cpus)))
+        self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))
         return cpus
 
 
@@ -267,9 +270,9 @@ def _one_message_per_setting(settings: Settings) -> list[cri.LinuxContainerResou
     """Return one CRI message per setting, because a message with several settings may be applied only in part."""
     calls: list[cri.LinuxContainerResources] = []
     if settings.mems is not None:
-        calls.append(cri.LinuxContainerResources(cpuset_mems=_format_nonempty(CPUSet(settings.mems))))
+        calls.append(cri.LinuxContainerResources(cpuset_mems=_format_nonempty_cpuset(CPUSet(settings.mems))))
     if settings.cpus is not None:
-        calls.append(cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(settings.cpus)))
+        calls.append(cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(settings.cpus)))
     if settings.quota_us is not None:
         calls.append(cri.LinuxContainerResources(cpu_quota=settings.quota_us, cpu_period=CFS_PERIOD_US))
     if settings.shares is not None:
@@ -279,7 +282,7 @@ def _one_message_per_setting(settings: Settings) -> list[cri.LinuxContainerResou
     return calls
 
 
-def _format_nonempty(ids: CPUSet) -> str:
+def _format_nonempty_cpuset(ids: CPUSet) -> str:
     if not ids:
         raise ValueError("cannot send an empty set: the runtime would treat it as no change")
     return str(ids)

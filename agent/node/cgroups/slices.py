@@ -36,9 +36,9 @@ PERSISTENT_PROPERTIES = Path("/etc/systemd/system.control")
 
 
 class WorkloadSlices:
-    """Starts, inspects and removes the slices.
+    """Starts, inspects and removes the systemd slices of `pinfold pin`.
 
-    root: the slice that contains them.
+    root: the parent slice.
     bus: None if systemd cannot be used. Existing slices are then still found, so that their CPUs are not reallocated.
     properties: the directory in which systemd saves persistent properties.
     """
@@ -54,7 +54,8 @@ class WorkloadSlices:
         self._root = root
         self._bus = bus
         self._properties = properties
-        self._started: dict[str, tuple[Property, ...]] = {}  # by UID: the sets that were cleared at its start
+        # by pod UID: the cpuset properties cleared when its slice started
+        self._started: dict[str, tuple[Property, ...]] = {}
 
     @property
     def can_start(self) -> bool:
@@ -62,7 +63,7 @@ class WorkloadSlices:
         return self._bus is not None
 
     def retry_now(self) -> None:
-        """Call systemd again even if it has just timed out, as it may during a daemon-reload."""
+        """Cancel the backoff after a systemd timeout, which can occur during a daemon-reload."""
         if self._bus is not None:
             self._bus.retry_now()
 
@@ -71,12 +72,15 @@ class WorkloadSlices:
         return workload_slice(self._root, uid)
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return the slices that have a cgroup, including those of pods that the state does not know."""
-        return {ContainerCgroup(uid, CONTAINER): self.group(uid) for uid in self._uids(self._children(self._root))}
+        """Return the slices that have a cgroup, including those of pods that are missing from the state."""
+        return {
+            ContainerCgroup(uid, CONTAINER): self.group(uid)
+            for uid in self._pod_uids_of_slices(self._child_names(self._root))
+        }
 
     def is_running(self, uid: str) -> bool:
         """Return whether the pod has a slice with processes. Raises CgroupError."""
-        return is_host_workload(uid) and bool(self._processes(self.group(uid)))
+        return is_host_workload(uid) and bool(self._list_pids(self.group(uid)))
 
     def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
         """Start the missing slices of these pods with their settings, and return the failures.
@@ -103,12 +107,15 @@ class WorkloadSlices:
         return faults
 
     def sweep(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
-        """Remove the unused slices of all pods but these, with their persistent properties, and return the failures."""
+        """Remove the unused slices of pods that are not in `uids`, with their persistent properties. Return the failures."""
         faults: dict[CgroupKey, CgroupError] = {}
         saved = (each.stem for each in self._properties.glob("*.slice.d"))  # left over if the machine was rebooted
-        for uid in {*self._uids(self._children(self._root)), *self._uids(saved)}.difference(uids):
+        for uid in {
+            *self._pod_uids_of_slices(self._child_names(self._root)),
+            *self._pod_uids_of_slices(saved),
+        }.difference(uids):
             try:
-                self._remove(self.group(uid))
+                self._remove_if_unused(self.group(uid))
             except CgroupError as error:
                 faults[ContainerCgroup(uid, CONTAINER)] = error
         return faults
@@ -121,14 +128,14 @@ class WorkloadSlices:
             service = "" if record.phase is PodPhase.TERMINATING else service_of(record.pod)
             try:
                 with suppress(CgroupGoneError):
-                    if tasks := self._tasks(self.group(uid), service):
+                    if tasks := self._locate_tasks(self.group(uid), service):
                         found[key] = tasks
             except CgroupError as error:
                 found[key] = Tasks(TaskLocation.UNREADABLE, error=str(error))
         return found
 
-    def _remove(self, group: PurePosixPath) -> None:
-        if self._bus is None or self._processes(group):
+    def _remove_if_unused(self, group: PurePosixPath) -> None:
+        if self._bus is None or self._list_pids(group):
             return
         is_active = self._bus.unit_property(group.name, "Unit", "ActiveState") == "active"
         if is_active and self._bus.unit_property(group.name, "Unit", "RequiredBy"):
@@ -139,8 +146,8 @@ class WorkloadSlices:
         elif self._hierarchy.exists(group):
             self._hierarchy.remove(group)
 
-    def _tasks(self, group: PurePosixPath, service: str) -> Tasks | None:
-        members = [name for name in self._children(group) if self._processes(group / name)]
+    def _locate_tasks(self, group: PurePosixPath, service: str) -> Tasks | None:
+        members = [name for name in self._child_names(group) if self._list_pids(group / name)]
         # systemd puts "_" before a name that could be mistaken for a file of the cgroup
         if (
             service
@@ -150,17 +157,17 @@ class WorkloadSlices:
             return outside
         if not members:
             return None
-        if (own := self._observe(group)) is None:
+        if (own := self._read_settings(group)) is None:
             return Tasks(TaskLocation.OWN)  # verification reports that the slice has no cpuset
         for name in members:
             member = group / name
-            affinity = _affinity(self._processes(member), own.effective)
-            if problem := restricted_in_slice(name, own, self._observe(member), affinity):
+            affinity = _combined_affinity(self._list_pids(member), own.effective)
+            if problem := restricted_in_slice(name, own, self._read_settings(member), affinity):
                 return Tasks(TaskLocation.OWN, problem=problem)
         return Tasks(TaskLocation.OWN)
 
     def _tasks_outside_slice(self, group: PurePosixPath, service: str) -> Tasks | None:
-        """Return the tasks of a service that has none in its slice; None if it is not running."""
+        """Return the tasks of a service that is running outside its slice; None if the service is not running."""
         if self._bus is None:
             return Tasks(
                 TaskLocation.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried"
@@ -168,7 +175,7 @@ class WorkloadSlices:
         path = self._bus.unit_property(service, "Service", "ControlGroup").lstrip("/")
         if not path:
             return None
-        has_tasks, is_inside = bool(self._processes(PurePosixPath(path))), PurePosixPath(path).parent == group
+        has_tasks, is_inside = bool(self._list_pids(PurePosixPath(path))), PurePosixPath(path).parent == group
         if has_tasks and is_inside:
             return Tasks(TaskLocation.OWN)  # it has just started
         if not has_tasks and not self._bus.unit_property(service, "Service", "MainPID"):
@@ -177,28 +184,31 @@ class WorkloadSlices:
         problem = outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
         return Tasks(TaskLocation.ELSEWHERE, path, problem=problem)
 
-    def _uids(self, units: Iterable[str]) -> Iterator[str]:
+    def _pod_uids_of_slices(self, units: Iterable[str]) -> Iterator[str]:
         return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.group(uid).name == unit)
 
-    def _observe(self, group: PurePosixPath) -> Observed | None:
+    def _read_settings(self, group: PurePosixPath) -> Observed | None:
         """Read a cgroup's settings; None if it has no cpuset of its own."""
         with suppress(NoControllerError):
             return self._hierarchy.observe(group)
         return None
 
-    def _processes(self, group: PurePosixPath) -> tuple[int, ...]:
+    def _list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         with suppress(CgroupGoneError):
             return self._hierarchy.processes(group)
         return ()
 
-    def _children(self, group: PurePosixPath) -> list[str]:
+    def _child_names(self, group: PurePosixPath) -> list[str]:
         with suppress(CgroupGoneError):
             return self._hierarchy.children(group)
         return []
 
 
-def _affinity(pids: Iterable[int], enough: CPUSet) -> CPUSet:
-    """Return the CPUs that any thread of these processes may use, stopping at `enough`; none if all have exited."""
+def _combined_affinity(pids: Iterable[int], enough: CPUSet) -> CPUSet:
+    """Return the union of the CPU affinities of these processes' threads; empty if all have exited.
+
+    enough: stop reading threads once the union includes these CPUs.
+    """
     found = CPUSet()
     for pid in pids:
         with suppress(FileNotFoundError, ProcessLookupError):

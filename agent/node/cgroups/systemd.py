@@ -103,21 +103,21 @@ class SystemdBus:
 
     def version(self) -> int:
         """Return the major version, such as 252 for "252.30-1~deb12u2"; 0 if unknown. Raises SystemdError."""
-        found = re.match(r"\d+", self._property("Version"))
+        found = re.match(r"\d+", self._get_manager_property("Version"))
         return int(found[0]) if found else 0
 
     def control_group(self) -> str:
         """Return the cgroup under which systemd creates its units; "" for the root. Raises SystemdError."""
-        return self._property("ControlGroup").rstrip("/")
+        return self._get_manager_property("ControlGroup").rstrip("/")
 
     def set_properties(self, unit: str, properties: Sequence[Property]) -> None:
-        """Apply properties until the next boot; those of a slice of `pinfold pin` persist. Raises SystemdError."""
+        """Set properties of a unit until the next boot, or persistently for a slice of `pinfold pin`. Raises SystemdError."""
         body = (unit, not uid_of_workload_slice(unit), list(properties))
         self._call(unit, _MANAGER, "SetUnitProperties", "sba(sv)", body)
 
     def start_slice(self, unit: str, description: str, properties: Iterable[Property]) -> None:
         """Request a transient slice with these properties. Its cgroup is created asynchronously. Raises SystemdError."""
-        self._start(unit, [("Description", ("s", description)), *properties])
+        self._start_transient_unit(unit, [("Description", ("s", description)), *properties])
 
     def start_scope(self, unit: str, inside: str, pid: int, description: str, properties: Iterable[Property]) -> None:
         """Request a transient, delegated scope with these properties. systemd moves the process into it asynchronously.
@@ -131,7 +131,7 @@ class SystemdBus:
             ("CollectMode", ("s", "inactive-or-failed")),  # frees the name as soon as the scope stops, even on failure
             ("PIDs", ("au", [pid])),
         ]
-        self._start(unit, [*what, *properties])
+        self._start_transient_unit(unit, [*what, *properties])
 
     def unit_property(self, unit: str, interface: str, name: str) -> Any:
         """Return a property of a unit, which systemd loads if necessary. Raises SystemdError.
@@ -159,10 +159,10 @@ class SystemdBus:
         """Request that a unit and all its processes be stopped. Raises SystemdError."""
         self._call(unit, _MANAGER, "StopUnit", "ss", (unit, "replace"))
 
-    def _start(self, unit: str, properties: Sequence[Any]) -> None:
+    def _start_transient_unit(self, unit: str, properties: Sequence[Any]) -> None:
         self._call(unit, _MANAGER, "StartTransientUnit", "ssa(sv)a(sa(sv))", (unit, "fail", properties, []))
 
-    def _property(self, name: str) -> str:
+    def _get_manager_property(self, name: str) -> str:
         """Return a property of the systemd manager."""
         (_, value), *_ = self._call("the manager", _PROPERTIES, "Get", "ss", (_MANAGER, name))
         return str(value)
@@ -177,7 +177,7 @@ class SystemdBus:
             )
         address = DBusAddress(path, bus_name=_NAME, interface=interface)
         try:
-            reply = self._exchange(new_method_call(address, member, signature, body), now + self._timeout)
+            reply = self._connect_and_call(new_method_call(address, member, signature, body), now + self._timeout)
         except (OSError, AuthenticationError) as error:
             why = f"timed out after {self._timeout:g} s" if isinstance(error, TimeoutError) else str(error)
             self._backoff = self._clock() + BACKOFF_SECONDS, why
@@ -189,7 +189,7 @@ class SystemdBus:
             raise _KINDS.get(name, SystemdError)(subject, f"systemd rejected {member}: {text}")
         return reply.body
 
-    def _exchange(self, message: Message, deadline: float) -> Message:
+    def _connect_and_call(self, message: Message, deadline: float) -> Message:
         """Send one method call and return its reply. Raises OSError or AuthenticationError."""
         private, bus = self._sockets
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as peer:
@@ -248,7 +248,7 @@ class SystemdBus:
 
 
 def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:
-    """Wait for the result of a start request. Raises SystemdUnreachableError after START_SECONDS."""
+    """Wait until `is_started` returns true. Raises SystemdUnreachableError after START_SECONDS."""
     end = time.monotonic() + START_SECONDS
     while not is_started():
         if time.monotonic() > end:

@@ -11,7 +11,7 @@ from pathlib import PurePosixPath
 from agent.model.cpuset import union
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.kubepods import outside_kubepods
+from agent.node.cgroups.kubepods import cgroups_outside_kubepods
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
 from agent.policy.cgroups.tasks import TaskLocation, Tasks
@@ -22,7 +22,7 @@ _MONITOR = "conmon-"  # CRI-O's monitor has the container's id in its cgroup's n
 
 
 class TaskFinder:
-    """Searches the hierarchy at most once for each container that is missing from its pod's cgroup."""
+    """Locates the tasks of containers. It searches the hierarchy at most once for a container outside its pod's cgroup."""
 
     def __init__(self, hierarchy: Hierarchy) -> None:
         self._hierarchy = hierarchy
@@ -31,10 +31,10 @@ class TaskFinder:
     def locate(
         self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
     ) -> Mapping[ContainerCgroup, Tasks]:
-        """Return the tasks of every container whose cgroup has some, and of every one in `running`.
+        """Return the location of the tasks of each container that has tasks in its cgroup or is in `running`.
 
         groups: the cgroups that pinfold writes.
-        running: the containers that run according to their pods' status.
+        running: the containers that are running according to the pod status.
         """
         found: dict[ContainerCgroup, Tasks] = {}
         for key, group in groups.items():
@@ -43,22 +43,22 @@ class TaskFinder:
             container = replace(key, inner=False) if key.inner else key
             if not key.inner or container not in groups:
                 try:
-                    if tasks := self._tasks_inside(key, group, groups):
+                    if tasks := self._tasks_in_container_cgroup(key, group, groups):
                         found[container] = tasks
                 except CgroupError as error:
                     found[container] = Tasks(TaskLocation.UNREADABLE, error=str(error))
         missing = [key for key in running if key not in found]
         if ids := {key.instance for key in missing if key not in groups} - {""}:
-            self._search(ids)
+            self._search_outside_kubepods(ids)
         known = frozenset(groups.values()) if missing else frozenset()
         for key in missing:
             try:
-                found[key] = self._tasks_outside(key, groups.get(PodCgroup(key.pod)), known)
+                found[key] = self._tasks_outside_container_cgroup(key, groups.get(PodCgroup(key.pod)), known)
             except CgroupError as error:
                 found[key] = Tasks(TaskLocation.UNREADABLE, error=str(error))
         return found
 
-    def _tasks_inside(
+    def _tasks_in_container_cgroup(
         self, key: ContainerCgroup, group: PurePosixPath, groups: Mapping[CgroupKey, PurePosixPath]
     ) -> Tasks | None:
         with suppress(CgroupGoneError):
@@ -69,26 +69,28 @@ class TaskFinder:
             children = self._hierarchy.children(group)
             if key.inner or len(children) != 1 or replace(key, inner=True) in groups:
                 return _OWN
-            return Tasks(TaskLocation.SUBGROUP, str(group / children[0]), self._observe(group / children[0]))
+            return Tasks(TaskLocation.SUBGROUP, str(group / children[0]), self._read_settings(group / children[0]))
         return None
 
-    def _search(self, ids: set[str]) -> None:
+    def _search_outside_kubepods(self, ids: set[str]) -> None:
         new = ids - self._elsewhere.keys()
         self._elsewhere = {each: self._elsewhere.get(each) for each in ids}
-        for group in outside_kubepods(self._hierarchy) if new else ():
+        for group in cgroups_outside_kubepods(self._hierarchy) if new else ():
             if _MONITOR not in group.name:
                 self._elsewhere.update((each, group) for each in new if each in group.name)
 
-    def _tasks_outside(self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]) -> Tasks:
+    def _tasks_outside_container_cgroup(
+        self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]
+    ) -> Tasks:
         with suppress(CgroupGoneError):
             if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.processes(group):
-                return Tasks(TaskLocation.ELSEWHERE, str(group), self._observe(group))
+                return Tasks(TaskLocation.ELSEWHERE, str(group), self._read_settings(group))
         with suppress(CgroupGoneError):
             if pod is not None:
-                return self._sandbox(pod, known)
+                return self._find_sandbox_tasks(pod, known)
         return _NOWHERE
 
-    def _sandbox(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> Tasks:
+    def _find_sandbox_tasks(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> Tasks:
         """Return the pod's tasks that belong to none of its containers, with all CPUs that any of them may use."""
         children = (pod / name for name in self._hierarchy.children(pod) if _MONITOR not in name)
         holders = [pod] if self._hierarchy.has_own_tasks(pod) else []
@@ -99,13 +101,15 @@ class TaskFinder:
         ]
         if not holders:
             return _NOWHERE
-        seen = [each for group in holders if (each := self._observe(group) or self._observe(pod)) is not None]
+        seen = [
+            each for group in holders if (each := self._read_settings(group) or self._read_settings(pod)) is not None
+        ]
         merged = (
             replace(seen[0], effective=union(each.effective for each in seen)) if len(seen) == len(holders) else None
         )
         return Tasks(TaskLocation.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged)
 
-    def _observe(self, group: PurePosixPath) -> Observed | None:
+    def _read_settings(self, group: PurePosixPath) -> Observed | None:
         """Read a cgroup's settings; None if its cpuset controller is disabled, so that the parent's settings apply."""
         try:
             return self._hierarchy.observe(group)

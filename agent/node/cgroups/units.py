@@ -1,4 +1,4 @@
-"""Writes systemd's cgroups through unit properties, so that the settings survive a daemon-reload, and others directly.
+"""Writes systemd-managed cgroups through unit properties, which survive a daemon-reload, and other cgroups directly.
 
 The cgroup is read back after each call, and any missing setting is written directly to its file. Such a setting is in
 effect but would not survive a daemon-reload, which the agent reports until it is resolved.
@@ -20,7 +20,9 @@ from agent.policy.cgroups.systemd_units import NO_SETS, OLDEST_VERSION, properti
 
 
 class UnitWriter:
-    """Writes cgroups through systemd, but never lets it migrate pages: PID 1 would hang until they have moved.
+    """Writes cgroup settings through systemd unit properties.
+
+    Memory nodes are written directly first, because systemd (PID 1) would hang while the kernel migrates pages.
 
     hierarchy: the cgroup v2 hierarchy that contains the slices and scopes of the manager behind `bus`.
     is_migrating: returns whether a `cpuset.mems` write is in progress. During that time the files are written
@@ -73,7 +75,7 @@ class UnitWriter:
         self._hierarchy.write(group, settings)
 
     def hold(self, settings: Mapping[PurePosixPath, Settings]) -> None:
-        """Store the current settings of these cgroups as unit properties, unless an earlier call has already succeeded."""
+        """Store the current settings of these cgroups as systemd unit properties, unless they are already stored."""
         for group, exact in settings.items():
             unit, wanted = unit_of(group), whole_percents(exact)
             stored = self._properties.get(group, Settings())
@@ -104,7 +106,7 @@ class UnitWriter:
         self._properties = {}
 
     def problems(self) -> tuple[str, ...]:
-        """Return one message about the direct writes that a daemon-reload would temporarily revert, if there are any."""
+        """Return a warning if any cgroups were written directly, because a daemon-reload would briefly revert them."""
         if not self._not_persisted:
             return ()
         error = next(iter(self._not_persisted.values()))

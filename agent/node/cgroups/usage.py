@@ -34,15 +34,15 @@ def read_times(hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[Pur
         return None
     if hierarchy.version == 1:
         accounts = hierarchy.directory("cpuacct", group)
-        usage = _number(_NANOSECONDS, _read(accounts, "cpuacct.usage"))
+        usage = _extract_int(_NANOSECONDS, _read(accounts, "cpuacct.usage"))
         if usage is None or not (usage or _read(accounts, "cgroup.procs")):  # its tasks have not joined this controller
             return CgroupTimes(inode)
         return CgroupTimes(inode, usage / 1e9)
     stat = _read(directory, "cpu.stat")
-    usage, full = _number(_USAGE, stat), _number(_FULL, _read(directory, "cpu.pressure"))
+    usage, full = _extract_int(_USAGE, stat), _extract_int(_FULL, _read(directory, "cpu.pressure"))
     stats = [stat, *(_read(hierarchy.directory("cpu", each), "cpu.stat") for each in limited)]
     # without the cpu controller the line is missing, and nothing is throttled
-    throttled = sum([_number(_THROTTLED, each) or 0 for each in stats]) if all(stats) else None
+    throttled = sum([_extract_int(_THROTTLED, each) or 0 for each in stats]) if all(stats) else None
     return CgroupTimes(inode, None if usage is None else usage / 1e6, None if full is None else full / 1e6, throttled)
 
 
@@ -62,6 +62,6 @@ def _read(directory: str | None, name: str) -> str:
         return ""
 
 
-def _number(pattern: re.Pattern[str], text: str) -> int | None:
+def _extract_int(pattern: re.Pattern[str], text: str) -> int | None:
     found = pattern.search(text)
     return int(found[1]) if found else None

@@ -20,7 +20,13 @@ from agent.node.cgroups.errors import (
     explain,
     run_all_writes,
 )
-from agent.node.cgroups.files import CgroupFiles, directory, levels, parse_ids, subgroups
+from agent.node.cgroups.files import (
+    CgroupFiles,
+    cgroup_and_ancestors,
+    cgroup_and_descendants,
+    directory,
+    parse_cpuset_cached,
+)
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings
 
 _NO_MEMORY_LIMIT = 1 << 62  # unlimited reads as 2^63 rounded down to a page; no machine has half of that
@@ -47,31 +53,31 @@ class CgroupV1:
         return tuple(Path(directory(mount, group)) for mount in dict.fromkeys(self._mounts.values()))
 
     def directory(self, controller: str, group: PurePosixPath) -> str | None:
-        return self._dir(controller, group) if controller in self._mounts else None
+        return self._directory_path(controller, group) if controller in self._mounts else None
 
     def exists(self, group: PurePosixPath) -> bool:
-        return Path(self._dir("cpuset", group)).is_dir()
+        return Path(self._directory_path("cpuset", group)).is_dir()
 
     def children(self, group: PurePosixPath) -> list[str]:
-        path = self._dir("cpuset", group)
+        path = self._directory_path("cpuset", group)
         try:
             return self._files.children(path)
         except OSError as error:
             raise explain(1, Action.READ, path, error) from error
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
-        cpus = parse_ids(self._read("cpuset", group, "cpuset.cpus"))
+        cpus = parse_cpuset_cached(self._read("cpuset", group, "cpuset.cpus"))
         return Observed(
             cpus=cpus,
             effective=cpus,  # on v1 the two never differ (kernel/cgroup/cpuset.c, legacy hierarchy)
-            mems=0 if only.mems is None else parse_ids(self._read("cpuset", group, "cpuset.mems")).mask,
-            quota_us=None if only.quota_us is None else self._quota(group),
-            shares=None if only.shares is None else self._number("cpu", group, "cpu.shares"),
-            memory_bytes=None if only.memory_bytes is None else self._memory(group),
+            mems=0 if only.mems is None else parse_cpuset_cached(self._read("cpuset", group, "cpuset.mems")).mask,
+            quota_us=None if only.quota_us is None else self._read_cpu_quota(group),
+            shares=None if only.shares is None else self._read_int("cpu", group, "cpu.shares"),
+            memory_bytes=None if only.memory_bytes is None else self._read_memory_limit(group),
         )
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
-        return self._number("memory", group, "memory.usage_in_bytes")
+        return self._read_int("memory", group, "memory.usage_in_bytes")
 
     def bounds(self, group: PurePosixPath) -> tuple[CPUSet, NodeMask]:
         return (
@@ -80,16 +86,16 @@ class CgroupV1:
         )
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        run_all_writes(self._writes(group, settings))
+        run_all_writes(self._build_writes(group, settings))
 
-    def _writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
+    def _build_writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
         writes: list[Callable[[], None]] = []
         if wanted.mems is not None:
             mems = CPUSet(wanted.mems)
-            writes.append(lambda: self._write_set(group, "cpuset.mems", mems, Action.MEMS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, Action.MEMS))
         if wanted.cpus is not None:
             cpus = wanted.cpus
-            writes.append(lambda: self._write_set(group, "cpuset.cpus", cpus, Action.CPUS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, Action.CPUS))
         if wanted.memory_bytes is not None and "memory" in self._mounts:
             limit = str(wanted.memory_bytes)
             writes.append(lambda: self._write("memory", group, "memory.limit_in_bytes", limit, Action.MEMORY))
@@ -103,7 +109,7 @@ class CgroupV1:
 
     def create(self, group: PurePosixPath) -> None:
         for controller, mount in self._mounts.items():
-            for level in levels(group)[1:]:
+            for level in cgroup_and_ancestors(group)[1:]:
                 made = self._mkdir(directory(mount, level))
                 if controller == "cpuset" and (made or not self._read("cpuset", level, "cpuset.cpus")):
                     self.inherit(level)
@@ -114,24 +120,24 @@ class CgroupV1:
 
     def processes(self, group: PurePosixPath) -> tuple[int, ...]:
         found: set[int] = set()
-        for path in subgroups(self._dir("cpuset", group), self._files):
+        for path in cgroup_and_descendants(self._directory_path("cpuset", group), self._files):
             try:
                 found.update(int(line) for line in self._files.read(f"{path}/cgroup.procs").split())
             except OSError as error:
                 gone = explain(1, Action.READ, path, error)
-                if not isinstance(gone, CgroupGoneError) or path == self._dir("cpuset", group):
+                if not isinstance(gone, CgroupGoneError) or path == self._directory_path("cpuset", group):
                     raise gone from error
         return tuple(sorted(found))
 
     def has_own_tasks(self, group: PurePosixPath) -> bool:
         return bool(self._read("cpuset", group, "cgroup.procs"))
 
-    def partitioned(self) -> CPUSet:
+    def partition_cpus(self) -> CPUSet:
         return CPUSet()
 
     def remove(self, group: PurePosixPath) -> None:
         for mount in self._mounts.values():
-            for path in reversed(subgroups(directory(mount, group), self._files)):
+            for path in reversed(cgroup_and_descendants(directory(mount, group), self._files)):
                 try:
                     self._files.rmdir(path)
                 except OSError as error:
@@ -139,7 +145,7 @@ class CgroupV1:
                     if not isinstance(failed, CgroupGoneError):
                         raise failed from error
 
-    def _dir(self, controller: str, group: PurePosixPath) -> str:
+    def _directory_path(self, controller: str, group: PurePosixPath) -> str:
         return directory(self._mounts[controller], group)
 
     def _mkdir(self, path: str) -> bool:
@@ -152,7 +158,7 @@ class CgroupV1:
         return True
 
     def _read(self, controller: str, group: PurePosixPath, name: str) -> str:
-        return self._read_file(f"{self._dir(controller, group)}/{name}")
+        return self._read_file(f"{self._directory_path(controller, group)}/{name}")
 
     def _read_file(self, path: str) -> str:
         try:
@@ -161,13 +167,13 @@ class CgroupV1:
             raise explain(1, Action.READ, path, error) from error
 
     def _write(self, controller: str, group: PurePosixPath, name: str, value: str, action: Action) -> None:
-        path = f"{self._dir(controller, group)}/{name}"
+        path = f"{self._directory_path(controller, group)}/{name}"
         try:
             self._files.write(path, value)
         except OSError as error:
             raise explain(1, action, path, error, value) from error
 
-    def _write_set(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
+    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
         if not wanted:
             raise ValueError(f"{group}/{name}: cannot write an empty set")
         try:
@@ -181,7 +187,7 @@ class CgroupV1:
     def _explain_eacces(self, group: PurePosixPath, name: str, wanted: CPUSet, error: CgroupError) -> CgroupError:
         """Return the error for EACCES, which means either "not a subset of the parent's cpuset" or "permission denied"."""
         parent = CPUSet.parse(self._read("cpuset", group.parent, name))
-        path = f"{self._dir('cpuset', group)}/{name}"
+        path = f"{self._directory_path('cpuset', group)}/{name}"
         if wanted <= parent:
             return CgroupPermissionError(
                 path, f"cannot write {str(wanted)!r}: not permitted (EACCES)", number=error.errno
@@ -190,8 +196,11 @@ class CgroupV1:
         return OutsideParentError(path, f"cannot write {str(wanted)!r}: {why} (EACCES)", number=error.errno)
 
     def _shrink_descendants(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
-        """Shrink all descendants to fit `wanted`, deepest first. Plans do not cover pause containers or nested cgroups."""
-        for path in reversed(subgroups(self._dir("cpuset", group), self._files)[1:]):
+        """Shrink the cpusets of all descendant cgroups to fit `wanted`, deepest first.
+
+        This is needed because the planned writes do not include pause containers or nested cgroups.
+        """
+        for path in reversed(cgroup_and_descendants(self._directory_path("cpuset", group), self._files)[1:]):
             try:
                 held = CPUSet.parse(self._files.read(f"{path}/{name}"))
                 if not held <= wanted:
@@ -201,26 +210,26 @@ class CgroupV1:
                 if not isinstance(failed, CgroupGoneError):
                     raise failed from error
 
-    def _quota(self, group: PurePosixPath) -> int | None:
-        quota = self._number("cpu", group, "cpu.cfs_quota_us")
+    def _read_cpu_quota(self, group: PurePosixPath) -> int | None:
+        quota = self._read_int("cpu", group, "cpu.cfs_quota_us")
         if quota is None or quota < 0:
             return quota if quota is None else NO_LIMIT
-        period = self._number("cpu", group, "cpu.cfs_period_us") or CFS_PERIOD_US
+        period = self._read_int("cpu", group, "cpu.cfs_period_us") or CFS_PERIOD_US
         return quota * CFS_PERIOD_US // period
 
     def _write_quota(self, group: PurePosixPath, quota: int) -> None:
-        if quota != NO_LIMIT and self._number("cpu", group, "cpu.cfs_period_us") != CFS_PERIOD_US:
+        if quota != NO_LIMIT and self._read_int("cpu", group, "cpu.cfs_period_us") != CFS_PERIOD_US:
             # the kernel may reject a new period under the old quota
             self._write("cpu", group, "cpu.cfs_quota_us", str(NO_LIMIT), Action.QUOTA)
             self._write("cpu", group, "cpu.cfs_period_us", str(CFS_PERIOD_US), Action.QUOTA)
         self._write("cpu", group, "cpu.cfs_quota_us", str(quota), Action.QUOTA)
 
-    def _memory(self, group: PurePosixPath) -> int | None:
-        limit = self._number("memory", group, "memory.limit_in_bytes")
+    def _read_memory_limit(self, group: PurePosixPath) -> int | None:
+        limit = self._read_int("memory", group, "memory.limit_in_bytes")
         return NO_LIMIT if limit is not None and limit >= _NO_MEMORY_LIMIT else limit
 
-    def _number(self, controller: str, group: PurePosixPath, name: str) -> int | None:
-        """Read an integer; None if the controller is not mounted, or the cgroup is missing from its hierarchy or is the root."""
+    def _read_int(self, controller: str, group: PurePosixPath, name: str) -> int | None:
+        """Read an integer from a cgroup file; None if the controller is not mounted or the file does not exist."""
         if controller not in self._mounts:
             return None
         try:

@@ -27,7 +27,14 @@ from agent.node.cgroups.errors import (
     explain,
     run_all_writes,
 )
-from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, directory, levels, parse_ids, subgroups
+from agent.node.cgroups.files import (
+    MAX_DEPTH,
+    CgroupFiles,
+    cgroup_and_ancestors,
+    cgroup_and_descendants,
+    directory,
+    parse_cpuset_cached,
+)
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, weight_of
 
 _MAX = "max"
@@ -55,24 +62,24 @@ class CgroupV2:
         return self._controllers
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
-        return (Path(self._dir(group)),)
+        return (Path(self._directory_path(group)),)
 
     def directory(self, controller: str, group: PurePosixPath) -> str | None:
-        return self._dir(group)
+        return self._directory_path(group)
 
     def exists(self, group: PurePosixPath) -> bool:
-        return Path(self._dir(group)).is_dir()
+        return Path(self._directory_path(group)).is_dir()
 
     def children(self, group: PurePosixPath) -> list[str]:
-        path = self._dir(group)
+        path = self._directory_path(group)
         try:
             return self._files.children(path)
         except OSError as error:
             raise explain(2, Action.READ, path, error) from error
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
-        cpus = parse_ids(self._read_optional(group, "cpuset.cpus") or "")
-        effective = parse_ids(self._read(group, "cpuset.cpus.effective"))
+        cpus = parse_cpuset_cached(self._read_optional(group, "cpuset.cpus") or "")
+        effective = parse_cpuset_cached(self._read(group, "cpuset.cpus.effective"))
         mems = None if only.mems is None else self._read_optional(group, "cpuset.mems")
         weight = None if only.shares is None else self._read_optional(group, "cpu.weight")
         memory = None if only.memory_bytes is None else self._read_optional(group, "memory.max")
@@ -82,19 +89,19 @@ class CgroupV2:
         return Observed(
             cpus=cpus,
             effective=effective,
-            mems=parse_ids(mems).mask if mems else 0,
-            quota_us=None if only.quota_us is None else _quota_of(self._read_optional(group, "cpu.max")),
+            mems=parse_cpuset_cached(mems).mask if mems else 0,
+            quota_us=None if only.quota_us is None else _parse_cpu_max(self._read_optional(group, "cpu.max")),
             weight=int(weight) if weight else None,
             memory_bytes=None if memory is None else NO_LIMIT if memory == _MAX else int(memory),
-            effective_mems=parse_ids(self._read(group, "cpuset.mems.effective")).mask if mems else None,
-            withheld=_NO_CPUS if cpus <= effective else (cpus - effective) & self.partitioned(),
+            effective_mems=parse_cpuset_cached(self._read(group, "cpuset.mems.effective")).mask if mems else None,
+            withheld=_NO_CPUS if cpus <= effective else (cpus - effective) & self.partition_cpus(),
         )
 
-    def partitioned(self) -> CPUSet:
+    def partition_cpus(self) -> CPUSet:
         return union(self._find_partitions().values())
 
     def _find_partitions(self) -> Mapping[PurePosixPath, CPUSet]:
-        """Return the valid partitions. The search is repeated only when the root has lost or regained CPUs."""
+        """Return the valid cpuset partitions. The result is cached until the root cgroup's effective CPUs change."""
         top = PurePosixPath()
         remaining = self._read(top, "cpuset.cpus.effective")
         if self._partitions is None or self._partitions[0] != remaining:
@@ -126,16 +133,16 @@ class CgroupV2:
         )
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        run_all_writes(self._writes(group, settings))
+        run_all_writes(self._build_writes(group, settings))
 
-    def _writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
+    def _build_writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
         writes: list[Callable[[], None]] = []
         if wanted.mems is not None:
             mems = CPUSet(wanted.mems)
-            writes.append(lambda: self._write_set(group, "cpuset.mems", mems, Action.MEMS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, Action.MEMS))
         if wanted.cpus is not None:
             cpus = wanted.cpus
-            writes.append(lambda: self._write_set(group, "cpuset.cpus", cpus, Action.CPUS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, Action.CPUS))
         if wanted.memory_bytes is not None and "memory" in self._controllers:
             limit = _MAX if wanted.memory_bytes == NO_LIMIT else str(wanted.memory_bytes)
             writes.append(lambda: self._write(group, "memory.max", limit, Action.MEMORY))
@@ -149,11 +156,11 @@ class CgroupV2:
         return writes
 
     def create(self, group: PurePosixPath) -> None:
-        for level in levels(group):
+        for level in cgroup_and_ancestors(group):
             if level.parts:
-                self._mkdir(self._dir(level))
+                self._mkdir(self._directory_path(level))
             if level != group:
-                self._enable(level)
+                self._enable_controllers(level)
 
     def inherit(self, group: PurePosixPath) -> None:
         for name, action in (("cpuset.cpus", Action.CPUS), ("cpuset.mems", Action.MEMS)):
@@ -162,14 +169,14 @@ class CgroupV2:
 
     def processes(self, group: PurePosixPath) -> tuple[int, ...]:
         found: set[int] = set()
-        for path in subgroups(self._dir(group), self._files):
+        for path in cgroup_and_descendants(self._directory_path(group), self._files):
             try:
                 found.update(int(line) for line in self._files.read(f"{path}/cgroup.procs").split())
             except OSError as error:
                 failed = explain(2, Action.READ, path, error)
                 # EOPNOTSUPP: a threaded cgroup; its processes are listed in the parent
                 if error.errno == errno.EOPNOTSUPP or (
-                    isinstance(failed, CgroupGoneError) and path != self._dir(group)
+                    isinstance(failed, CgroupGoneError) and path != self._directory_path(group)
                 ):
                     continue
                 raise failed from error
@@ -184,7 +191,7 @@ class CgroupV2:
             raise
 
     def remove(self, group: PurePosixPath) -> None:
-        for path in reversed(subgroups(self._dir(group), self._files)):
+        for path in reversed(cgroup_and_descendants(self._directory_path(group), self._files)):
             try:
                 self._files.rmdir(path)
             except OSError as error:
@@ -192,7 +199,7 @@ class CgroupV2:
                 if not isinstance(failed, CgroupGoneError):
                     raise failed from error
 
-    def _dir(self, group: PurePosixPath) -> str:
+    def _directory_path(self, group: PurePosixPath) -> str:
         return directory(self._root, group)
 
     def _mkdir(self, path: str) -> None:
@@ -203,7 +210,7 @@ class CgroupV2:
         except OSError as error:
             raise explain(2, Action.CREATE, path, error) from error
 
-    def _enable(self, group: PurePosixPath) -> None:
+    def _enable_controllers(self, group: PurePosixPath) -> None:
         """Enable the controllers for the cgroup's children."""
         missing = self._controllers - set(self._read(group, "cgroup.subtree_control").split())
         if missing:
@@ -211,7 +218,7 @@ class CgroupV2:
             self._write(group, "cgroup.subtree_control", text, Action.CONTROL)
 
     def _read(self, group: PurePosixPath, name: str) -> str:
-        path = f"{self._dir(group)}/{name}"
+        path = f"{self._directory_path(group)}/{name}"
         try:
             return self._files.read(path)
         except OSError as error:
@@ -219,7 +226,7 @@ class CgroupV2:
 
     def _read_optional(self, group: PurePosixPath, name: str) -> str | None:
         """Read a cgroup file; None if it is missing, as in the root cgroup or for a disabled controller."""
-        path = f"{self._dir(group)}/{name}"
+        path = f"{self._directory_path(group)}/{name}"
         try:
             return self._files.read(path)
         except OSError as error:
@@ -228,7 +235,7 @@ class CgroupV2:
             raise self._to_cgroup_error(Action.READ, path, error) from error
 
     def _write(self, group: PurePosixPath, name: str, value: str, action: Action) -> None:
-        path = f"{self._dir(group)}/{name}"
+        path = f"{self._directory_path(group)}/{name}"
         try:
             self._files.write(path, value)
         except OSError as error:
@@ -243,7 +250,7 @@ class CgroupV2:
             )
         return explain(2, action, path, error, value)
 
-    def _write_set(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
+    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
         if not wanted:
             raise ValueError(f"{group}/{name}: cannot write an empty set")
         try:
@@ -259,11 +266,11 @@ class CgroupV2:
         if effective == wanted:
             return
         path, accepted = (
-            f"{self._dir(group)}/{name}",
+            f"{self._directory_path(group)}/{name}",
             f"{str(wanted)!r} was accepted, but the effective set is {str(effective)!r}",
         )
         if action is Action.CPUS:
-            if effective == wanted - self.partitioned():
+            if effective == wanted - self.partition_cpus():
                 return
             for partition, cpus in reversed(list(self._find_partitions().items())):
                 if group.is_relative_to(partition) or wanted <= cpus:
@@ -273,7 +280,7 @@ class CgroupV2:
         )
 
 
-def _quota_of(text: str | None) -> int | None:
+def _parse_cpu_max(text: str | None) -> int | None:
     """Convert cpu.max ("max 100000" or "50000 100000") to microseconds per CFS_PERIOD_US."""
     if text is None:
         return None

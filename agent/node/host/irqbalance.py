@@ -1,7 +1,7 @@
-"""A client of irqbalance's control socket, which takes one request per connection (irqbalance.c, sock_handle).
+"""A client of irqbalance's control socket, which accepts one request per connection (irqbalance.c, sock_handle).
 
-A ban replaces the one that irqbalance was configured with, takes effect at its next round, and is lost when it restarts.
-After a ban, irqbalance may not accept connections for a whole round, so nothing here waits for it.
+A list of banned CPUs sent to irqbalance replaces its configured list, takes effect in its next balancing round, and
+is lost when it restarts. irqbalance may then accept no connections for a whole round, so this client never waits.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.model.cpuset import CPUListError, CPUSet
-from agent.node.host.settings import HostSettingError, mounts_hint
+from agent.node.host.settings import HostSettingError, host_mounts_hint
 from agent.node.machine.sysfs import parse_mask
 
 _SOCKET = re.compile(r"irqbalance(\d{1,9})\.sock", re.ASCII)
@@ -41,14 +41,14 @@ class Irqbalance:
         self._queries: dict[int, socket.socket] = {}
 
     def pids(self) -> list[int]:
-        """Return the running processes that have a socket."""
+        """Return the PIDs of the running irqbalance processes that have a control socket."""
         names = []
         with suppress(OSError):  # the directory exists only while irqbalance runs
             names = [path.name for path in self._directory.iterdir()]
         return [int(found[1]) for found in map(_SOCKET.fullmatch, names) if found and self.is_running(int(found[1]))]
 
     def is_running(self, pid: int) -> bool:
-        """Return whether this process is an irqbalance."""
+        """Return whether this PID belongs to a running irqbalance process."""
         try:
             return (self._proc / str(pid) / "comm").read_bytes().strip() == b"irqbalance"
         except OSError:
@@ -67,12 +67,12 @@ class Irqbalance:
             raise self._busy_error(pid) from error
         except OSError as error:
             peer.close()
-            raise HostSettingError(f"{self._path(pid)}: {error.strerror}") from error
+            raise HostSettingError(f"{self._socket_path(pid)}: {error.strerror}") from error
         peer.close()
         with suppress(CPUListError):
             if found := _BANNED.search(response):
                 return parse_mask(found[1].decode())
-        raise HostSettingError(f"{self._path(pid)}: unexpected response {response[:80]!r}")
+        raise HostSettingError(f"{self._socket_path(pid)}: unexpected response {response[:80]!r}")
 
     def ban(self, pid: int, cpus: CPUSet) -> None:
         """Replace the banned CPUs. An empty set restores irqbalance's own configuration. Raises HostSettingError."""
@@ -90,18 +90,18 @@ class Irqbalance:
     def _send(self, pid: int, request: str) -> socket.socket:
         peer = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
-            peer.connect(str(self._path(pid)))
+            peer.connect(str(self._socket_path(pid)))
             peer.sendall(request.encode())
         except OSError as error:
             peer.close()
             if isinstance(error, BlockingIOError):
                 raise self._busy_error(pid) from error
-            hint = mounts_hint() if isinstance(error, FileNotFoundError) else None
-            raise HostSettingError(f"{self._path(pid)}: {error.strerror or error}", hint=hint) from error
+            hint = host_mounts_hint() if isinstance(error, FileNotFoundError) else None
+            raise HostSettingError(f"{self._socket_path(pid)}: {error.strerror or error}", hint=hint) from error
         return peer
 
-    def _path(self, pid: int) -> Path:
+    def _socket_path(self, pid: int) -> Path:
         return self._directory / f"irqbalance{pid}.sock"
 
     def _busy_error(self, pid: int) -> IrqbalanceBusyError:
-        return IrqbalanceBusyError(f"{self._path(pid)}: irqbalance is busy")
+        return IrqbalanceBusyError(f"{self._socket_path(pid)}: irqbalance is busy")

@@ -1,6 +1,6 @@
-"""One pass of host isolation: read the settings, save their original values, write, and read back.
+"""Applies host isolation: reads the host's CPU settings, saves their original values, writes new ones and verifies them.
 
-A pass with an empty goal restores the original values.
+Applying an empty goal restores the original values.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.node.host.irqbalance import Irqbalance
-from agent.node.host.settings import HostSettingError, HostSettings, NoCpusetError, UnmovableError
+from agent.node.host.settings import HostSettingError, HostSettings, NoCpusetError, UnmovableIRQError
 from agent.node.state.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
 from agent.policy.host_isolation import Goal, Key, Part, Record, Setting, Write, describe, plan_writes
 
@@ -19,7 +19,7 @@ IRQBALANCE, RECORD = "irqbalance", "record"  # subjects of failures, besides set
 
 
 @dataclass(slots=True)
-class PartResult:
+class HostPartResult:
     """The state of one part of the host (services, IRQs or workqueues) after the writes."""
 
     isolated: list[Setting] = field(default_factory=list)  # these exclude all exclusive CPUs
@@ -32,13 +32,13 @@ class PartResult:
 class Result:
     """The outcome of one host isolation pass."""
 
-    parts: Mapping[Part, PartResult] = field(default_factory=dict)  # those that are isolated or had to be restored
+    parts: Mapping[Part, HostPartResult] = field(default_factory=dict)  # those that are isolated or had to be restored
     written: Sequence[Write] = ()
     record_error: HostRecordError | None = None
 
 
 class Isolator:
-    """Applies a host isolation goal. Not thread-safe; the caller must hold the state directory's lock."""
+    """Keeps host tasks off exclusive CPUs. Not thread-safe; the caller must hold the state directory's lock."""
 
     def __init__(self, settings: HostSettings, file: HostRecordFile) -> None:
         self.settings = settings
@@ -52,60 +52,60 @@ class Isolator:
     def apply(self, goal: Goal, *, dry_run: bool = False) -> Result:
         """Write the settings that differ from the goal. Failures are part of the result."""
         try:
-            record = self._load()
+            record = self._load_record()
         except HostRecordError as error:
-            return Result({part: PartResult(failed={RECORD: error}) for part in goal.parts}, record_error=error)
-        parts, settings, unknown = self._read(record, goal)
+            return Result({part: HostPartResult(failed={RECORD: error}) for part in goal.parts}, record_error=error)
+        parts, settings, unknown = self._read_settings(record, goal)
         planned, writes = plan_writes(record, list(settings.values()), goal, unknown)
         if dry_run:
             return Result(parts, writes, self._damage)
-        unsaved = self._save(planned)
+        unsaved = self._save_record(planned)
         written = []
         for write in writes:
             try:
                 if unsaved is not None and not write.restores:
                     raise unsaved
-                if self._write(write, settings):
+                if self._write_setting(write, settings):
                     written.append(write)
             except AgentError as error:
                 parts[write.setting.key[0]].failed[str(write.setting)] = error
         if writes and unsaved is None:  # forget the replaced values, which an administrator may set later
-            current = [each for each in settings.values() if not self._is_unmovable(each)]
-            unsaved = self._save(plan_writes(planned, current, goal, unknown)[0])
+            current = [each for each in settings.values() if not self._is_unmovable_irq(each)]
+            unsaved = self._save_record(plan_writes(planned, current, goal, unknown)[0])
         for setting in settings.values():
             if setting.key[0] in goal.parts:
-                self._classify(setting, goal, parts[setting.key[0]])
+                self._classify_setting(setting, goal, parts[setting.key[0]])
         return Result(parts, written, unsaved or self._damage)
 
     def update_bans(self, goal: Goal) -> AgentError | None:
-        """Ban the exclusive CPUs in irqbalance, in addition to those that it bans itself. Return the error, if any."""
+        """Add the exclusive CPUs to irqbalance's own list of banned CPUs. Return the error, if any."""
         exclusive = goal.exclusive if Part.INTERRUPTS in goal.parts else CPUSet()
         try:
-            for pid in {*self._load().bans, *(self.irqbalance.pids() if exclusive else ())}:
-                self._update_ban(pid, exclusive)
+            for pid in {*self._load_record().bans, *(self.irqbalance.pids() if exclusive else ())}:
+                self._update_banned_cpus(pid, exclusive)
         except AgentError as error:
             return error
         return None
 
-    def _update_ban(self, pid: int, exclusive: CPUSet) -> None:
-        """Update the ban of one irqbalance process.
+    def _update_banned_cpus(self, pid: int, exclusive: CPUSet) -> None:
+        """Update the banned CPUs of one irqbalance process.
 
-        Its original ban is read only once, because irqbalance reports pinfold's previous ban until its next round.
+        Its original list is read only once, because irqbalance reports pinfold's previous list until its next round.
         """
-        record, is_running = self._load(), self.irqbalance.is_running(pid)
+        record, is_running = self._load_record(), self.irqbalance.is_running(pid)
         if is_running and pid not in record.bans:
             record = replace(record, bans={**record.bans, pid: self.irqbalance.banned(pid)})
-            if error := self._save(record):
+            if error := self._save_record(record):
                 raise error
         if is_running and self._sent.get(pid) != (wanted := record.bans[pid] | exclusive):
             self.irqbalance.ban(pid, wanted)
             self._sent[pid] = wanted
         if not (is_running and exclusive):
             self._sent.pop(pid, None)
-            if error := self._save(replace(record, bans={k: v for k, v in record.bans.items() if k != pid})):
+            if error := self._save_record(replace(record, bans={k: v for k, v in record.bans.items() if k != pid})):
                 raise error
 
-    def _load(self) -> Record:
+    def _load_record(self) -> Record:
         if self._record is None:
             try:
                 self._record = self.file.load()
@@ -113,8 +113,11 @@ class Isolator:
                 self._record, self._damage = Record(), error
         return self._record
 
-    def _save(self, record: Record) -> HostRecordError | None:
-        """Save the record if it differs from the file, which may also have been deleted, or be from another boot."""
+    def _save_record(self, record: Record) -> HostRecordError | None:
+        """Save the record unless the file is already up to date. Return the error, if any.
+
+        The file may be out of date because it was deleted or was written before the last boot.
+        """
         if record != self._record or self.file.exists() != (record != Record()):
             try:
                 self.file.save(record)
@@ -123,9 +126,14 @@ class Isolator:
             self._record = record
         return None
 
-    def _read(self, record: Record, goal: Goal) -> tuple[dict[Part, PartResult], dict[Key, Setting], list[Key]]:
-        """Return a result with the errors for each relevant part, the settings, and the keys that could not be read."""
-        parts: dict[Part, PartResult] = {}
+    def _read_settings(
+        self, record: Record, goal: Goal
+    ) -> tuple[dict[Part, HostPartResult], dict[Key, Setting], list[Key]]:
+        """Read the host's current CPU settings.
+
+        Return the read errors for each part of the host, the settings by key, and the keys that could not be read.
+        """
+        parts: dict[Part, HostPartResult] = {}
         settings: dict[Key, Setting] = {}
         unknown: list[Key] = []
         for part in Part:
@@ -133,7 +141,7 @@ class Isolator:
             if part not in goal.parts and not saved:
                 continue
             reading = self.settings.read(part, goal.workloads, saved)
-            parts[part] = PartResult()
+            parts[part] = HostPartResult()
             if reading.error is not None:
                 parts[part].failed[part] = reading.error
                 unknown += [(part, name) for name in (*saved, *(record.irqs if part is Part.INTERRUPTS else ()))]
@@ -143,21 +151,21 @@ class Isolator:
                 if part in goal.parts or (may_be_restricted and key in record.saved):
                     parts[part].failed[describe(key)] = error
             for each in reading.settings:
-                if not self._is_unmovable(each):
+                if not self._is_unmovable_irq(each):
                     settings[each.key] = each
                 elif part in goal.parts:
-                    self._classify(each, goal, parts[part])
+                    self._classify_setting(each, goal, parts[part])
         return parts, settings, unknown
 
-    def _write(self, write: Write, settings: dict[Key, Setting]) -> bool:
+    def _write_setting(self, write: Write, settings: dict[Key, Setting]) -> bool:
         """Write one setting and read it back into `settings`; return whether it changed. Raises HostSettingError."""
         setting = write.setting
         try:
             self.settings.write(setting, write.cpus)
-        except UnmovableError:
+        except UnmovableIRQError:
             self._unmovable.add((setting.key, setting.handlers))
             return False
-        if (after := self.settings.read_one(setting.key)) is None:
+        if (after := self.settings.read_setting(setting.key)) is None:
             del settings[setting.key]
             return False
         settings[setting.key] = replace(after, exempt=setting.exempt)
@@ -165,13 +173,13 @@ class Isolator:
             raise HostSettingError(f"the kernel accepted {str(write.cpus)!r}, but kept {str(after.cpus)!r}")
         return True
 
-    def _is_unmovable(self, setting: Setting) -> bool:
+    def _is_unmovable_irq(self, setting: Setting) -> bool:
         return (setting.key, setting.handlers) in self._unmovable
 
-    def _classify(self, setting: Setting, goal: Goal, result: PartResult) -> None:
+    def _classify_setting(self, setting: Setting, goal: Goal, result: HostPartResult) -> None:
         if not (shared := setting.effective & goal.exclusive):
             result.isolated.append(setting)
-        elif setting.exempt or self._is_unmovable(setting):
+        elif setting.exempt or self._is_unmovable_irq(setting):
             result.exempt.append(setting)
         elif str(setting) not in result.failed:
             hint = "allow it to use other CPUs too, or add its CPUs to reservedSystemCPUs"

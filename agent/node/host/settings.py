@@ -33,7 +33,7 @@ class HostSettingError(AgentError):
     hint = "fix the error; a running agent retries automatically"
 
 
-class UnmovableError(HostSettingError):
+class UnmovableIRQError(HostSettingError):
     """The kernel manages the affinity of this IRQ itself."""
 
 
@@ -44,7 +44,7 @@ class NoCpusetError(HostSettingError):
 
 
 class HostFiles(KernelFiles):
-    """The real system calls. A write truncates, so that it also works on a captured tree."""
+    """File operations on the host's settings. Writes truncate the file, so that they also work on a captured tree."""
 
     def write(self, path: str, text: str) -> None:
         fd = os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -55,7 +55,7 @@ class HostFiles(KernelFiles):
 
 
 @dataclass(slots=True)
-class Reading:
+class HostPartSettings:
     """The current settings of one part of the host (services, IRQs or workqueues)."""
 
     settings: list[Setting] = field(default_factory=list)
@@ -84,16 +84,16 @@ class HostSettings:
                 return mounted
         return self.root / name
 
-    def read(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> Reading:
-        """Read all settings of a part.
+    def read(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> HostPartSettings:
+        """Read all CPU settings of one part of the host (services, IRQs or workqueues).
 
         saved: cgroups to include even if they now contain pods.
         """
-        reading = Reading()
+        reading = HostPartSettings()
         try:
-            for name, exempt in self._names(part, workloads, saved).items():
+            for name, exempt in self._list_setting_names(part, workloads, saved).items():
                 try:
-                    if (setting := self.read_one((part, name))) is not None:
+                    if (setting := self.read_setting((part, name))) is not None:
                         reading.settings.append(replace(setting, exempt=True) if exempt else setting)
                 except HostSettingError as error:
                     reading.unreadable[part, name] = error
@@ -101,15 +101,15 @@ class HostSettings:
             reading.error = error
         return reading
 
-    def read_one(self, key: Key) -> Setting | None:
+    def read_setting(self, key: Key) -> Setting | None:
         """Read one setting; None if its cgroup or IRQ no longer exists. Raises HostSettingError."""
-        part, path = key[0], self._path(key)
+        part, path = key[0], self._setting_path(key)
         if part is Part.WORKQUEUES or key == (Part.INTERRUPTS, DEFAULT_IRQ):
             # Since Linux 6.8, the workqueues' `cpumask` lacks the CPUs of isolated partitions, whatever was written.
-            requested, effective = path.with_name("cpumask_requested"), self._cpus(path, parse_mask)
-            return Setting(key, self._cpus(requested, parse_mask) if requested.exists() else effective, effective)
+            requested, effective = path.with_name("cpumask_requested"), self._read_cpus(path, parse_mask)
+            return Setting(key, self._read_cpus(requested, parse_mask) if requested.exists() else effective, effective)
         try:
-            return self._cgroup(key, path) if part is Part.SERVICES else self._irq(key, path)
+            return self._read_cgroup_cpuset(key, path) if part is Part.SERVICES else self._read_irq_affinity(key, path)
         except HostSettingError as error:
             if not path.parent.is_dir():
                 return None
@@ -120,26 +120,26 @@ class HostSettings:
     def write(self, setting: Setting, cpus: CPUSet) -> None:
         """Write one setting, unless it no longer exists. Raises HostSettingError."""
         part, name = setting.key
-        path, is_irq = self._path(setting.key), part is Part.INTERRUPTS and name != DEFAULT_IRQ
+        path, is_irq = self._setting_path(setting.key), part is Part.INTERRUPTS and name != DEFAULT_IRQ
         try:
-            self._files.write(str(path), f"{cpus if is_irq or part is Part.SERVICES else _mask_text(cpus)}\n")
+            self._files.write(str(path), f"{cpus if is_irq or part is Part.SERVICES else _format_cpu_mask(cpus)}\n")
         except OSError as error:
             if error.errno == errno.ENOSPC and not cpus:  # a cgroup with tasks cannot return to an empty cpuset
-                self.write(setting, self._unpartitioned())
+                self.write(setting, self._cpus_outside_partitions())
             elif is_irq and error.errno in (errno.EPERM, errno.EIO):  # older kernels return EIO
-                raise UnmovableError(f"{path}: {error.strerror}") from error
+                raise UnmovableIRQError(f"{path}: {error.strerror}") from error
             elif error.errno not in _GONE:
                 raise _to_setting_error(path, error) from error
 
     def cgroup_values(self, names: Collection[str]) -> dict[str, str]:
         """Return the raw cpusets of these cgroups and the top-level ones, as a cheap check for changes."""
         values = {}
-        for name in {*names, *self._children(PurePosixPath())}:
+        for name in {*names, *self._child_cgroups(PurePosixPath())}:
             with suppress(OSError):
                 values[name] = self._files.read(f"{self._cgroups}/{name}/cpuset.cpus")
         return values
 
-    def _path(self, key: Key) -> Path:
+    def _setting_path(self, key: Key) -> Path:
         part, name = key
         if part is Part.SERVICES:
             return self._cgroups / name / "cpuset.cpus"
@@ -147,12 +147,14 @@ class HostSettings:
             return self._workqueues / "cpumask"
         return self._irqs / ("default_smp_affinity" if name == DEFAULT_IRQ else f"{name}/smp_affinity_list")
 
-    def _names(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> dict[str, bool]:
-        """Return the names of a part's settings, and for each whether it is exempt."""
+    def _list_setting_names(
+        self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]
+    ) -> dict[str, bool]:
+        """Return the setting names of one part of the host, each mapped to whether it is exempt from isolation."""
         if part is Part.WORKQUEUES:
             return {"": False}
         if part is Part.INTERRUPTS:
-            with _reading(self._irqs):
+            with _translate_read_errors(self._irqs):
                 numbers = [name for name in self._files.children(str(self._irqs)) if name.isdecimal()]
             return dict.fromkeys((DEFAULT_IRQ, *sorted(numbers, key=int)), False)
         if (error := services_unsupported(self._cgroups)) is not None:
@@ -162,7 +164,7 @@ class HostSettings:
         return dict.fromkeys(saved, True) | dict(self._host_cgroups(top, found))
 
     def _find_workloads(self, parent: PurePosixPath, known: Collection[PurePosixPath]) -> Iterator[PurePosixPath]:
-        for name in self._children(parent):
+        for name in self._child_cgroups(parent):
             if is_workload(group := parent / name, known):
                 yield group
             elif len(group.parts) < _SEARCH_DEPTH:
@@ -173,7 +175,7 @@ class HostSettings:
 
         These are the topmost cgroups without pods. A service or scope that contains pods owns its subtree, and is exempt.
         """
-        for name in self._children(parent):
+        for name in self._child_cgroups(parent):
             if (group := parent / name) in workloads:
                 continue
             holds_pods = contains_any(group, workloads)
@@ -182,7 +184,7 @@ class HostSettings:
             else:
                 yield str(group), holds_pods
 
-    def _children(self, group: PurePosixPath) -> list[str]:
+    def _child_cgroups(self, group: PurePosixPath) -> list[str]:
         path = self._cgroups / group
         try:
             return self._files.children(str(path))
@@ -191,35 +193,40 @@ class HostSettings:
                 return []
             raise _to_setting_error(path, error) from error
 
-    def _cgroup(self, key: Key, path: Path) -> Setting:
+    def _read_cgroup_cpuset(self, key: Key, path: Path) -> Setting:
         is_partition = False
         with suppress(OSError):
             is_partition = self._files.read(f"{path}.partition") != "member"
-        effective, inherited = (self._cpus(each / "cpuset.cpus.effective") for each in path.parents[:2])
-        return Setting(key, self._cpus(path), effective, inherited, exempt=is_partition)
+        effective, inherited = (self._read_cpus(each / "cpuset.cpus.effective") for each in path.parents[:2])
+        return Setting(key, self._read_cpus(path), effective, inherited, exempt=is_partition)
 
-    def _irq(self, key: Key, path: Path) -> Setting:
-        cpus, local = self._cpus(path), CPUSet()
-        with _reading(path.parent):
+    def _read_irq_affinity(self, key: Key, path: Path) -> Setting:
+        cpus, local = self._read_cpus(path), CPUSet()
+        with _translate_read_errors(path.parent):
             handlers = tuple(self._files.children(str(path.parent)))
         with suppress(OSError, ValueError, HostSettingError):  # a kernel without NUMA
             if (node := int(self._files.read(f"{path.parent}/node"))) >= 0:
-                local = self._cpus(self.root / f"sys/devices/system/node/node{node}/cpulist")
+                local = self._read_cpus(self.root / f"sys/devices/system/node/node{node}/cpulist")
         is_passed_through = any(name.startswith("vfio") for name in handlers)
         return Setting(key, cpus, cpus, handlers=handlers, local=local, exempt=is_passed_through)
 
-    def _unpartitioned(self) -> CPUSet:
-        """Return all CPUs, including offline ones. Naming a CPU of a cpuset partition would invalidate the partition."""
-        possible, online = (self._cpus(self.root / "sys/devices/system/cpu" / name) for name in ("possible", "online"))
-        return (possible - online) | self._cpus(self._cgroups / "cpuset.cpus.effective")
+    def _cpus_outside_partitions(self) -> CPUSet:
+        """Return all CPUs, including offline ones, except those in cpuset partitions.
 
-    def _cpus(self, path: Path, parse: Callable[[str], CPUSet] = CPUSet.parse) -> CPUSet:
-        with _reading(path):
+        Writing a partition's CPU to another cpuset would invalidate the partition.
+        """
+        possible, online = (
+            self._read_cpus(self.root / "sys/devices/system/cpu" / name) for name in ("possible", "online")
+        )
+        return (possible - online) | self._read_cpus(self._cgroups / "cpuset.cpus.effective")
+
+    def _read_cpus(self, path: Path, parse: Callable[[str], CPUSet] = CPUSet.parse) -> CPUSet:
+        with _translate_read_errors(path):
             return parse(self._files.read(str(path)))
 
 
 def services_unsupported(cgroups: Path) -> HostSettingError | None:
-    """Return why services cannot be isolated below this cgroup mount. With cgroup v1 they have no cpuset of their own."""
+    """Return an error if services cannot be isolated under this cgroup mount, as on cgroup v1; otherwise None."""
     if (cgroups / "cpuset.cpus.effective").exists():
         return None
     return HostSettingError(
@@ -229,7 +236,7 @@ def services_unsupported(cgroups: Path) -> HostSettingError | None:
 
 
 @contextmanager
-def _reading(path: Path) -> Iterator[None]:
+def _translate_read_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -239,10 +246,12 @@ def _reading(path: Path) -> Iterator[None]:
 
 
 def _to_setting_error(path: Path, error: OSError) -> HostSettingError:
-    return HostSettingError(f"{path}: {error.strerror}", hint=mounts_hint() if error.errno == errno.EROFS else None)
+    return HostSettingError(
+        f"{path}: {error.strerror}", hint=host_mounts_hint() if error.errno == errno.EROFS else None
+    )
 
 
-def mounts_hint() -> str:
+def host_mounts_hint() -> str:
     """Return the hint for host files that this process cannot access."""
     return hint_for_deployment(
         on_host="install the current pinfold.service, which has BindPaths= for these files, and restart it",
@@ -250,7 +259,10 @@ def mounts_hint() -> str:
     )
 
 
-def _mask_text(cpus: CPUSet) -> str:
-    """Format the kernel's mask: 32-bit words, the most significant first. It rejects words beyond the machine's CPUs."""
+def _format_cpu_mask(cpus: CPUSet) -> str:
+    """Format CPUs as a kernel bit mask: 32-bit words, most significant first.
+
+    Leading zeros are omitted, because the kernel rejects words beyond the machine's CPUs.
+    """
     shifts = reversed(range(0, cpus.mask.bit_length(), 32))
     return ",".join(f"{cpus.mask >> shift & 0xFFFFFFFF:08x}" for shift in shifts).lstrip("0")

@@ -24,16 +24,16 @@ _PF_KTHREAD = 0x00200000
 
 
 def is_virtual(root: Path) -> bool:
-    """Return whether the CPU reports a hypervisor, which only x86 does."""
+    """Return whether this is a virtual machine, according to the CPU's hypervisor flag (x86 only)."""
     with suppress(OSError), (root / "proc/cpuinfo").open("rb", buffering=0) as file:
         return _HYPERVISOR.search(file.read(_FIRST_CPU_BYTES)) is not None
     return False
 
 
 def read_cpu_times(root: Path, *, virtual: bool) -> Mapping[int, CPUTimes]:
-    """Return the times of the online CPUs; none if /proc/stat cannot be read.
+    """Return the idle and steal time of each online CPU; empty if /proc/stat cannot be read.
 
-    virtual: the machine has a hypervisor. Some never report steal time, and the kernel then shows 0.
+    virtual: the machine is a VM. Some hypervisors never report steal time, and the kernel then shows 0.
     """
     try:
         rows = _CPU_LINE.findall((root / "proc/stat").read_bytes())
@@ -49,9 +49,9 @@ def read_cpu_times(root: Path, *, virtual: bool) -> Mapping[int, CPUTimes]:
 def read_threads(root: Path) -> Mapping[int, Thread]:
     """Return every thread that can be read, by thread id."""
     threads = {}
-    for pid in _numbers(root / "proc"):
+    for pid in _numeric_entries(root / "proc"):
         tasks = root / f"proc/{pid}/task"
-        for tid in _numbers(tasks):
+        for tid in _numeric_entries(tasks):
             with suppress(OSError, ValueError, IndexError):  # it has exited, or is hidden from this user
                 head, _, tail = (tasks / f"{tid}/stat").read_text(errors="replace").rpartition(")")
                 fields = tail.split()
@@ -77,16 +77,16 @@ def read_cgroup(root: Path, pid: int) -> str:
 
 
 def read_interrupts(root: Path) -> Mapping[int, Interrupt]:
-    """Return the device interrupts by number; none if they cannot be read.
+    """Return the device interrupts by IRQ number; empty if they cannot be read.
 
-    They come from sysfs, because container runtimes mask /proc/interrupts.
+    They are read from sysfs, because container runtimes mask /proc/interrupts.
     """
     try:
         possible = list(CPUSet.parse((root / "sys/devices/system/cpu/possible").read_text()))
     except OSError:
         return {}
     irqs, found = root / "sys/kernel/irq", {}
-    writable = {number: _has_writable_affinity(root, number) for number in _numbers(irqs)}
+    writable = {number: _has_writable_affinity(root, number) for number in _numeric_entries(irqs)}
     marks_fixed = False in writable.values()  # older kernels give managed interrupts a writable file too
     for number, is_writable in writable.items():
         with suppress(OSError, ValueError):  # it has been freed
@@ -108,6 +108,6 @@ def _has_writable_affinity(root: Path, number: int) -> bool | None:
         return None
 
 
-def _numbers(directory: Path) -> Iterator[int]:
+def _numeric_entries(directory: Path) -> Iterator[int]:
     with suppress(OSError):
         yield from [int(each.name) for each in directory.iterdir() if each.name.isdecimal()]

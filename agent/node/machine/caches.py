@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from agent.model.cpuset import CPUSet
 from agent.model.topology import Cache
 from agent.node.machine.cpus import CPU_DIR
-from agent.node.machine.partition import key_of, partition, refine
+from agent.node.machine.partition import map_to_lowest_cpu, partition, split_groups_by_key
 from agent.node.machine.sysfs import Sysfs
 
 SHARED_SETS = ("shared_cpu_list", "shared_cpu_map")
@@ -36,7 +36,7 @@ def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[
     A cache is used if its CPUs report consistent sharing; otherwise the next lower level is tried. The CPUs of a package
     that have no usable cache form one group with `level` None.
     """
-    shown = {cpu: _caches(sysfs, cpu) for cpu in online}
+    shown = {cpu: _read_cpu_caches(sysfs, cpu) for cpu in online}
     levels = sorted({level for caches in shown.values() for level in caches}, reverse=True)
     rest = online
     found: list[Cache] = []
@@ -44,19 +44,19 @@ def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[
         for name in SHARED_SETS:
             indexes = {cpu: shown[cpu][level] for cpu in rest if level in shown[cpu]}
             groups, left = _shared_cpu_groups(sysfs, name, indexes, rest, online)
-            found += [_cache(sysfs, group, indexes) for group in groups]
+            found += [_read_cache(sysfs, group, indexes) for group in groups]
             rest = left
     if found and rest:
         sysfs.notes.add("no usable cache although other CPUs have one; using their socket instead", rest)
-    found += [Cache(min(group), group) for group in refine([rest], key_of(packages))]
+    found += [Cache(min(group), group) for group in split_groups_by_key([rest], map_to_lowest_cpu(packages))]
     return tuple(sorted(found, key=lambda cache: cache.key))
 
 
-def _caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
+def _read_cpu_caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
     """Return the CPU's Data or Unified cache at each level."""
     directory = f"{CPU_DIR}/cpu{cpu}/cache"
     caches: dict[int, _CacheEntry] = {}
-    for index in sysfs.numbered(directory, "index"):
+    for index in sysfs.numbered_entries(directory, "index"):
         level = sysfs.number(f"{directory}/index{index}/level")
         if level is None or level < 1:
             continue
@@ -80,19 +80,19 @@ def _shared_cpu_groups(
     return groups, left
 
 
-def _cache(sysfs: Sysfs, cpus: CPUSet, indexes: Mapping[int, _CacheEntry]) -> Cache:
+def _read_cache(sysfs: Sysfs, cpus: CPUSet, indexes: Mapping[int, _CacheEntry]) -> Cache:
     found = next(indexes[cpu] for cpu in cpus if cpu in indexes)
     return Cache(
         key=min(cpus),
         cpus=cpus,
         level=found.level,
         type=found.type,
-        size_kib=_size_kib(sysfs, f"{found.directory}/size"),
+        size_kib=_read_size_kib(sysfs, f"{found.directory}/size"),
         id=sysfs.number(f"{found.directory}/id"),
     )
 
 
-def _size_kib(sysfs: Sysfs, name: str) -> int | None:
+def _read_size_kib(sysfs: Sysfs, name: str) -> int | None:
     text = sysfs.read(name)
     if not text:
         return None

@@ -72,15 +72,15 @@ def open_sysroot(path: Path) -> Iterator[Path]:
         return
     with tempfile.TemporaryDirectory(prefix="pinfold-sysroot-") as directory:
         try:
-            _unpack(path, Path(directory))
+            _unpack_archive(path, Path(directory))
         except (tarfile.TarError, lzma.LZMAError, zlib.error, EOFError, OSError) as error:
             raise ArchiveError(f"{path}: cannot be unpacked: {error}") from error
         yield Path(directory)
 
 
-def _unpack(path: Path, directory: Path) -> None:
+def _unpack_archive(path: Path, directory: Path) -> None:
     top: str | None = None
-    with _decompressed(path) as stream, _open_tar(stream, path) as tar:
+    with _open_decompressed(path) as stream, _open_tar(stream, path) as tar:
         for count, member in enumerate(tar):
             if count >= MAX_MEMBERS:
                 raise ArchiveError(f"{path}: has more than {MAX_MEMBERS} members")
@@ -116,7 +116,7 @@ def _open_tar(stream: IO[bytes], path: Path) -> tarfile.TarFile:
     return tarfile.open(fileobj=cast("IO[bytes]", _SizeLimitedStream(stream, path)), mode="r|")
 
 
-def _decompressed(path: Path) -> IO[bytes]:
+def _open_decompressed(path: Path) -> IO[bytes]:
     with path.open("rb") as file:
         magic = file.read(6)
     if magic.startswith(b"\xfd7zXZ\0"):
@@ -150,15 +150,15 @@ def capture(root: Path) -> Iterator[tuple[str, bytes]]:
                 relative = path.relative_to(root).as_posix()
                 if relative not in seen and WANTED.fullmatch(relative):
                     seen.add(relative)
-                    content = b"" if path.is_symlink() else _read(path)
+                    content = b"" if path.is_symlink() else _read_file(path)
                     if content is not None:
                         yield relative, content
-    content = _read(root / "proc/meminfo")
+    content = _read_file(root / "proc/meminfo")
     if content is not None:
         yield "proc/meminfo", content
 
 
-def _read(path: Path) -> bytes | None:
+def _read_file(path: Path) -> bytes | None:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         with os.fdopen(descriptor, "rb") as stream:

@@ -15,7 +15,7 @@ from itertools import pairwise
 
 from agent.model.cpuset import MAX_CPUS, CPUSet, union
 from agent.model.topology import CPULists, Hybrid
-from agent.node.machine.partition import key_of, partition, refine
+from agent.node.machine.partition import map_to_lowest_cpu, partition, split_groups_by_key
 from agent.node.machine.sysfs import Sysfs, SysfsError
 
 CPU_DIR = "sys/devices/system/cpu"
@@ -50,7 +50,7 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
 
     Raises SysfsError if no CPU is online, or if `cpu/online` is truncated.
     """
-    numbers = sysfs.numbered(CPU_DIR, "cpu")
+    numbers = sysfs.numbered_entries(CPU_DIR, "cpu")
     if numbers and numbers[-1] >= MAX_CPUS:
         raise SysfsError(f"{sysfs.root}/{CPU_DIR}/cpu{numbers[-1]}: CPU numbers must be less than {MAX_CPUS}")
     directories = CPUSet.of(numbers)
@@ -61,7 +61,7 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
     else:
         if online is not None and directories:
             sysfs.notes.add(f"{CPU_DIR}/online is empty; using the per-CPU files instead")
-        online = _online_by_directory(sysfs, directories) - (offline_file or CPUSet())
+        online = _online_cpus_from_per_cpu_files(sysfs, directories) - (offline_file or CPUSet())
     if not online:
         raise SysfsError(
             f"{sysfs.root}/{CPU_DIR}: no online CPU found; this is not a valid sysfs tree",
@@ -91,7 +91,7 @@ def _check_online_list(sysfs: Sysfs, online: CPUSet, directories: CPUSet) -> Non
         sysfs.notes.add(f"{name} omits CPUs whose own online file is 1; treated as offline", running)
 
 
-def _online_by_directory(sysfs: Sysfs, directories: CPUSet) -> CPUSet:
+def _online_cpus_from_per_cpu_files(sysfs: Sysfs, directories: CPUSet) -> CPUSet:
     """Return the online CPUs from the per-CPU files, for kernels before 2.6.29 and snapshots without `cpu/online`.
 
     A CPU that cannot be unplugged has no `online` file, and one that was never started has no topology directory.
@@ -124,7 +124,7 @@ def read_topology_ids(sysfs: Sysfs, cpu: int) -> TopologyIds:
     )
 
 
-def read_groups(
+def read_sibling_groups(
     sysfs: Sysfs, stated: Mapping[int, TopologyIds], names: tuple[str, ...]
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Return the CPU groups described by the topology files `names`, and the CPUs that are in no group.
@@ -148,7 +148,7 @@ def read_groups(
     return tuple(sorted(groups, key=min)), rest
 
 
-def read_hybrid(sysfs: Sysfs, stated: Mapping[int, TopologyIds]) -> Hybrid | None:
+def detect_hybrid_cores(sysfs: Sysfs, stated: Mapping[int, TopologyIds]) -> Hybrid | None:
     """Detect hybrid cores from CPU capacities (arm64) or PMU groups (x86); None if all CPUs are the same."""
     capacities = sorted({facts.capacity for facts in stated.values() if facts.capacity is not None})
     groups = tuple(
@@ -180,9 +180,9 @@ def read_cpu_groups(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequ
 
     nodes: the CPUs of each NUMA node.
     """
-    packages = _packages(sysfs, stated, nodes)
-    cores = _cores(sysfs, stated, packages)
-    return CPUGroups(packages, cores, _dies(sysfs, stated, packages), _clusters(sysfs, stated, cores))
+    packages = _group_by_package(sysfs, stated, nodes)
+    cores = _group_by_core(sysfs, stated, packages)
+    return CPUGroups(packages, cores, _group_by_die(sysfs, stated, packages), _group_by_cluster(sysfs, stated, cores))
 
 
 def _package_key(facts: TopologyIds) -> tuple[int | None, int | None, int] | None:
@@ -195,13 +195,13 @@ def _package_key(facts: TopologyIds) -> tuple[int | None, int | None, int] | Non
     return (facts.drawer_id, facts.book_id, facts.package_id)
 
 
-def _packages(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequence[CPUSet]) -> Groups:
+def _group_by_package(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequence[CPUSet]) -> Groups:
     online = CPUSet.of(stated)
     names = {cpu: name for cpu, facts in stated.items() if (name := _package_key(facts)) is not None}
-    by_id = refine([CPUSet.of(names)], names) if names else ()
-    by_siblings, unknown = read_groups(sysfs, stated, PACKAGE_SETS)
+    by_id = split_groups_by_key([CPUSet.of(names)], names) if names else ()
+    by_siblings, unknown = read_sibling_groups(sysfs, stated, PACKAGE_SETS)
     if not names:
-        return _sorted([*by_siblings, *([unknown] if unknown else [])])
+        return _sort_groups([*by_siblings, *([unknown] if unknown else [])])
     groups: list[CPUSet] = []
     for group in by_id:
         parts = [part for part in by_siblings if part <= group]
@@ -212,7 +212,7 @@ def _packages(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequence[C
             groups += parts
         else:
             groups.append(group)
-    return _assign_cpus_without_id(sysfs, groups, online - CPUSet.of(names), by_siblings)
+    return _assign_cpus_without_package_id(sysfs, groups, online - CPUSet.of(names), by_siblings)
 
 
 def _is_per_node_package_id(
@@ -229,10 +229,10 @@ def _is_per_node_package_id(
     return any(first & second for first, second in pairwise(core_ids))
 
 
-def _assign_cpus_without_id(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblings: Groups) -> Groups:
+def _assign_cpus_without_package_id(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblings: Groups) -> Groups:
     """Assign the CPUs without a package ID to their siblings' package, or else to the only package."""
     if not unnamed:
-        return _sorted(groups)
+        return _sort_groups(groups)
     sysfs.notes.add("no physical_package_id although other CPUs have one; using core_siblings instead", unnamed)
     for siblings in by_siblings:
         part = siblings & unnamed
@@ -246,48 +246,51 @@ def _assign_cpus_without_id(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet,
             groups[0] |= rest
         else:
             groups.append(rest)
-    return _sorted(groups)
+    return _sort_groups(groups)
 
 
-def _cores(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups:
+def _group_by_core(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups:
     """Group the CPUs into cores by their sibling sets, or else by package and core ID.
 
     The fallback is conservative: two cores that are treated as one are never split between containers.
     """
-    cores, rest = read_groups(sysfs, stated, CORE_SETS)
+    cores, rest = read_sibling_groups(sysfs, stated, CORE_SETS)
     if not rest:
         return cores
-    package = key_of(packages)
+    package = map_to_lowest_cpu(packages)
     keys: dict[int, object] = {}
     for cpu in rest:
         core_id = stated[cpu].core_id
         keys[cpu] = f"cpu{cpu}" if core_id in _NO_ID else (package[cpu], core_id)
-    guessed = refine([rest], keys)
+    guessed = split_groups_by_key([rest], keys)
     if any(len(core) > 1 for core in guessed):
         sysfs.notes.add("no usable sibling list; CPUs with equal package and core_id are treated as one core", rest)
     else:
         sysfs.notes.add("no usable sibling list; each CPU is treated as a separate core", rest)
-    return _sorted([*cores, *guessed])
+    return _sort_groups([*cores, *guessed])
 
 
-def _dies(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups | None:
+def _group_by_die(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups | None:
     """Group the CPUs into dies by package and die ID (IDs repeat across packages), or else by the die's CPU list."""
     ids = {cpu: facts.die_id for cpu, facts in stated.items()}
     if all(die_id is None for die_id in ids.values()):
         return None
     if _NO_ID.isdisjoint(ids.values()):
-        return refine(packages, ids)
-    dies, rest = read_groups(sysfs, stated, DIE_SETS)
-    return _sorted([*dies, *refine([rest], key_of(packages))]) if dies else None
+        return split_groups_by_key(packages, ids)
+    dies, rest = read_sibling_groups(sysfs, stated, DIE_SETS)
+    return _sort_groups([*dies, *split_groups_by_key([rest], map_to_lowest_cpu(packages))]) if dies else None
 
 
-def _clusters(sysfs: Sysfs, stated: Mapping[int, TopologyIds], cores: Groups) -> Groups | None:
-    """Group the CPUs into clusters by their CPU lists (IDs repeat across packages); None if these equal the cores."""
-    clusters, rest = read_groups(sysfs, stated, CLUSTER_SETS)
+def _group_by_cluster(sysfs: Sysfs, stated: Mapping[int, TopologyIds], cores: Groups) -> Groups | None:
+    """Group the CPUs into clusters; None if there are no clusters or each is a single core.
+
+    The CPU lists are used, because cluster IDs repeat across packages.
+    """
+    clusters, rest = read_sibling_groups(sysfs, stated, CLUSTER_SETS)
     if not clusters or rest or clusters == cores:
         return None
     return clusters
 
 
-def _sorted(groups: Sequence[CPUSet]) -> Groups:
+def _sort_groups(groups: Sequence[CPUSet]) -> Groups:
     return tuple(sorted((group for group in groups if group), key=min))

@@ -103,22 +103,22 @@ class Hotplug:
         if self._worker.problem:
             self._changed("events were lost")
         while not self._worker.stopping.is_set():
-            first = self._next(None)
+            first = self._next_event(None)
             if first is None:
                 continue
             seen = [first]
             end = time.monotonic() + LONGEST_SECONDS
-            while time.monotonic() < end and (event := self._next(DEBOUNCE_SECONDS)) is not None:
+            while time.monotonic() < end and (event := self._next_event(DEBOUNCE_SECONDS)) is not None:
                 seen.append(event)
-            self._changed(_summarize(seen))
+            self._changed(_summarize_events(seen))
 
-    def _next(self, timeout_seconds: float | None) -> str | None:
+    def _next_event(self, timeout_seconds: float | None) -> str | None:
         try:
             return self._events.next(timeout_seconds)
         except OSError:  # ENOBUFS: the socket's buffer overflowed
             return "events were lost"
 
 
-def _summarize(events: list[str]) -> str:
+def _summarize_events(events: list[str]) -> str:
     shown = list(dict.fromkeys(events))
     return ", ".join(shown[:8]) + (f" and {len(shown) - 8} more" if len(shown) > 8 else "")

@@ -25,19 +25,19 @@ def read_numa(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
     For a kernel without NUMA support, return a single node 0 of kind FALLBACK with all online CPUs, all memory, and
     distance 10.
     """
-    ids = [node for node in sysfs.numbered(NODE_DIR, "node") if node < MAX_NODES]
+    ids = [node for node in sysfs.numbered_entries(NODE_DIR, "node") if node < MAX_NODES]
     if not ids:
-        memory = _memory_bytes(sysfs, "proc/meminfo")
-        pages = _hugepages(sysfs, "sys/kernel/mm/hugepages")
+        memory = _read_memory_bytes(sysfs, "proc/meminfo")
+        pages = _read_hugepage_counts(sysfs, "sys/kernel/mm/hugepages")
         return (NUMANode(0, NodeKind.FALLBACK, online, memory, (10,), pages, online),)
-    nodes = [_node(sysfs, node, online) for node in ids]
+    nodes = [_read_numa_node(sysfs, node, online) for node in ids]
     if not any(node.cpus for node in nodes):
         sysfs.notes.add(f"no NUMA node lists an online CPU; assigning all CPUs to node {ids[0]}")
-        nodes[0] = replace(nodes[0], cpus=online, local_cpus=online, kind=_kind(online, nodes[0].memory_bytes))
+        nodes[0] = replace(nodes[0], cpus=online, local_cpus=online, kind=_classify_node(online, nodes[0].memory_bytes))
     for node in nodes:
         if node.distances is not None and len(node.distances) != len(nodes):
             sysfs.notes.add(f"{NODE_DIR}/node{node.id}/distance does not have one column per node")
-    return tuple(replace(node, local_cpus=_local_cpus(sysfs, node, nodes)) for node in nodes)
+    return tuple(replace(node, local_cpus=_nearest_cpus(sysfs, node, nodes)) for node in nodes)
 
 
 def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
@@ -46,7 +46,7 @@ def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
     In a system container (LXC with lxcfs), this is the container's memory while the NUMA nodes show the host's. A note
     is added in that case.
     """
-    total = _memory_bytes(sysfs, "proc/meminfo")
+    total = _read_memory_bytes(sysfs, "proc/meminfo")
     on_nodes = sum(node.memory_bytes or 0 for node in nodes)
     if total is not None and is_container_share(total, on_nodes):
         sysfs.notes.add(
@@ -57,14 +57,14 @@ def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
 
 
 def read_hugepages(sysfs: Sysfs) -> dict[int, tuple[HugePages, ...]]:
-    """Return the current huge pages of each NUMA node. This is cheap enough for every admission that requests them."""
-    ids = [node for node in sysfs.numbered(NODE_DIR, "node") if node < MAX_NODES]
+    """Return the current huge page counts of each NUMA node. This is fast enough to call during pod admission."""
+    ids = [node for node in sysfs.numbered_entries(NODE_DIR, "node") if node < MAX_NODES]
     if not ids:
-        return {0: _hugepages(sysfs, "sys/kernel/mm/hugepages")}
-    return {node: _hugepages(sysfs, f"{NODE_DIR}/node{node}/hugepages") for node in ids}
+        return {0: _read_hugepage_counts(sysfs, "sys/kernel/mm/hugepages")}
+    return {node: _read_hugepage_counts(sysfs, f"{NODE_DIR}/node{node}/hugepages") for node in ids}
 
 
-def node_of_cpus(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUSet) -> dict[int, int]:
+def map_cpus_to_numa_nodes(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUSet) -> dict[int, int]:
     """Map each CPU to the lowest NUMA node that lists it. CPUs that no node lists are omitted."""
     found: dict[int, int] = {}
     several = CPUSet()
@@ -81,40 +81,43 @@ def node_of_cpus(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUSet) -> dic
 
 def read_node_states(sysfs: Sysfs) -> tuple[tuple[str, NodeMask], ...] | None:
     """Return the node mask of each available state file (online, has_memory, ...); None without node directories."""
-    if not sysfs.numbered(NODE_DIR, "node"):
+    if not sysfs.numbered_entries(NODE_DIR, "node"):
         return None
     states = ((name, sysfs.cpu_list(f"{NODE_DIR}/{name}")) for name in _STATES)
     return tuple((name, nodes.mask) for name, nodes in states if nodes is not None)
 
 
-def _node(sysfs: Sysfs, node: int, online: CPUSet) -> NUMANode:
+def _read_numa_node(sysfs: Sysfs, node: int, online: CPUSet) -> NUMANode:
     directory = f"{NODE_DIR}/node{node}"
-    listed = _listed_cpus(sysfs, directory)
+    listed = _read_node_cpus(sysfs, directory)
     cpus = listed & online
-    memory = _memory_bytes(sysfs, f"{directory}/meminfo")
+    memory = _read_memory_bytes(sysfs, f"{directory}/meminfo")
     return NUMANode(
         id=node,
-        kind=_kind(cpus, memory),
+        kind=_classify_node(cpus, memory),
         cpus=cpus,
         memory_bytes=memory,
-        distances=_distances(sysfs, f"{directory}/distance"),
-        hugepages=_hugepages(sysfs, f"{directory}/hugepages"),
+        distances=_read_distances(sysfs, f"{directory}/distance"),
+        hugepages=_read_hugepage_counts(sysfs, f"{directory}/hugepages"),
         local_cpus=cpus,
     )
 
 
-def _listed_cpus(sysfs: Sysfs, directory: str) -> CPUSet:
-    """Return a NUMA node's CPUs from `cpulist`, else `cpumap` (old kernels), else the cpuN links (may include offline CPUs)."""
+def _read_node_cpus(sysfs: Sysfs, directory: str) -> CPUSet:
+    """Return the CPUs of a NUMA node.
+
+    The sources are, in order: `cpulist`, `cpumap` (old kernels), and the cpuN links, which may include offline CPUs.
+    """
     for name in ("cpulist", "cpumap"):
         if (listed := sysfs.cpu_set(f"{directory}/{name}")) is not None:
             return listed
-    links = CPUSet.of(sysfs.numbered(directory, "cpu"))
+    links = CPUSet.of(sysfs.numbered_entries(directory, "cpu"))
     if links:
         sysfs.notes.add(f"{directory} has no usable cpulist or cpumap; its cpuN links are used")
     return links
 
 
-def _kind(cpus: CPUSet, memory_bytes: int | None) -> NodeKind:
+def _classify_node(cpus: CPUSet, memory_bytes: int | None) -> NodeKind:
     if not cpus:
         return NodeKind.MEMORY_ONLY if memory_bytes else NodeKind.EMPTY
     if memory_bytes is None:
@@ -122,7 +125,7 @@ def _kind(cpus: CPUSet, memory_bytes: int | None) -> NodeKind:
     return NodeKind.CPU_AND_MEMORY if memory_bytes else NodeKind.CPU_ONLY
 
 
-def _memory_bytes(sysfs: Sysfs, name: str) -> int | None:
+def _read_memory_bytes(sysfs: Sysfs, name: str) -> int | None:
     text = sysfs.read(name)
     if text is None:
         return None
@@ -133,7 +136,7 @@ def _memory_bytes(sysfs: Sysfs, name: str) -> int | None:
     return int(match[1]) * 1024
 
 
-def _distances(sysfs: Sysfs, name: str) -> tuple[int, ...] | None:
+def _read_distances(sysfs: Sysfs, name: str) -> tuple[int, ...] | None:
     text = sysfs.read(name)
     if not text:
         return None
@@ -143,7 +146,7 @@ def _distances(sysfs: Sysfs, name: str) -> tuple[int, ...] | None:
     return tuple(int(column) for column in text.split())
 
 
-def _hugepages(sysfs: Sysfs, directory: str) -> tuple[HugePages, ...]:
+def _read_hugepage_counts(sysfs: Sysfs, directory: str) -> tuple[HugePages, ...]:
     """Return the huge page counts for each page size, in ascending order. The sizes depend on the architecture."""
     sizes = sorted(int(match[1]) for name in sysfs.names(directory) if (match := _HUGEPAGES.fullmatch(name)))
     return tuple(
@@ -157,13 +160,17 @@ def _hugepages(sysfs: Sysfs, directory: str) -> tuple[HugePages, ...]:
     )
 
 
-def _local_cpus(sysfs: Sysfs, node: NUMANode, nodes: Sequence[NUMANode]) -> CPUSet:
-    """Return the CPUs closest to a NUMA node: its own, else the firmware's initiators, else those at the least distance."""
+def _nearest_cpus(sysfs: Sysfs, node: NUMANode, nodes: Sequence[NUMANode]) -> CPUSet:
+    """Return the CPUs closest to a NUMA node.
+
+    For a node without CPUs, these are the CPUs of its initiator nodes as reported by the firmware, or else those of
+    the nodes at the smallest distance.
+    """
     if node.cpus:
         return node.cpus
     near: list[NUMANode] = []
     for access in ("access0", "access1"):  # the nearest initiators of any kind, then the nearest CPUs
-        initiators = set(sysfs.numbered(f"{NODE_DIR}/node{node.id}/{access}/initiators", "node"))
+        initiators = set(sysfs.numbered_entries(f"{NODE_DIR}/node{node.id}/{access}/initiators", "node"))
         near = near or [other for other in nodes if other.cpus and other.id in initiators]
     if not near and node.distances is not None and len(node.distances) == len(nodes):
         columns = [(distance, other) for distance, other in zip(node.distances, nodes, strict=True) if other.cpus]

@@ -37,12 +37,12 @@ def _is_majority(some: int, mask: int) -> bool:
     return 2 * some.bit_count() > mask.bit_count()
 
 
-def key_of(groups: Iterable[CPUSet]) -> dict[int, int]:
+def map_to_lowest_cpu(groups: Iterable[CPUSet]) -> dict[int, int]:
     """Map each CPU to the lowest CPU of its group."""
     return {cpu: lowest for group in groups for lowest in (min(group),) for cpu in group}
 
 
-def refine(groups: Iterable[CPUSet], keys: Mapping[int, object]) -> tuple[CPUSet, ...]:
+def split_groups_by_key(groups: Iterable[CPUSet], keys: Mapping[int, object]) -> tuple[CPUSet, ...]:
     """Split each group into the subsets of CPUs with equal keys, ordered by lowest CPU."""
     masks: dict[tuple[int, object], int] = {}
     for index, group in enumerate(groups):

@@ -1,4 +1,4 @@
-"""Reads the CPU affinity of processes, and identifies the process behind a request."""
+"""Reads the CPU affinity of processes, and identifies the process that sent a request."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def affinity(pid: int) -> CPUSet:
         raise TaskError(f"process {pid}: {error}") from error
 
 
-def foreign_processes(exclusive: CPUSet, owners: Collection[int]) -> Iterator[psutil.Process]:
+def host_processes_on_cpus(exclusive: CPUSet, owners: Collection[int]) -> Iterator[psutil.Process]:
     """Yield the non-container processes whose affinity includes an exclusive CPU.
 
     Kernel threads are skipped, because most are bound to their CPU and cannot be moved.

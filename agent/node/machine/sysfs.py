@@ -108,7 +108,7 @@ class Sysfs:
                 return frozenset()
             raise SysfsError(f"{path}: {error.strerror}") from error
 
-    def numbered(self, directory: str, prefix: str) -> tuple[int, ...]:
+    def numbered_entries(self, directory: str, prefix: str) -> tuple[int, ...]:
         """Return the numbers n of a directory's entries named `<prefix>n`, in numeric order."""
         rests = (name[len(prefix) :] for name in self.names(directory) if name.startswith(prefix))
         return tuple(sorted({int(rest) for rest in rests if rest.isascii() and rest.isdigit() and len(rest) < 10}))
@@ -125,11 +125,11 @@ class Sysfs:
 
     def cpu_list(self, name: str) -> CPUSet | None:
         """Read a CPU set in the kernel's list format. An empty file is the empty set."""
-        return self._set(name, CPUSet.parse)
+        return self._read_cpu_set(name, CPUSet.parse)
 
     def cpu_mask(self, name: str) -> CPUSet | None:
         """Read a CPU set in the kernel's mask format. An empty file is the empty set."""
-        return self._set(name, parse_mask)
+        return self._read_cpu_set(name, parse_mask)
 
     def cpu_set(self, name: str) -> CPUSet | None:
         """Read a CPU set: in list format if the file name ends with "list", otherwise in mask format."""
@@ -143,7 +143,7 @@ class Sysfs:
         else:
             self.notes.add(f"{name} {what}")
 
-    def _set(self, name: str, parse: Callable[[str], CPUSet]) -> CPUSet | None:
+    def _read_cpu_set(self, name: str, parse: Callable[[str], CPUSet]) -> CPUSet | None:
         text = self.read(name)
         if text is None:
             return None

@@ -11,13 +11,13 @@ from agent.node.machine.cpus import (
     CPU_DIR,
     CPUGroups,
     TopologyIds,
+    detect_hybrid_cores,
     read_cpu_groups,
     read_cpu_lists,
-    read_hybrid,
     read_topology_ids,
 )
-from agent.node.machine.numa import NODE_DIR, node_of_cpus, read_memory, read_node_states, read_numa
-from agent.node.machine.partition import key_of
+from agent.node.machine.numa import NODE_DIR, map_cpus_to_numa_nodes, read_memory, read_node_states, read_numa
+from agent.node.machine.partition import map_to_lowest_cpu
 from agent.node.machine.sysfs import Sysfs, SysfsError
 
 HOTPLUG_RETRIES = 5
@@ -33,10 +33,10 @@ def read_topology(root: Path) -> Topology:
     """
     notes: tuple[str, ...] = ()
     for _ in range(HOTPLUG_RETRIES):
-        before = _online_files(root)
-        topology = _read(Sysfs(root))
+        before = _read_online_files(root)
+        topology = _read_topology_once(Sysfs(root))
         # A CPU that went offline and returned leaves the lists unchanged, but causes notes that a second read does not repeat.
-        if _online_files(root) == before and topology.notes in ((), notes):
+        if _read_online_files(root) == before and topology.notes in ((), notes):
             return topology
         notes = topology.notes
     raise SysfsError(
@@ -45,23 +45,23 @@ def read_topology(root: Path) -> Topology:
     )
 
 
-def _online_files(root: Path) -> tuple[str | None, str | None]:
+def _read_online_files(root: Path) -> tuple[str | None, str | None]:
     sysfs = Sysfs(root)
     return sysfs.read(f"{CPU_DIR}/online"), sysfs.read(f"{NODE_DIR}/online")
 
 
-def _read(sysfs: Sysfs) -> Topology:
+def _read_topology_once(sysfs: Sysfs) -> Topology:
     lists = read_cpu_lists(sysfs)
     stated = {cpu: read_topology_ids(sysfs, cpu) for cpu in lists.online}
     numa = read_numa(sysfs, lists.online)
     groups = read_cpu_groups(sysfs, stated, [node.cpus for node in numa if node.cpus])
     llc = read_llc(sysfs, lists.online, groups.packages)
-    node_of = node_of_cpus(sysfs, numa, lists.online)
-    _note_spanning_caches(sysfs, llc, groups)
+    node_of = map_cpus_to_numa_nodes(sysfs, numa, lists.online)
+    _note_cross_socket_caches(sysfs, llc, groups)
     memory = read_memory(sysfs, numa)
     return Topology(
         lists=lists,
-        cpus=_cpus(stated, groups, llc, node_of),
+        cpus=_build_cpu_records(stated, groups, llc, node_of),
         packages=tuple(Package(min(cpus), stated[min(cpus)].package_id, cpus) for cpus in groups.packages),
         cores=groups.cores,
         llc=llc,
@@ -69,18 +69,18 @@ def _read(sysfs: Sysfs) -> Topology:
         dies=groups.dies,
         clusters=groups.clusters,
         node_states=read_node_states(sysfs),
-        hybrid=read_hybrid(sysfs, stated),
+        hybrid=detect_hybrid_cores(sysfs, stated),
         notes=sysfs.notes.lines(),
         memory_bytes=memory,
     )
 
 
-def _cpus(
+def _build_cpu_records(
     stated: Mapping[int, TopologyIds], groups: CPUGroups, llc: tuple[Cache, ...], node_of: Mapping[int, int]
 ) -> tuple[CPU, ...]:
-    package, core = key_of(groups.packages), key_of(groups.cores)
-    die, cluster = key_of(groups.dies or ()), key_of(groups.clusters or ())
-    cache = key_of(group.cpus for group in llc)
+    package, core = map_to_lowest_cpu(groups.packages), map_to_lowest_cpu(groups.cores)
+    die, cluster = map_to_lowest_cpu(groups.dies or ()), map_to_lowest_cpu(groups.clusters or ())
+    cache = map_to_lowest_cpu(group.cpus for group in llc)
     return tuple(
         CPU(
             id=cpu,
@@ -102,9 +102,9 @@ def _cpus(
     )
 
 
-def _note_spanning_caches(sysfs: Sysfs, llc: tuple[Cache, ...], groups: CPUGroups) -> None:
-    """Add a note for each last-level cache that spans packages, as the kernel reports if the device tree has no cache nodes."""
-    package = key_of(groups.packages)
+def _note_cross_socket_caches(sysfs: Sysfs, llc: tuple[Cache, ...], groups: CPUGroups) -> None:
+    """Add a note for each last-level cache that spans sockets, which occurs if the device tree describes no caches."""
+    package = map_to_lowest_cpu(groups.packages)
     for cache in llc:
         if len({package[cpu] for cpu in cache.cpus}) > 1:
             sysfs.notes.add(

@@ -62,10 +62,10 @@ class DecisionLog:
             ident += f"/{self._written}"
         try:
             if not self._known:
-                self._resume()
+                self._truncate_partial_line()
             if self._written >= self._max_file:
                 self._rotate()
-            lines = self._lines(ident, before, after, decisions, managers, node)
+            lines = self._encode_records(ident, before, after, decisions, managers, node)
             if lines:
                 self._append(lines)
                 self._last = (after, managers, node, ident) if is_complete(before, after, decisions) else None
@@ -75,7 +75,7 @@ class DecisionLog:
         else:
             self.problem = ""
 
-    def _lines(
+    def _encode_records(
         self,
         ident: str,
         before: State,
@@ -89,22 +89,22 @@ class DecisionLog:
             topology = topology_record(managers.machine)
             lines.append(compact(topology))
             machine, self._last = (managers.machine, str(topology["id"])), None
-        follows = self._follows(before, managers, node)
+        follows = self._preceding_record_id(before, managers, node)
         record = decision_record(ident, machine[1], managers.config, node, follows, after, decisions)
         if record is None:
             return []
         self._machine = machine
         return [*lines, compact(record) if follows else self._snapshots.encode(record, before)]
 
-    def _follows(self, before: State, managers: Managers, node: NodeCapacity) -> str:
-        """Return the id of the last record if its replay ends in `before`, else ""."""
+    def _preceding_record_id(self, before: State, managers: Managers, node: NodeCapacity) -> str:
+        """Return the ID of the last record if replaying it results in the state `before`; otherwise ""."""
         if self._last is None:
             return ""
         state, last_managers, last_node, ident = self._last
         same = last_managers is managers and last_node == node and state.grants == before.grants
         return ident if same and not replay_differences(state, before) else ""
 
-    def _resume(self) -> None:
+    def _truncate_partial_line(self) -> None:
         """Truncate the file after its last complete line. The next record repeats the topology and the state."""
         path = self._directory / CURRENT
         self._written, self._machine, self._last = 0, None, None

@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 class FileOps:
-    """The real system calls. Every method raises OSError on failure."""
+    """File operations that make the real system calls. Every method raises OSError on failure."""
 
     def open(self, path: Path, flags: int, mode: int = 0o600) -> int:
         return os.open(path, flags | os.O_CLOEXEC, mode)

@@ -45,7 +45,7 @@ class HostRecordFile:
             found = json.loads(read_up_to(self._files, self.path, _MAX_BYTES))
             is_current, schema = found["bootId"] == self._boot_id, found["schema"]
             if not is_current or schema == _SCHEMA:
-                return _decode(found) if is_current else Record()
+                return _decode_record(found) if is_current else Record()
         except FileNotFoundError:
             return Record()
         except OSError as error:
@@ -75,10 +75,10 @@ class HostRecordFile:
         return {"schema": _SCHEMA, "bootId": self._boot_id, "saved": saved, "irqs": record.irqs, "bans": bans}
 
 
-def _decode(found: Any) -> Record:
+def _decode_record(found: Any) -> Record:
     return Record(
         {
-            _key(each): Saved(CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"])))
+            _decode_key(each): Saved(CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"])))
             for each in found["saved"]
         },
         {name: tuple(map(str, handlers)) for name, handlers in found["irqs"].items()},
@@ -86,7 +86,7 @@ def _decode(found: Any) -> Record:
     )
 
 
-def _key(entry: Any) -> Key:
+def _decode_key(entry: Any) -> Key:
     path = PurePosixPath(entry["name"])
     if path.is_absolute() or ".." in path.parts:
         raise ValueError("the name points outside its directory")

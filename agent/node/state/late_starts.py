@@ -1,6 +1,6 @@
-"""The file `late_starts`: containers of this boot that started unpinned, and those that were restarted for it.
+"""The file `late_starts`, which lists the containers that started unpinned since boot, and those restarted as a result.
 
-Once such a container is pinned, the kernel no longer shows how it started.
+The file is needed because the kernel does not show whether a pinned container was pinned when it started.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The mode that `pinfold pause` and `pinfold release` set. It persists across restarts."""
+"""The agent's operating mode, which `pinfold pause` and `pinfold release` set and which persists across restarts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ModeFile:
         self._files = files or FileOps()
 
     def set(self, mode: Mode) -> None:
-        """Save the mode for a command that runs without the agent. Raises ModeFileError."""
+        """Save the mode on behalf of a CLI command while the agent is not running. Raises ModeFileError."""
         try:
             self.write(mode)
         except OSError as error:
@@ -47,7 +47,7 @@ class ModeFile:
 
     @property
     def mode(self) -> Mode:
-        """The saved mode. An unreadable file means paused, since it exists only if an operator restricted the agent."""
+        """The saved mode. An unreadable file counts as `paused`, because the file exists only after a pause or release."""
         try:
             text = read_up_to(self._files, self.path, 64).decode("ascii", "replace").strip()
         except FileNotFoundError:

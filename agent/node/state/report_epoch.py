@@ -1,8 +1,8 @@
-"""The epoch of occupancy reports: every run of the agent has a greater one.
+"""The epoch of occupancy reports, which increases with every start of the agent.
 
-Reports also change when the state does not (a pause, a reload) and when it cannot be saved, so they cannot use the state's
-generation. They are counted in memory within an epoch. The clock orders epochs if the disk cannot be written, and the file
-`report_epoch` orders them if the clock was set back.
+Reports cannot use the state's generation, because they also change when the state does not (on a pause or reload) or
+cannot be saved. Instead, they are numbered in memory within an epoch. An epoch is based on both the clock and the
+file `report_epoch`, so it still increases if the disk is unwritable or the clock was set back.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from agent.node.state.files import FileOps, read_up_to, sync_directory, write_al
 
 
 class ReportEpoch:
-    """The epoch of this run, after `state_epoch` and after the one saved in `directory`."""
+    """The report epoch of this agent process. It is greater than `state_epoch` and the epoch saved in `directory`."""
 
     def __init__(self, directory: Path, files: FileOps, state_epoch: Epoch, now_seconds: float) -> None:
         self._path = directory / "report_epoch"
@@ -30,7 +30,7 @@ class ReportEpoch:
         self.saved = False
 
     def save(self) -> None:
-        """Overwrite the file in place, which needs no free block on most file systems. Raises OSError."""
+        """Save the epoch. The file is overwritten in place, which usually works even on a full disk. Raises OSError."""
         fd = self._files.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW)
         try:
             write_all(self._files, fd, f"{self.epoch}\n".encode())

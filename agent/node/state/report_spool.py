@@ -53,11 +53,11 @@ class ReportSpool:
         Raises ReportSpoolError if the write fails, leaving no partial file, or times out.
         """
         try:
-            return self._calls.run("put", lambda: self._put(name, report))
+            return self._calls.run("put", lambda: self._write_and_prune(name, report))
         except TimeoutError as error:
             raise ReportSpoolError(f"{self.directory}: {error.strerror}") from error
 
-    def _put(self, name: str, report: bytes) -> Path:
+    def _write_and_prune(self, name: str, report: bytes) -> Path:
         path = self.directory / f"{name}{_SUFFIX}"
         try:
             self.directory.mkdir(mode=0o750, parents=True, exist_ok=True)

@@ -102,7 +102,7 @@ class NewerStateFileError(AgentError):
 
 
 @contextlib.contextmanager
-def write_step(path: Path, doing: str) -> Iterator[None]:
+def translate_write_errors(path: Path, doing: str) -> Iterator[None]:
     """Convert an OSError in the block into a StateWriteError. `doing` describes the step in the error message."""
     try:
         yield
@@ -171,7 +171,7 @@ def storage_problem(directory: Path) -> str:
 
 
 def _free_space(directory: Path) -> tuple[int, int]:
-    """Return the free bytes and inodes. A file system without an inode limit counts as having one free. Raises OSError."""
+    """Return the free bytes and free inodes (1 if the file system has no inode limit). Raises OSError."""
     found = os.statvfs(directory)
     return found.f_bavail * found.f_frsize, found.f_favail if found.f_files else 1
 
@@ -261,11 +261,11 @@ class StateStore:
                 self._newer = NewerStateFileError(path, newer)
                 raise self._newer from newer
             except (DamagedStateError, UnreadableStateError) as error:
-                aside.append(self._set_aside(path, str(error), now))
+                aside.append(self._quarantine_damaged_file(path, str(error), now))
             except OSError as error:
                 if error.errno not in (errno.EIO, errno.ELOOP, errno.EISDIR):
                     raise StateReadError(path, error) from error
-                aside.append(self._set_aside(path, error.strerror or "cannot be read", now))
+                aside.append(self._quarantine_damaged_file(path, error.strerror or "cannot be read", now))
             else:
                 self._loaded = True
                 return LoadedState(state, origin, tuple(aside))
@@ -290,22 +290,22 @@ class StateStore:
             self._saving = False
 
     def _save(self, data: bytes) -> None:
-        with write_step(self._directory, "open the state directory"):
+        with translate_write_errors(self._directory, "open the state directory"):
             directory = self._files.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             self._relock_if_recreated(directory)
-            self._write_new(data)
-            self._replace(directory)
+            self._write_temporary_file(data)
+            self._replace_state_file(directory)
         except StateWriteError:
             with contextlib.suppress(OSError):
-                self._files.unlink(self._new_path)  # a partial file wastes space on a disk that may be full
+                self._files.unlink(self._temporary_path)  # a partial file wastes space on a disk that may be full
             raise
         finally:
             with contextlib.suppress(OSError):  # nothing was written through this descriptor
                 self._files.close(directory)
 
     @property
-    def _new_path(self) -> Path:
+    def _temporary_path(self) -> Path:
         return self._directory / f".{NAME}.new"
 
     def _acquire_lock(self) -> int:
@@ -325,17 +325,17 @@ class StateStore:
         if self._lock is not None and os.path.samestat(os.fstat(self._lock), os.fstat(directory)):
             return
         self._unlock()
-        with write_step(self._directory, "lock the state directory"):
+        with translate_write_errors(self._directory, "lock the state directory"):
             self._lock = self._acquire_lock()
 
-    def _set_aside(self, path: Path, why: str, now: datetime) -> DamagedFile:
+    def _quarantine_damaged_file(self, path: Path, why: str, now: datetime) -> DamagedFile:
         try:
-            return DamagedFile(path, self._move_aside(path, now), why)
+            return DamagedFile(path, self._rename_as_damaged(path, now), why)
         except OSError:
             self._damaged[path] = now  # a read-only disk: `save` moves it before it would become `previous`
             return DamagedFile(path, path, why)
 
-    def _move_aside(self, path: Path, now: datetime) -> Path:
+    def _rename_as_damaged(self, path: Path, now: datetime) -> Path:
         stem = f"{NAME}.damaged-{now.astimezone(UTC):%Y%m%dT%H%M%SZ}"
         target = self._directory / stem
         number = 1
@@ -345,9 +345,9 @@ class StateStore:
         self._files.rename(path, target)
         return target
 
-    def _write_new(self, data: bytes) -> None:
-        new = self._new_path
-        with write_step(new, "write the new state"):
+    def _write_temporary_file(self, data: bytes) -> None:
+        new = self._temporary_path
+        with translate_write_errors(new, "write the new state"):
             with contextlib.suppress(FileNotFoundError):
                 self._files.unlink(new)  # left over from an interrupted save; may be any kind of file
             fd = self._files.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW)
@@ -357,23 +357,23 @@ class StateStore:
             finally:
                 self._files.close(fd)
 
-    def _replace(self, directory: int) -> None:
+    def _replace_state_file(self, directory: int) -> None:
         for path, time in list(self._damaged.items()):
-            with write_step(path, "move the damaged state aside"), contextlib.suppress(FileNotFoundError):
-                self._move_aside(path, time)
+            with translate_write_errors(path, "move the damaged state aside"), contextlib.suppress(FileNotFoundError):
+                self._rename_as_damaged(path, time)
             del self._damaged[path]
-        with write_step(self.previous_path, "back up the previous state"):
-            had_current = self._keep_previous()
+        with translate_write_errors(self.previous_path, "back up the previous state"):
+            had_current = self._back_up_current_file()
         try:
-            with write_step(self.path, "rename the new state file"):
-                self._files.rename(self._new_path, self.path)
-            with write_step(self._directory, "flush the state directory"):
+            with translate_write_errors(self.path, "rename the new state file"):
+                self._files.rename(self._temporary_path, self.path)
+            with translate_write_errors(self._directory, "flush the state directory"):
                 self._files.fsync(directory)
         except StateWriteError as error:
-            error.undone = self._undo(had_current)
+            error.undone = self._roll_back(had_current)
             raise
 
-    def _keep_previous(self) -> bool:
+    def _back_up_current_file(self) -> bool:
         """Hard-link the current file as `previous`. Return False if there is no current file.
 
         The current file always stays in place, except on file systems without hard links, where it is renamed to `previous`.
@@ -393,7 +393,7 @@ class StateStore:
         self._files.rename(link, self.previous_path)
         return True
 
-    def _undo(self, had_current: bool) -> bool:
+    def _roll_back(self, had_current: bool) -> bool:
         """Restore the old state file after a failed rename or fsync, and return whether that succeeded."""
         try:
             if had_current:

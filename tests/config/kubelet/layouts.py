@@ -74,7 +74,7 @@ class Host:
         return self.folder / "config.yaml"
 
 
-def _direct(host, config, *flags, command=None, more=""):
+def _install_plain_kubelet(host, config, *flags, command=None, more=""):
     host.put(config, document({} if flags else SETTINGS))
     words = ["/usr/bin/kubelet", "--config", config, *flags]
     host.unit("kubelet", command or " ".join(words), more)
@@ -84,7 +84,9 @@ def _direct(host, config, *flags, command=None, more=""):
 def kubeadm(host):
     host.put("/etc/default/kubelet", f'KUBELET_EXTRA_ARGS="{" ".join(FLAGS)}"\n')
     command = "/usr/bin/kubelet --config=/var/lib/kubelet/config.yaml $KUBELET_EXTRA_ARGS"
-    _direct(host, "/var/lib/kubelet/config.yaml", *FLAGS, command=command, more="EnvironmentFile=-/etc/default/kubelet")
+    _install_plain_kubelet(
+        host, "/var/lib/kubelet/config.yaml", *FLAGS, command=command, more="EnvironmentFile=-/etc/default/kubelet"
+    )
 
 
 def eks(host):
@@ -92,13 +94,15 @@ def eks(host):
     host.put(f"{config}.d/40-nodeadm.conf", document(SETTINGS))
     host.put("/etc/eks/kubelet/environment", f"NODEADM_KUBELET_ARGS=--config={config} --config-dir={config}.d")
     more = "EnvironmentFile=/etc/eks/kubelet/environment"
-    _direct(host, config, f"--config-dir={config}.d", command="/usr/bin/kubelet $NODEADM_KUBELET_ARGS", more=more)
+    _install_plain_kubelet(
+        host, config, f"--config-dir={config}.d", command="/usr/bin/kubelet $NODEADM_KUBELET_ARGS", more=more
+    )
 
 
 def gke(host):
     host.put("/etc/default/kubelet", 'KUBELET_OPTS="--v=2 --config /home/kubernetes/kubelet-config.yaml"\n')
     command, more = "/home/kubernetes/bin/kubelet $KUBELET_OPTS", "EnvironmentFile=/etc/default/kubelet"
-    _direct(host, "/home/kubernetes/kubelet-config.yaml", command=command, more=more)
+    _install_plain_kubelet(host, "/home/kubernetes/kubelet-config.yaml", command=command, more=more)
 
 
 def aks(host):
@@ -110,7 +114,7 @@ def aks(host):
 
 def bottlerocket(host):
     config = "/etc/kubernetes/kubelet/config"
-    _direct(host, config, command="/usr/bin/false")
+    _install_plain_kubelet(host, config, command="/usr/bin/false")
     command = f'/usr/bin/kubelet \\\n  --config {config} \\\n  --node-labels "" \\\n  --root-dir /var/lib/kubelet'
     host.put("/etc/systemd/system/kubelet.service.d/exec-start.conf", f"[Service]\nExecStart=\nExecStart={command}\n")
 

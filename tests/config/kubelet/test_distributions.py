@@ -40,12 +40,12 @@ def files(host):
     return {path: path.read_bytes() for path in host.folder.rglob("*") if path.is_file()}
 
 
-def taken_over(host):
+def imported_settings(host):
     written = yaml.safe_load((host.folder / "config.d/kubelet.yaml").read_text())
     return {key: value for key, value in written.items() if key not in ("evictionHard", "enforcement")}
 
 
-def findings(host):
+def doctor_results(host):
     return [(each.level, each.text) for each in run_checks(load(host.file()).config) if each.check == "kubelet"]
 
 
@@ -61,7 +61,7 @@ def test_running_kubelet_is_found_with_its_directory_and_settings(host, layout):
 
 
 @pytest.mark.parametrize("layout", WITH_UNIT)
-def test_apply_imports_the_settings_that_the_plan_showed(host, layout):
+def test_import_applies_the_settings_shown_in_its_dry_run(host, layout):
     layout(host)
     host.file()
     before = files(host)
@@ -69,7 +69,7 @@ def test_apply_imports_the_settings_that_the_plan_showed(host, layout):
     assert (files(host), "warning" in plan) == (before, False)
     host.stop()
     done = invoke(host, import_command, "--apply")
-    assert taken_over(host) == TAKEN_OVER
+    assert imported_settings(host) == TAKEN_OVER
     assert next(line.replace("to write", "written") for line in plan.splitlines() if "to write" in line) in done
     assert json.loads(host.state.read_text())["policyName"] == "none"
 
@@ -87,7 +87,7 @@ def test_migration_changes_nothing_until_missing_settings_are_specified(host, la
         invoke(host, import_command, "--apply")
     assert (files(host), "--force" in error.value.hint) == (before, True)
     invoke(host, import_command, "--apply", "--kubelet-config", saved)
-    assert taken_over(host) == TAKEN_OVER
+    assert imported_settings(host) == TAKEN_OVER
 
 
 def test_forced_takeover_warns(host):
@@ -95,22 +95,22 @@ def test_forced_takeover_warns(host):
     host.stop()
     host.config["reservedSystemCPUs"] = "0"
     assert "warning: the kubelet's settings cannot be found" in invoke(host, import_command, "--apply", "--force")
-    assert taken_over(host)["cpuManagerPolicy"] == "static"
+    assert imported_settings(host)["cpuManagerPolicy"] == "static"
 
 
-def test_plan_lists_flags_found_only_in_the_running_process(host):
+def test_migration_plan_lists_flags_set_only_on_the_running_kubelet(host):
     host.put("/var/lib/kubelet/config.yaml", document({"reservedSystemCPUs": "0"}))
     host.run("kubelet", "kubelet", "--config=/var/lib/kubelet/config.yaml", "--topology-manager-policy=restricted")
     assert "the running kubelet differs in topologyManagerPolicy." in invoke(host, import_command, "--plan")
 
 
-def test_plan_rejects_a_root_directory_that_apply_would_not_find(host):
+def test_migration_plan_rejects_kubelet_root_that_cannot_be_found_once_kubelet_stops(host):
     host.run("kubelet", "kubelet", "--root-dir=/data", *layouts.FLAGS, directory="/data")
     with pytest.raises(BadInputError, match="cannot be found once the kubelet is stopped"):
         invoke(host, import_command, "--plan")
 
 
-def test_hand_back_writes_to_the_distribution_directory_and_requires_a_kubelet(host):
+def test_hand_back_to_kubelet_writes_to_its_root_directory_and_fails_if_none_is_found(host):
     layouts.k0s(host)
     host.stop()
     invoke(host, import_command, "--apply")
@@ -139,12 +139,12 @@ def test_distribution_runtime_socket_is_imported(host):
 def test_host_kubelet_is_detected_although_another_directory_is_configured(host):
     layouts.k0s(host)
     host.config["node"]["kubeletRoot"] = "/var/lib/kubelet"
-    assert [level for level, _ in findings(host)] == ["failure"]
+    assert [level for level, _ in doctor_results(host)] == ["failure"]
 
 
 def test_kubelet_in_another_pid_namespace_belongs_to_another_node(host):
     host.run("kubelet", "kubelet", "--root-dir=/other", *layouts.FLAGS, directory="/other", pids="700\t1")
-    ((level, text),) = findings(host)
+    ((level, text),) = doctor_results(host)
     assert (level, text.startswith("cannot determine whether the kubelet pins")) == ("warning", True)
 
 
@@ -161,7 +161,9 @@ def test_configz_is_preferred_to_the_files(host):
     with served(lambda asked, to: to.json({"kubeletconfig": live})) as server:
         host.config["sources"] = {"kubelet": {"url": server.url}}
         loaded = load_with_kubelet_defaults(host.file())
-        assert ("failure", "the kubelet's /configz: the kubelet runs with cpuManagerPolicy static") in findings(host)
+        assert ("failure", "the kubelet's /configz: the kubelet runs with cpuManagerPolicy static") in doctor_results(
+            host
+        )
     assert (loaded.config.cpuCFSQuota, loaded.config.node.maxPods) == (True, 30)
     assert ["cpuCFSQuotaPeriod: 5ms" in each for each in loaded.warnings] == [True]
 

@@ -68,6 +68,6 @@ def test_malformed_kubelet_flag_causes_a_warning(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_file_that_a_kubelet_accepts_is_accepted(tmp_path: Path, text: str) -> None:
+def test_lenient_yaml_accepted_by_the_kubelet_is_also_accepted(tmp_path: Path, text: str) -> None:
     found: Config = load(node(tmp_path, text)).config
     assert found.reservedSystemCPUs == "0"

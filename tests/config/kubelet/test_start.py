@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.kubelet.start import kubelet_start, running_kubelet
+from agent.config.kubelet.start import find_kubelet, find_running_kubelet
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_kubelet_is_matched_by_its_root_directory(tmp_path: Path, arguments: str
     (process / "comm").write_text(arguments.partition("\0")[0])
     (process / "cmdline").write_text(arguments)
     (process / "root").symlink_to(inside)
-    assert bool(running_kubelet(tmp_path / "proc", inside / own)) == runs
+    assert bool(find_running_kubelet(tmp_path / "proc", inside / own)) == runs
 
 
 def test_kubelet_in_a_container_belongs_to_another_node(tmp_path: Path) -> None:
@@ -36,7 +36,7 @@ def test_kubelet_in_a_container_belongs_to_another_node(tmp_path: Path) -> None:
     (process / "comm").write_text("kubelet\n")
     (process / "cmdline").write_text("kubelet\0")
     (process / "root").symlink_to(container)
-    assert running_kubelet(tmp_path / "proc", here) is None
+    assert find_running_kubelet(tmp_path / "proc", here) is None
 
 
 KUBEADM = """[Service]
@@ -93,7 +93,7 @@ def unit(root: Path, files: dict[str, str]) -> None:
 )
 def test_stopped_kubelet_is_found_through_its_unit(tmp_path: Path, files: dict[str, str], policy: str | None) -> None:
     unit(tmp_path, files)
-    start = kubelet_start(tmp_path, tmp_path / "var/lib/kubelet")
+    start = find_kubelet(tmp_path, tmp_path / "var/lib/kubelet")
     if policy is None:
         assert start is None
     else:
@@ -105,7 +105,7 @@ def test_stopped_kubelet_is_found_through_its_unit(tmp_path: Path, files: dict[s
 def test_running_kubelet_takes_precedence_over_its_unit(tmp_path: Path) -> None:
     unit(tmp_path, {"etc/systemd/system/kubelet.service": "[Service]\nExecStart=/usr/bin/kubelet --reserved-cpus=1\n"})
     unit(tmp_path, {"proc/7/comm": "kubelet\n", "proc/7/cmdline": "/usr/bin/kubelet\0--reserved-cpus\0000\0"})
-    start = kubelet_start(tmp_path, tmp_path / "var/lib/kubelet")
+    start = find_kubelet(tmp_path, tmp_path / "var/lib/kubelet")
     assert start is not None
     assert start.flags is not None
     assert start.flags.values == {"reservedSystemCPUs": "0"}

@@ -57,7 +57,7 @@ def _varint(value: int) -> bytes:
     return out + bytes((value,))
 
 
-def entries(labels: Mapping[str, str]) -> list[Message]:
+def map_entries(labels: Mapping[str, str]) -> list[Message]:
     """Return the entries of a protobuf map<string, string>."""
     return [{1: key, 2: value} for key, value in labels.items()]
 
@@ -109,7 +109,7 @@ class Containerd:
         config: Message = {
             1: {1: uid, 2: uid, 3: "default"},
             3: str(self.directory / "logs"),
-            6: entries(labels),
+            6: map_entries(labels),
             8: {1: parent, 2: {1: {1: NODE_NETWORK}}},
         }
         sandbox = self.call("RunPodSandbox", {1: config})
@@ -134,7 +134,7 @@ class Containerd:
         cpus: its CPU request and limit.
         log: the name of its log file.
         """
-        labels = entries({"io.kubernetes.container.name": name})
+        labels = map_entries({"io.kubernetes.container.name": name})
         config: Message = {
             1: {1: name, 2: attempt},
             2: {1: IMAGE},
@@ -191,7 +191,7 @@ def private_containerd(*, nri: bool = False) -> Iterator[Containerd]:
         config = _CONFIG + (_NRI if nri else "")
         (directory / "config.toml").write_text(config.format(dir=directory, image=IMAGE))
         runtime.start()
-        (directory / "image.tar").write_bytes(_image(Path(shutil.which("busybox", path=tools) or "")))
+        (directory / "image.tar").write_bytes(_build_image(Path(shutil.which("busybox", path=tools) or "")))
         tell = [
             shutil.which("ctr", path=tools) or "",
             "-a",
@@ -242,11 +242,11 @@ _NRI = """\
 """
 
 
-def _image(busybox: Path) -> bytes:
+def _build_image(busybox: Path) -> bytes:
     """Return an OCI image with one layer, a static busybox as /bin/sh and /bin/sleep, whose command sleeps."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
-        _add(tar, "bin/busybox", busybox.read_bytes(), 0o755)
+        _add_to_tar(tar, "bin/busybox", busybox.read_bytes(), 0o755)
         for name in ("sh", "sleep"):
             link = tarfile.TarInfo(f"bin/{name}")
             link.type, link.linkname = tarfile.SYMTYPE, "busybox"
@@ -266,25 +266,28 @@ def _image(busybox: Path) -> bytes:
         {
             "schemaVersion": 2,
             "mediaType": f"{kind}.manifest.v1+json",
-            "config": _described(f"{kind}.config.v1+json", config),
-            "layers": [_described(f"{kind}.layer.v1.tar+gzip", packed)],
+            "config": _oci_descriptor(f"{kind}.config.v1+json", config),
+            "layers": [_oci_descriptor(f"{kind}.layer.v1.tar+gzip", packed)],
         }
     ).encode()
-    named = {**_described(f"{kind}.manifest.v1+json", manifest), "annotations": {"io.containerd.image.name": IMAGE}}
+    named = {
+        **_oci_descriptor(f"{kind}.manifest.v1+json", manifest),
+        "annotations": {"io.containerd.image.name": IMAGE},
+    }
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
-        _add(tar, "oci-layout", b'{"imageLayoutVersion": "1.0.0"}')
-        _add(tar, "index.json", json.dumps({"schemaVersion": 2, "manifests": [named]}).encode())
+        _add_to_tar(tar, "oci-layout", b'{"imageLayoutVersion": "1.0.0"}')
+        _add_to_tar(tar, "index.json", json.dumps({"schemaVersion": 2, "manifests": [named]}).encode())
         for blob in (config, packed, manifest):
-            _add(tar, f"blobs/sha256/{hashlib.sha256(blob).hexdigest()}", blob)
+            _add_to_tar(tar, f"blobs/sha256/{hashlib.sha256(blob).hexdigest()}", blob)
     return out.getvalue()
 
 
-def _described(media_type: str, blob: bytes) -> dict[str, object]:
+def _oci_descriptor(media_type: str, blob: bytes) -> dict[str, object]:
     return {"mediaType": media_type, "digest": f"sha256:{hashlib.sha256(blob).hexdigest()}", "size": len(blob)}
 
 
-def _add(tar: tarfile.TarFile, name: str, data: bytes, mode: int = 0o644) -> None:
+def _add_to_tar(tar: tarfile.TarFile, name: str, data: bytes, mode: int = 0o644) -> None:
     info = tarfile.TarInfo(name)
     info.size, info.mode = len(data), mode
     tar.addfile(info, io.BytesIO(data))

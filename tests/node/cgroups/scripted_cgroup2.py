@@ -19,7 +19,7 @@ _FILES = {
 }
 
 
-def _refuse(number: int) -> OSError:
+def _os_error(number: int) -> OSError:
     return OSError(number, os.strerror(number))
 
 
@@ -59,11 +59,11 @@ class ScriptedV2:
     def write(self, path: str | Path, text: str) -> None:
         path = Path(path)
         if not path.exists():
-            raise _refuse(errno.ENOENT)
+            raise _os_error(errno.ENOENT)
         if path.name in self.fail:
-            raise _refuse(self.fail.pop(path.name))
+            raise _os_error(self.fail.pop(path.name))
         if path.parent == self.read_only:
-            raise _refuse(errno.EPERM)
+            raise _os_error(errno.EPERM)
         value = text.strip()
         match path.name:
             case "cgroup.procs":
@@ -78,12 +78,12 @@ class ScriptedV2:
                 self._put(path, value)
             case "cpu.weight":
                 if not 1 <= int(value) <= 10_000:
-                    raise _refuse(errno.ERANGE)
+                    raise _os_error(errno.ERANGE)
                 self._put(path, value)
             case "memory.max":
                 self._put(path, value)
             case _:
-                raise _refuse(errno.EACCES)
+                raise _os_error(errno.EACCES)
         self.writes.append((str(path.relative_to(self.root)), value))
 
     def mkdir(self, path: str | Path) -> None:
@@ -96,9 +96,9 @@ class ScriptedV2:
     def rmdir(self, path: str | Path) -> None:
         path = Path(path)
         if not path.exists():
-            raise _refuse(errno.ENOENT)
+            raise _os_error(errno.ENOENT)
         if self.children(path) or self.read(path / "cgroup.procs"):
-            raise _refuse(errno.EBUSY)
+            raise _os_error(errno.EBUSY)
         for file in path.iterdir():
             file.unlink()
         path.rmdir()
@@ -132,32 +132,32 @@ class ScriptedV2:
         try:
             wanted = CPUSet.parse(value)
         except CPUListError:
-            raise _refuse(errno.EINVAL) from None
+            raise _os_error(errno.EINVAL) from None
         if name == "cpuset.cpus" and not wanted <= self._possible:
-            raise _refuse(errno.ERANGE)
+            raise _os_error(errno.ERANGE)
         if name == "cpuset.mems" and not wanted <= self._nodes:
-            raise _refuse(errno.EINVAL)
+            raise _os_error(errno.EINVAL)
 
     def _check_quota(self, value: str) -> None:
         quota, period = value.split()
         if (quota != "max" and int(quota) < 1000) or not 1000 <= int(period) <= 1_000_000:
-            raise _refuse(errno.EINVAL)
+            raise _os_error(errno.EINVAL)
 
     def _enable(self, path: Path, value: str) -> None:
         wanted = {word.removeprefix("+") for word in value.split()}
         if not wanted <= set(self.read(path.parent / "cgroup.controllers").split()):
-            raise _refuse(errno.ENOENT)
+            raise _os_error(errno.ENOENT)
         if path.parent != self.root and self.read(path.parent / "cgroup.procs"):
-            raise _refuse(errno.EBUSY)
+            raise _os_error(errno.EBUSY)
         self._put(path, " ".join(sorted(wanted | set(self.read(path).split()))))
         for name in self.children(path.parent):
             self._populate(path.parent / name)
 
     def _move(self, path: Path, pid: int) -> None:
         if pid not in self.alive:
-            raise _refuse(errno.ESRCH)
+            raise _os_error(errno.ESRCH)
         if path.parent != self.root and self.read(path.parent / "cgroup.subtree_control"):
-            raise _refuse(errno.EBUSY)
+            raise _os_error(errno.EBUSY)
         for procs in self.root.rglob("cgroup.procs"):
             self._put(procs, "\n".join(line for line in self.read(procs).split() if line != str(pid)))
         self._put(path, "\n".join([*self.read(path).split(), str(pid)]))

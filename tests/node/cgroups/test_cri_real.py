@@ -128,7 +128,7 @@ def test_exclusive_and_shared_containers_run_on_their_allocated_cpus(node: Node)
     assert node.affinities(pinned) == node.affinities(shared) == {"0-1"}
 
 
-def test_new_container_starts_off_exclusive_cpus_before_its_first_update(node: Node) -> None:
+def test_new_container_avoids_exclusive_cpus_even_before_its_cpuset_is_updated(node: Node) -> None:
     db = node.pod("db")
     pinned = node.runtime.container(db, "main")
     burstable, guaranteed = node.pod("web", "/burstable"), node.pod("later")
@@ -141,7 +141,7 @@ def test_new_container_starts_off_exclusive_cpus_before_its_first_update(node: N
     assert [node.affinities(each) for each in late] == [{"0-1"}] * 3
 
 
-def test_containers_only_leaves_pod_and_qos_cgroups_unchanged(node: Node) -> None:
+def test_containers_only_option_leaves_pod_and_qos_cgroups_unchanged(node: Node) -> None:
     node.enforcer = node.backend(containersOnly=True)
     pinned = node.runtime.container(node.pod("db"), "main")
     web = node.pod("web", "/burstable")
@@ -191,7 +191,7 @@ def test_rejected_update_reports_the_runtime_message_and_changes_nothing(node: N
     assert node.affinities(made) == {"1"}
 
 
-def test_an_empty_set_is_never_sent(node: Node) -> None:
+def test_empty_cpuset_is_never_sent_to_the_runtime(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     with pytest.raises(ValueError, match="empty set"):
         node.writer.write(node.group(made), Settings(cpus=CPUSet()))

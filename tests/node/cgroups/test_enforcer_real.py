@@ -18,7 +18,7 @@ from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
-from agent.node.machine.processes import affinity, foreign_processes
+from agent.node.machine.processes import affinity, host_processes_on_cpus
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Driver, Kubepods, PodCgroup, QOSCgroup, pod_cgroup
 from agent.policy.cgroups.pins import pins
@@ -75,7 +75,7 @@ def subtree() -> Iterator[Subtree]:
         yield Subtree(hierarchy, parent, groups, enforcer, cpus, CPUSet.of(list(cpus)[-1:]))
 
 
-def allowed(*pids: int) -> list[str]:
+def allowed_cpus(*pids: int) -> list[str]:
     """Return the Cpus_allowed_list of each process."""
     return [str(affinity(pid)) for pid in pids]
 
@@ -83,21 +83,21 @@ def allowed(*pids: int) -> list[str]:
 def test_shared_processes_are_moved_off_exclusive_cpus_and_back(subtree: Subtree) -> None:
     every, rest, last = str(subtree.all), str(subtree.rest), str(subtree.last)
     with subtree.running(WEB, subtree.shared) as web, subtree.running(JOB, subtree.shared) as job:
-        assert allowed(web, job) == [every, every]
+        assert allowed_cpus(web, job) == [every, every]
         applied = subtree.apply(subtree.granted)
         assert applied.failed == {}
-        assert allowed(web, job) == [rest, rest]
+        assert allowed_cpus(web, job) == [rest, rest]
         with subtree.running(DB, subtree.granted) as db:
-            assert allowed(web, job, db) == [rest, rest, last]
+            assert allowed_cpus(web, job, db) == [rest, rest, last]
             assert subtree.apply(subtree.granted) == ApplyResult()
         subtree.apply(subtree.shared)
-        assert allowed(web, job) == [every, every]
+        assert allowed_cpus(web, job) == [every, every]
 
 
-def test_running_container_gets_its_exclusive_cpus_after_the_others_have_left_them(subtree: Subtree) -> None:
+def test_cpus_become_exclusive_only_after_other_containers_are_moved_off_them(subtree: Subtree) -> None:
     with subtree.running(WEB, subtree.shared) as web, subtree.running(DB, subtree.shared) as db:
         applied = subtree.apply(subtree.granted)
-        assert allowed(web, db) == [str(subtree.rest), str(subtree.last)]
+        assert allowed_cpus(web, db) == [str(subtree.rest), str(subtree.last)]
         assert 0 < applied.gap_seconds <= applied.seconds
 
 
@@ -111,7 +111,7 @@ def test_restarted_agent_finds_running_containers_and_changes_nothing(subtree: S
         assert pins(subtree.granted, {}, seen.groups, CgroupOptions()).pins == ()
         assert again.processes(DB) == (db,)
         assert again.processes(WEB) == (web,)
-        assert allowed(web, db) == [str(subtree.rest), str(subtree.last)]
+        assert allowed_cpus(web, db) == [str(subtree.rest), str(subtree.last)]
 
 
 def test_external_cpuset_change_is_detected_as_drift_and_repaired(subtree: Subtree) -> None:
@@ -119,14 +119,14 @@ def test_external_cpuset_change_is_detected_as_drift_and_repaired(subtree: Subtr
         subtree.apply(subtree.granted)
         subtree.hierarchy.write(subtree.groups.group(WEB).parent, Settings(cpus=subtree.all))
         subtree.hierarchy.write(subtree.groups.group(WEB), Settings(cpus=subtree.all))
-        assert allowed(web) == [str(subtree.all)]
+        assert allowed_cpus(web) == [str(subtree.all)]
         drift = subtree.enforcer.observe().drift
         assert {str(each.key): (each.written, each.found) for each in drift} == {
             "pod s": (str(subtree.rest), str(subtree.all)),
             "pod s container web": (str(subtree.rest), str(subtree.all)),
         }
         applied = subtree.apply(subtree.granted)
-        assert allowed(web) == [str(subtree.rest)]
+        assert allowed_cpus(web) == [str(subtree.rest)]
         assert applied.gap_seconds > 0
 
 
@@ -134,17 +134,17 @@ def test_container_that_starts_before_the_next_scan_stays_off_exclusive_cpus(sub
     subtree.groups.prepare(WEB, Settings(cpus=subtree.rest), Settings())
     with sleeper() as pid:
         join(subtree.hierarchy, subtree.groups.group(WEB), pid)
-        assert allowed(pid) == [str(subtree.rest)]
+        assert allowed_cpus(pid) == [str(subtree.rest)]
 
 
-def test_foreign_processes_on_exclusive_cpus_are_found(subtree: Subtree) -> None:
+def test_host_processes_on_exclusive_cpus_are_detected(subtree: Subtree) -> None:
     with subtree.running(DB, subtree.granted) as db, subtree.running(WEB, subtree.granted) as web, sleeper() as foreign:
-        found = {each.pid for each in foreign_processes(subtree.last, {db})}
+        found = {each.pid for each in host_processes_on_cpus(subtree.last, {db})}
         assert foreign in found
         assert not found & {db, web}
 
 
-def test_parent_without_the_cpus_is_reported_for_every_affected_cgroup(subtree: Subtree) -> None:
+def test_cpus_missing_from_parent_cgroup_are_reported_for_every_affected_cgroup(subtree: Subtree) -> None:
     with subtree.running(WEB, subtree.granted):
         subtree.hierarchy.write(subtree.parent, Settings(cpus=subtree.rest))
         assert subtree.hierarchy.bounds(subtree.parent)[0] == subtree.rest
@@ -177,7 +177,7 @@ def test_kubelet_cgroups_shrink_together_with_their_pause_containers(subtree: Su
         join(subtree.hierarchy, burstable / ("e" * 64), pause)
         applied = enforcer.apply(pins(subtree.granted, {}, enforcer.observe().groups, CgroupOptions()))
         assert applied.failed == {}
-        assert allowed(pause) == [str(subtree.rest)]
+        assert allowed_cpus(pause) == [str(subtree.rest)]
     sets = {key: str(seen.effective) for key, seen in enforcer.observe().groups.items()}
     assert sets == {
         QOSCgroup(QOSClass.BURSTABLE): str(subtree.rest),
@@ -216,7 +216,7 @@ def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_sta
     assert enforcer.observe().drift == ()
 
 
-def test_quotas_of_a_pod_are_lifted_parent_first_and_tightened_child_first(subtree: Subtree) -> None:
+def test_cpu_quota_is_raised_on_parent_first_and_lowered_on_child_first(subtree: Subtree) -> None:
     pod = subtree.groups.group(DB).parent
     if "cpu" not in subtree.hierarchy.controllers:
         pytest.skip("no cpu controller here")

@@ -115,7 +115,9 @@ def test_drift_is_detected_reported_and_repaired(
     assert enforcer.observe().drift == ()
 
 
-def test_new_intent_and_new_cgroup_are_not_drift(groups: ExecCgroups, enforcer: CgroupEnforcer) -> None:
+def test_new_desired_settings_and_recreated_cgroups_are_not_reported_as_drift(
+    groups: ExecCgroups, enforcer: CgroupEnforcer
+) -> None:
     prepare(groups, WEB, SHARED)
     change(enforcer, GRANTED)
     change(enforcer, SHARED)
@@ -152,7 +154,7 @@ def test_cgroup_removed_before_the_write_counts_as_gone_not_failed(
     assert applied.failed == {}
 
 
-def test_parent_without_the_cpus_is_reported_for_every_affected_container(
+def test_cpus_missing_from_parent_cgroup_are_reported_for_every_affected_container(
     kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     prepare(groups, WEB, SHARED)
@@ -166,7 +168,7 @@ def test_parent_without_the_cpus_is_reported_for_every_affected_container(
     assert change(enforcer, SHARED)[1].failed == {}
 
 
-def test_an_unreadable_group_does_not_hide_the_others(
+def test_unreadable_cgroup_does_not_prevent_reading_the_others(
     kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     for key in (WEB, JOB):
@@ -223,7 +225,7 @@ def test_invalid_name_is_never_used_in_a_path(groups: ExecCgroups, key: Containe
 
 
 @pytest.mark.parametrize("is_own", [True, False])
-def test_agent_cgroup_namespace_root_inherits_from_its_pod_without_error_or_drift(kernel, groups, enforcer, is_own):
+def test_agents_own_cgroup_inherits_pod_cpuset_without_error_or_drift(kernel, groups, enforcer, is_own):
     """With nsdelegate, the kernel rejects writes to that cgroup with EPERM."""
     (directory,) = prepare(groups, WEB, SHARED)
     group = PurePosixPath(directory.relative_to(kernel.root))

@@ -123,7 +123,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
             found.stop()
 
 
-def gone(process: Process) -> bool:
+def has_exited(process: Process) -> bool:
     try:
         process.require()
     except TaskError:
@@ -221,7 +221,7 @@ def test_agent_rejection_is_printed_with_its_hint(node: Node) -> None:
     assert (ran.returncode, ran.stderr) == (2, "pinfold: error: no pod nobody\n         hint:  see pinfold status\n")
 
 
-def test_a_cgroup_removed_before_the_command_joins_is_an_error_and_nothing_runs(node: Node) -> None:
+def test_command_does_not_run_if_its_cgroup_is_removed_before_it_joins(node: Node) -> None:
     real = node.groups.prepare
 
     def prepare_and_remove(
@@ -260,7 +260,7 @@ def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node
         assert len(waiting) == 1
         client.send_signal(number)
         assert client.wait(SECONDS) != 0
-        wait_until(lambda: gone(waiting[0]))
+        wait_until(lambda: has_exited(waiting[0]))
     finally:
         going_on.set()
         client.kill()
@@ -268,7 +268,7 @@ def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node
     assert not node.groups.alive(DB)
 
 
-def test_without_an_agent_nothing_runs(node: Node) -> None:
+def test_command_does_not_run_if_agent_is_down(node: Node) -> None:
     node.stop()
     ran = node.run("echo", "ran")
     assert (ran.returncode, ran.stdout) == (3, "")
@@ -311,7 +311,7 @@ def test_a_command_that_exits_on_its_own_may_leave_a_daemon(node: Node) -> None:
         assert len(node.groups.processes(DB)) == 1
 
 
-def test_the_client_of_a_container_engine_runs_with_a_warning(node: Node, tmp_path: Path) -> None:
+def test_warns_when_command_is_a_container_engine_client(node: Node, tmp_path: Path) -> None:
     (tmp_path / "podman").symlink_to("/bin/sh")
     ran = node.run(str(tmp_path / "podman"), "-c", "exit 7", "run")
     assert ran.returncode == 7
@@ -338,7 +338,7 @@ def test_exit_status_is_propagated_with_closed_standard_streams(node: Node) -> N
         assert subprocess.run(argv, timeout=SECONDS, check=False).returncode == 3, closed
 
 
-def test_parent_gets_the_weight_of_the_allocatable_cpus() -> None:
+def test_parent_cgroup_cpu_weight_matches_allocatable_cpus() -> None:
     with real_parent(frozenset({"cpuset", "cpu"})) as (hierarchy, parent):
         ExecCgroups(hierarchy, parent).set_weight(6000)
         seen = hierarchy.observe(parent)

@@ -96,7 +96,7 @@ def test_pause_containers_trigger_queries_for_only_one_minute(node: Node) -> Non
     assert node.asked_in(50) == 6
 
 
-def test_a_container_that_the_runtime_lists_late_is_found(node: Node) -> None:
+def test_container_is_found_even_if_runtime_lists_it_late(node: Node) -> None:
     node.make("u-1", DB)
     assert node.find(3) == set()
     node.says = {DB: ContainerCgroup("u-1", "db")}
@@ -114,7 +114,7 @@ def test_unreachable_runtime_is_retried_and_its_last_response_is_kept(node: Node
     assert node.find() == {"db", "web"}
 
 
-def test_runtime_is_not_queried_while_it_waits_for_the_agent(node: Node) -> None:
+def test_runtime_is_not_queried_while_it_is_blocked_on_the_agent(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     with node.cgroups.only("u-1"):

@@ -73,7 +73,7 @@ def test_no_cgroups_are_found_without_a_kubelet(hierarchy: Hierarchy) -> None:
     assert find_kubepods(hierarchy, Kubepods.below(Driver.CGROUPFS), IDS) == {}
 
 
-def test_cgroups_of_other_kubelets_and_of_the_other_driver_are_not_chosen(hierarchy: Hierarchy) -> None:
+def test_ignores_kubepods_cgroups_of_other_kubelets_and_other_cgroup_drivers(hierarchy: Hierarchy) -> None:
     for driver, root in ((Driver.CGROUPFS, "/"), (Driver.SYSTEMD, "/another")):
         hierarchy.create(pod_cgroup(driver, QOSClass.GUARANTEED, "other", root))
     node(hierarchy, Driver.SYSTEMD, Runtime.CONTAINERD, "/mine/deep")

@@ -31,7 +31,7 @@ def manager(tmp_path: Path) -> ScriptedManager:
     return ScriptedManager(tmp_path)
 
 
-def refuse(name: str, text: str) -> Any:
+def reply_with_error(name: str, text: str) -> Any:
     def act(member: str, body: tuple[Any, ...]) -> Answer:
         raise RefusalError(name, text)
 
@@ -78,7 +78,7 @@ def test_falls_back_to_the_system_bus_without_the_private_socket(manager: Script
     ],
 )
 def test_error_contains_unit_reason_and_hint(manager: ScriptedManager, name: str, kind: type[SystemdError]) -> None:
-    manager.act = refuse(name, "because of this")
+    manager.act = reply_with_error(name, "because of this")
     with manager.listening(), pytest.raises(SystemdError) as caught:
         SystemdBus(manager.root).stop(SLICE)
     assert type(caught.value) is kind
@@ -120,7 +120,7 @@ def test_connection_errors_are_reported_for_the_unit(manager: ScriptedManager, f
         bus.stop(SLICE)
 
 
-def versioned(version: str, top: str = "") -> Any:
+def reply_with_version(version: str, top: str = "") -> Any:
     def act(member: str, body: tuple[Any, ...]) -> Answer:
         return "v", (("s", version if body[1] == "Version" else top),)
 
@@ -131,11 +131,16 @@ def versioned(version: str, top: str = "") -> Any:
     ("act", "used", "odd", "text"),
     [
         (nothing, True, False, "systemd 252"),
-        (versioned("244~rc1"), True, False, "systemd 244"),
-        (versioned("243 (243.7)"), False, True, "systemd 243 does not support AllowedCPUs, which requires 244"),
-        (versioned("devel"), False, True, "systemd 0 does not support AllowedCPUs, which requires 244"),
-        (versioned("252", "/docker/ab"), False, True, "systemd's own cgroup is /docker/ab"),
-        (refuse("org.freedesktop.DBus.Error.AccessDenied", "no"), False, True, "systemd rejected Get: no"),
+        (reply_with_version("244~rc1"), True, False, "systemd 244"),
+        (
+            reply_with_version("243 (243.7)"),
+            False,
+            True,
+            "systemd 243 does not support AllowedCPUs, which requires 244",
+        ),
+        (reply_with_version("devel"), False, True, "systemd 0 does not support AllowedCPUs, which requires 244"),
+        (reply_with_version("252", "/docker/ab"), False, True, "systemd's own cgroup is /docker/ab"),
+        (reply_with_error("org.freedesktop.DBus.Error.AccessDenied", "no"), False, True, "systemd rejected Get: no"),
     ],
 )
 def test_systemd_is_used_only_if_it_supports_cpusets(

@@ -160,7 +160,7 @@ def test_release_also_clears_properties_set_by_an_earlier_process(subtree: Subtr
     assert dict(subtree.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
 
 
-def test_a_quota_finer_than_a_percent_is_rounded_for_systemd_and_exact_in_the_file(subtree: Subtree) -> None:
+def test_fractional_percent_cpu_quota_is_rounded_for_systemd_but_exact_in_cgroup(subtree: Subtree) -> None:
     subtree.writer.write(QOS, Settings(quota_us=12_500))
     assert subtree.says(QOS, "cpu.max") == "12500 100000"
     subtree.writer.hold({QOS: Settings(quota_us=12_500)})
@@ -168,14 +168,14 @@ def test_a_quota_finer_than_a_percent_is_rounded_for_systemd_and_exact_in_the_fi
     assert subtree.writer.problems() == ()
 
 
-def test_correct_quota_finer_than_a_percent_is_not_rewritten(subtree: Subtree) -> None:
+def test_fractional_percent_cpu_quota_is_not_rewritten_when_already_correct(subtree: Subtree) -> None:
     subtree.kernel.write(subtree.kernel.root / QOS / "cpu.max", "12500 100000")
     subtree.writer.hold({QOS: Settings(cpus=CPUSet.parse("0-2"), quota_us=12_500)})
     assert subtree.manager.calls == [("SetUnitProperties", (QOS.name, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
     assert subtree.says(QOS, "cpu.max") == "12500 100000"
 
 
-def test_correct_settings_are_stored_as_properties_once(subtree: Subtree) -> None:
+def test_already_applied_settings_are_stored_as_unit_properties_only_once(subtree: Subtree) -> None:
     for _ in range(3):
         subtree.writer.hold({QOS: NARROW})
     assert subtree.asked == ["SetUnitProperties"]
@@ -191,7 +191,7 @@ def test_rejected_property_is_retried_in_every_iteration(subtree: Subtree) -> No
     assert (subtree.asked, subtree.writer.problems()) == (["SetUnitProperties"] * 3, ())
 
 
-def test_problem_is_cleared_when_its_cgroup_is_removed(subtree: Subtree) -> None:
+def test_systemd_warning_is_cleared_when_its_cgroup_is_removed(subtree: Subtree) -> None:
     subtree.refuses = "not now"
     subtree.writer.write(QOS, NARROW)
     subtree.writer.hold({QOS: NARROW})
@@ -245,7 +245,7 @@ def test_second_command_joins_the_existing_scope(subtree: Subtree, process: Proc
     assert subtree.asked.count("StartTransientUnit") == 2, "slice and scope, once"
 
 
-def test_pod_started_in_plain_cgroups_stays_there(subtree: Subtree, process: Process) -> None:
+def test_pod_started_without_systemd_keeps_its_non_systemd_cgroups(subtree: Subtree, process: Process) -> None:
     before = ExecCgroups(subtree.hierarchy)
     before.open()
     before.prepare(MAIN, Settings(), NARROW)
@@ -274,7 +274,7 @@ def test_reused_pid_or_pid_from_another_namespace_is_not_moved(subtree: Subtree)
     assert subtree.asked == []
 
 
-def test_rejected_scope_is_an_error_and_creates_nothing(subtree: Subtree, process: Process) -> None:
+def test_scope_rejected_by_systemd_raises_error_and_creates_no_cgroup(subtree: Subtree, process: Process) -> None:
     subtree.refuses = "not today"
     with pytest.raises(SystemdError, match="not today"):
         subtree.exec.prepare(MAIN, Settings(), NARROW, process)

@@ -31,13 +31,13 @@ def hierarchy_with(root, files):
         ({}, None),
     ],
 )
-def test_usage_comes_from_cpuacct_and_pressure_is_unknown(tmp_path, files, seconds):
+def test_cgroup_v1_reads_usage_from_cpuacct_and_has_no_pressure_data(tmp_path, files, seconds):
     hierarchy = hierarchy_with(tmp_path, {f"cpu,cpuacct/db/{name}": text for name, text in files.items()})
     times = read_times(hierarchy, GROUP)
     assert (times.usage_seconds, times.full_seconds) == (seconds, None)
 
 
-def test_controllers_on_one_mount_are_joined_once(tmp_path):
+def test_controllers_that_share_a_mount_yield_one_directory(tmp_path):
     directories = hierarchy_with(tmp_path, {}).directories(GROUP)
     assert [each.parent.name for each in directories] == ["cpuset", "cpu,cpuacct", "memory"]
 

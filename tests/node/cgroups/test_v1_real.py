@@ -13,7 +13,7 @@ from agent.node.cgroups.errors import (
     CgroupBusyError,
     CgroupError,
     CgroupGoneError,
-    EmptySetError,
+    EmptyCpusetError,
     InvalidSettingError,
     OutOfRangeError,
     OutsideParentError,
@@ -35,7 +35,7 @@ def subtree() -> Iterator[tuple[Hierarchy, PurePosixPath]]:
         yield hierarchy, parent
 
 
-def raw(hierarchy: Hierarchy, group: PurePosixPath, name: str, value: str) -> None:
+def write_directly(hierarchy: Hierarchy, group: PurePosixPath, name: str, value: str) -> None:
     """Write a cgroup file directly, bypassing the hierarchy."""
     (cpuset_dir(hierarchy, group) / name).write_text(value)
 
@@ -94,7 +94,7 @@ def test_memory_limit_is_read_back_and_removed() -> None:
 def test_task_is_rejected_by_a_cgroup_without_cpus(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = subtree
     cpuset_dir(hierarchy, parent).joinpath("empty").mkdir()
-    with pytest.raises(EmptySetError, match="no CPUs or no memory nodes") as caught:
+    with pytest.raises(EmptyCpusetError, match="no CPUs or no memory nodes") as caught:
         run_in_cgroups(lambda _: hierarchy.directories(parent / "empty"), ["true"])
     assert caught.value.errno == errno.ENOSPC
     assert "set cpuset.cpus" in caught.value.hint
@@ -143,7 +143,7 @@ def test_shrinking_a_parent_shrinks_its_descendants(subtree: tuple[Hierarchy, Pu
     assert {name: str(hierarchy.observe(parent / name).cpus) for name in inside} == dict.fromkeys(inside, str(first))
 
 
-def test_an_empty_set_never_reaches_the_kernel(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_empty_cpuset_is_never_written(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = subtree
     before = hierarchy.observe(parent)
     with pytest.raises(ValueError, match="cannot write an empty set"):

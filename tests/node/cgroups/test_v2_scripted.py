@@ -77,7 +77,7 @@ def test_written_settings_are_read_back(kernel: ScriptedV2, hierarchy: Hierarchy
     assert (seen.quota_us, seen.memory_bytes) == (NO_LIMIT, NO_LIMIT)
 
 
-def test_an_accepted_set_that_is_not_in_effect_is_an_error(hierarchy: Hierarchy) -> None:
+def test_cpuset_that_is_accepted_but_not_effective_is_an_error(hierarchy: Hierarchy) -> None:
     hierarchy.write(POD, Settings(cpus=cpus("0-3")))
     with pytest.raises(
         NotEffectiveError, match="'5' was accepted, but the effective set is '0-3'; the parent cgroup has '0-3'"
@@ -88,13 +88,13 @@ def test_an_accepted_set_that_is_not_in_effect_is_an_error(hierarchy: Hierarchy)
     assert hierarchy.observe(GROUP) == Observed(cpus("3-4"), cpus("3"), 0, NO_LIMIT, None, 100, NO_LIMIT)
 
 
-def test_an_offline_cpu_is_not_in_effect(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_offline_cpu_is_missing_from_the_effective_cpuset(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     kernel.online = cpus("0-6")
     with pytest.raises(NotEffectiveError, match="effective set is '6'"):
         hierarchy.write(GROUP, Settings(cpus=cpus("6-7")))
 
 
-def test_a_shrunk_parent_shows_in_the_childs_effective_set(hierarchy: Hierarchy) -> None:
+def test_shrinking_parent_cpuset_shrinks_effective_cpuset_of_child(hierarchy: Hierarchy) -> None:
     hierarchy.write(GROUP, Settings(cpus=cpus("1-2")))
     hierarchy.write(POD, Settings(cpus=cpus("0,4-7")))
     seen = hierarchy.observe(GROUP)
@@ -126,7 +126,7 @@ def test_value_rejected_by_the_kernel_is_explained(
     assert "pinfold/u/db" in str(caught.value)
 
 
-def test_an_empty_set_never_reaches_the_kernel(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_empty_cpuset_is_never_written(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     with pytest.raises(ValueError, match="cannot write an empty set"):
         hierarchy.write(GROUP, Settings(cpus=CPUSet()))
     assert kernel.writes == []
@@ -177,7 +177,7 @@ def test_removed_cgroup_and_disabled_controller_are_distinct_errors(kernel: Scri
         (errno.EIO, CgroupError),
     ],
 )
-def test_other_kernel_errors_are_typed(
+def test_other_kernel_errors_map_to_specific_exception_types(
     kernel: ScriptedV2, hierarchy: Hierarchy, number: int, error: type[CgroupError]
 ) -> None:
     kernel.fail = {"cpuset.cpus": number}

@@ -33,7 +33,7 @@ def changed(before, after):
     return {name: cpus for name, cpus in after.items() if before.get(name) != cpus}
 
 
-def test_each_setting_loses_only_the_exclusive_cpus(host):
+def test_only_exclusive_cpus_are_removed_from_each_host_setting(host):
     before, result = host.values(), host.isolator().apply(goal("2-3"))
     rest = dict.fromkeys(("system.slice", "24", "default", "workqueues"), "0-1,4-7")
     assert changed(before, host.values()) == {**rest, "user.slice": "1,4", "25": "0-1"}
@@ -48,7 +48,7 @@ def test_cpus_that_are_no_longer_exclusive_return_to_the_host(host):
     assert [host.values()[name] for name in ("system.slice", "user.slice", "25")] == ["0-3,5-7", "1-3", "2"]
 
 
-def test_a_pass_with_nothing_to_change_writes_nothing(host):
+def test_writes_nothing_when_host_is_already_isolated(host):
     isolator, operations = host.isolator(), []
     isolator.apply(goal("2-3"))
     host.strike = lambda name, number: operations.append(name)
@@ -56,7 +56,7 @@ def test_a_pass_with_nothing_to_change_writes_nothing(host):
     assert operations == []
 
 
-def test_a_part_that_is_turned_off_is_restored(host):
+def test_disabling_one_kind_of_isolation_restores_its_settings(host):
     before, isolator = host.values(), host.isolator()
     isolator.apply(goal("2-3"))
     isolator.apply(goal("2-3", Part.WORKQUEUES))
@@ -74,7 +74,7 @@ class Killed(BaseException):
     """Simulates SIGKILL: no handler in the code under test catches it."""
 
 
-def killer(point):
+def kill_at_write(point):
     count = itertools.count()
 
     def strike(name, number):
@@ -87,11 +87,11 @@ def killer(point):
 @pytest.mark.parametrize(
     "restarted", [pytest.param(False, id="release"), pytest.param(True, id="restart first", marks=pytest.mark.long)]
 )
-def test_a_kill_at_any_write_loses_no_original_value(host, restarted):
+def test_original_host_settings_survive_a_crash_at_any_write(host, restarted):
     host.put("sys/fs/cgroup/system.slice/cpuset.cpus", "0-7")  # as every round leaves it
     before = host.values()
     for point in itertools.count():
-        host.strike, isolator = killer(point), host.isolator()
+        host.strike, isolator = kill_at_write(point), host.isolator()
         try:
             for each in (goal("2-3"), goal("3-5"), Goal()):
                 isolator.apply(each)
@@ -107,7 +107,7 @@ def test_a_kill_at_any_write_loses_no_original_value(host, restarted):
     assert point > 60
 
 
-def test_externally_set_value_becomes_the_original(host):
+def test_externally_changed_setting_is_saved_as_the_value_to_restore(host):
     isolator = host.isolator()
     isolator.apply(goal("2"))
     isolator.apply(goal("3"))
@@ -120,13 +120,13 @@ def test_externally_set_value_becomes_the_original(host):
     assert [host.values()[name] for name in ("system.slice", "user.slice", "24")] == ["0-5", "6", "0-1,3-7"]
 
 
-def test_a_cgroup_that_is_allowed_only_exclusive_cpus_is_reported_and_not_widened(host):
+def test_cgroup_limited_to_exclusive_cpus_is_reported_and_left_unchanged(host):
     result = host.isolator().apply(goal("1-4"))
     assert host.values()["user.slice"] == "1-4"
     assert failures(result) == {"cgroup user.slice": "it is restricted to exclusive CPUs (1-4)"}
 
 
-def test_the_host_is_not_moved_onto_cpus_of_isolcpus(host):
+def test_host_tasks_are_not_moved_onto_isolcpus(host):
     host.isolator().apply(replace(goal("1-3"), boot_isolated=CPUSet.parse("0,6-7")))
     assert [host.values()[name] for name in ("system.slice", "25", "26")] == ["4-5", "4-5", "0"]
 
@@ -176,7 +176,7 @@ def test_partitions_and_passthrough_irqs_are_not_modified(host):
     assert (host.values()["realtime"], host.values()["40"]) == ("2,6", "2")
 
 
-def test_an_irq_that_inherited_the_restricted_default_gets_the_original_default(host):
+def test_new_irq_that_inherited_restricted_affinity_is_restored_to_original_default(host):
     host.irq(27, "old", "0-1,4-7")
     host.isolator().apply(goal("2-3"))
     host.irq(41, "new", "0-1,4-7")
@@ -196,7 +196,7 @@ def test_an_irq_is_restored_although_its_device_was_closed(host):
     assert host.values()["25"] == "2"
 
 
-def test_settings_that_have_disappeared_are_forgotten(host):
+def test_removed_cgroups_and_irqs_are_dropped_from_the_record(host):
     host.isolator().apply(goal("2"))
     shutil.rmtree(host.cgroups / "user.slice")
     shutil.rmtree(host.root / "proc/irq/25")
@@ -242,7 +242,7 @@ def test_setting_that_cannot_be_restored_stays_in_the_record(host, fault):
     assert host.values() == before
 
 
-def test_nothing_is_restricted_while_the_record_cannot_be_saved(host):
+def test_host_is_not_restricted_if_original_settings_cannot_be_saved(host):
     def full(name, number):
         if name == "write":
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -258,14 +258,14 @@ def test_nothing_is_restricted_while_the_record_cannot_be_saved(host):
     assert host.values() == before
 
 
-def test_the_record_of_another_boot_is_dropped(host):
+def test_isolation_record_from_previous_boot_is_discarded(host):
     host.isolator().apply(goal("2"))
     host.put("proc/sys/kernel/random/boot_id", "second")
     assert host.isolator().apply(Goal()).written == []
     assert not (host.state / NAME).exists()
 
 
-def test_a_deleted_record_is_saved_again(host):
+def test_deleted_isolation_record_is_recreated(host):
     before, isolator = host.values(), host.isolator()
     isolator.apply(goal("2"))
     (host.state / NAME).unlink()
@@ -283,14 +283,14 @@ def test_a_damaged_record_is_reported_and_the_host_stays_restricted(host, damage
     assert host.values()["system.slice"] == "0-1,3-7"
 
 
-def test_the_record_of_a_newer_version_is_kept(host):
+def test_isolation_record_from_newer_version_is_not_overwritten(host):
     text = json.dumps({"schema": 2, "bootId": "first"})
     (host.state / NAME).write_text(text)
     assert "has schema 2" in failures(host.isolator().apply(goal("2")))["record"]
     assert ((host.state / NAME).read_text(), host.writes) == (text, [])
 
 
-def test_on_cgroup_v1_services_are_reported_and_the_other_parts_work(host):
+def test_cgroup_v1_reports_services_as_unsupported_but_isolates_irqs_and_workqueues(host):
     (host.cgroups / "cpuset.cpus.effective").unlink()
     result = host.isolator().apply(goal("2"))
     assert failures(result).keys() == {"services"}
@@ -298,7 +298,7 @@ def test_on_cgroup_v1_services_are_reported_and_the_other_parts_work(host):
     assert (host.values()["system.slice"], host.values()["24"]) == ("0-7", "0-1,3-7")
 
 
-def test_unit_bind_mounts_are_used_only_if_populated(host):
+def test_empty_host_bind_mount_falls_back_to_the_regular_path(host):
     (host.root / HOST_MOUNTS / "proc/irq").mkdir(parents=True)
     host.put(f"{HOST_MOUNTS}/sys/devices/virtual/workqueue/cpumask", "ff")
     host.isolator().apply(goal("2"))
@@ -320,67 +320,67 @@ def test_masks_of_large_machines_are_written_in_words_of_32_bits(host):
     assert host.read(f"{host.root}/proc/irq/default_smp_affinity") == "ff,f0000000,fffffffd"
 
 
-def bans(isolator, wanted, balancer, count):
+def wait_for_bans(isolator, wanted, balancer, count):
     wait_until(lambda: isolator.update_bans(wanted) is None and len(balancer.bans) >= count, "the ban")
     return balancer.bans
 
 
 @pytest.mark.parametrize(("own", "expected"), [("00", ["2", "3", "3", "NULL"]), ("80", ["2,7", "3,7", "3,7", "7"])])
-def test_irqbalance_keeps_its_own_ban_across_changes_and_restarts_of_the_agent(host, own, expected):
+def test_irqbalance_keeps_its_configured_banned_cpus_across_changes_and_agent_restarts(host, own, expected):
     with ScriptedIrqbalance(host, 50, own).running() as balancer:
         isolator = host.isolator()
-        bans(isolator, goal("2"), balancer, 1)
-        bans(isolator, goal("2"), balancer, 1)
-        bans(isolator, goal("3"), balancer, 2)
-        bans(host.isolator(), goal("3"), balancer, 3)
-        assert bans(host.isolator(), Goal(), balancer, 4) == expected
+        wait_for_bans(isolator, goal("2"), balancer, 1)
+        wait_for_bans(isolator, goal("2"), balancer, 1)
+        wait_for_bans(isolator, goal("3"), balancer, 2)
+        wait_for_bans(host.isolator(), goal("3"), balancer, 3)
+        assert wait_for_bans(host.isolator(), Goal(), balancer, 4) == expected
     assert (balancer.queries, (host.state / NAME).exists()) == (1, False)
 
 
-def test_a_restarted_irqbalance_gets_the_ban_again(host):
+def test_banned_cpus_are_sent_again_after_irqbalance_restarts(host):
     isolator = host.isolator()
     for pid in (50, 51):
         with ScriptedIrqbalance(host, pid).running() as balancer:
-            assert bans(isolator, goal("2"), balancer, 1) == ["2"]
+            assert wait_for_bans(isolator, goal("2"), balancer, 1) == ["2"]
     assert isolator.update_bans(goal("2")) is None
     assert not (host.state / NAME).exists()
 
 
-def test_busy_irqbalance_is_queried_once_and_gets_the_ban_later(host):
+def test_busy_irqbalance_is_queried_once_and_receives_banned_cpus_later(host):
     isolator = host.isolator()
     with ScriptedIrqbalance(host, 50).running() as balancer:
         balancer.accepting.clear()
         for _ in range(2):
             assert isinstance(isolator.update_bans(goal("2")), IrqbalanceBusyError)
         balancer.accepting.set()
-        assert (bans(isolator, goal("2"), balancer, 1), balancer.queries) == (["2"], 1)
+        assert (wait_for_bans(isolator, goal("2"), balancer, 1), balancer.queries) == (["2"], 1)
 
 
-def test_a_ban_that_irqbalance_would_truncate_is_not_sent(host):
+def test_banned_cpu_list_too_long_for_irqbalance_is_not_sent(host):
     isolator, every_other = host.isolator(), ",".join(map(str, range(0, 400, 2)))
     with ScriptedIrqbalance(host, 50).running() as balancer:
         wait_until(lambda: "too long" in str(isolator.update_bans(goal(every_other))), "the error")
     assert balancer.bans == []
 
 
-def test_a_kill_at_any_write_of_a_ban_leaves_no_ban_after_the_release(host):
+def test_release_clears_irqbalance_banned_cpus_after_a_crash_at_any_write(host):
     with ScriptedIrqbalance(host, 50, "80").running() as balancer:
         for point in itertools.count():
-            host.strike, isolator = killer(point), host.isolator()
+            host.strike, isolator = kill_at_write(point), host.isolator()
             try:
                 for each in (goal("2"), Goal()):
-                    bans(isolator, each, balancer, 0)
+                    wait_for_bans(isolator, each, balancer, 0)
             except Killed:
                 host.strike = nothing
             else:
                 break
-            bans(last := host.isolator(), Goal(), balancer, 0)
-            wait_until(lambda last=last: own_ban(last), "an answer, which follows all earlier requests")
+            wait_for_bans(last := host.isolator(), Goal(), balancer, 0)
+            wait_until(lambda last=last: query_banned_cpus(last), "an answer, which follows all earlier requests")
             assert balancer.bans[-1:] in ([], ["7"]), point
     assert point > 8
 
 
-def own_ban(isolator):
+def query_banned_cpus(isolator):
     try:
         return isolator.irqbalance.banned(50)
     except IrqbalanceBusyError:

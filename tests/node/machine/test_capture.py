@@ -21,7 +21,7 @@ from tests.node.machine.sysfs_tree import regular, write_tree
 ONLINE = "sys/devices/system/cpu/online"
 
 
-def packed(files: dict[str, str], *extra: tarfile.TarInfo, prefix: str = "") -> bytes:
+def build_tar(files: dict[str, str], *extra: tarfile.TarInfo, prefix: str = "") -> bytes:
     """Return an uncompressed tar with these files and the `extra` empty members."""
     target = io.BytesIO()
     with tarfile.open(fileobj=target, mode="w") as tar:
@@ -49,11 +49,11 @@ def archive(tmp_path: Path, content: bytes) -> Path:
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
 @pytest.mark.parametrize("prefix", ["", "./", "machine/"])
-def test_archive_matches_its_tree_and_is_cleaned_up(
+def test_unpacked_archive_matches_source_tree_and_is_removed_afterwards(
     tmp_path: Path, compress: Callable[[bytes], bytes], prefix: str
 ) -> None:
     tree = write_tree(tmp_path / "tree", regular(packages=2, hugepages={2048: (1, 1)}))
-    path = archive(tmp_path, compress(packed(tree_files(tree), prefix=prefix)))
+    path = archive(tmp_path, compress(build_tar(tree_files(tree), prefix=prefix)))
     with open_sysroot(path) as root:
         assert read_topology(root) == read_topology(tree)
     assert not root.exists()
@@ -71,7 +71,7 @@ def test_links_become_empty_files_and_other_members_are_skipped(tmp_path: Path) 
         link("sys/devices/system/cpu/leak", "/etc/passwd"),
         link("sys/devices/system/cpu/null", "", tarfile.CHRTYPE),
     )
-    with open_sysroot(archive(tmp_path, packed({ONLINE: "0\n", "etc/shadow": "x", "../x": "y"}, *members))) as root:
+    with open_sysroot(archive(tmp_path, build_tar({ONLINE: "0\n", "etc/shadow": "x", "../x": "y"}, *members))) as root:
         assert {path for path in root.rglob("*") if path.is_symlink()} == set()
         assert (root / "sys/devices/system/node/node0/cpu0").read_bytes() == b""
         assert (root / "sys/devices/system/cpu/null").read_bytes() == b""
@@ -84,13 +84,13 @@ def test_links_become_empty_files_and_other_members_are_skipped(tmp_path: Path) 
     [
         pytest.param(b"", "cannot be unpacked: empty file", id="empty"),
         pytest.param(b"no archive at all", "cannot be unpacked", id="text"),
-        pytest.param(gzip.compress(packed({ONLINE: "0\n" * 9000}))[:60], "cannot be unpacked", id="truncated gzip"),
-        pytest.param(lzma.compress(packed({ONLINE: "0\n" * 9000}))[:-40], "cannot be unpacked", id="truncated xz"),
-        pytest.param(packed({"sys/kernel/mm/hugepages/../../x": "0\n"}), "points outside the archive", id="dots"),
-        pytest.param(packed({f"a/{ONLINE}": "0\n", f"b/{ONLINE}": "0\n"}), "several machines", id="two machines"),
-        pytest.param(packed({ONLINE: "0" * (1 << 21)}), "too many for a sysfs file", id="huge member"),
+        pytest.param(gzip.compress(build_tar({ONLINE: "0\n" * 9000}))[:60], "cannot be unpacked", id="truncated gzip"),
+        pytest.param(lzma.compress(build_tar({ONLINE: "0\n" * 9000}))[:-40], "cannot be unpacked", id="truncated xz"),
+        pytest.param(build_tar({"sys/kernel/mm/hugepages/../../x": "0\n"}), "points outside the archive", id="dots"),
+        pytest.param(build_tar({f"a/{ONLINE}": "0\n", f"b/{ONLINE}": "0\n"}), "several machines", id="two machines"),
+        pytest.param(build_tar({ONLINE: "0" * (1 << 21)}), "too many for a sysfs file", id="huge member"),
         pytest.param(
-            packed({}, link("sys/devices/system/cpu/x", ONLINE, tarfile.LNKTYPE)), "is a hard link", id="hard link"
+            build_tar({}, link("sys/devices/system/cpu/x", ONLINE, tarfile.LNKTYPE)), "is a hard link", id="hard link"
         ),
     ],
 )
@@ -104,13 +104,13 @@ def test_invalid_archives_are_rejected_with_their_name(tmp_path: Path, content: 
 
 def test_oversized_archive_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent.node.machine.capture, "MAX_UNPACKED_BYTES", 1 << 20)
-    path = archive(tmp_path, gzip.compress(packed({"elsewhere": "0" * (2 << 20)})))
+    path = archive(tmp_path, gzip.compress(build_tar({"elsewhere": "0" * (2 << 20)})))
     with pytest.raises(ArchiveError, match="unpacks to more than 1048576 bytes"), open_sysroot(path):
         pass
 
 
 def test_archive_with_too_many_members_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent.node.machine.capture, "MAX_MEMBERS", 3)
-    path = archive(tmp_path, packed({f"x{n}": "" for n in range(5)}))
+    path = archive(tmp_path, build_tar({f"x{n}": "" for n in range(5)}))
     with pytest.raises(ArchiveError, match="more than 3 members"), open_sysroot(path):
         pass

@@ -16,7 +16,7 @@ from tests.faults import crash_once
 from tests.threads import woken
 
 
-class Injected:
+class FakeEvents:
     """A fake event source. An exception in its queue is raised, and None stops it."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Injected:
 
 
 @contextmanager
-def watched(events: Injected | KernelEvents) -> Iterator[queue.SimpleQueue[str]]:
+def watch_hotplug(events: FakeEvents | KernelEvents) -> Iterator[queue.SimpleQueue[str]]:
     told: queue.SimpleQueue[str] = queue.SimpleQueue()
     hotplug = Hotplug(events, told.put)
     hotplug.start()
@@ -50,11 +50,11 @@ def watched(events: Injected | KernelEvents) -> Iterator[queue.SimpleQueue[str]]
 
 
 def test_burst_of_events_is_coalesced() -> None:
-    events = Injected()
+    events = FakeEvents()
     for number in range(30):
         events.queue.put(f"online memory{number}")
     events.queue.put("online cpu1")
-    with watched(events) as told:
+    with watch_hotplug(events) as told:
         text = told.get(timeout=10)
         assert text.startswith("online memory0, online memory1, ")
         assert text.endswith("and 23 more")
@@ -64,9 +64,9 @@ def test_burst_of_events_is_coalesced() -> None:
 
 
 def test_lost_events_trigger_a_callback() -> None:
-    events = Injected()
+    events = FakeEvents()
     events.queue.put(OSError(105, "No buffer space available"))
-    with watched(events) as told:
+    with watch_hotplug(events) as told:
         assert told.get(timeout=10) == "events were lost"
 
 
@@ -76,19 +76,19 @@ def test_thread_sleeps_between_events_and_can_be_stopped() -> None:
         events = KernelEvents()
     except HotplugError as error:
         pytest.skip(str(error))
-    with watched(events):
+    with watch_hotplug(events):
         assert woken("hotplug", 1.5) == 0
     assert "hotplug" not in {thread.name for thread in threading.enumerate()}
 
 
 @pytest.mark.real
-def test_the_kernels_events_arrive() -> None:
+def test_receives_real_kernel_hotplug_events() -> None:
     """Writing to a CPU's uevent file triggers a harmless `change` event."""
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
     try:
         events = KernelEvents()
         assert trigger is not None
-        with watched(events) as told:
+        with watch_hotplug(events) as told:
             trigger.write_text("change")
             assert trigger.parent.name in told.get(timeout=10)
     except (OSError, HotplugError) as error:
@@ -106,7 +106,7 @@ def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
             trigger.write_text("change")
     except (OSError, HotplugError) as error:
         pytest.skip(f"cannot trigger kernel events: {error}")
-    with watched(events) as told:
+    with watch_hotplug(events) as told:
         assert told.get(timeout=10).startswith("events were lost, ")
         assert woken("hotplug", 1.5) == 0
         trigger.write_text("change")
@@ -114,7 +114,7 @@ def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
 
 
 def test_crash_is_reported_as_lost_events() -> None:
-    events = Injected()
+    events = FakeEvents()
     events.next = crash_once(events.next)
-    with watched(events) as told:
+    with watch_hotplug(events) as told:
         assert told.get(timeout=30) == "events were lost"

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from agent.model.cpuset import CPUSet
-from agent.node.machine.processes import Process, TaskError, affinity, foreign_processes
+from agent.node.machine.processes import Process, TaskError, affinity, host_processes_on_cpus
 
 NAME = "import sys; print(flush=True); sys.stdin.read()"
 
@@ -21,17 +21,17 @@ def child():
     process.communicate()
 
 
-def test_non_owner_allowed_on_exclusive_cpus_is_foreign(child):
+def test_detects_host_process_allowed_on_exclusive_cpus(child):
     cpu = CPUSet.of([min(os.sched_getaffinity(0))])
     os.sched_setaffinity(child.pid, set(cpu))
     assert affinity(child.pid) == cpu
-    assert child.pid in {each.pid for each in foreign_processes(cpu, {os.getpid()})}
-    assert child.pid not in {each.pid for each in foreign_processes(cpu, {child.pid})}
-    assert child.pid not in {each.pid for each in foreign_processes(CPUSet.of([4095]), set())}
+    assert child.pid in {each.pid for each in host_processes_on_cpus(cpu, {os.getpid()})}
+    assert child.pid not in {each.pid for each in host_processes_on_cpus(cpu, {child.pid})}
+    assert child.pid not in {each.pid for each in host_processes_on_cpus(CPUSet.of([4095]), set())}
 
 
-def test_kernel_threads_are_not_foreign_processes():
-    assert 2 not in {each.pid for each in foreign_processes(CPUSet.of(os.sched_getaffinity(0)), set())}
+def test_kernel_threads_are_not_reported_as_host_processes():
+    assert 2 not in {each.pid for each in host_processes_on_cpus(CPUSet.of(os.sched_getaffinity(0)), set())}
 
 
 def test_missing_process_is_an_error_with_its_pid():

@@ -72,7 +72,7 @@ def test_files_longer_than_a_page_are_read_whole(tmp_path: Path) -> None:
     assert sysfs_with(tmp_path, cpulist=f"{every_second}\n".encode()).cpu_list("cpulist") == every_second
 
 
-def test_content_without_a_final_newline_is_used_and_noted(tmp_path: Path) -> None:
+def test_file_without_final_newline_is_read_with_a_note(tmp_path: Path) -> None:
     sysfs = sysfs_with(tmp_path, cpulist=b"0-1")
     assert sysfs.cpu_list("cpulist") == CPUSet.parse("0-1")
     assert sysfs.notes.lines() == ("cpulist does not end with a newline: truncated or edited manually",)
@@ -97,7 +97,7 @@ def test_parses_numbers(tmp_path: Path, text: str, number: int | None) -> None:
 def test_numbered_entries_are_filtered_and_sorted_numerically(tmp_path: Path) -> None:
     for name in ("cpu10", "cpu2", "cpu1", "cpufreq", "cpuidle", "cpu", "cpu1x", "xcpu3", "cpu٣"):
         (tmp_path / name).mkdir()
-    assert Sysfs(tmp_path).numbered("", "cpu") == (1, 2, 10)
+    assert Sysfs(tmp_path).numbered_entries("", "cpu") == (1, 2, 10)
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ def test_reads_the_topology_of_this_host() -> None:
     assert [cpu.id for cpu in topology.cpus] == list(topology.lists.online)
 
 
-def test_without_lists_a_cpu_with_no_online_file_is_online(tmp_path: Path) -> None:
+def test_cpu_without_online_file_is_online_if_cpu_lists_are_missing(tmp_path: Path) -> None:
     machine = regular(cores=4)
     cpus = tuple(replace(cpu, online=cpu.id != 2) for cpu in machine.cpus)
     topology = read_edited(tmp_path, replace(machine, cpus=cpus), {f"{CPU}/cpu3/online": None}, Style(cpu_lists=False))
@@ -39,7 +39,7 @@ def test_without_lists_a_cpu_with_no_online_file_is_online(tmp_path: Path) -> No
     assert topology.lists.possible is None
 
 
-def test_a_cpu_without_topology_and_without_online_file_was_never_started(tmp_path: Path) -> None:
+def test_cpu_without_topology_or_online_file_is_treated_as_offline(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/online": None for n in (1, 2, 3)}
     topology = read_edited(tmp_path, regular(), {**edits, f"{CPU}/cpu3/topology": None}, Style(cpu_lists=False))
     assert str(topology.lists.online) == "0-2"
@@ -95,7 +95,7 @@ def test_cpu_numbers_beyond_the_kernel_limit_are_rejected(tmp_path: Path) -> Non
         read_topology(tmp_path)
 
 
-def test_a_machine_that_changes_during_every_attempt_is_an_error(tmp_path: Path) -> None:
+def test_topology_that_changes_during_every_read_attempt_is_an_error(tmp_path: Path) -> None:
     write_tree(tmp_path, replace(regular(), nodes=()))
     (tmp_path / NODE).mkdir()
     (tmp_path / NODE / "online").symlink_to("/proc/sys/kernel/random/uuid")  # different content on every read
@@ -106,7 +106,7 @@ def test_a_machine_that_changes_during_every_attempt_is_an_error(tmp_path: Path)
 # --- packages, cores, dies ---
 
 
-def test_a_package_without_id_follows_its_siblings(tmp_path: Path) -> None:
+def test_packages_are_derived_from_sibling_lists_if_package_ids_are_missing(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=2)
     cpus = tuple(replace(cpu, package_id=-1) for cpu in machine.cpus)
     topology = read_edited(tmp_path, replace(machine, cpus=cpus), {})
@@ -121,13 +121,13 @@ def test_without_ids_and_siblings_there_is_one_package(tmp_path: Path) -> None:
     assert groups(read_edited(tmp_path, replace(machine, cpus=cpus), edits).packages) == ["0-3"]
 
 
-def test_a_single_cpu_without_package_id_joins_its_siblings(tmp_path: Path) -> None:
+def test_cpu_without_package_id_is_assigned_to_package_of_its_siblings(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(packages=2, cores=2), {f"{CPU}/cpu3/topology/physical_package_id": "-1\n"})
     assert groups(topology.packages) == ["0-1", "2-3"]
     assert any("using core_siblings instead" in note for note in topology.notes)
 
 
-def test_sibling_sets_that_follow_the_node_do_not_split_a_package(tmp_path: Path) -> None:
+def test_per_numa_node_sibling_lists_do_not_split_a_package(tmp_path: Path) -> None:
     """Some kernels did this with several nodes per package. The package ID is correct."""
     machine = regular(packages=2, nodes=2, cores=2)
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/package_cpus_list": f"{n & ~1}-{n | 1}\n" for n in range(8)}
@@ -146,14 +146,14 @@ def test_per_node_package_id_does_not_merge_two_packages(tmp_path: Path) -> None
     assert groups(topology.cores) == [str(cpu) for cpu in range(8)]
 
 
-def test_one_altered_package_mask_changes_nothing(tmp_path: Path) -> None:
+def test_one_corrupt_package_cpu_list_does_not_change_the_packages(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=3)
     cpus = tuple(replace(cpu, package_id=-1) for cpu in machine.cpus)
     topology = read_edited(tmp_path, replace(machine, cpus=cpus), {f"{CPU}/cpu1/topology/package_cpus_list": "1,4\n"})
     assert groups(topology.packages) == ["0-2", "3-5"]
 
 
-def test_cores_follow_siblings_where_core_ids_repeat_in_a_package(tmp_path: Path) -> None:
+def test_cores_are_derived_from_sibling_lists_if_core_ids_repeat(tmp_path: Path) -> None:
     machine = regular(cores=4, threads=2)
     cpus = tuple(replace(cpu, core_id=cpu.id // 2 % 2) for cpu in machine.cpus)
     assert groups(read_edited(tmp_path, replace(machine, cpus=cpus), {}).cores) == ["0-1", "2-3", "4-5", "6-7"]
@@ -178,7 +178,7 @@ def test_without_sibling_lists_equal_core_ids_are_treated_as_siblings(tmp_path: 
     assert any("no usable sibling list" in note for note in topology.notes)
 
 
-def test_die_ids_are_per_package_and_minus_one_falls_back_to_the_list(tmp_path: Path) -> None:
+def test_dies_are_grouped_by_package_and_die_id_or_else_by_cpu_list(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=4)
     by_id = tuple(replace(cpu, die_id=cpu.id % 4 // 2) for cpu in machine.cpus)
     by_list = tuple(replace(cpu, die_id=-1, die=CPUSet.of([cpu.id & ~1, cpu.id | 1])) for cpu in machine.cpus)
@@ -202,7 +202,7 @@ def test_caches_are_identified_by_their_cpus_not_by_their_id(tmp_path: Path) -> 
     assert groups(read_edited(tmp_path, regular(caches=2), edits).llc) == ["0-3", "4-7"]
 
 
-def test_index_order_is_not_level_order_and_instruction_caches_do_not_count(tmp_path: Path) -> None:
+def test_last_level_cache_is_chosen_by_level_and_ignores_instruction_caches(tmp_path: Path) -> None:
     machine = regular(cores=2)
     cpus = tuple(
         replace(cpu, caches=(cpu.caches[3], cpu.caches[0], cpu.caches[2], cpu.caches[1])) for cpu in machine.cpus
@@ -218,13 +218,13 @@ def test_a_machine_without_cache_directories_falls_back_to_packages(tmp_path: Pa
     assert topology.llc_is_package
 
 
-def test_cache_with_blank_sharing_falls_back_to_the_next_level(tmp_path: Path) -> None:
+def test_cache_with_empty_shared_cpu_list_falls_back_to_next_level(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/cache/index3/shared_cpu_list": "\n" for n in range(4)}
     topology = read_edited(tmp_path, regular(cores=2, threads=2), edits)
     assert [(cache.level, str(cache.cpus)) for cache in topology.llc] == [(2, "0-1"), (2, "2-3")]
 
 
-def test_cpus_with_different_cache_trees_are_resolved_one_by_one(tmp_path: Path) -> None:
+def test_last_level_cache_is_determined_per_cpu_if_cache_layouts_differ(tmp_path: Path) -> None:
     def without_l3(cpu: TreeCPU) -> TreeCPU:
         caches = tuple(replace(cache, cpus=CPUSet.parse("0-1")) if cache.level == 3 else cache for cache in cpu.caches)
         return replace(cpu, caches=caches if cpu.id < 2 else caches[:3])
@@ -269,7 +269,7 @@ def test_classifies_numa_node_kinds(tmp_path: Path, edits: dict[str, str | None]
     assert read_edited(tmp_path, regular(packages=2), edits).numa[1].kind is kind
 
 
-def test_memory_only_node_uses_initiators_or_else_least_distance(tmp_path: Path) -> None:
+def test_memory_only_node_takes_local_cpus_from_initiators_or_nearest_node(tmp_path: Path) -> None:
     machine = regular(packages=3, cores=1)
     empty: dict[str, str | None] = {f"{NODE}/node2/cpulist": "\n", f"{NODE}/node2/distance": "30 20 10\n"}
     told = {**empty, f"{NODE}/node2/access0/initiators/node0/uevent": "\n"}
@@ -284,7 +284,7 @@ def test_sparse_node_ids_keep_one_distance_column_per_node(tmp_path: Path) -> No
     assert [(node.id, node.distances) for node in topology.numa] == [(0, (10, 21)), (8, (21, 10))]
 
 
-def test_cpu_belongs_to_the_lowest_node_that_lists_it_or_to_none(tmp_path: Path) -> None:
+def test_cpu_is_assigned_to_lowest_numa_node_that_lists_it(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{NODE}/node1/cpulist": "2,4-6\n"}
     topology = read_edited(tmp_path, regular(packages=2), edits)
     assert [cpu.node for cpu in topology.cpus] == [0, 0, 0, 0, 1, 1, 1, None]
@@ -292,7 +292,7 @@ def test_cpu_belongs_to_the_lowest_node_that_lists_it_or_to_none(tmp_path: Path)
     assert "listed by no NUMA node: CPUs 7" in topology.notes
 
 
-def test_a_damaged_cpulist_falls_back_to_the_map_then_to_the_links(tmp_path: Path) -> None:
+def test_corrupt_cpulist_falls_back_to_cpumap_then_to_cpu_symlinks(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {
         f"{NODE}/node0/cpulist": "0-\n",
         f"{NODE}/node0/cpumap": "0000000f\n",
@@ -312,7 +312,7 @@ def test_all_cpus_go_to_the_lowest_node_if_no_node_lists_any(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("row", ["10 x\n", "10,21\n", "-1 3\n"])
-def test_a_damaged_distance_row_is_unknown_and_noted(tmp_path: Path, row: str) -> None:
+def test_corrupt_numa_distances_are_ignored_with_a_note(tmp_path: Path, row: str) -> None:
     topology = read_edited(tmp_path, regular(packages=2), {f"{NODE}/node0/distance": row})
     assert topology.numa[0].distances is None
     assert any("distance" in note for note in topology.notes)

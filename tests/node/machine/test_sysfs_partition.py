@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet, union
-from agent.node.machine.partition import key_of, partition, refine
+from agent.node.machine.partition import map_to_lowest_cpu, partition, split_groups_by_key
 
 
-def sets(text: str) -> dict[int, CPUSet]:
+def parse_reported_sets(text: str) -> dict[int, CPUSet]:
     """Parse reported sets: "0:0-1 1:0-1" means that CPU 0 and CPU 1 both report 0-1."""
     pairs = (word.split(":") for word in text.split())
     return {int(cpu): CPUSet.parse(claim) for cpu, claim in pairs}
@@ -32,7 +32,7 @@ def sets(text: str) -> dict[int, CPUSet]:
     ],
 )
 def test_partition_groups_the_reported_sets(cpus: str, claims: str, groups: list[str], left: str) -> None:
-    found, rest = partition(sets(claims), CPUSet.parse(cpus))
+    found, rest = partition(parse_reported_sets(claims), CPUSet.parse(cpus))
     assert ([str(group) for group in found], str(rest)) == (groups, left)
 
 
@@ -47,10 +47,10 @@ def test_groups_are_disjoint_and_lose_no_cpu(claims: dict[int, CPUSet]) -> None:
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=12))
 def test_consistent_reports_give_the_true_groups(group_of: list[int]) -> None:
-    true = refine([CPUSet.of(range(len(group_of)))], dict(enumerate(group_of)))
+    true = split_groups_by_key([CPUSet.of(range(len(group_of)))], dict(enumerate(group_of)))
     claims = {cpu: group for group in true for cpu in group}
     assert partition(claims, CPUSet.of(claims)) == (true, CPUSet())
 
 
-def test_the_key_of_a_group_is_its_lowest_cpu() -> None:
-    assert key_of([CPUSet.parse("1,5"), CPUSet.parse("2")]) == {1: 1, 5: 1, 2: 2}
+def test_each_cpu_maps_to_lowest_cpu_of_its_group() -> None:
+    assert map_to_lowest_cpu([CPUSet.parse("1,5"), CPUSet.parse("2")]) == {1: 1, 5: 1, 2: 2}

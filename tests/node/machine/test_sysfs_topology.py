@@ -35,7 +35,7 @@ def test_topology_matches_the_golden_files(machine: Path) -> None:
     assert render_json(topology) == (machine / "topology.json").read_text(encoding="utf-8")
 
 
-def test_every_fixture_machine_has_a_note() -> None:
+def test_every_fixture_machine_is_documented() -> None:
     assert len(MACHINE_DIRECTORIES) >= 10
     for machine in MACHINE_DIRECTORIES:
         note = (machine / "NOTE.md").read_text(encoding="utf-8")

@@ -57,7 +57,7 @@ def test_full_file_is_rotated(tmp_path):
     assert (kinds(tmp_path / PREVIOUS), kinds(tmp_path / CURRENT)) == (["topology", "admission"],) * 2
 
 
-def logged(directory, *listings, restart_at=None, node=NODE):
+def log_and_replay(directory, *listings, restart_at=None, node=NODE):
     """Reconcile each list of pods, check that the records replay identically, and return them."""
     log, plan = DecisionLog(directory, 1 << 20), Plan(State(EPOCH, grants=fresh(node)))
     for number, wanted in enumerate(listings):
@@ -76,26 +76,26 @@ A, B, C = (DesiredPod(pod(name, cpu="1"), "kubelet") for name in "abc")
 def test_decisions_about_isolated_cpus_replay_with_their_annotations(tmp_path):
     node = start(NODE.machine, replace(NODE.config, isolated_cpus=CPUSet.parse("4-7")))
     asking = DesiredPod(replace(pod("asking", cpu="2"), annotations={PREFER_ISOLATED: "true"}), "kubelet")
-    records = logged(tmp_path, [A], [A, asking], restart_at=1, node=node)
+    records = log_and_replay(tmp_path, [A], [A, asking], restart_at=1, node=node)
     assert records[-1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] == "5-6"
 
 
-def test_phase_change_does_not_repeat_the_whole_state(tmp_path):
+def test_pod_phase_change_is_logged_without_a_state_snapshot(tmp_path):
     running = replace(A, running="app")
-    _, first, second = logged(tmp_path, [A], [running], [running, B])
+    _, first, second = log_and_replay(tmp_path, [A], [running], [running, B])
     assert second["input"]["follows"] == first["id"]
 
 
 @pytest.mark.parametrize("admitted_meanwhile", [[], [C]])
-def test_change_without_a_decision_repeats_the_whole_state(tmp_path, admitted_meanwhile):
+def test_state_change_without_a_decision_forces_a_new_snapshot(tmp_path, admitted_meanwhile):
     unplaced, resized = (DesiredPod(pod("large", cpu=cpu), "kubelet") for cpu in ("20", "30"))
-    records = logged(tmp_path, [unplaced], [resized, *admitted_meanwhile], [resized, *admitted_meanwhile, B])
+    records = log_and_replay(tmp_path, [unplaced], [resized, *admitted_meanwhile], [resized, *admitted_meanwhile, B])
     assert "before" in records[-1]["input"]
 
 
-def test_machine_is_recorded_although_the_first_decision_has_no_record(tmp_path):
+def test_topology_is_logged_even_if_first_decision_produces_no_record(tmp_path):
     ending = replace(A, pod=replace(A.pod, deletion_timestamp="2026-01-01T00:00:00Z"))
-    records = logged(tmp_path, [A], [ending], [], restart_at=1)
+    records = log_and_replay(tmp_path, [A], [ending], [], restart_at=1)
     assert [each["kind"] for each in records] == ["topology", "admission"] * 2
 
 

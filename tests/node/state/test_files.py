@@ -22,7 +22,7 @@ def test_a_failed_write_leaves_only_the_old_file(tmp_path: Path) -> None:
     assert {each.name: each.read_bytes() for each in tmp_path.iterdir()} == {"file": b"old"}
 
 
-def test_a_leftover_link_is_removed_and_not_followed(tmp_path: Path) -> None:
+def test_leftover_temporary_symlink_is_removed_and_not_followed(tmp_path: Path) -> None:
     (tmp_path / ".file.new").symlink_to(tmp_path / "elsewhere")
     replace_file(FileOps(), tmp_path / "file", b"new")
     assert {each.name: each.read_bytes() for each in tmp_path.iterdir()} == {"file": b"new"}

@@ -24,7 +24,7 @@ def test_invalid_mode_file_means_paused(tmp_path: Path, content: bytes) -> None:
     assert ModeFile(tmp_path / "mode").mode is Mode.PAUSED
 
 
-def test_a_link_is_not_followed(tmp_path: Path) -> None:
+def test_symlinked_mode_file_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").write_text("running")
     (tmp_path / "mode").symlink_to(tmp_path / "elsewhere")
     assert ModeFile(tmp_path / "mode").mode is Mode.PAUSED

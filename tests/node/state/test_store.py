@@ -96,19 +96,19 @@ class NoHardLinks(Faulty):
         raise PermissionError(errno.EPERM, "operation not permitted")
 
 
-def stored(directory: Path) -> State | None:
+def load_state(directory: Path) -> State | None:
     with StateStore(directory) as store:
         return store.load(NOW).state
 
 
-def put(directory: Path, *states: State) -> None:
+def save_states(directory: Path, *states: State) -> None:
     with StateStore(directory) as store:
         store.load(NOW)
         for state in states:
             store.save(state)
 
 
-def refusal(store: StateStore, state: State) -> StateWriteError | None:
+def save_error(store: StateStore, state: State) -> StateWriteError | None:
     try:
         store.save(state)
     except StateWriteError as error:
@@ -131,7 +131,7 @@ def in_child() -> Iterator[bool]:
 
 def operations_of_a_save(directory: Path, kind: type[Faulty]) -> int:
     files = kind()
-    put(directory, small_state(1), small_state(2))
+    save_states(directory, small_state(1), small_state(2))
     with StateStore(directory, files) as store:
         store.load(NOW)
         files.armed = True
@@ -155,7 +155,7 @@ def test_kill_at_any_file_operation_leaves_the_old_or_the_new_state(
     seen = set()
     for at in range(operations_of_a_save(tmp_path / "count", kind) + 1):
         directory = tmp_path / str(at)
-        put(directory, *before)
+        save_states(directory, *before)
         with in_child() as child:
             if child:
                 files = kind(at, kill, half=half)
@@ -169,7 +169,7 @@ def test_kill_at_any_file_operation_leaves_the_old_or_the_new_state(
             assert loaded.state in (before[-1] if before else None, after), f"killed before operation {at}"
             seen.add(loaded.state == after)
             store.save(small_state(10))  # the next save succeeds despite any leftover files
-        assert stored(directory) == small_state(10)
+        assert load_state(directory) == small_state(10)
     assert seen == {False, True}
 
 
@@ -186,12 +186,12 @@ def test_an_error_at_any_file_operation_keeps_the_old_state_and_the_next_save_wo
     failures = 0
     for at in range(operations_of_a_save(tmp_path / "count", kind)):
         directory = tmp_path / str(at)
-        put(directory, *before)
+        save_states(directory, *before)
         files = kind(at, fail)
         with StateStore(directory, files) as store:
             store.load(NOW)
             files.armed = True
-            error = refusal(store, small_state(9, pods=40))
+            error = save_error(store, small_state(9, pods=40))
             if error is None:
                 expected: State | None = small_state(9, pods=40)
             else:
@@ -202,9 +202,9 @@ def test_an_error_at_any_file_operation_keeps_the_old_state_and_the_next_save_wo
                 expected = before[-1] if before else None
             files.armed = False
             shutil.copytree(directory, copy := tmp_path / f"{at}-as-found-after-a-power-cut")
-            assert stored(copy) == expected
+            assert load_state(copy) == expected
             store.save(small_state(10))
-        assert stored(directory) == small_state(10)
+        assert load_state(directory) == small_state(10)
     assert failures >= 6  # every operation except closing and cleanup
 
 
@@ -222,7 +222,7 @@ def test_failed_rollback_is_reported(tmp_path: Path) -> None:
                 raise OSError(errno.EIO, "input/output error")
             super().rename(source, target)
 
-    put(tmp_path, small_state(1))
+    save_states(tmp_path, small_state(1))
     with StateStore(tmp_path, Dying()) as store:
         store.load(NOW)
         with pytest.raises(StateWriteError, match="flush the state directory") as caught:
@@ -231,7 +231,7 @@ def test_failed_rollback_is_reported(tmp_path: Path) -> None:
 
 
 def test_the_previous_generation_is_kept(tmp_path: Path) -> None:
-    put(tmp_path, small_state(1), small_state(2), small_state(3))
+    save_states(tmp_path, small_state(1), small_state(2), small_state(3))
     assert (tmp_path / "pinfold_state").read_bytes() == encode(small_state(3))
     assert (tmp_path / "pinfold_state.previous").read_bytes() == encode(small_state(2))
 
@@ -240,7 +240,7 @@ def test_the_previous_generation_is_kept(tmp_path: Path) -> None:
     "bad", [b"", b"\0" * 100, encode(small_state(2))[:-40], encode(small_state(2)).replace(b'"0,9-15"', b'"0-15"')]
 )
 def test_a_damaged_file_is_moved_aside_and_the_previous_generation_loaded(tmp_path: Path, bad: bytes) -> None:
-    put(tmp_path, small_state(1), small_state(2))
+    save_states(tmp_path, small_state(1), small_state(2))
     (tmp_path / "pinfold_state").write_bytes(bad)
     with StateStore(tmp_path) as store:
         loaded = store.load(NOW)
@@ -250,11 +250,11 @@ def test_a_damaged_file_is_moved_aside_and_the_previous_generation_loaded(tmp_pa
         assert aside.kept_as.read_bytes() == bad
         store.save(small_state(5))
     assert (tmp_path / "pinfold_state.previous").read_bytes() == encode(small_state(1))
-    assert stored(tmp_path) == small_state(5)
+    assert load_state(tmp_path) == small_state(5)
 
 
 def test_when_both_generations_are_damaged_both_are_kept_and_nothing_is_loaded(tmp_path: Path) -> None:
-    put(tmp_path, small_state(1), small_state(2))
+    save_states(tmp_path, small_state(1), small_state(2))
     (tmp_path / "pinfold_state").write_bytes(b"one")
     (tmp_path / "pinfold_state.previous").write_bytes(b"two")
     with StateStore(tmp_path) as store:
@@ -263,12 +263,12 @@ def test_when_both_generations_are_damaged_both_are_kept_and_nothing_is_loaded(t
     assert [path.read_bytes() for path in sorted(tmp_path.glob("*.damaged-*"))] == [b"one", b"two"]
 
 
-def test_the_first_start_finds_nothing_and_moves_nothing(tmp_path: Path) -> None:
+def test_first_start_loads_no_state_and_renames_no_files(tmp_path: Path) -> None:
     with StateStore(tmp_path / "made" / "here") as store:
         assert store.load(NOW).origin is LoadedFrom.FRESH
 
 
-def test_a_damaged_file_that_cannot_be_moved_never_becomes_the_previous_one(tmp_path: Path) -> None:
+def test_corrupt_state_file_that_cannot_be_renamed_is_never_used_as_backup(tmp_path: Path) -> None:
     class ReadOnly(FileOps):
         on = True
 
@@ -277,7 +277,7 @@ def test_a_damaged_file_that_cannot_be_moved_never_becomes_the_previous_one(tmp_
                 raise OSError(errno.EROFS, "read-only file system")
             super().rename(source, target)
 
-    put(tmp_path, small_state(1), small_state(2))
+    save_states(tmp_path, small_state(1), small_state(2))
     (tmp_path / "pinfold_state").write_bytes(b"damaged")
     files = ReadOnly()
     with StateStore(tmp_path, files) as store:
@@ -333,7 +333,7 @@ def test_save_before_load_is_a_programming_error(tmp_path: Path) -> None:
         store.save(small_state())
 
 
-def test_save_fails_while_the_directory_is_deleted_and_relocks_it_when_recreated(tmp_path: Path) -> None:
+def test_save_fails_if_state_directory_is_deleted_and_recovers_when_it_is_recreated(tmp_path: Path) -> None:
     directory = tmp_path / "state"
     with StateStore(directory) as store:
         store.load(NOW)
@@ -346,7 +346,7 @@ def test_save_fails_while_the_directory_is_deleted_and_relocks_it_when_recreated
         store.save(small_state(2))
         with pytest.raises(StateLockedError, match=f"pid {os.getpid()}"):
             StateStore(directory)
-    assert stored(directory) == small_state(2)
+    assert load_state(directory) == small_state(2)
 
 
 def test_a_symbolic_link_in_place_of_the_state_is_not_followed(tmp_path: Path) -> None:
@@ -363,7 +363,7 @@ def test_a_symbolic_link_in_place_of_the_state_is_not_followed(tmp_path: Path) -
 
 
 def test_state_file_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
-    put(tmp_path, small_state(1))
+    save_states(tmp_path, small_state(1))
     assert (tmp_path / "pinfold_state").stat().st_mode & 0o777 == 0o600
 
 
@@ -397,14 +397,14 @@ def test_real_full_disk_keeps_the_old_state_and_recovers_automatically(tmp_path:
         (disk / "filler").unlink()
         store.save(small_state(4))
         store.close()
-        assert stored(disk / "state") == small_state(4)
+        assert load_state(disk / "state") == small_state(4)
 
 
 @pytest.mark.real
 def test_read_only_remount_fails_saves_allows_reads_and_recovers(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=1m"):
-        put(disk, small_state(1))
+        save_states(disk, small_state(1))
         subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
         with StateStore(disk) as store:
             assert store.load(NOW).state == small_state(1)
@@ -413,7 +413,7 @@ def test_read_only_remount_fails_saves_allows_reads_and_recovers(tmp_path: Path)
             assert caught.value.errno == errno.EROFS
             subprocess.run(["mount", "-o", "remount,rw", str(disk)], check=True)
             store.save(small_state(2))
-        assert stored(disk) == small_state(2)
+        assert load_state(disk) == small_state(2)
 
 
 @pytest.mark.exhaustive

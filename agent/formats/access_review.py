@@ -69,13 +69,19 @@ def decode_token_review(data: bytes, audience: str) -> User | None:
         status = _decode_status(data, "TokenReview")
         # An authenticator without audience support accepts any audience and returns none.
         if not status.get("authenticated").boolean() or (
-            audience and audience not in _string_list(status.get("audiences"))
+            audience and audience not in _decode_string_list(status.get("audiences"))
         ):
             return None
         user = status.get("user")
-        extra = tuple(sorted((key, _string_list(values)) for key, values in user.get("extra").entries(_MAX_TEXT)))
+        extra = tuple(
+            sorted((key, _decode_string_list(values)) for key, values in user.get("extra").entries(_MAX_TEXT))
+        )
         name = user.get("username").text(_MAX_TEXT)
-        return User(name, _string_list(user.get("groups")), user.get("uid").text(_MAX_TEXT), extra) if name else None
+        return (
+            User(name, _decode_string_list(user.get("groups")), user.get("uid").text(_MAX_TEXT), extra)
+            if name
+            else None
+        )
     except FieldError as error:
         raise AccessReviewError(f"TokenReview: {error}") from error
 
@@ -117,5 +123,5 @@ def _decode_status(data: bytes, kind: str) -> Field:
     return root.get("status")
 
 
-def _string_list(field: Field) -> tuple[str, ...]:
+def _decode_string_list(field: Field) -> tuple[str, ...]:
     return tuple(each.text(_MAX_TEXT) for each in field.elements(_MAX_TEXT))

@@ -77,7 +77,7 @@ def decode_review(body: bytes) -> AdmissionRequest:
     if len(body) > MAX_BYTES:
         raise ReviewError(f"AdmissionReview: {len(body)} bytes exceed the limit of {MAX_BYTES}")
     try:
-        root = Field(json.loads(body, parse_constant=_reject_constant))
+        root = Field(json.loads(body, parse_constant=_reject_non_finite_number))
         version = root.get("apiVersion").text(_MAX_NAME)
         if version not in VERSIONS or (not root.get("request").present and version != API_VERSION):
             raise root.get("apiVersion").error(f"must be {API_VERSION}, not {version[:80]!r}")
@@ -90,7 +90,7 @@ def decode_review(body: bytes) -> AdmissionRequest:
         raise ReviewError(f"AdmissionReview: {error}") from error
 
 
-def _reject_constant(text: str) -> object:
+def _reject_non_finite_number(text: str) -> object:
     raise ValueError(f"{text} is not a valid JSON number")
 
 
@@ -108,13 +108,13 @@ def _decode_request(request: Field, version: str) -> AdmissionRequest:
         namespace=request.get("namespace").text(_MAX_NAME),
         name=request.get("name").text(_MAX_NAME),
         dry_run=bool(request.get("dryRun").boolean()),
-        old=_optional_object(request.get("oldObject")),
-        new=_optional_object(request.get("object")),
+        old=_decode_optional_object(request.get("oldObject")),
+        new=_decode_optional_object(request.get("object")),
         version=version,
     )
 
 
-def _optional_object(field: Field) -> Mapping[str, object] | None:
+def _decode_optional_object(field: Field) -> Mapping[str, object] | None:
     if not field.present:
         return None
     if not isinstance(field.value, dict):
@@ -138,13 +138,13 @@ def reviewed_pods(request: AdmissionRequest) -> tuple[Pod, Pod]:
         raise ReviewedPodError(
             f"object and oldObject are different pods: {new.namespaced_name} and {old.namespaced_name}"
         )
-    if why := _incomplete_reason(request, old, new):
+    if why := _explain_incomplete_review(request, old, new):
         raise ReviewedPodError(f"incomplete review: {why}")
     return old, new
 
 
-def _incomplete_reason(request: AdmissionRequest, old: Pod, new: Pod) -> str:
-    """Return why the review is not a complete pod resize, or "" if it is one."""
+def _explain_incomplete_review(request: AdmissionRequest, old: Pod, new: Pod) -> str:
+    """Return why the AdmissionReview does not describe a complete pod resize, or "" if it does."""
     for name, document in (("oldObject", request.old), ("object", request.new)):
         version = (document or {}).get("apiVersion", _POD_VERSION)
         if version != _POD_VERSION:

@@ -18,7 +18,7 @@ ISOLATED = CPUOwner("isolated: free, for exclusive allocation only", "reserved")
 
 
 def pod_colours(state: State) -> Mapping[str, str]:
-    """Return the CSS class `owner-N` by UID for every pod with exclusive CPUs. There are 32 distinct styles.
+    """Return the CSS class (`owner-N`) of each pod with exclusive CPUs, keyed by pod UID. There are 32 distinct styles.
 
     The hue is derived from the UID, so a pod keeps it unless another pod has taken it. Once all hues are in use, they
     are reused with the next border style.

@@ -34,7 +34,8 @@ from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.reconcile.steps import DUPLICATE_UID, WAITING
 
-# Decisions that change no grants or can be replayed as an op. After any other, the next record includes the full state.
+# Decisions that change no allocation, or that can be replayed. After any other kind of decision, the next record
+# includes the full state.
 _REPLAYABLE_KINDS = frozenset(
     {
         DecisionKind.ADMITTED,
@@ -52,7 +53,7 @@ _EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING}
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Return whether a record of these decisions captures every change to the pods and their grants."""
+    """Return whether these decisions can all be replayed, so that the next record need not include the full state."""
     return all(
         each.event in _REPLAYABLE_KINDS
         and each.reason != DEVICES_AWAITED
@@ -134,8 +135,8 @@ def decision_record(
             ops.append({"op": "remove", "uid": decision.pod.uid})
             outcomes.append({})
         elif decision.event in _ADMISSION_KINDS and decision.reason not in _EXTERNAL_REASONS:
-            ops.append(_admit_op(decision, after))
-            outcomes.append(_encode_outcome(decision, after.grants))
+            ops.append(_encode_admit_op(decision, after))
+            outcomes.append(_encode_admission_outcome(decision, after.grants))
     if not ops:
         return None
     start: dict[str, Any] = {"follows": before} if isinstance(before, str) else {"before": _encode_state(before)}
@@ -153,11 +154,12 @@ def decision_record(
     }
 
 
-def _admit_op(decision: Decision, after: State) -> dict[str, Any]:
-    """Return the `admit` op for a decision.
+def _encode_admit_op(decision: Decision, after: State) -> dict[str, Any]:
+    """Encode an admission decision as the `admit` operation of a decision record.
 
-    It has `second` if a kubelet has already admitted the pod, `placed` if the pod was already running unplaced, and
-    `devices` if any are known.
+    second: whether a kubelet has already admitted the pod.
+    placed: set if the pod was already running without its allocation.
+    devices: the NUMA nodes of the pod's devices, if known.
     """
     record = after.pods.get(decision.pod.uid)
     op: dict[str, Any] = {"op": "admit", "pod": _encode_recorded_pod(decision.pod)}
@@ -204,7 +206,7 @@ def _encode_recorded_pod(pod: Pod) -> dict[str, object]:
     return encode_pod(pod.as_asked)
 
 
-def _encode_outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
+def _encode_admission_outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
     if decision.event in (DecisionKind.REFUSED, DecisionKind.UNPLACED):
         # A record has the pods' effective requests but not their pending resizes, so drop that part of the message.
         message = decision.message.partition(HELD_BY)[0] if decision.reason.startswith("OutOf") else decision.message
@@ -235,8 +237,8 @@ def encode_devices(devices: PodDevices) -> dict[str, Any]:
     affinity is `[]`.
     """
     return {
-        "containers": {name: _encode_device_nodes(held) for name, held in devices.containers.items()},
-        "allocatable": _encode_device_nodes(devices.allocatable),
+        "containers": {name: _encode_device_numa_nodes(held) for name, held in devices.containers.items()},
+        "allocatable": _encode_device_numa_nodes(devices.allocatable),
     }
 
 
@@ -244,15 +246,15 @@ def decode_devices(value: object, path: str) -> PodDevices:
     """Decode the output of `encode_devices`. Raises FieldError if it is invalid."""
     devices = Field(value, path)
     return PodDevices(
-        devices["containers"].mapping(_decode_device_nodes), devices["allocatable"].mapping(_decode_node_masks)
+        devices["containers"].mapping(_decode_device_numa_nodes), devices["allocatable"].mapping(_decode_node_masks)
     )
 
 
-def _encode_device_nodes(devices: DeviceNodes) -> dict[str, list[list[int]]]:
+def _encode_device_numa_nodes(devices: DeviceNodes) -> dict[str, list[list[int]]]:
     return {resource: [list(node_ids(mask)) for mask in masks] for resource, masks in devices.items()}
 
 
-def _decode_device_nodes(value: object, path: str) -> Mapping[str, tuple[NodeMask, ...]]:
+def _decode_device_numa_nodes(value: object, path: str) -> Mapping[str, tuple[NodeMask, ...]]:
     return mapping(value, path, _decode_node_masks)
 
 

@@ -271,14 +271,14 @@ def read_yaml(
 
     Raises DocumentError, with the line number, if the document is invalid.
     """
-    builder = _ValueBuilder(first_line, most, twice=twice)
-    for _ in _feed_builder(text, builder, invisible=invisible):
+    builder = _YamlValueBuilder(first_line, most, twice=twice)
+    for _ in _parse_yaml_events(text, builder, invisible=invisible):
         pass
     return builder.document()
 
 
 def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> Iterator[Value]:
-    """Yield the objects of one YAML document, streaming the items of a List.
+    """Yield the objects of one YAML document, streaming the items of a Kubernetes List.
 
     kubectl exports a whole cluster as one List, so only one item is held in memory at a time. The List itself is
     yielded last, with only the items that have no `kind`.
@@ -287,15 +287,15 @@ def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> 
 
     Raises DocumentError, possibly after some objects have been yielded.
     """
-    builder = _ValueBuilder(first_line, most, apart=True)
-    yield from _feed_builder(text, builder)
+    builder = _YamlValueBuilder(first_line, most, apart=True)
+    yield from _parse_yaml_events(text, builder)
     yield builder.document().value
 
 
-def _feed_builder(text: str, builder: _ValueBuilder, *, invisible: bool = False) -> Iterator[Value]:
-    """Feed the YAML parser's events to the builder, and yield the List items that it completes. Raises DocumentError."""
+def _parse_yaml_events(text: str, builder: _YamlValueBuilder, *, invisible: bool = False) -> Iterator[Value]:
+    """Parse YAML text into the builder, and yield each List item as soon as it is complete. Raises DocumentError."""
     first_line = builder.first_line
-    check = _InvisibleCheck(text, first_line) if not invisible and first_invisible(text) else None
+    check = _InvisibleCharacterCheck(text, first_line) if not invisible and first_invisible(text) else None
     try:
         for event in yaml.parse(text, Loader=_LOADER):
             if check is not None:
@@ -310,7 +310,7 @@ def _feed_builder(text: str, builder: _ValueBuilder, *, invisible: bool = False)
             check.syntax_error(mark.line)
         line = first_line if mark is None else first_line + min(mark.line, _count_line_breaks(text.rstrip()))
         raise DocumentError(
-            line, f"invalid YAML: {_syntax_error_cause(text, mark) or error.problem or 'syntax error'}"
+            line, f"invalid YAML: {_guess_syntax_error_cause(text, mark) or error.problem or 'syntax error'}"
         ) from error
     except yaml.YAMLError as error:
         raise DocumentError(first_line, f"invalid YAML: {str(error).splitlines()[0]}") from error
@@ -322,7 +322,7 @@ def _feed_builder(text: str, builder: _ValueBuilder, *, invisible: bool = False)
         raise
 
 
-class _InvisibleCheck:
+class _InvisibleCharacterCheck:
     """A check that raises InvisibleCharacterError for the first invisible character in a key or in indentation."""
 
     def __init__(self, text: str, first_line: int) -> None:
@@ -331,10 +331,10 @@ class _InvisibleCheck:
         self._parsed = 0  # earlier lines cannot be the cause of a syntax error
         for number, line in enumerate(self._lines):
             if line.startswith("\ufeff"):  # libyaml drops it, but counts it as indentation
-                self._reject(number, line[0])
+                self._raise_if_found(number, line[0])
 
     def event(self, event: yaml.Event, *, is_key: bool) -> None:
-        """Check a scalar event. Only an unquoted scalar can have absorbed the indentation of a line."""
+        """Check a YAML scalar for invisible characters. Only an unquoted scalar can contain a line's indentation."""
         if not isinstance(event, yaml.ScalarEvent) or event.start_mark is None or event.end_mark is None:
             return
         start, end = event.start_mark.line, event.end_mark.line
@@ -342,26 +342,26 @@ class _InvisibleCheck:
         if not (character := first_invisible(event.value)):
             return
         if is_key:
-            self._reject(start, character)
+            self._raise_if_found(start, character)
         if event.style:
             return
         if end > start and all(map(first_invisible, self._lines[start][event.start_mark.column :].rstrip(" "))):
-            self._reject(start, character)  # after `key: `, it turns the nested block into a string
+            self._raise_if_found(start, character)  # after `key: `, it turns the nested block into a string
         for number in range(start, end + 1):
-            self._reject(number, invisible_indentation(self._lines[number], separator=number == start))
+            self._raise_if_found(number, invisible_indentation(self._lines[number], separator=number == start))
 
     def syntax_error(self, line: int) -> None:
         """Check the lines between the last scalar and a syntax error for an invisible character that caused it."""
         for number, text in enumerate(self._lines[self._parsed : line + 1], self._parsed):
-            self._reject(number, invisible_before_value(text))
+            self._raise_if_found(number, invisible_before_value(text))
 
-    def _reject(self, number: int, character: str) -> None:
+    def _raise_if_found(self, number: int, character: str) -> None:
         if character:
             raise InvisibleCharacterError(self._first_line + number, character)
 
 
-def _syntax_error_cause(text: str, mark: yaml.Mark | None) -> str:
-    """Return the likely cause of a syntax error if it is hard to see or was pasted with the text; otherwise ""."""
+def _guess_syntax_error_cause(text: str, mark: yaml.Mark | None) -> str:
+    """Return the likely cause of a YAML syntax error, such as a tab or a curly quote, or "" if none is found."""
     lines = text.splitlines()[: mark.line + 1] if mark is not None else []
     if not lines or mark is None:
         return ""
@@ -386,7 +386,7 @@ class _ParsedValue:
 
 
 @dataclass(slots=True)
-class _OpenCollection:
+class _UnfinishedCollection:
     """A mapping or list that is still being parsed."""
 
     anchor: str | None
@@ -401,7 +401,7 @@ class _OpenCollection:
     depth: int = 1
 
 
-class _ValueBuilder:
+class _YamlValueBuilder:
     """A non-recursive builder that assembles a value from YAML parser events.
 
     Expanded aliases count against the size and depth limits.
@@ -415,7 +415,7 @@ class _ValueBuilder:
         self._max_values = most
         self._stream_items = apart
         self._allow_duplicates = twice
-        self._open: list[_OpenCollection] = []
+        self._open: list[_UnfinishedCollection] = []
         self._anchors: dict[str, _ParsedValue] = {}
         self._roots: list[_ParsedValue] = []
 
@@ -434,23 +434,25 @@ class _ValueBuilder:
             if self.expects_key:
                 _set_pending_key(self._open[-1], event, line, self._allow_duplicates)
             else:
-                self._attach(_ParsedValue(_scalar_value(event, line), Lines(line)), event.anchor, line)
+                self._add_to_parent(_ParsedValue(_resolve_scalar_event(event, line), Lines(line)), event.anchor, line)
         elif isinstance(event, yaml.CollectionStartEvent):
-            _check_tag(event, line)
+            _check_yaml_tag(event, line)
             if self.expects_key:
                 raise DocumentError(line, "a key must be a string")
             if len(self._open) >= MAX_DEPTH:
                 raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
-            self._open.append(_OpenCollection(event.anchor, Lines(line), isinstance(event, yaml.MappingStartEvent)))
+            self._open.append(
+                _UnfinishedCollection(event.anchor, Lines(line), isinstance(event, yaml.MappingStartEvent))
+            )
         elif isinstance(event, yaml.CollectionEndEvent):
             done = self._open.pop()
-            self._attach(_close_collection(done, line), done.anchor, line)
+            self._add_to_parent(_finish_yaml_collection(done, line), done.anchor, line)
         elif isinstance(event, yaml.AliasEvent):
             if event.anchor not in self._anchors:
                 raise DocumentError(line, f"alias *{event.anchor} is undefined or recursive")
-            self._attach(self._anchors[event.anchor], None, line)
+            self._add_to_parent(self._anchors[event.anchor], None, line)
 
-    def _attach(self, part: _ParsedValue, anchor: str | None, line: int) -> None:
+    def _add_to_parent(self, part: _ParsedValue, anchor: str | None, line: int) -> None:
         if anchor is not None:
             self._anchors[anchor] = part
         if not self._open:
@@ -485,7 +487,7 @@ def _has_kind(value: Value) -> bool:
     return isinstance(value, Mapping) and "kind" in value
 
 
-def _set_pending_key(parent: _OpenCollection, event: yaml.ScalarEvent, line: int, twice: bool) -> None:
+def _set_pending_key(parent: _UnfinishedCollection, event: yaml.ScalarEvent, line: int, twice: bool) -> None:
     key = event.value
     parent.key = key
     parent.key_merges = key == "<<" and event.implicit[0]
@@ -495,7 +497,7 @@ def _set_pending_key(parent: _OpenCollection, event: yaml.ScalarEvent, line: int
         raise DuplicateKeyError(line, f"duplicate key {key[:80]!r}{where}")
 
 
-def _close_collection(done: _OpenCollection, line: int) -> _ParsedValue:
+def _finish_yaml_collection(done: _UnfinishedCollection, line: int) -> _ParsedValue:
     if not done.is_mapping:
         return _ParsedValue(done.items, done.lines, done.size, done.depth)
     for part in done.merged:  # explicit keys win, then the first merged mapping that has the key
@@ -508,15 +510,15 @@ def _close_collection(done: _OpenCollection, line: int) -> _ParsedValue:
     return _ParsedValue(done.mapping, done.lines, done.size, done.depth)
 
 
-def _check_tag(event: yaml.ScalarEvent | yaml.CollectionStartEvent, line: int) -> None:
+def _check_yaml_tag(event: yaml.ScalarEvent | yaml.CollectionStartEvent, line: int) -> None:
     if event.tag is not None and event.tag not in _ALLOWED_TAGS:
         raise DocumentError(line, f"the tag {event.tag[:80]!r} is not allowed")
 
 
-def _scalar_value(event: yaml.ScalarEvent, line: int) -> Value:
+def _resolve_scalar_event(event: yaml.ScalarEvent, line: int) -> Value:
     if event.tag is None:
         return resolve(event.value) if event.implicit[0] else event.value
-    _check_tag(event, line)
+    _check_yaml_tag(event, line)
     return event.value if event.tag in _TEXT_TAGS else resolve(event.value)
 
 
@@ -527,7 +529,11 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
     """
     try:
         value: Value = json.loads(
-            text, object_pairs_hook=_unique_members, parse_int=resolve, parse_float=resolve, parse_constant=str
+            text,
+            object_pairs_hook=_dict_without_duplicate_keys,
+            parse_int=resolve,
+            parse_float=resolve,
+            parse_constant=str,
         )
     except json.JSONDecodeError as error:
         if (invisible := invisible_json_error(error, first_line)) is not None:
@@ -538,12 +544,12 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
     except _DuplicateJSONKeyError as error:
         raise DocumentError(first_line, f"duplicate key {error.key[:80]!r}") from error
     check_json_keys(text, first_line)
-    _check_size(value, first_line, most)
+    _check_size_and_depth(value, first_line, most)
     return Document(value, Lines(first_line))
 
 
 def invisible_json_error(error: json.JSONDecodeError, first_line: int = 1) -> InvisibleCharacterError | None:
-    """Return the cause of a JSON syntax error if it is an invisible character."""
+    """Return an InvisibleCharacterError if an invisible character caused this JSON syntax error, otherwise None."""
     character = first_invisible(error.doc[error.pos : error.pos + 1])
     return InvisibleCharacterError(first_line + error.lineno - 1, character) if character else None
 
@@ -560,7 +566,7 @@ class _DuplicateJSONKeyError(Exception):
         self.key = key
 
 
-def _unique_members(pairs: list[tuple[str, Value]]) -> dict[str, Value]:
+def _dict_without_duplicate_keys(pairs: list[tuple[str, Value]]) -> dict[str, Value]:
     members: dict[str, Value] = {}
     for key, value in pairs:
         if key in members:
@@ -569,19 +575,19 @@ def _unique_members(pairs: list[tuple[str, Value]]) -> dict[str, Value]:
     return members
 
 
-def _check_size(value: Value, line: int, most: int) -> None:
+def _check_size_and_depth(value: Value, line: int, most: int) -> None:
     level, seen = [value], 0
     for _ in range(MAX_DEPTH):
         seen += len(level)
         if seen > most:
             raise DocumentError(line, f"has more than {most} values")
-        level = [member for each in level for member in _members(each)]
+        level = [member for each in level for member in _child_values(each)]
         if not level:
             return
     raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
 
 
-def _members(value: Value) -> Iterable[Value]:
+def _child_values(value: Value) -> Iterable[Value]:
     if isinstance(value, Mapping):
         return value.values()
     return value if isinstance(value, list) else ()

@@ -90,11 +90,11 @@ def explain(
     is_paused: the agent is paused and makes no new exclusive allocations.
     enforcement: notes for a pod that is already admitted (`Verification.notes`).
     """
-    here = _find_running(state, pod)
+    here = _find_running_pod(state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
-        return _explain_admitted(managers, capacity, state, here, devices, enforcement)
-    node = _Node(managers, capacity, state, hugepages, is_paused)
-    return _explain_new(node, DesiredPod(pod, findings=tuple(findings)), here, devices=devices)
+        return _explain_admitted_pod(managers, capacity, state, here, devices, enforcement)
+    node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused)
+    return _explain_new_pod(node, DesiredPod(pod, findings=tuple(findings)), here, devices=devices)
 
 
 def explain_each(
@@ -112,21 +112,21 @@ def explain_each(
     workload, one pod is checked. Helm hooks and idle workloads are not counted against later pods.
     """
     for each in pods:
-        node = _Node(managers, capacity, state, hugepages, is_paused)
+        node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused)
         if isinstance(each, Pod):
             explanation = explain(managers, capacity, state, each, hugepages=hugepages, is_paused=is_paused)
         elif isinstance(each, DesiredPod) or each.is_named_pod:
             explanation = _explain_manifest(node, each if isinstance(each, DesiredPod) else each.desired)
         else:
-            explanation = _explain_new(_with_unlimited_devices(node, each.desired.pod), each.desired, template=each)
+            explanation = _explain_new_pod(_with_unlimited_devices(node, each.desired.pod), each.desired, template=each)
         yield explanation
         if not (isinstance(each, PodTemplate) and (each.hook or each.idle)):
             state = explanation.after(state)
 
 
 @dataclass(frozen=True, slots=True)
-class _Node:
-    """The node on which a pod is checked."""
+class _NodeSnapshot:
+    """The state of the node against which a pod's admission is checked."""
 
     managers: Managers
     capacity: NodeCapacity
@@ -136,11 +136,11 @@ class _Node:
     unchecked_devices: tuple[str, ...] = ()
 
 
-def _find_running(state: State, pod: Pod) -> PodRecord | None:
+def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
     return next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
 
 
-def _with_unlimited_devices(node: _Node, pod: Pod) -> _Node:
+def _with_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
     """Return the node with an unlimited amount of the pod's extended resources, which only the kubelet can check."""
     allocatable = node.capacity.allocatable
     requests = pod_requests(pod, SizingOptions())
@@ -149,23 +149,23 @@ def _with_unlimited_devices(node: _Node, pod: Pod) -> _Node:
     return replace(node, capacity=capacity, unchecked_devices=tuple(devices))
 
 
-def _explain_manifest(node: _Node, wanted: DesiredPod) -> Explanation:
+def _explain_manifest(node: _NodeSnapshot, wanted: DesiredPod) -> Explanation:
     """Explain a Pod from a file, which may be an edit of a running pod."""
-    here = _find_running(node.state, wanted.pod)
+    here = _find_running_pod(node.state, wanted.pod)
     if here is None or not is_resize(here, wanted):
-        return _explain_new(
+        return _explain_new_pod(
             _with_unlimited_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here
         )
-    notes = _finding_notes(wanted.findings)
+    notes = _format_lint_findings(wanted.findings)
     if same_sizes(here.pod, wanted.pod):
-        return _explain_admitted(node.managers, node.capacity, node.state, here, NO_DEVICES, notes)
+        return _explain_admitted_pod(node.managers, node.capacity, node.state, here, NO_DEVICES, notes)
     managers = node.managers
     preview = preview_resize(managers, node.capacity, node.state, here, wanted.pod, is_paused=node.is_paused)
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
     pod, grants = record.resize.desired or record.pod, preview.state.grants
     rule = "a pod with this name is running, so the edit is an in-place resize"
     verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
-    derivation = _derive_result(managers, None, node.state, pod, verdict, None, None, PodAmounts())
+    derivation = _analyze_admission(managers, None, node.state, pod, verdict, None, None, PodAmounts())
     derivation = replace(
         derivation,
         admitted=accepted,
@@ -176,13 +176,13 @@ def _explain_manifest(node: _Node, wanted: DesiredPod) -> Explanation:
     )
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
     found = _build_explanation(
-        managers, verdict, derivation, [*notes, *_pod_notes(managers, pod)], resize=preview.outcome
+        managers, verdict, derivation, [*notes, *_collect_pod_warnings(managers, pod)], resize=preview.outcome
     )
     return replace(found, record=record)
 
 
-def _explain_new(
-    node: _Node,
+def _explain_new_pod(
+    node: _NodeSnapshot,
     wanted: DesiredPod,
     replaced: PodRecord | None = None,
     *,
@@ -194,7 +194,7 @@ def _explain_new(
     replaced: the running pod that the new one replaces.
     """
     managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, wanted.pod
-    notes = [] if template is None else [*_template_notes(template)]
+    notes = [] if template is None else [*_describe_workload(template)]
     if replaced is not None:
         uid = replaced.pod.uid
         state = replace(state, grants=remove(managers, state.grants, uid), pods=without(state.pods, uid))
@@ -207,7 +207,7 @@ def _explain_new(
     verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
     if node.is_paused:
         verdict = _reject_if_exclusive(verdict, pod)
-    derivation = _derive_result(
+    derivation = _analyze_admission(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
     if (
@@ -218,8 +218,8 @@ def _explain_new(
         rule = "a running pod is not replaced by a manifest with a misspelt field"
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
-    notes += _finding_notes(wanted.findings)
-    notes += _pod_notes(managers, pod, template)
+    notes += _format_lint_findings(wanted.findings)
+    notes += _collect_pod_warnings(managers, pod, template)
     if node.unchecked_devices:
         notes.append(
             f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
@@ -233,7 +233,7 @@ def _explain_new(
     return replace(found, record=PodRecord(named, fingerprint=wanted.fingerprint))
 
 
-def _template_notes(template: PodTemplate) -> Iterator[str]:
+def _describe_workload(template: PodTemplate) -> Iterator[str]:
     if template.idle:
         yield f"{template.idle}, so it creates no pods now; this is the result for its first pod"
     elif (template.replicas or 0) > 1:
@@ -242,7 +242,7 @@ def _template_notes(template: PodTemplate) -> Iterator[str]:
         yield f"it is a Helm hook ({template.hook}), so its resources are not counted when later pods are checked"
 
 
-def _finding_notes(findings: Iterable[LintFinding]) -> list[str]:
+def _format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
     return [f"{each}: {each.advice}" for each in findings]
 
 
@@ -250,7 +250,7 @@ def _reject_if_exclusive(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
     return paused(verdict) if verdict.admitted and holds(verdict.grants, pod.uid) else verdict
 
 
-def _explain_admitted(
+def _explain_admitted_pod(
     managers: Managers,
     capacity: NodeCapacity,
     state: State,
@@ -268,24 +268,24 @@ def _explain_admitted(
     node = None if admitted_by_kubelet(record.source) else capacity
     if mark is not None:
         why = admit_pod(managers, node, state, pod, devices=devices.of(pod.uid))
-    derivation = _derive_result(managers, node, state, pod, why, None, devices.of(pod.uid), PodAmounts())
+    derivation = _analyze_admission(managers, node, state, pod, why, None, devices.of(pod.uid), PodAmounts())
     derivation = replace(derivation, shared=why_shared(pod, managers, (record, state.grants)))
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
     return _build_explanation(
-        managers, verdict, derivation, [*enforcement, *_resize_notes(record), *_pod_notes(managers, pod)]
+        managers, verdict, derivation, [*enforcement, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
     )
 
 
-def _resize_notes(record: PodRecord) -> Iterator[str]:
+def _describe_resize(record: PodRecord) -> Iterator[str]:
     resize = record.resize
     if resize.state is not ResizeState.NONE:
         why = "; ".join(filter(None, (resize.message or resize.error, resize_hint(resize))))
         yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 
-def _derive_result(
+def _analyze_admission(
     managers: Managers,
     capacity: NodeCapacity | None,
     state: State,
@@ -300,7 +300,7 @@ def _derive_result(
     owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
 
     def try_admission(grants: Grants, changed: Pod) -> AdmissionResult:
-        """Run admission on trial grants. Pods whose grants were removed for the trial are not counted for node fit."""
+        """Run admission against hypothetical allocations. Pods whose allocation was removed do not count toward node capacity."""
         here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
         here_now = replace(state, grants=grants, pods=here)
         found = admit_pod(managers, capacity, here_now, changed, hugepages, devices, amounts)
@@ -311,7 +311,7 @@ def _derive_result(
     )
 
 
-def _pod_notes(managers: Managers, pod: Pod, template: PodTemplate | None = None) -> list[str]:
+def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | None = None) -> list[str]:
     asked = exclusive_requests(pod, managers.gates)
     findings = [
         each for each in lint_pod(pod, managers.gates, managers.effective_scope) if each.rule != NEEDS_POD_SCOPE
@@ -377,7 +377,7 @@ def _render(
             yield f"  {placed.container}  {cpu_names(placed.cpus)} ({placed.isolation.words}){memory}"
         if derivation.reason:
             yield f"  unplaced: {derivation.reason}: {derivation.message}"
-        yield from _sharing_lines(derivation.shared)
+        yield from _render_shared_pool_reasons(derivation.shared)
     else:
         yield f"  {derivation.reason}: {derivation.message}"
     yield f"  rule: {derivation.rule}"
@@ -400,7 +400,10 @@ def _render(
     if derivation.nearest is not None:
         near = derivation.nearest
         who = f"container {near.container}" if near.container else "the pod"
-        fits, asked = _manifest_amount(near.resource, near.fits), _manifest_amount(near.resource, near.asked)
+        fits, asked = (
+            _format_manifest_quantity(near.resource, near.fits),
+            _format_manifest_quantity(near.resource, near.asked),
+        )
         yield f"  would fit: {near.resource} {fits} instead of {asked} for {who}"
     if derivation.pods_in_the_way:
         yield f"  would fit after deleting any one of: {', '.join(derivation.pods_in_the_way)}"
@@ -408,8 +411,8 @@ def _render(
         yield f"  would fit after deleting all of: {', '.join(derivation.all_in_the_way)}"
 
 
-def _sharing_lines(shared: Mapping[str, SharingReason]) -> Iterator[str]:
-    """Yield each reason once, with all the containers that it applies to."""
+def _render_shared_pool_reasons(shared: Mapping[str, SharingReason]) -> Iterator[str]:
+    """Yield the reasons why containers have no exclusive CPUs, grouping the containers that have the same reason."""
     containers: dict[tuple[str, str], list[str]] = {}
     for name, reason in shared.items():
         if reason.cause is not SharingCause.NO_ROOM:  # shown as `unplaced`
@@ -420,7 +423,7 @@ def _sharing_lines(shared: Mapping[str, SharingReason]) -> Iterator[str]:
             yield f"    to fix: {advice}"
 
 
-def _encode_sharing(reason: SharingReason, prefix: str) -> dict[str, Any]:
+def _encode_shared_pool_reason(reason: SharingReason, prefix: str) -> dict[str, Any]:
     changes = [
         {"field": prefix + each.field if each.field.startswith("spec.") else each.field, "value": each.value}
         for each in reason.changes
@@ -433,7 +436,7 @@ def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates, prefix:
 
     prefix: the field path of the pod's template in its workload.
     """
-    shared = {name: _encode_sharing(reason, prefix) for name, reason in derivation.shared.items()}
+    shared = {name: _encode_shared_pool_reason(reason, prefix) for name, reason in derivation.shared.items()}
     near = derivation.nearest
     return {
         "pod": derivation.pod.namespaced_name,
@@ -458,7 +461,7 @@ def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates, prefix:
             {
                 "resource": report.resource,
                 "asked": report.asked,
-                "nodes": [_encode_node(each) for each in report.nodes],
+                "nodes": [_encode_numa_node(each) for each in report.nodes],
             }
             for report in derivation.resources
         ],
@@ -482,7 +485,7 @@ def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates, prefix:
     }
 
 
-def _encode_node(node: NUMAReport) -> dict[str, Any]:
+def _encode_numa_node(node: NUMAReport) -> dict[str, Any]:
     group = {"group": list(node_ids(node.group)), "freeInGroup": node.free_in_group} if node.group else {}
     return {"numa": node.node, "capacity": node.capacity, "free": node.free, "held": dict(node.held), **group}
 
@@ -491,7 +494,7 @@ def _format_amount(resource: str, amount: int) -> str:
     return in_words("cpu", amount) if resource == "cpu" else format_bytes(amount)
 
 
-def _manifest_amount(resource: str, amount: int) -> str:
+def _format_manifest_quantity(resource: str, amount: int) -> str:
     """Format an amount as it would be written in a manifest."""
     return str(amount) if resource == "cpu" else print_bytes(amount)
 
@@ -528,7 +531,7 @@ def _describe_hints(hints: ResourceHints) -> str:
     if isinstance(hints, CapacityHints):
         if (hints.nodes | union_of(hints.others)).bit_count() > _LISTED_NODES:
             return (
-                f"{_describe_capacity_hints(hints)}{_describe_extra_hints(hints)}"
+                f"{_describe_capacity_hints(hints)}{_describe_additional_hints(hints)}"
                 if hints.is_open() or hints.others
                 else "none"
             )
@@ -544,7 +547,7 @@ def _describe_capacity_hints(hints: CapacityHints) -> str:
     return f"subsets of {aligned_nodes(hints.nodes)}{required} (preferred size: {size})"
 
 
-def _describe_extra_hints(hints: CapacityHints) -> str:
+def _describe_additional_hints(hints: CapacityHints) -> str:
     return f", {_join_hints([aligned_nodes(mask) for mask in hints.others])}" if hints.others else ""
 
 
@@ -559,7 +562,9 @@ def _encode_hint(hint: Hint) -> Mapping[str, Any]:
 
 
 def _encode_hints(hints: ResourceHints) -> Any:
-    """Encode hints as a list, or `CapacityHints` by their constraints, because listing those takes exponential space."""
+    """Encode topology hints as a list. `CapacityHints` are encoded as constraints, because their list can be
+    exponentially long.
+    """
     if hints is None:
         return None
     if isinstance(hints, CapacityHints):

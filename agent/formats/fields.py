@@ -60,7 +60,7 @@ class Field:
 
     def get(self, key: str) -> Field:
         """Return the member `key` of an object. All members of an absent object are absent."""
-        value = self._object().get(key)
+        value = self._as_mapping().get(key)
         return Field(value, f"{self.path}.{key}" if self.path else key)
 
     def __getitem__(self, key: str) -> Field:
@@ -72,11 +72,11 @@ class Field:
 
     def __contains__(self, key: str) -> bool:
         """Return whether the object has the member `key`, even if it is null."""
-        return key in self._object()
+        return key in self._as_mapping()
 
     def only(self, known: Set[str]) -> None:
         """Raise FieldError if the object has a member that is not in `known`."""
-        for name in self._object():
+        for name in self._as_mapping():
             if name not in known:
                 raise self.get(name).error("is not a field of this schema")
 
@@ -85,7 +85,7 @@ class Field:
 
         Raises FieldError if there are more than `limit` entries.
         """
-        members = self._object()
+        members = self._as_mapping()
         if limit is not None and len(members) > limit:
             raise self.error(f"has {len(members)} entries, at most {limit} are allowed")
         for key, value in members.items():
@@ -101,7 +101,7 @@ class Field:
         if self.value is None:
             return
         if not isinstance(self.value, list | tuple):
-            raise self._wrong_type("a list")
+            raise self._wrong_type_error("a list")
         if limit is not None and len(self.value) > limit:
             raise self.error(f"has {len(self.value)} elements, at most {limit} are allowed")
         for index, value in enumerate(self.value):
@@ -113,7 +113,7 @@ class Field:
             return ""
         if not isinstance(self.value, str):
             quoted = "put it in quotes" if isinstance(self.value, bool | int | float) else None
-            raise self._wrong_type("a string", quoted)
+            raise self._wrong_type_error("a string", quoted)
         if limit is not None and len(self.value) > limit:
             raise self.error(f"has {len(self.value)} characters, at most {limit} are allowed")
         return self.value
@@ -123,7 +123,7 @@ class Field:
         if self.value is None:
             return None
         if isinstance(self.value, bool) or not isinstance(self.value, int):
-            raise self._wrong_type("an integer")
+            raise self._wrong_type_error("an integer")
         if not -(2**31) <= self.value < 2**31:
             raise self.error("is not a 32-bit integer")
         return self.value
@@ -137,13 +137,13 @@ class Field:
     def number(self) -> float:
         """Return a required integer or floating-point value as a float."""
         if isinstance(self.value, bool) or not isinstance(self.value, int | float):
-            raise self._wrong_type("a number")
+            raise self._wrong_type_error("a number")
         return float(self.value)
 
     def boolean(self) -> bool | None:
         """Return the value as a boolean, or None if it is absent."""
         if self.value is not None and not isinstance(self.value, bool):
-            raise self._wrong_type("a boolean")
+            raise self._wrong_type_error("a boolean")
         return self.value
 
     def mapping(self, decode: Callable[[object, str], T]) -> dict[str, T]:
@@ -154,14 +154,14 @@ class Field:
         """Return the result of `decode(value, path)` for this field."""
         return decode(self.value, self.path)
 
-    def _object(self) -> Mapping[str, object]:
+    def _as_mapping(self) -> Mapping[str, object]:
         if self.value is None:
             return {}
         if not isinstance(self.value, dict):
-            raise self._wrong_type("an object")
+            raise self._wrong_type_error("an object")
         return self.value
 
-    def _wrong_type(self, wanted: str, hint: str | None = None) -> FieldError:
+    def _wrong_type_error(self, wanted: str, hint: str | None = None) -> FieldError:
         found = next((name for kind, name in _TYPE_NAMES if isinstance(self.value, kind)), type(self.value).__name__)
         return self.error(f"must be {wanted}, not {found if self.present else 'null'}", hint=hint)
 

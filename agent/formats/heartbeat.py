@@ -24,7 +24,7 @@ class Heartbeat:
 
     @property
     def valid_seconds(self) -> float:
-        """The age in seconds at which two updates have been missed."""
+        """The age in seconds after which the heartbeat is stale: two update periods plus a grace period."""
         return 2 * self.period_seconds + _GRACE_SECONDS
 
 

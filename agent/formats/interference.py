@@ -1,4 +1,4 @@
-"""Formats interference readings as JSON and text for `pinfold status`, the status page and `pinfold explain`."""
+"""Formats CPU interference measurements as JSON and text for `pinfold status`, the status page and `pinfold explain`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ MEASURES = Amounts._fields
 
 
 def encode_reading(container: str, reading: Reading) -> dict[str, Any]:
-    """Encode an interference reading as JSON.
+    """Encode a container's CPU interference measurement as JSON.
 
-    Shares range from 0 to 1, or are null if unknown. `excess` names the share that makes the level `disturbed`.
+    Each share is a fraction from 0 to 1, or null if unknown. `excess` names the share that exceeds its threshold.
     """
     shares = {name: None if share is None else round(share, 4) for name, share in reading.shares._asdict().items()}
     return {
@@ -31,24 +31,24 @@ def encode_reading(container: str, reading: Reading) -> dict[str, Any]:
 
 
 def percent(share: float | None) -> str:
-    """Format a share, such as "17%" or "unknown"."""
+    """Format a fraction as a percentage, such as "17%", or as "unknown" if it is None."""
     return "unknown" if share is None else f"{share:.0%}"
 
 
 def summary(reading: Mapping[str, Any]) -> str:
-    """Summarize an encoded reading: "quiet", "unknown", or the share that exceeds its threshold, such as "lost 17%"."""
+    """Summarize an interference measurement: "quiet", "unknown", or the value above its threshold, such as "lost 17%"."""
     excess = reading["excess"]
     return f"{excess} {percent(reading[excess])}" if excess else str(reading["level"])
 
 
 def describe_owner(reading: Mapping[str, Any]) -> str:
-    """Describe the container or pod that an encoded reading is for, such as "container main on CPUs 2-3"."""
+    """Describe the container or pod whose interference was measured, such as "container main on CPUs 2-3"."""
     who = "the whole pod" if reading["container"] == WHOLE_POD else f"container {reading['container']}"
     return f"{who} on {cpu_names(CPUSet.parse(reading['cpus']))}"
 
 
 def details(reading: Mapping[str, Any]) -> str:
-    """Describe all measures of an encoded reading, and why some are unknown."""
+    """Describe all values of an interference measurement, including the reason if some are unknown."""
     if all(reading[name] is None for name in MEASURES):
         return f"{Level.UNKNOWN}: {reading['reason']}"
     shares = ", ".join(f"{name} {percent(reading[name])}" for name in MEASURES)
@@ -57,7 +57,10 @@ def details(reading: Mapping[str, Any]) -> str:
 
 
 def with_readings(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the status with a `readings` field in each pod: its `interference` entries by container, pod-level first."""
+    """Return the node status with each pod's interference measurements added as `readings`, keyed by container.
+
+    The pod-level measurement comes first.
+    """
     by_pod: dict[str, dict[str, Mapping[str, Any]]] = {}
     for each in status.get("interference", ()):  # absent in the status of older agents
         by_pod.setdefault(each["uid"], {})[each["container"]] = each
@@ -65,7 +68,7 @@ def with_readings(status: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def is_disturbed(pod: Mapping[str, Any]) -> bool:
-    """Return whether a pod from `with_readings`, or one of its containers, is disturbed."""
+    """Return whether interference was detected for a pod or any of its containers. The pod comes from `with_readings`."""
     return any(reading["level"] == Level.DISTURBED for reading in pod.get("readings", {}).values())
 
 

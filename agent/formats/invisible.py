@@ -35,7 +35,7 @@ def invisible_indentation(line: str, *, separator: bool = False) -> str:
 
 
 def invisible_before_value(line: str) -> str:
-    """Return an invisible character in the indentation, or after `-` or `key:`, where it may also start a value."""
+    """Return the invisible character that precedes a YAML line's value (in the indentation, or after `-` or `key:`), or ""."""
     return _matched_character(_BEFORE_VALUE.match(line))
 
 

@@ -31,7 +31,7 @@ ACTIONS = ("allocate", "consolidation", "reclaim", "preempt", "stalegangeviction
 
 @dataclass(frozen=True, slots=True)
 class KindDefaults:
-    """The pod grouper's defaults for workloads of one kind."""
+    """The default priority class and preemptibility that KAI's pod grouper assigns to one workload kind."""
 
     priority_class: str = ""
     preemptibility: str = ""
@@ -59,7 +59,7 @@ def _parse_number(text: str) -> float | None:
     return found if math.isfinite(found) else None
 
 
-def _parse_resolve_method(text: str) -> str | None:
+def _parse_reclaim_resolve_method(text: str) -> str | None:
     return text if text in ("lca", "queue") else None
 
 
@@ -74,7 +74,7 @@ _ARGUMENTS: Mapping[str, Mapping[str, _Parser]] = {  # the plugin arguments that
     "minruntime": {
         "defaultPreemptMinRuntime": duration,
         "defaultReclaimMinRuntime": duration,
-        "reclaimResolveMethod": _parse_resolve_method,
+        "reclaimResolveMethod": _parse_reclaim_resolve_method,
     },
 }
 _FLAGS: Mapping[str, tuple[str, _Parser]] = {  # scheduler flag -> (setting name, parser)
@@ -113,17 +113,17 @@ def decode_shard(name: str, spec: Field) -> Shard:
     Raises FieldError if a field has the wrong type.
     """
     remarks: list[tuple[str, str]] = []
-    arguments = dict(_plugin_arguments(spec))
+    arguments = dict(_collect_plugin_arguments(spec))
     settings: dict[str, object] = {}
     for plugin, known in _ARGUMENTS.items():
         settings |= _parse_settings(f"argument of the plugin {plugin}", arguments[plugin], known, remarks)
-    flags = {key: _as_string(each) for key, each in spec.get("args").entries(_MAX_ENTRIES)}
+    flags = {key: _setting_as_string(each) for key, each in spec.get("args").entries(_MAX_ENTRIES)}
     readers = {key: reader for key, (_, reader) in _FLAGS.items()}
     found = _parse_settings("flag", {key: text for key, text in flags.items() if key in _FLAGS}, readers, remarks)
     settings |= {_FLAGS[key][0]: value for key, value in found.items()}
     if (actions := _enabled_actions(spec)) != ACTIONS:
         settings["actions"] = actions
-    if spread := _spread_resources(spec):
+    if spread := _resources_with_spread_strategy(spec):
         settings["placementStrategy"] = spread
     if off := frozenset(key for key, each in spec.get("plugins").entries(_MAX_ENTRIES) if _is_disabled(each)):
         settings["plugins"] = off
@@ -142,7 +142,7 @@ def decode_shard(name: str, spec: Field) -> Shard:
     return Shard(name, partition, settings, tuple((key, f"SchedulingShard {name}: {text}") for key, text in remarks))
 
 
-def _plugin_arguments(spec: Field) -> Iterator[tuple[str, dict[str, str]]]:
+def _collect_plugin_arguments(spec: Field) -> Iterator[tuple[str, dict[str, str]]]:
     runtimes = spec.get("minRuntime")
     own = {
         "proportion": {"kValue": spec.get("kValue")},
@@ -154,7 +154,7 @@ def _plugin_arguments(spec: Field) -> Iterator[tuple[str, dict[str, str]]]:
     for plugin, fields in own.items():
         given = spec.get("plugins").get(plugin).get("arguments")
         entries: Iterable[tuple[str, Field]] = given.entries(_MAX_ENTRIES) if given.present else fields.items()
-        yield plugin, {key: _as_string(each) for key, each in entries if each.present}
+        yield plugin, {key: _setting_as_string(each) for key, each in entries if each.present}
 
 
 def _parse_settings(
@@ -176,7 +176,7 @@ def _unknown_key_message(what: str, key: str, known: Iterable[str]) -> str:
     return f"{visible(key)[:80]} is not a known {what}" + (f"; did you mean {similar[0]}?" if similar else "")
 
 
-def _as_string(field: Field) -> str:
+def _setting_as_string(field: Field) -> str:
     """Return a setting as a string. KAI's schema requires strings, but users also write unquoted values."""
     if isinstance(field.value, bool):
         return "true" if field.value else "false"
@@ -187,7 +187,7 @@ def _is_disabled(entry: Field) -> bool:
     return entry.get("enabled").boolean() is False
 
 
-def _spread_resources(spec: Field) -> tuple[str, ...]:
+def _resources_with_spread_strategy(spec: Field) -> tuple[str, ...]:
     """Return the resources whose placement strategy is `spread` rather than bin packing."""
     return tuple(name for name in ("cpu", "gpu") if spec.get("placementStrategy").get(name).text(_MAX_TEXT) == "spread")
 
@@ -195,7 +195,7 @@ def _spread_resources(spec: Field) -> tuple[str, ...]:
 def _enabled_actions(spec: Field) -> Sequence[str]:
     """Return the enabled actions in execution order. The `spread` strategy disables consolidation by default."""
     priorities = {name: 100 * (len(ACTIONS) - number) for number, name in enumerate(ACTIONS)}
-    off = {"consolidation"} if _spread_resources(spec) else set[str]()
+    off = {"consolidation"} if _resources_with_spread_strategy(spec) else set[str]()
     for name, entry in spec.get("actions").entries(_MAX_ENTRIES):
         if (enabled := entry.get("enabled").boolean()) is not None:
             (off.discard if enabled else off.add)(name)
@@ -220,7 +220,10 @@ def decode_config(spec: Field) -> Mapping[str, object]:
 
 
 def decode_kind_defaults(text: str) -> Mapping[str, KindDefaults]:
-    """Parse `data.types` of the pod grouper's ConfigMap, by "Kind.group" or "Kind". Raises FieldError."""
+    """Parse the workload defaults in the pod grouper's ConfigMap (`data.types`), keyed by "Kind.group" or "Kind".
+
+    Raises FieldError if they are invalid.
+    """
     try:
         entries = Field(json.loads(text), "data.types")
     except (ValueError, RecursionError) as error:

@@ -40,7 +40,7 @@ def read_kubectl_list(text: str, first_line: int = 1) -> Iterator[Value]:
     while text.startswith("- ", at):
         end = found.start() if (found := _ITEM_END.search(text, at)) else len(text)
         lines = text[at:end].split("\n")
-        item = _parse_item(lines, line)
+        item = _parse_list_item(lines, line)
         if isinstance(item, dict) and "kind" in item:
             yield item
         else:
@@ -51,7 +51,7 @@ def read_kubectl_list(text: str, first_line: int = 1) -> Iterator[Value]:
     yield {**left, "items": unnamed} if isinstance(left, dict) else left
 
 
-def _parse_item(lines: list[str], first_line: int) -> Value:
+def _parse_list_item(lines: list[str], first_line: int) -> Value:
     if lines[0].startswith("- {") and not any(lines[1:]) and invisible_in_json_key(lines[0]) is None:
         try:
             found: Value = json.loads(lines[0][2:])  # flow-style YAML that is also valid JSON
@@ -85,12 +85,12 @@ def _parse_mapping(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
         key, colon, text = line[indent:].partition(": ")
         at += 1
         if text in _NON_SCALAR_MARKERS:
-            value, at = _parse_non_scalar(text, lines, at, indent)
+            value, at = _parse_block_or_empty_collection(text, lines, at, indent)
         elif colon:
             value = _parse_scalar(text)
         elif key.endswith(":"):
             key = key[:-1]
-            value, at = _parse_nested(lines, at, indent)
+            value, at = _parse_nested_value(lines, at, indent)
         else:
             raise _UnsupportedYamlError
         if key in found:
@@ -102,9 +102,9 @@ def _parse_mapping(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
 _NON_SCALAR_MARKERS = ("|", "|-", "{}", "[]")  # values other than single-line scalars
 
 
-def _parse_non_scalar(text: str, lines: list[str], at: int, indent: int) -> tuple[Value, int]:
+def _parse_block_or_empty_collection(text: str, lines: list[str], at: int, indent: int) -> tuple[Value, int]:
     if text[0] == "|":
-        return _parse_literal(lines, at, indent, clip=text == "|")
+        return _parse_literal_block(lines, at, indent, clip=text == "|")
     return ({} if text == "{}" else []), at
 
 
@@ -115,7 +115,7 @@ def _parse_key(text: str) -> str:
     return text
 
 
-def _parse_nested(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
+def _parse_nested_value(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
     """Parse the nested value of a key: a list at the same indentation, or a collection indented by two more spaces."""
     if at == len(lines):
         return None, at
@@ -141,14 +141,14 @@ def _parse_list(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
             lines[at] = " " * (indent + 2) + text
             value, at = _parse_mapping(lines, at, indent + 2)
         elif text in _NON_SCALAR_MARKERS:
-            value, at = _parse_non_scalar(text, lines, at + 1, indent)
+            value, at = _parse_block_or_empty_collection(text, lines, at + 1, indent)
         else:
             value, at = _parse_scalar(text), at + 1
         items.append(value)
     return items, at
 
 
-def _parse_literal(lines: list[str], at: int, indent: int, *, clip: bool) -> tuple[Value, int]:
+def _parse_literal_block(lines: list[str], at: int, indent: int, *, clip: bool) -> tuple[Value, int]:
     """Parse a literal block scalar.
 
     clip: end the text with one line break.

@@ -91,7 +91,7 @@ def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[st
 
 
 def micro_time(seconds: float, unlike: str = "") -> str:
-    """Format a Unix time as a Kubernetes MicroTime that differs from `unlike`.
+    """Format a Unix time as a Kubernetes MicroTime, adding one microsecond if the result would equal `unlike`.
 
     An update that changes nothing gets no new resourceVersion, so other replicas would not notice it.
     """

@@ -24,7 +24,7 @@ from agent.formats.documents import (
     read_value,
     split_documents,
 )
-from agent.formats.pod_fields import is_mistake_in_resources, unknown_fields
+from agent.formats.pod_fields import is_invalid_resources_key, unknown_fields
 from agent.formats.pods import PodError, decode_pod, describe
 from agent.formats.safe_text import visible
 from agent.model.pod import (
@@ -92,7 +92,7 @@ def decode_manifests(
     problems: list[ManifestError] = []
     names: dict[str, int] = {}
     others: list[ManifestError] = []
-    for found in _pod_manifests(data, source, max_bytes):
+    for found in _iter_pod_manifests(data, source, max_bytes):
         if isinstance(found, ManifestError):
             (others if isinstance(found, OtherKindError) else problems).append(found)
             continue
@@ -129,7 +129,7 @@ class PodManifest:
         return ManifestError(source, self.lines.find(path), text, hint=hint)
 
 
-def _pod_manifests(data: bytes, source: str, max_bytes: int) -> Iterator[PodManifest | ManifestError]:
+def _iter_pod_manifests(data: bytes, source: str, max_bytes: int) -> Iterator[PodManifest | ManifestError]:
     try:
         text = decode_text(data, max_bytes)
     except DocumentError as error:
@@ -142,10 +142,10 @@ def _pod_manifests(data: bytes, source: str, max_bytes: int) -> Iterator[PodMani
         except DocumentError as error:
             yield ManifestError(source, error.line, error.why)
         else:
-            yield from _pods_of_document(document, source)
+            yield from _iter_pods_in_document(document, source)
 
 
-def _pods_of_document(document: Document, source: str) -> Iterator[PodManifest | ManifestError]:
+def _iter_pods_in_document(document: Document, source: str) -> Iterator[PodManifest | ManifestError]:
     value, lines = document.value, document.lines
     if value is None:
         return
@@ -156,10 +156,10 @@ def _pods_of_document(document: Document, source: str) -> Iterator[PodManifest |
     elif value["kind"] == "Pod":
         yield PodManifest(value, lines)
     else:
-        yield from _pods_of_list(value, lines, source)
+        yield from _iter_pods_in_list(value, lines, source)
 
 
-def _pods_of_list(value: Mapping[str, Value], lines: Lines, source: str) -> Iterator[PodManifest | ManifestError]:
+def _iter_pods_in_list(value: Mapping[str, Value], lines: Lines, source: str) -> Iterator[PodManifest | ManifestError]:
     items = value.get("items")
     if items is not None and not isinstance(items, list):
         yield ManifestError(source, lines.find("items"), "items must be a list")
@@ -208,7 +208,7 @@ def wrong_kind_message(value: Mapping[str, Value], kinds: tuple[str, ...]) -> st
 
 def decode_manifest_pod(found: PodManifest, source: str, gates: FeatureGates) -> DesiredPod:
     """Return the pod with its defaults, fingerprint and unknown fields. Raises ManifestError."""
-    _check_requirements(found, source)
+    _reject_misspelt_resource_fields(found, source)
     try:
         pod = decode_pod(found.value)
     except PodError as error:
@@ -218,16 +218,16 @@ def decode_manifest_pod(found: PodManifest, source: str, gates: FeatureGates) ->
     return DesiredPod(defaulted, fingerprint=fingerprint(found.value), line=found.lines.line, findings=findings)
 
 
-def _check_requirements(found: PodManifest, source: str) -> None:
+def _reject_misspelt_resource_fields(found: PodManifest, source: str) -> None:
     """Reject a misspelt field in `resources`. If it were ignored, the pod would silently lose its exclusive CPUs."""
-    for path, resources in _resources_fields(found.value.get("spec")):
+    for path, resources in _iter_resource_requirements(found.value.get("spec")):
         for key in resources:
-            if key not in _REQUIREMENTS and is_mistake_in_resources(key):
+            if key not in _REQUIREMENTS and is_invalid_resources_key(key):
                 hint = f"the fields of resources are {', '.join(_REQUIREMENTS)}"
                 raise found.error(source, f"{path}.{key[:80]}", "unknown field", hint)
 
 
-def _resources_fields(spec: Value) -> Iterator[tuple[str, Mapping[str, Value]]]:
+def _iter_resource_requirements(spec: Value) -> Iterator[tuple[str, Mapping[str, Value]]]:
     if not isinstance(spec, Mapping):
         return
     holders: list[tuple[str, Value]] = [("spec", spec)]
@@ -248,19 +248,19 @@ def fingerprint(manifest: Mapping[str, Value]) -> str:
     """
     kept = {key: value for key, value in manifest.items() if key != "status"}
     if isinstance(spec := kept.get("spec"), Mapping):
-        kept["spec"] = _spec_without_sizes(spec)
+        kept["spec"] = _spec_without_cpu_and_memory(spec)
     return hashlib.sha256(json.dumps(kept, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def _spec_without_sizes(spec: Mapping[str, Value]) -> Mapping[str, Value]:
-    kept = _without_sizes(spec)
+def _spec_without_cpu_and_memory(spec: Mapping[str, Value]) -> Mapping[str, Value]:
+    kept = _without_cpu_and_memory(spec)
     for listed in ("initContainers", "containers"):
         if isinstance(containers := kept.get(listed), list):
-            kept[listed] = [_without_sizes(each) if isinstance(each, Mapping) else each for each in containers]
+            kept[listed] = [_without_cpu_and_memory(each) if isinstance(each, Mapping) else each for each in containers]
     return kept
 
 
-def _without_sizes(holder: Mapping[str, Value]) -> dict[str, Value]:
+def _without_cpu_and_memory(holder: Mapping[str, Value]) -> dict[str, Value]:
     """Return a container or pod spec without its cpu and memory amounts. Fields that become empty are removed."""
     kept = dict(holder)
     resources = kept.pop("resources", None)
@@ -293,31 +293,33 @@ def apply_defaults(pod: Pod, *, pod_level_resources: bool = True, gates: Feature
     """
     gates = gates or FeatureGates(pod_level_resources=pod_level_resources)
     containers = tuple(
-        replace(container, resources=_requests_from_limits(_round_requirements(container.resources)))
+        replace(container, resources=_default_requests_to_limits(_round_up_requests_and_limits(container.resources)))
         for container in pod.containers
     )
     pod = replace(
         pod,
         containers=containers,
-        overhead=_round_up(pod.overhead),
+        overhead=_round_up_to_milli(pod.overhead),
         scheduler_name=pod.scheduler_name or "default-scheduler",
         restart_policy=pod.restart_policy or "Always",
     )
     if pod.resources is None:
         return pod
-    resources = _round_requirements(pod.resources)
+    resources = _round_up_requests_and_limits(pod.resources)
     if not gates.pod_level_resources:
         return replace(pod, resources=resources)
     if not (resources.requests or resources.limits):
         return replace(pod, resources=None if gates.pod_level_resources_fix_qos_class else resources)
-    return replace(pod, resources=_default_pod_level(pod, resources, as_1_37=gates.pod_level_resources_fix_defaulting))
+    return replace(
+        pod, resources=_default_pod_level_resources(pod, resources, as_1_37=gates.pod_level_resources_fix_defaulting)
+    )
 
 
-def _requests_from_limits(resources: ResourceRequirements) -> ResourceRequirements:
+def _default_requests_to_limits(resources: ResourceRequirements) -> ResourceRequirements:
     return ResourceRequirements({**resources.limits, **resources.requests}, resources.limits)
 
 
-def _default_pod_level(pod: Pod, resources: ResourceRequirements, *, as_1_37: bool) -> ResourceRequirements:
+def _default_pod_level_resources(pod: Pod, resources: ResourceRequirements, *, as_1_37: bool) -> ResourceRequirements:
     requests, limits = dict(resources.requests), dict(resources.limits)
     of_containers = aggregate((each.kind, each.resources.limits) for each in pod.containers)
     for name, amount in of_containers.items():
@@ -340,9 +342,9 @@ def _default_pod_level(pod: Pod, resources: ResourceRequirements, *, as_1_37: bo
     return ResourceRequirements(requests, limits)
 
 
-def _round_requirements(resources: ResourceRequirements) -> ResourceRequirements:
-    return ResourceRequirements(_round_up(resources.requests), _round_up(resources.limits))
+def _round_up_requests_and_limits(resources: ResourceRequirements) -> ResourceRequirements:
+    return ResourceRequirements(_round_up_to_milli(resources.requests), _round_up_to_milli(resources.limits))
 
 
-def _round_up(resources: ResourceList) -> ResourceList:
+def _round_up_to_milli(resources: ResourceList) -> ResourceList:
     return {name: Quantity(Fraction(amount.milli_value(), 1000), amount.format) for name, amount in resources.items()}

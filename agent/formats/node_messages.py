@@ -48,7 +48,7 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
         online_cpus=status["cpus"]["online"],
         reserved_cpus=status["cpus"]["reserved"],
         shared_cpus=status["cpus"]["shared"],
-        numa=[_numa_message(node) for node in status["numa"]],
+        numa=[_encode_numa_node(node) for node in status["numa"]],
         refused=[
             v1.Refusal(**{key: each[key] for key in ("uid", "namespace", "name", "reason", "message", "hint", "asked")})
             for each in status["refused"]
@@ -58,7 +58,7 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
     )
 
 
-def _numa_message(node: Mapping[str, Any]) -> v1.NUMANode:
+def _encode_numa_node(node: Mapping[str, Any]) -> v1.NUMANode:
     return v1.NUMANode(
         node=node["node"],
         cpus=node["cpus"],
@@ -91,8 +91,8 @@ def pod_message(
             name=placed.container,
             isolation=_ISOLATION[placed.isolation],
             cpus="" if placed.isolation is Isolation.HOST else str(placed.cpus),
-            memory=_block_messages(placed.memory),
-            hint=_hint_message(affinities.get(placed.container)),
+            memory=_encode_memory_blocks(placed.memory),
+            hint=_encode_topology_hint(affinities.get(placed.container)),
         )
         for placed in placements(grants, pod, gates)
     ]
@@ -106,22 +106,22 @@ def pod_message(
         qos=str(pod_qos(pod, pod_level_resources=gates.pod_level_resources)),
         phase=str(record.phase),
         cpus=str(grants.cpu.pod_entries.get(pod.uid, "")),
-        memory=_block_messages(grants.memory.pod_entries.get(pod.uid, ())),
+        memory=_encode_memory_blocks(grants.memory.pod_entries.get(pod.uid, ())),
         resize=str(record.resize.state),
         resize_message=record.resize.message,
         unplaced=record.unplaced.message if record.unplaced else "",
         degraded=record.degraded.message if record.degraded else "",
         misaligned=misaligned.message if misaligned else "",
         containers=containers,
-        hint=_hint_message(affinities.get("")),
+        hint=_encode_topology_hint(affinities.get("")),
     )
 
 
-def _block_messages(blocks: Blocks) -> list[v1.MemoryBlock]:
+def _encode_memory_blocks(blocks: Blocks) -> list[v1.MemoryBlock]:
     return [v1.MemoryBlock(type=block.type, size=block.size, numa=node_ids(block.nodes)) for block in blocks]
 
 
-def _hint_message(affinity: Affinity | None) -> v1.Hint | None:
+def _encode_topology_hint(affinity: Affinity | None) -> v1.Hint | None:
     return None if affinity is None else v1.Hint(numa=node_ids(affinity.nodes or 0), preferred=affinity.preferred)
 
 

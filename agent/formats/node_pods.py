@@ -54,8 +54,8 @@ class NodePod:
     # the desired and actual resources, if they differ from the allocated ones
     resize: Resize = field(default_factory=Resize)
     phase: str = ""  # status.phase
-    # Containers ("" for the pod level) whose status has no allocated resources while a resize is pending. `pod` has
-    # their desired resources.
+    # Containers whose status has no allocated resources while a resize is pending; "" stands for the pod level. For
+    # these, `pod` contains the desired resources.
     unconfirmed: tuple[str, ...] = ()
     restartable: tuple[str, ...] = ()  # containers that the kubelet restarts regardless of their exit code
     running_containers: tuple[tuple[str, str], ...] = ()  # (name, ID); the ID is "" if its format is unknown
@@ -77,8 +77,8 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         controller=_controller_kind(obj),
         resize=_decode_resize(pod, allocated),
         phase=pod.status.phase,
-        unconfirmed=_unconfirmed_containers(pod)
-        if _active_condition(pod, RESIZE_PENDING) or _is_unobserved(obj, pod)
+        unconfirmed=_containers_without_allocated_resources(pod)
+        if _find_active_condition(pod, RESIZE_PENDING) or _is_status_outdated(obj, pod)
         else (),
         restartable=_restartable_containers(obj, pod),
         running_containers=tuple(
@@ -104,15 +104,18 @@ def _restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
     )
 
 
-def _is_unobserved(obj: JSONObject, pod: Pod) -> bool:
+def _is_status_outdated(obj: JSONObject, pod: Pod) -> bool:
     """Return whether the status describes an earlier spec, because the kubelet has not processed the last edit yet."""
     status = obj.get("status")
     observed = status.get("observedGeneration") if isinstance(status, dict) else None
     return isinstance(observed, int) and 0 < observed < pod.generation
 
 
-def _unconfirmed_containers(pod: Pod) -> tuple[str, ...]:
-    """Return the containers without `allocatedResources`, such as those not created yet. "" is the pod level."""
+def _containers_without_allocated_resources(pod: Pod) -> tuple[str, ...]:
+    """Return the names of the containers whose status has no `allocatedResources`, such as those not created yet.
+
+    The name "" stands for the pod-level resources.
+    """
     reported = {name for name, status in _statuses_by_name(pod).items() if status.allocated_resources is not None}
     names = tuple(each.name for each in pod.containers if each.name not in reported)
     return (*names, "") if pod.resources is not None and pod.status.allocated_resources is None else names
@@ -142,11 +145,13 @@ def _with_allocated_sizes(pod: Pod) -> Pod:
     spec's resources are the allocated ones.
     """
     statuses = _statuses_by_name(pod)
-    containers = tuple(_accepted_container(pod, each, statuses.get(each.name)) for each in pod.containers)
+    containers = tuple(
+        _container_with_allocated_resources(pod, each, statuses.get(each.name)) for each in pod.containers
+    )
     return replace(
         pod,
         containers=containers,
-        resources=_accepted_pod_level(pod),
+        resources=_allocated_pod_level_resources(pod),
         annotations={key: text for key, text in pod.annotations.items() if key != _LAST_APPLIED},
         status=PodStatus(qos_class=pod.status.qos_class),
     )
@@ -156,31 +161,32 @@ def _statuses_by_name(pod: Pod) -> Mapping[str, ContainerStatus]:
     return {each.name: each for each in pod.status.container_statuses if each.listed is not StatusList.EPHEMERAL}
 
 
-def _active_condition(pod: Pod, kind: str) -> PodCondition | None:
+def _find_active_condition(pod: Pod, kind: str) -> PodCondition | None:
     return next((each for each in pod.status.conditions if each.type == kind and each.status != "False"), None)
 
 
-def _accepted_container(pod: Pod, container: Container, status: ContainerStatus | None) -> Container:
+def _container_with_allocated_resources(pod: Pod, container: Container, status: ContainerStatus | None) -> Container:
     if status is None or status.allocated_resources is None:
         return container
-    if _has_finished(container, status) and _active_condition(pod, RESIZE_PENDING) is None:
+    if _is_completed_init_container(container, status) and _find_active_condition(pod, RESIZE_PENDING) is None:
         return container
     limits = status.resources.limits if status.resources is not None else None
     return replace(
-        container, resources=_allocated_resources(pod, container.resources, status.allocated_resources, limits, {})
+        container,
+        resources=_infer_allocated_resources(pod, container.resources, status.allocated_resources, limits, {}),
     )
 
 
-def _has_finished(container: Container, status: ContainerStatus) -> bool:
+def _is_completed_init_container(container: Container, status: ContainerStatus) -> bool:
     """Return whether this is a completed init container, whose status the kubelet stops updating once it is removed."""
     return container.kind is ContainerKind.INIT and status.state is ContainerState.TERMINATED
 
 
-def _accepted_pod_level(pod: Pod) -> ResourceRequirements | None:
+def _allocated_pod_level_resources(pod: Pod) -> ResourceRequirements | None:
     if pod.resources is None or pod.status.allocated_resources is None:
         return pod.resources
     limits = pod.status.resources.limits if pod.status.resources is not None else None
-    return _allocated_resources(
+    return _infer_allocated_resources(
         pod, pod.resources, _without_overhead(pod, pod.status.allocated_resources), limits, pod.overhead
     )
 
@@ -193,7 +199,7 @@ def _without_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
     }
 
 
-def _allocated_resources(
+def _infer_allocated_resources(
     pod: Pod, spec: ResourceRequirements, allocated: ResourceList, reported: ResourceList | None, overhead: ResourceList
 ) -> ResourceRequirements:
     """Return the allocated resources of a container or pod. A status has no allocated limits, so these are inferred.
@@ -201,7 +207,7 @@ def _allocated_resources(
     reported: the actual limits; None if the status has none.
     overhead: the pod overhead that the actual limits may include.
     """
-    pending = _active_condition(pod, RESIZE_PENDING) is not None
+    pending = _find_active_condition(pod, RESIZE_PENDING) is not None
     addable = (CPU, MEMORY) if pending else ()  # if the status lacks one of these, the pending resize adds it
     waiting = {name for name, amount in spec.requests.items() if allocated.get(name, amount) != amount}
     if not waiting and not pending:
@@ -215,9 +221,9 @@ def _allocated_resources(
         return ResourceRequirements(requests, requests)
     if reported is None:
         return ResourceRequirements(requests, spec.limits)
-    if pending and (not waiting or _active_condition(pod, _RESIZE_IN_PROGRESS) is None):
+    if pending and (not waiting or _find_active_condition(pod, _RESIZE_IN_PROGRESS) is None):
         waiting = set(spec.limits)
-    actual = _reported_amounts(spec.limits, reported, limit_reads_as, overhead)
+    actual = _normalize_reported_amounts(spec.limits, reported, limit_reads_as, overhead)
     limits = {
         name: max(actual[name], requests.get(name, ZERO)) if name in waiting else amount
         for name, amount in spec.limits.items()
@@ -228,13 +234,13 @@ def _allocated_resources(
 
 def _decode_resize(pod: Pod, allocated: Pod) -> Resize:
     """Return the pod's resize state with its desired and actual resources, according to the kubelet's status."""
-    pending, progress = _active_condition(pod, RESIZE_PENDING), _active_condition(pod, _RESIZE_IN_PROGRESS)
+    pending, progress = _find_active_condition(pod, RESIZE_PENDING), _find_active_condition(pod, _RESIZE_IN_PROGRESS)
     desired = replace(allocated, containers=pod.containers, resources=pod.resources)
-    actual = _actual_pod(pod, allocated)
-    waits = _all_resources(desired) != _all_resources(allocated) or (
-        pending is not None and bool(_unconfirmed_containers(pod))
+    actual = _pod_with_actual_resources(pod, allocated)
+    waits = _pod_and_container_resources(desired) != _pod_and_container_resources(allocated) or (
+        pending is not None and bool(_containers_without_allocated_resources(pod))
     )
-    moves = progress is not None or _all_resources(actual) != _all_resources(allocated)
+    moves = progress is not None or _pod_and_container_resources(actual) != _pod_and_container_resources(allocated)
     error = progress.message if progress is not None and progress.reason == "Error" else ""
     state = ResizeState.NONE
     if waits:
@@ -250,44 +256,49 @@ def _decode_resize(pod: Pod, allocated: Pod) -> Resize:
     )
 
 
-def _all_resources(pod: Pod) -> object:
+def _pod_and_container_resources(pod: Pod) -> object:
     return [(container.name, container.resources) for container in pod.containers], pod.resources
 
 
-def _actual_pod(pod: Pod, allocated: Pod) -> Pod:
+def _pod_with_actual_resources(pod: Pod, allocated: Pod) -> Pod:
     """Return the pod with the actual resources that the runtime reports, or the allocated ones if it reports none."""
     statuses = _statuses_by_name(pod)
-    containers = tuple(_actual_container(each, statuses.get(each.name)) for each in allocated.containers)
+    containers = tuple(_container_with_actual_resources(each, statuses.get(each.name)) for each in allocated.containers)
     own, reported = allocated.resources, pod.status.resources
     # These values come from the pod's cgroup, which pinfold also writes, so they indicate a resize only if the
     # condition is set.
-    if own is not None and reported is not None and _active_condition(pod, _RESIZE_IN_PROGRESS) is not None:
-        own = _actual_sizes(own, ResourceRequirements(reported.requests, reported.limits or {}), pod.overhead)
+    if own is not None and reported is not None and _find_active_condition(pod, _RESIZE_IN_PROGRESS) is not None:
+        own = _actual_requests_and_limits(
+            own, ResourceRequirements(reported.requests, reported.limits or {}), pod.overhead
+        )
     return replace(allocated, containers=containers, resources=own)
 
 
-def _actual_container(container: Container, status: ContainerStatus | None) -> Container:
-    if status is None or status.resources is None or _has_finished(container, status):
+def _container_with_actual_resources(container: Container, status: ContainerStatus | None) -> Container:
+    if status is None or status.resources is None or _is_completed_init_container(container, status):
         return container
-    return replace(container, resources=_actual_sizes(container.resources, status.resources, {}))
+    return replace(container, resources=_actual_requests_and_limits(container.resources, status.resources, {}))
 
 
-def _actual_sizes(
+def _actual_requests_and_limits(
     allocated: ResourceRequirements, reported: ResourceRequirements, overhead: ResourceList
 ) -> ResourceRequirements:
     return ResourceRequirements(
-        _reported_amounts(allocated.requests, reported.requests, request_reads_as, overhead),
-        _reported_amounts(allocated.limits, reported.limits, limit_reads_as, overhead),
+        _normalize_reported_amounts(allocated.requests, reported.requests, request_reads_as, overhead),
+        _normalize_reported_amounts(allocated.limits, reported.limits, limit_reads_as, overhead),
     )
 
 
-def _reported_amounts(
+def _normalize_reported_amounts(
     expected: ResourceList,
     reported: ResourceList,
     reads_as: Callable[[str, Quantity, Quantity], bool],
     overhead: ResourceList,
 ) -> dict[str, Quantity]:
-    """Return the reported amounts without overhead. An amount that differs only by rounding becomes the expected one."""
+    """Return the amounts from a pod's status, minus the pod overhead.
+
+    An amount that differs from the expected one only by rounding is replaced by the expected one.
+    """
     found = dict(expected)
     for name, amount in expected.items():
         seen, extra = reported.get(name, amount), overhead.get(name, ZERO)

@@ -117,9 +117,9 @@ def encode_node_resource_topology(
         "metadata": metadata,
         "topologyPolicies": [_DEPRECATED_POLICY_NAMES[report.policies.topology][report.policies.scope]],
         "attributes": [
-            *_attributes(report.policies, max(len(report.zones), _ASSUMED_ZONES) + renewed),
+            *_encode_policy_attributes(report.policies, max(len(report.zones), _ASSUMED_ZONES) + renewed),
             *(
-                _fingerprint_attributes(report, running_pods_only, fingerprints or Fingerprints())
+                _encode_fingerprint_attributes(report, running_pods_only, fingerprints or Fingerprints())
                 if pods_fingerprint
                 else ()
             ),
@@ -149,17 +149,17 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
 
 
 def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
-    """Return whether a pod was removed and no pod that the scheduler counts remains.
+    """Return whether the last pod that the scheduler counts on this node has just been removed.
 
-    The scheduler's cache does not compare the fingerprint of such a node (overreserve.go), so it considers the node
+    The scheduler's cache does not compare the fingerprint of an empty node (overreserve.go), so it considers the node
     full until an attribute changes.
     """
-    if any(_counted_pods(after, running_pods_only)):
+    if any(_pods_counted_by_scheduler(after, running_pods_only)):
         return False
-    return any(_counted_pods(before, running_pods_only)) or bool(before.pods.keys() - after.pods.keys())
+    return any(_pods_counted_by_scheduler(before, running_pods_only)) or bool(before.pods.keys() - after.pods.keys())
 
 
-def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]:
+def _encode_policy_attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]:
     named = {
         "topologyManagerPolicy": policies.topology,
         "topologyManagerScope": policies.scope,
@@ -170,12 +170,14 @@ def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]
     return [{"name": name, "value": value} for name, value in named.items()]
 
 
-def _fingerprint_attributes(report: Occupancy, running_only: bool, fingerprints: Fingerprints) -> list[dict[str, str]]:
-    value = fingerprints.of(_counted_pods(report, running_only))
+def _encode_fingerprint_attributes(
+    report: Occupancy, running_only: bool, fingerprints: Fingerprints
+) -> list[dict[str, str]]:
+    value = fingerprints.of(_pods_counted_by_scheduler(report, running_only))
     return [{"name": ATTRIBUTE, "value": value}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
 
 
-def _counted_pods(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
+def _pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
     """Return the pods that a scheduler counts: bound and not Pending, including completed ones.
 
     Source: podprovider.go, IsPodRelevantDedicated.
@@ -221,7 +223,7 @@ def _encode_zone(zone: Zone) -> dict[str, Any]:
 
 
 def _encode_amounts(amounts: Amounts) -> dict[str, str]:
-    """Encode a zone's amounts. None is negative and allocatable never exceeds capacity, even if overcommitted."""
+    """Encode a zone's capacity, allocatable and available amounts, clamped so that 0 <= available <= allocatable <= capacity."""
     return {
         "capacity": str(Quantity.of(max(amounts.capacity, amounts.allocatable))),
         "allocatable": str(Quantity.of(amounts.allocatable)),
@@ -279,38 +281,38 @@ def xxh64(data: bytes, seed: int = 0) -> int:
         lanes = [(seed + _P1 + _P2) & _MASK, (seed + _P2) & _MASK, seed & _MASK, (seed - _P1) & _MASK]
         position = length - length % 32
         words = struct.unpack_from(f"<{position // 8}Q", data)
-        lanes = [reduce(_round, words[index::4], lane) for index, lane in enumerate(lanes)]
-        digest = sum(_rotate(lane, turn) for lane, turn in zip(lanes, (1, 7, 12, 18), strict=True)) & _MASK
+        lanes = [reduce(_xxh64_round, words[index::4], lane) for index, lane in enumerate(lanes)]
+        digest = sum(_rotate_left(lane, turn) for lane, turn in zip(lanes, (1, 7, 12, 18), strict=True)) & _MASK
         for lane in lanes:
-            digest = ((digest ^ _round(0, lane)) * _P1 + _P4) & _MASK
+            digest = ((digest ^ _xxh64_round(0, lane)) * _P1 + _P4) & _MASK
     else:
         digest = (seed + _P5) & _MASK
-    return _avalanche(_hash_tail((digest + length) & _MASK, data[position:]))
+    return _xxh64_avalanche(_xxh64_remaining_bytes((digest + length) & _MASK, data[position:]))
 
 
-def _round(lane: int, word: int) -> int:
-    return _rotate((lane + word * _P2) & _MASK, 31) * _P1 & _MASK
+def _xxh64_round(lane: int, word: int) -> int:
+    return _rotate_left((lane + word * _P2) & _MASK, 31) * _P1 & _MASK
 
 
-def _hash_tail(digest: int, rest: bytes) -> int:
+def _xxh64_remaining_bytes(digest: int, rest: bytes) -> int:
     while len(rest) >= 8:
-        digest ^= _round(0, int.from_bytes(rest[:8], "little"))
-        digest = (_rotate(digest, 27) * _P1 + _P4) & _MASK
+        digest ^= _xxh64_round(0, int.from_bytes(rest[:8], "little"))
+        digest = (_rotate_left(digest, 27) * _P1 + _P4) & _MASK
         rest = rest[8:]
     if len(rest) >= 4:
         digest ^= int.from_bytes(rest[:4], "little") * _P1 & _MASK
-        digest = (_rotate(digest, 23) * _P2 + _P3) & _MASK
+        digest = (_rotate_left(digest, 23) * _P2 + _P3) & _MASK
         rest = rest[4:]
     for byte in rest:
-        digest = _rotate(digest ^ byte * _P5 & _MASK, 11) * _P1 & _MASK
+        digest = _rotate_left(digest ^ byte * _P5 & _MASK, 11) * _P1 & _MASK
     return digest
 
 
-def _avalanche(digest: int) -> int:
+def _xxh64_avalanche(digest: int) -> int:
     digest = (digest ^ digest >> 33) * _P2 & _MASK
     digest = (digest ^ digest >> 29) * _P3 & _MASK
     return digest ^ digest >> 32
 
 
-def _rotate(value: int, turn: int) -> int:
+def _rotate_left(value: int, turn: int) -> int:
     return (value << turn | value >> 64 - turn) & _MASK

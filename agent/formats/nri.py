@@ -48,7 +48,7 @@ class NRIError(BadInputError):
 
 
 class CreationRejectedError(AgentError):
-    """A container must not be created now. The kubelet shows the message to the pod's owner, and retries."""
+    """An error that makes the runtime fail a container's creation. The kubelet reports the message and retries."""
 
 
 class MuxConnection(enum.IntEnum):
@@ -104,15 +104,15 @@ class MessageReader:
                 self._header += rest[:missing]
                 rest = rest[missing:]
                 if len(self._header) == _FRAME.size:
-                    self._begin_frame()
+                    self._parse_frame_header()
                 continue
             piece = rest[: self._frame_left]
             rest = rest[len(piece) :]
             self._frame_left -= len(piece)
             self._streams[self._connection] += piece
-            yield from self._complete_messages(self._connection)
+            yield from self._pop_complete_messages(self._connection)
 
-    def _begin_frame(self) -> None:
+    def _parse_frame_header(self) -> None:
         number, length = _FRAME.unpack(self._header)
         self._header.clear()
         if number not in tuple(MuxConnection):
@@ -120,7 +120,7 @@ class MessageReader:
         _check_length("frame", length)
         self._connection, self._frame_left = MuxConnection(number), length
 
-    def _complete_messages(self, connection: MuxConnection) -> Iterable[WireMessage]:
+    def _pop_complete_messages(self, connection: MuxConnection) -> Iterable[WireMessage]:
         buffer = self._streams[connection]
         while len(buffer) >= _HEADER.size:
             length, stream, kind, _ = _HEADER.unpack_from(buffer)
@@ -247,7 +247,10 @@ class Runtime:
 
     @property
     def validates(self) -> bool:
-        """Whether the runtime can require plugins, and fails container creation if a validating plugin hangs or exits."""
+        """Whether the runtime supports validating NRI plugins.
+
+        Such a runtime can require plugins, and fails container creation if a validating plugin hangs or exits.
+        """
         version = re.match(r"v?(\d{1,4})\.(\d{1,4})", self.version)
         first = _FIRST_VALIDATING.get(self.name.lower())
         known = version is not None and first is not None and (int(version[1]), int(version[2])) >= first
@@ -356,7 +359,7 @@ _REQUESTS: Mapping[str, tuple[Event, type[_ContainerRequest]]] = {
 
 
 def read_event(call: Call) -> ContainerEvent | None:
-    """Decode the event in a call. Return None if it is not one that pinfold subscribes to.
+    """Decode an NRI call into a pod or container event. Return None if pinfold does not subscribe to that event.
 
     Up to NRI 0.11, a container start arrives as `StateChange`. Since 0.12 it has its own method.
     Raises NRIError if the payload is malformed.
@@ -396,11 +399,11 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
 
 
 def _pod_qos(pod: nri.PodSandbox) -> QOSClass | None:
-    group = parse_cgroup(_pod_cgroup(pod.linux.cgroup_parent[:4096]))
+    group = parse_cgroup(_pod_cgroup_path(pod.linux.cgroup_parent[:4096]))
     return group.qos if group is not None else None
 
 
-def _pod_cgroup(parent: str) -> PurePosixPath:
+def _pod_cgroup_path(parent: str) -> PurePosixPath:
     """Return the path of a pod's cgroup. With the systemd driver, the runtime reports only the innermost slice."""
     if "/" in parent or not parent.endswith(".slice"):
         return PurePosixPath(parent)
@@ -417,7 +420,7 @@ def created(settings: Settings) -> nri.CreateContainerResponse:
     """Return the response that creates the container with these CPUs, memory nodes and CFS quota."""
     response = nri.CreateContainerResponse()
     if settings:
-        response.adjust.linux.resources.CopyFrom(_linux_resources(settings))
+        response.adjust.linux.resources.CopyFrom(_encode_linux_resources(settings))
     return response
 
 
@@ -426,12 +429,12 @@ def updated(container_id: str, settings: Settings) -> nri.UpdateContainerRespons
     response = nri.UpdateContainerResponse()
     if settings:
         update = response.update.add(container_id=container_id)
-        update.linux.resources.CopyFrom(_linux_resources(settings))
+        update.linux.resources.CopyFrom(_encode_linux_resources(settings))
     return response
 
 
-def _linux_resources(settings: Settings) -> nri.LinuxResources:
-    """Encode the settings. A runtime treats an unset field or an empty set as unchanged."""
+def _encode_linux_resources(settings: Settings) -> nri.LinuxResources:
+    """Encode cpuset and CFS quota settings as NRI LinuxResources. The runtime leaves unset or empty fields unchanged."""
     cpu = nri.LinuxCPU(cpus=str(settings.cpus or ""), mems=str(CPUSet(settings.mems or 0)))
     if settings.quota_us is not None:
         cpu.quota.value, cpu.period.value = settings.quota_us, CFS_PERIOD_US

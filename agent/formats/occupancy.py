@@ -99,12 +99,16 @@ def _encode_zone(zone: Zone) -> dict[str, Any]:
         "reservedCpus": str(zone.reserved),
         "exclusiveCpus": str(zone.exclusive),
         "distances": {zone_name(node): distance for node, distance in zone.distances.items()},
-        "resources": {name: _zone_amounts(amounts) for name, amounts in zone.resources.items()},
-        **({"devices": {name: _zone_amounts(each) for name, each in zone.devices.items()}} if zone.devices else {}),
+        "resources": {name: _encode_zone_amounts(amounts) for name, amounts in zone.resources.items()},
+        **(
+            {"devices": {name: _encode_zone_amounts(each) for name, each in zone.devices.items()}}
+            if zone.devices
+            else {}
+        ),
     }
 
 
-def _zone_amounts(amounts: Amounts) -> dict[str, int]:
+def _encode_zone_amounts(amounts: Amounts) -> dict[str, int]:
     return {
         "capacity": amounts.capacity,
         "allocatable": amounts.allocatable,

@@ -17,23 +17,26 @@ _Object = Mapping[str, object]
 
 def unchecked_constraints(pod: _Object) -> tuple[str, ...]:
     """Return the unchecked constraints of a Pod document, in the order of `Constraint`."""
-    spec = _object_field(pod, "spec")
-    found = {*_affinity_constraints(_object_field(spec, "affinity")), *_volume_and_container_constraints(spec)}
+    spec = _get_object_field(pod, "spec")
+    found = {
+        *_find_affinity_constraints(_get_object_field(spec, "affinity")),
+        *_find_volume_and_container_constraints(spec),
+    }
     if spec.get("resourceClaims"):
         found.add(Constraint.RESOURCE_CLAIMS)
     if spec.get("topologySpreadConstraints"):
         found.add(Constraint.TOPOLOGY_SPREAD)
     # The API server has already merged the RuntimeClass into a stored pod.
-    if spec.get("runtimeClassName") and not _object_field(pod, "metadata").get("uid"):
+    if spec.get("runtimeClassName") and not _get_object_field(pod, "metadata").get("uid"):
         found.add(Constraint.RUNTIME_CLASS)
     return tuple(each for each in Constraint if each in found) if found else ()
 
 
-def _affinity_constraints(affinity: _Object) -> Iterator[Constraint]:
+def _find_affinity_constraints(affinity: _Object) -> Iterator[Constraint]:
     if not affinity:
         return
     nodes, attracts, repels = (
-        _object_field(affinity, key) for key in ("nodeAffinity", "podAffinity", "podAntiAffinity")
+        _get_object_field(affinity, key) for key in ("nodeAffinity", "podAffinity", "podAntiAffinity")
     )
     if attracts.get(_REQUIRED):
         yield Constraint.POD_AFFINITY
@@ -41,37 +44,42 @@ def _affinity_constraints(affinity: _Object) -> Iterator[Constraint]:
         yield Constraint.POD_ANTI_AFFINITY
     if any(each.get(_PREFERRED) for each in (nodes, attracts, repels)):
         yield Constraint.PREFERRED_AFFINITY
-    if any(term.get("matchFields") for term in _object_list(_object_field(nodes, _REQUIRED), "nodeSelectorTerms")):
+    if any(
+        term.get("matchFields")
+        for term in _get_list_of_objects(_get_object_field(nodes, _REQUIRED), "nodeSelectorTerms")
+    ):
         yield Constraint.NODE_FIELDS
 
 
-def _volume_and_container_constraints(spec: _Object) -> Iterator[Constraint]:
+def _find_volume_and_container_constraints(spec: _Object) -> Iterator[Constraint]:
     """Yield the constraints that come from volumes and containers."""
     config_maps: list[_Object] = []
-    for volume in _object_list(spec, "volumes"):
+    for volume in _get_list_of_objects(spec, "volumes"):
         if "persistentVolumeClaim" in volume or "ephemeral" in volume:
             yield Constraint.VOLUMES
-        sources = (volume, *_object_list(_object_field(volume, "projected"), "sources"))
-        config_maps += (_object_field(each, "configMap") for each in sources)
-    for container in (*_object_list(spec, "initContainers"), *_object_list(spec, "containers")):
-        if any(port.get("hostPort") or spec.get("hostNetwork") for port in _object_list(container, "ports")):
+        sources = (volume, *_get_list_of_objects(_get_object_field(volume, "projected"), "sources"))
+        config_maps += (_get_object_field(each, "configMap") for each in sources)
+    for container in (*_get_list_of_objects(spec, "initContainers"), *_get_list_of_objects(spec, "containers")):
+        if any(port.get("hostPort") or spec.get("hostNetwork") for port in _get_list_of_objects(container, "ports")):
             yield Constraint.HOST_PORTS
         if not spec.get("nodeName"):  # a bound pod has already passed this check, and exported pods have many variables
-            config_maps += (_object_field(each, "configMapRef") for each in _object_list(container, "envFrom"))
             config_maps += (
-                _object_field(_object_field(each, "valueFrom"), "configMapKeyRef")
-                for each in _object_list(container, "env")
+                _get_object_field(each, "configMapRef") for each in _get_list_of_objects(container, "envFrom")
+            )
+            config_maps += (
+                _get_object_field(_get_object_field(each, "valueFrom"), "configMapKeyRef")
+                for each in _get_list_of_objects(container, "env")
             )
     required = (each for each in config_maps if each and not each.get("optional") and each.get("name") != _ROOT_CA)
     if not spec.get("nodeName") and any(required):
         yield Constraint.CONFIG_MAPS
 
 
-def _object_field(parent: _Object, key: str) -> _Object:
+def _get_object_field(parent: _Object, key: str) -> _Object:
     value = parent.get(key)
     return value if isinstance(value, dict) else {}
 
 
-def _object_list(parent: _Object, key: str) -> list[_Object]:
+def _get_list_of_objects(parent: _Object, key: str) -> list[_Object]:
     value = parent.get(key)
     return [each for each in value if isinstance(each, dict)] if isinstance(value, list) else []

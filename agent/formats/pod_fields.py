@@ -14,17 +14,17 @@ from agent.model.versions import NEWEST_MINOR
 from agent.policy.admission.lint import LintFinding, LintSeverity
 
 
-def _field_set(text: str) -> frozenset[str]:
+def _split_field_names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
 # the fields of core/v1 Pod, as of Kubernetes 1.37
-_POD = _field_set("apiVersion kind metadata spec status")
-_METADATA = _field_set(
+_POD = _split_field_names("apiVersion kind metadata spec status")
+_METADATA = _split_field_names(
     "name generateName namespace selfLink uid resourceVersion generation creationTimestamp deletionTimestamp "
     "deletionGracePeriodSeconds labels annotations ownerReferences finalizers managedFields"
 )
-_SPEC = _field_set(
+_SPEC = _split_field_names(
     "volumes initContainers containers ephemeralContainers restartPolicy terminationGracePeriodSeconds dnsPolicy "
     "activeDeadlineSeconds nodeSelector serviceAccountName serviceAccount automountServiceAccountToken nodeName "
     "hostNetwork hostPID hostIPC shareProcessNamespace securityContext imagePullSecrets hostname subdomain affinity "
@@ -32,7 +32,7 @@ _SPEC = _field_set(
     "enableServiceLinks preemptionPolicy overhead topologySpreadConstraints setHostnameAsFQDN os hostUsers "
     "schedulingGates resourceClaims resources hostnameOverride workloadRef schedulingGroup"
 )
-_CONTAINER = _field_set(
+_CONTAINER = _split_field_names(
     "name image command args workingDir ports envFrom env resources resizePolicy restartPolicy restartPolicyRules "
     "volumeMounts volumeDevices livenessProbe readinessProbe startupProbe lifecycle terminationMessagePath "
     "terminationMessagePolicy imagePullPolicy securityContext stdin stdinOnce tty targetContainerName"
@@ -50,32 +50,32 @@ def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
     """
     spec = manifest.get("spec")
     found = [
-        *_check_fields(manifest, "", _POD),
-        *_check_fields(manifest.get("metadata"), "metadata", _METADATA),
-        *_check_fields(spec, "spec", _SPEC),
+        *_find_unknown_fields(manifest, "", _POD),
+        *_find_unknown_fields(manifest.get("metadata"), "metadata", _METADATA),
+        *_find_unknown_fields(spec, "spec", _SPEC),
     ]
     for listed in _CONTAINER_LISTS:
         containers = spec.get(listed) if isinstance(spec, Mapping) else None
         for index, container in enumerate(containers if isinstance(containers, list) else ()):
-            found += _check_fields(container, f"spec.{listed}[{index}]", _CONTAINER)
-            found += _check_resources_fields(container, f"spec.{listed}[{index}]")
+            found += _find_unknown_fields(container, f"spec.{listed}[{index}]", _CONTAINER)
+            found += _find_unknown_resource_fields(container, f"spec.{listed}[{index}]")
     return (
         *found,
-        *_check_resources_fields(spec, "spec"),
+        *_find_unknown_resource_fields(spec, "spec"),
         *_check_pod_level_resources(spec),
         *_check_resource_claims(spec),
     )
 
 
-def is_mistake_in_resources(key: str) -> bool:
+def is_invalid_resources_key(key: str) -> bool:
     """Return whether an unknown key of `resources` is a typo or misplaced, rather than a field of a later Kubernetes."""
     is_resource = key in ("cpu", "memory", "ephemeral-storage") or "/" in key or key.startswith("hugepages-")
     return is_resource or bool(_suggest_fix(key, frozenset(_RESOURCES_FIELDS)))
 
 
-def _check_resources_fields(holder: object, path: str) -> Iterator[LintFinding]:
+def _find_unknown_resource_fields(holder: object, path: str) -> Iterator[LintFinding]:
     resources = holder.get("resources") if isinstance(holder, Mapping) else None
-    return _check_fields(resources, f"{path}.resources", frozenset(_RESOURCES_FIELDS))
+    return _find_unknown_fields(resources, f"{path}.resources", frozenset(_RESOURCES_FIELDS))
 
 
 def _check_resource_claims(spec: object) -> Iterator[LintFinding]:
@@ -96,7 +96,7 @@ def _check_pod_level_resources(spec: object) -> Iterator[LintFinding]:
         yield LintFinding("resources-of-the-pod", LintSeverity.NOTE, "spec.resources", message, advice)
 
 
-def _check_fields(holder: object, path: str, known: frozenset[str]) -> Iterator[LintFinding]:
+def _find_unknown_fields(holder: object, path: str, known: frozenset[str]) -> Iterator[LintFinding]:
     for key in holder if isinstance(holder, Mapping) else ():
         if key in known:
             continue
@@ -124,6 +124,9 @@ def _suggest_fix(key: str, known: frozenset[str]) -> str:
 
 
 def _is_typo(key: str, field: str) -> bool:
-    """Return whether few characters differ. A similarity ratio is not enough, because long field names can be alike."""
+    """Return whether `key` differs from `field` in only a few characters.
+
+    A similarity ratio is not enough, because different long field names can be very similar.
+    """
     same = sum(block.size for block in difflib.SequenceMatcher(None, key, field).get_matching_blocks())
     return max(len(key), len(field)) - same <= _TYPO_CHARACTERS

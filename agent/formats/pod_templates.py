@@ -60,13 +60,13 @@ class PodTemplate:
     has_claim_templates: bool = False
 
     def locate(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
-        """Return the findings with their field paths relative to the owning object."""
+        """Return the lint findings with the template's path in its workload prepended to their field paths."""
         return [replace(each, path=self.manifest.prefix + each.path) for each in findings]
 
 
 @dataclass(frozen=True, slots=True)
 class SkippedObject:
-    """An object in a manifest file that yields no pods."""
+    """An object in a manifest file from which no pod template could be read."""
 
     kind: str
     name: str
@@ -129,60 +129,67 @@ class _TemplateReader:
         self._pod_lines: dict[str, int] = {}
 
     def read_document(self, text: str, first_line: int) -> None:
-        """Read one document. A duplicate key is an error only in a Pod, which the manifests directory would reject."""
+        """Read the pod templates of one YAML or JSON document.
+
+        A duplicate key is an error in a Pod, as in the manifests directory, and only a warning in a workload.
+        """
         duplicate = None
         try:
             document = read_value(text, first_line, self._max_values)
         except DuplicateKeyError as error:
             document, duplicate = read_value(text, first_line, self._max_values, twice=True), error
-        for each in self._templates_in(document.value, document.lines):
+        for each in self._find_templates(document.value, document.lines):
             if duplicate is not None and each.is_named_pod:
                 raise duplicate
-            self._add(each if duplicate is None else _with_duplicate(each, duplicate))
+            self._add_template(each if duplicate is None else _with_duplicate_key_warning(each, duplicate))
 
-    def _add(self, template: PodTemplate) -> None:
+    def _add_template(self, template: PodTemplate) -> None:
         name, line = template.desired.pod.namespaced_name, template.desired.line
         if template.is_named_pod:
             if name in self._pod_lines:
-                raise self._error(line, f"pod {name} is already defined in line {self._pod_lines[name]} of this file")
+                raise self._manifest_error(
+                    line, f"pod {name} is already defined in line {self._pod_lines[name]} of this file"
+                )
             self._pod_lines[name] = line
         if len(self.templates) == MAX_PODS:
-            raise self._error(line, f"pod {name} exceeds the limit of {MAX_PODS} pods per file")
+            raise self._manifest_error(line, f"pod {name} exceeds the limit of {MAX_PODS} pods per file")
         self.templates.append(template)
 
-    def _templates_in(self, value: Value, lines: Lines) -> Iterator[PodTemplate]:
+    def _find_templates(self, value: Value, lines: Lines) -> Iterator[PodTemplate]:
         if value is None:
             return
         if not isinstance(value, Mapping):
-            raise self._error(lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
+            raise self._manifest_error(
+                lines.line, "a document must be an object with apiVersion, kind, metadata and spec"
+            )
         kind = str(value.get("kind") or "")
-        if _is_meant_as_pod(value, kind) and (why := wrong_kind_message(value, ("Pod",))):
-            raise self._error(lines.line, why)
+        if _looks_like_pod(value, kind) and (why := wrong_kind_message(value, ("Pod",))):
+            raise self._manifest_error(lines.line, why)
         if kind.endswith("List") and "items" in value:
-            yield from self._templates_in_list(value, lines)
-        elif (template := self._template_if_supported(value, lines)) is not None:
+            yield from self._find_templates_in_list(value, lines)
+        elif (template := self._decode_template_if_supported(value, lines)) is not None:
             yield template
         else:
             self.skipped.append(
                 SkippedObject(kind or "without a kind", describe(value), has_pod_spec(value.get("spec")))
             )
 
-    def _templates_in_list(self, value: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
+    def _find_templates_in_list(self, value: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
         items, kind = value["items"], str(value["kind"]).removesuffix("List")
         if items is not None and not isinstance(items, list):
-            raise self._error(lines.find("items"), "items must be a list")
+            raise self._manifest_error(lines.find("items"), "items must be a list")
         for index, item in enumerate(items or ()):
             if kind and isinstance(item, Mapping):  # the items of a typed list have no kind of their own
                 item = {"apiVersion": value.get("apiVersion"), "kind": kind, **item}
-            yield from self._templates_in(item, lines.below("items", str(index)))
+            yield from self._find_templates(item, lines.below("items", str(index)))
 
-    def _template_if_supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
+    def _decode_template_if_supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
         """Return the object's pod template, or None for a custom resource without a valid one at `spec.template`."""
         is_custom = "." in str(value.get("apiVersion")) or value.get("kind") not in ("Pod", "PodTemplate", *_BUILT_IN)
         if is_custom and not has_pod_spec(value.get("spec")):
             return None
         try:
-            return self._template(value, lines)
+            return self._decode_template(value, lines)
         except FieldError as error:
             if is_custom:
                 return None
@@ -193,7 +200,7 @@ class _TemplateReader:
                 return None
             raise
 
-    def _template(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate:
+    def _decode_template(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate:
         root = Field(value)
         kind, metadata = root["kind"].text(), root.get("metadata")
         hook = metadata.get("annotations").get(_HELM_HOOK).text()
@@ -215,11 +222,11 @@ class _TemplateReader:
         found = PodTemplate(kind, desired, manifest, replicas, idle, hook, has_claim_templates=claims)
         return replace(found, desired=replace(desired, line=lines.line, findings=tuple(found.locate(desired.findings))))
 
-    def _error(self, line: int, why: str) -> ManifestError:
+    def _manifest_error(self, line: int, why: str) -> ManifestError:
         return ManifestError(self._source, line, visible(why), hint=_HINT)
 
 
-def _is_meant_as_pod(value: Mapping[str, Value], kind: str) -> bool:
+def _looks_like_pod(value: Mapping[str, Value], kind: str) -> bool:
     """Return whether an object may be a Pod with a missing or misspelt kind, which must not be skipped."""
     if not kind:
         return any(key.lower() in ("spec", "items") for key in value)
@@ -229,7 +236,7 @@ def _is_meant_as_pod(value: Mapping[str, Value], kind: str) -> bool:
     )
 
 
-def _with_duplicate(template: PodTemplate, duplicate: DuplicateKeyError) -> PodTemplate:
+def _with_duplicate_key_warning(template: PodTemplate, duplicate: DuplicateKeyError) -> PodTemplate:
     message = f"{duplicate.why}; the last value is used, as Helm does"
     finding = LintFinding(
         "duplicate-key", LintSeverity.WARNING, f"line {duplicate.line}", message, "remove one of them"
@@ -260,9 +267,9 @@ def pod_count(root: Field) -> tuple[int, str]:
     kind, spec = root.get("kind").value, template_owner(root).get("spec")
     is_job = kind in ("Job", "CronJob")
     wanted = spec.get("parallelism" if is_job else "replicas")
-    bounds = [(_non_negative(wanted) if wanted.present else 1, wanted.path)]
+    bounds = [(_decode_non_negative_int(wanted) if wanted.present else 1, wanted.path)]
     if is_job and (completions := spec.get("completions")).present:
-        bounds.append((_non_negative(completions), completions.path))
+        bounds.append((_decode_non_negative_int(completions), completions.path))
     count, path = min(bounds)
     for switch in (root.get("spec").get("suspend"), spec.get("suspend")) if is_job else (spec.get("paused"),):
         if switch.boolean():
@@ -270,7 +277,7 @@ def pod_count(root: Field) -> tuple[int, str]:
     return count, "" if count else f"{path} is 0"
 
 
-def _non_negative(field: Field) -> int:
+def _decode_non_negative_int(field: Field) -> int:
     if (number := field.integer() or 0) < 0:
         raise field.error("must not be negative")
     return number
@@ -282,9 +289,9 @@ def has_pod_spec(value: object) -> bool:
     for _ in range(_MAX_DEPTH):
         if any(isinstance(each, Mapping) and isinstance(each.get("containers"), list) for each in level):
             return True
-        level = [part for each in level for part in _children(each)]
+        level = [part for each in level for part in _child_values(each)]
     return False
 
 
-def _children(value: object) -> Iterable[object]:
+def _child_values(value: object) -> Iterable[object]:
     return value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()

@@ -45,7 +45,7 @@ class AnswersEncoder:
         """Return the serialized responses for `view`."""
         old, new = changed_span(self._pods, view.pods)
         known = dict(zip(self._pods[old], zip(self._v1[old], self._v1alpha1[old], strict=True), strict=True))
-        made = [known.get(pod) or (encode_get(pod), _list_element_v1alpha1(pod)) for pod in view.pods[new]]
+        made = [known.get(pod) or (encode_get(pod), _encode_pod_v1alpha1(pod)) for pod in view.pods[new]]
         self._pods = view.pods
         self._names[old] = [(pod.namespace, pod.name) for pod in view.pods[new]]
         self._v1[old] = [chunk for chunk, _ in made]
@@ -54,7 +54,7 @@ class AnswersEncoder:
             # List and Get responses both have PodResources as field 1, so List is the concatenation of all Get
             # responses.
             list=b"".join(self._v1),
-            list_v1alpha1=b"".join([*self._v1alpha1, *map(_list_element_v1alpha1, view.ended)]),
+            list_v1alpha1=b"".join([*self._v1alpha1, *map(_encode_pod_v1alpha1, view.ended)]),
             allocatable=encode_allocatable(view),
             get=dict(zip(self._names, self._v1, strict=True)),
         )
@@ -65,9 +65,9 @@ def encode_get(pod: PodView) -> bytes:
     message = v1.PodResources(
         name=pod.name,
         namespace=pod.namespace,
-        containers=[_container_message(container) for container in pod.containers],
+        containers=[_encode_container_v1(container) for container in pod.containers],
         cpu_ids=pod.cpus,
-        memory=_memory_messages(pod.memory),
+        memory=_encode_memory_blocks(pod.memory),
     )
     return v1.GetPodResourcesResponse(pod_resources=message).SerializeToString()
 
@@ -75,45 +75,45 @@ def encode_get(pod: PodView) -> bytes:
 def encode_allocatable(view: PodResourcesView) -> bytes:
     """Serialize a v1 AllocatableResourcesResponse."""
     message = v1.AllocatableResourcesResponse(
-        cpu_ids=view.allocatable_cpus, memory=_memory_messages(view.allocatable_memory)
+        cpu_ids=view.allocatable_cpus, memory=_encode_memory_blocks(view.allocatable_memory)
     )
     message.MergeFromString(view.allocatable_devices)
     return message.SerializeToString()
 
 
-def _list_element_v1alpha1(pod: PodView) -> bytes:
+def _encode_pod_v1alpha1(pod: PodView) -> bytes:
     """Serialize one pod of a v1alpha1 List response, which has only the names and devices of app containers."""
     apps = [container for container in pod.containers if container.kind is ContainerKind.APP]
     message = v1alpha1.PodResources(
-        name=pod.name, namespace=pod.namespace, containers=[_container_v1alpha1(container) for container in apps]
+        name=pod.name, namespace=pod.namespace, containers=[_encode_container_v1alpha1(container) for container in apps]
     )
     return v1alpha1.ListPodResourcesResponse(pod_resources=[message]).SerializeToString()
 
 
-def _container_message(container: ContainerView) -> v1.ContainerResources:
+def _encode_container_v1(container: ContainerView) -> v1.ContainerResources:
     message = v1.ContainerResources(
-        name=container.name, cpu_ids=container.cpus, memory=_memory_messages(container.memory)
+        name=container.name, cpu_ids=container.cpus, memory=_encode_memory_blocks(container.memory)
     )
     message.MergeFromString(container.passed.v1)
     return message
 
 
-def _container_v1alpha1(container: ContainerView) -> v1alpha1.ContainerResources:
+def _encode_container_v1alpha1(container: ContainerView) -> v1alpha1.ContainerResources:
     message = v1alpha1.ContainerResources(name=container.name)
     message.MergeFromString(container.passed.v1alpha1)
     return message
 
 
-def _memory_messages(blocks: Blocks) -> list[v1.ContainerMemory]:
+def _encode_memory_blocks(blocks: Blocks) -> list[v1.ContainerMemory]:
     return [
         v1.ContainerMemory(
             memory_type=block.type,
             size=block.size,
             topology=v1.TopologyInfo(nodes=[v1.NUMANode(ID=node) for node in bits(block.nodes)]),
         )
-        for block in sorted(blocks, key=_block_sort_key)
+        for block in sorted(blocks, key=_memory_block_sort_key)
     ]
 
 
-def _block_sort_key(block: MemoryBlock) -> tuple[str, tuple[int, ...], int]:
+def _memory_block_sort_key(block: MemoryBlock) -> tuple[str, tuple[int, ...], int]:
     return block.type, tuple(bits(block.nodes)), block.size

@@ -97,17 +97,17 @@ def _decode_pod(root: Field, status: PodStatus | None) -> Pod:
     metadata, spec = root.get("metadata"), root.get("spec")
     return Pod(
         uid=_validated_uid(metadata.get("uid")),
-        name=_dns_subdomain(metadata.get("name")),
-        namespace=_dns_label(metadata.get("namespace")) if metadata.get("namespace").value else "default",
+        name=_decode_dns_subdomain(metadata.get("name")),
+        namespace=_decode_dns_label(metadata.get("namespace")) if metadata.get("namespace").value else "default",
         containers=_decode_containers(spec),
         resources=decode_requirements(spec.get("resources")) if spec.get("resources").present else None,
         overhead=decode_resources(spec.get("overhead")),
         priority=spec.get("priority").integer(),
-        labels=_string_map(metadata.get("labels"), MAX_TEXT),
-        annotations=_string_map(metadata.get("annotations"), MAX_ANNOTATION),
+        labels=_decode_string_map(metadata.get("labels"), MAX_TEXT),
+        annotations=_decode_string_map(metadata.get("annotations"), MAX_ANNOTATION),
         status=_decode_status(root.get("status")) if status is None else status,
         ephemeral_containers=tuple(
-            _dns_label(each.get("name")) for each in spec.get("ephemeralContainers").elements(MAX_CONTAINERS)
+            _decode_dns_label(each.get("name")) for each in spec.get("ephemeralContainers").elements(MAX_CONTAINERS)
         ),
         priority_class_name=spec.get("priorityClassName").text(MAX_TEXT),
         node_name=spec.get("nodeName").text(MAX_TEXT),
@@ -119,7 +119,7 @@ def _decode_pod(root: Field, status: PodStatus | None) -> Pod:
         scheduling_gates=tuple(
             each.get("name").text(MAX_TEXT) for each in spec.get("schedulingGates").elements(MAX_METADATA)
         ),
-        node_selector=_string_map(spec.get("nodeSelector"), MAX_TEXT),
+        node_selector=_decode_string_map(spec.get("nodeSelector"), MAX_TEXT),
     )
 
 
@@ -128,17 +128,17 @@ def _decode_containers(spec: Field) -> tuple[Container, ...]:
     names: set[str] = set()
     for list_name in ("initContainers", "containers", "ephemeralContainers"):
         for each in spec.get(list_name).elements(MAX_CONTAINERS):
-            name = _dns_label(each.get("name"))
+            name = _decode_dns_label(each.get("name"))
             if name in names:
                 raise each.get("name").error(f"duplicate container name {name}")
             names.add(name)
             if list_name != "ephemeralContainers":
-                kind = _init_kind(each) if list_name == "initContainers" else ContainerKind.APP
+                kind = _classify_init_container(each) if list_name == "initContainers" else ContainerKind.APP
                 containers.append(Container(name, kind, decode_requirements(each.get("resources"))))
     return tuple(containers)
 
 
-def _init_kind(container: Field) -> ContainerKind:
+def _classify_init_container(container: Field) -> ContainerKind:
     # The kubelet compares only with Always, so any other value, even an unknown one, means a regular init container.
     return ContainerKind.SIDECAR if container.get("restartPolicy").text(MAX_TEXT) == "Always" else ContainerKind.INIT
 
@@ -159,20 +159,20 @@ def _decode_status(status: Field) -> PodStatus:
             )
             for each in status.get("conditions").elements(MAX_METADATA)
         ),
-        container_statuses=tuple(_container_statuses(status)),
+        container_statuses=tuple(_decode_container_statuses(status)),
         allocated_resources=decode_optional(status.get("allocatedResources")),
-        resources=_status_resources(status.get("resources")),
+        resources=_decode_status_resources(status.get("resources")),
         reason=status.get("reason").text(MAX_TEXT),
         message=status.get("message").text(MAX_ANNOTATION),
     )
 
 
-def _container_statuses(status: Field) -> Iterator[ContainerStatus]:
+def _decode_container_statuses(status: Field) -> Iterator[ContainerStatus]:
     for listed in StatusList:
         for each in status.get(listed).elements(MAX_CONTAINERS):
             state = _decode_container_state(each.get("state"))
             yield ContainerStatus(
-                name=_dns_label(each.get("name")),
+                name=_decode_dns_label(each.get("name")),
                 allocated_resources=decode_optional(each.get("allocatedResources")),
                 resources=decode_requirements(each.get("resources")) if each.get("resources").present else None,
                 state=state,
@@ -192,7 +192,7 @@ def _decode_container_state(field: Field) -> ContainerState:
     return ContainerState.UNKNOWN
 
 
-def _status_resources(field: Field) -> PodStatusResources | None:
+def _decode_status_resources(field: Field) -> PodStatusResources | None:
     if not field.present:
         return None
     return PodStatusResources(decode_resources(field.get("requests")), decode_optional(field.get("limits")))
@@ -203,15 +203,15 @@ def _decode_generation(field: Field) -> int:
     return field.count() if field.present else 0
 
 
-def _string_map(field: Field, limit: int) -> Mapping[str, str]:
+def _decode_string_map(field: Field, limit: int) -> Mapping[str, str]:
     return {key: each.text(limit) for key, each in field.entries(MAX_METADATA)}
 
 
-def _dns_label(field: Field) -> str:
+def _decode_dns_label(field: Field) -> str:
     return _validated_name(field, _LABEL, 63)
 
 
-def _dns_subdomain(field: Field) -> str:
+def _decode_dns_subdomain(field: Field) -> str:
     return _validated_name(field, _SUBDOMAIN, 253)
 
 
@@ -247,7 +247,7 @@ def encode_pod(pod: Pod) -> dict[str, object]:
     """Encode a pod as a core/v1 object that `decode_pod` decodes to an equal pod. Empty fields are omitted."""
     status = _encode_status(pod.status)
     return {
-        "metadata": _without_empty(
+        "metadata": _omit_empty_fields(
             name=pod.name,
             namespace=pod.namespace,
             uid=pod.uid,
@@ -265,7 +265,7 @@ def encode_pod(pod: Pod) -> dict[str, object]:
 def _encode_spec(pod: Pod) -> dict[str, object]:
     inits = [each for each in pod.containers if each.kind is not ContainerKind.APP]
     apps = [each for each in pod.containers if each.kind is ContainerKind.APP]
-    spec = _without_empty(
+    spec = _omit_empty_fields(
         initContainers=[_encode_container(each) for each in inits],
         containers=[_encode_container(each) for each in apps],
         ephemeralContainers=[{"name": name} for name in pod.ephemeral_containers],
@@ -285,7 +285,7 @@ def _encode_spec(pod: Pod) -> dict[str, object]:
 
 
 def _encode_container(container: Container) -> dict[str, object]:
-    return _without_empty(
+    return _omit_empty_fields(
         name=container.name,
         restartPolicy="Always" if container.kind is ContainerKind.SIDECAR else "",
         resources=encode_requirements(container.resources),
@@ -293,11 +293,11 @@ def _encode_container(container: Container) -> dict[str, object]:
 
 
 def _encode_status(status: PodStatus) -> dict[str, object]:
-    encoded = _without_empty(
+    encoded = _omit_empty_fields(
         phase=status.phase,
         qosClass=status.qos_class,
         conditions=[
-            _without_empty(
+            _omit_empty_fields(
                 type=each.type,
                 status=each.status,
                 reason=each.reason,
@@ -318,7 +318,7 @@ def _encode_status(status: PodStatus) -> dict[str, object]:
     if status.allocated_resources is not None:
         encoded["allocatedResources"] = encode_resources(status.allocated_resources)
     if status.resources is not None:
-        resources = _without_empty(requests=encode_resources(status.resources.requests))
+        resources = _omit_empty_fields(requests=encode_resources(status.resources.requests))
         if status.resources.limits is not None:
             resources["limits"] = encode_resources(status.resources.limits)
         encoded["resources"] = resources
@@ -326,7 +326,7 @@ def _encode_status(status: PodStatus) -> dict[str, object]:
 
 
 def _encode_container_status(status: ContainerStatus) -> dict[str, object]:
-    encoded = _without_empty(
+    encoded = _omit_empty_fields(
         name=status.name, ready=status.ready, restartCount=status.restart_count, containerID=status.container_id
     )
     if status.allocated_resources is not None:
@@ -341,5 +341,5 @@ def _encode_container_status(status: ContainerStatus) -> dict[str, object]:
     return encoded
 
 
-def _without_empty(**fields: object) -> dict[str, object]:
+def _omit_empty_fields(**fields: object) -> dict[str, object]:
     return {key: value for key, value in fields.items() if value}

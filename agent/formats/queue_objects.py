@@ -161,18 +161,18 @@ class _ObjectCollector:
         self._reader = QueuePods()
 
     def add(self, item: Mapping[str, object]) -> None:
-        """Decode one object. Raises AgentError."""
+        """Decode one Kubernetes object and store the result. Raises AgentError if it is invalid."""
         if item.get("kind") == "Config" and _has_kai_api_version(item):
-            self._configs[_display_name(item)] = _decode_settings(item)
+            self._configs[_display_name(item)] = _decode_kai_config(item)
         elif item.get("kind") == USAGE_KIND:
-            self._usage_by_queue |= _usage_by_queue(item)
+            self._usage_by_queue |= _decode_queue_usage(item)
         elif is_workload_manifest(item):
             self._workloads.append(_expand_workload(item, self._reader))
         elif (item.get("apiVersion"), item.get("kind")) == ("v1", "ConfigMap"):
-            self._kind_defaults |= _kind_defaults(item)
-        elif (value := _decode(item, self._reader)) is not None:
+            self._kind_defaults |= _extract_workload_defaults(item)
+        elif (value := _decode_by_kind(item, self._reader)) is not None:
             self._found.append(value)
-            self._unknown_keys.extend(_ignored_keys(item, value))
+            self._unknown_keys.extend(_find_ignored_keys(item, value))
         elif scheduler := scheduler_of(item):
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
@@ -186,7 +186,7 @@ class _ObjectCollector:
             _reject_misspelt_kind(item)
 
     def result(self) -> QueueObjects:
-        listed = self._of_kind(Pod)
+        listed = self._objects_of_kind(Pod)
         workloads = tuple(each for each in self._workloads if not any(map(each.may_own, listed)))
         truncated = (
             f"{each.kind} {visible(each.name)}: only its first {MAX_PODS} pods are counted"
@@ -194,30 +194,30 @@ class _ObjectCollector:
             if each.truncated
         )
         return QueueObjects(
-            queues=self._of_kind(Queue),
-            pod_groups=self._of_kind(PodGroup),
-            priority_classes=self._of_kind(PriorityClass),
+            queues=self._objects_of_kind(Queue),
+            pod_groups=self._objects_of_kind(PodGroup),
+            priority_classes=self._objects_of_kind(PriorityClass),
             pods=(*listed, *(pod for each in workloads for pod in each.pods)),
-            nodes=self._of_kind(ClusterNode),
+            nodes=self._objects_of_kind(ClusterNode),
             problems=tuple(self.problems),
             unknown_keys=tuple(self._unknown_keys),
             others=(*(_other_scheduler_note(*key, names) for key, names in self._others.items()), *self._notes),
             settings=self._configs.get(SINGLETON) or next(iter(self._configs.values()), {}),
-            shards=self._of_kind(Shard),
+            shards=self._objects_of_kind(Shard),
             gaps=(*self._gaps, *truncated),
-            topologies=self._of_kind(Topology),
+            topologies=self._objects_of_kind(Topology),
             usage=self._usage_by_queue,
             workloads=workloads,
             kind_defaults=self._kind_defaults,
         )
 
-    def _of_kind(self, kind: type[T]) -> tuple[T, ...]:
+    def _objects_of_kind(self, kind: type[T]) -> tuple[T, ...]:
         return tuple(each for each in self._found if isinstance(each, kind))
 
 
-def _ignored_keys(item: Mapping[str, object], value: object) -> Iterable[UnknownKey]:
+def _find_ignored_keys(item: Mapping[str, object], value: object) -> Iterable[UnknownKey]:
     if isinstance(value, Queue):
-        return _unknown_keys(item, value.name)
+        return _find_unknown_queue_keys(item, value.name)
     if isinstance(value, PodGroup):
         return _pod_group_warnings(item, value)
     if isinstance(value, Shard):
@@ -256,15 +256,18 @@ def from_file(objects: QueueObjects, name: str) -> QueueObjects:
 
 
 def _expand_workload(document: Mapping[str, object], reader: QueuePods) -> Workload:
-    """Decode a manifest, with the pods that its controller would create."""
+    """Decode a workload manifest, including the pods that its controller would create."""
     try:
         return replace(decode_workload(document), pods=tuple(map(reader.read, pods_of_workload(document))))
     except FieldError as error:
         raise QueueObjectError(str(document.get("kind")), _display_name(document), error) from error
 
 
-def _kind_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
-    """Return `data.types` by "namespace/name". It is parsed later, and only if KAI's Config names this ConfigMap."""
+def _extract_workload_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
+    """Return a ConfigMap's `data.types`, the pod grouper's defaults per workload kind, keyed by "namespace/name".
+
+    The text is parsed later, and only if KAI's Config names this ConfigMap.
+    """
     data, metadata = config_map.get("data"), config_map.get("metadata")
     if not (isinstance(data, Mapping) and isinstance(metadata, Mapping) and isinstance(data.get("types"), str)):
         return {}
@@ -327,14 +330,14 @@ def _has_kai_api_version(document: Mapping[str, object]) -> bool:
     return str(document.get("apiVersion", "")).startswith("kai.scheduler/")
 
 
-def _decode_settings(document: Mapping[str, object]) -> Mapping[str, object]:
+def _decode_kai_config(document: Mapping[str, object]) -> Mapping[str, object]:
     try:
         return decode_config(Field(document).get("spec"))
     except FieldError as error:
         raise QueueObjectError("Config", _display_name(document), error) from error
 
 
-def _usage_by_queue(document: Mapping[str, object]) -> Mapping[str, ResourceQuantities]:
+def _decode_queue_usage(document: Mapping[str, object]) -> Mapping[str, ResourceQuantities]:
     try:
         return decode_usage(document)
     except FieldError as error:
@@ -355,7 +358,7 @@ _QUEUE_KEYS = frozenset(
 _RESOURCE_KEYS = frozenset({"quota", "limit", "overQuotaWeight"})
 
 
-def _unknown_keys(document: Mapping[str, object], name: str) -> Iterator[UnknownKey]:
+def _find_unknown_queue_keys(document: Mapping[str, object], name: str) -> Iterator[UnknownKey]:
     """Yield the unknown keys of a Queue, which are probably typos."""
     spec = document.get("spec")
     if not isinstance(spec, Mapping):
@@ -391,12 +394,15 @@ _GROUP_KEYS = (
 
 
 @lru_cache(maxsize=1000)  # thousands of groups may have the same keys
-def _closest_group_key(key: str) -> str:
+def _closest_pod_group_key(key: str) -> str:
     return next(iter(get_close_matches(key, _GROUP_KEYS, 1, 0.8)), "")
 
 
 def _pod_group_warnings(document: Mapping[str, object], group: PodGroup) -> Iterator[UnknownKey]:
-    """Yield a PodGroup's misspelt keys and an unknown `preemptibility`. Other unknown keys may be newer fields."""
+    """Yield a warning for each misspelt key of a PodGroup, and for an unknown `preemptibility` value.
+
+    Other unknown keys are accepted, because they may be fields of a newer version.
+    """
     spec = document.get("spec")
     for key in spec if isinstance(spec, Mapping) else ():
         similar = [] if key in _GROUP_KEYS else get_close_matches(str(key), _GROUP_KEYS, 1, 0.8)
@@ -446,7 +452,7 @@ def _list_items(document: object) -> Iterator[object] | None:
     return ({**inherited, **item} if isinstance(item, Mapping) else item for item in items)
 
 
-def _decode(
+def _decode_by_kind(
     document: Mapping[str, object], pods: QueuePods
 ) -> Queue | PodGroup | PriorityClass | Pod | ClusterNode | Topology | Shard | None:
     match document.get("apiVersion"), document.get("kind"):
@@ -471,24 +477,24 @@ def _decode(
 def decode_queue(document: Mapping[str, object]) -> Queue:
     """Decode a Queue. Raises QueueObjectError for a wrong type, an invalid number or an unsupported version."""
     try:
-        root = _versioned_root(document, QUEUE_API)
+        root = _require_api_version(document, QUEUE_API)
         spec, resources = root.get("spec"), root.get("spec").get("resources")
         priority = spec.get("priority").integer()
         return Queue(
             name=_validated_name(root),
             parent=visible(spec.get("parentQueue").text(_MAX_TEXT)),
             priority=DEFAULT_QUEUE_PRIORITY if priority is None else priority,
-            created=_creation_time(root.get("metadata").get("creationTimestamp")),
+            created=_decode_creation_time(root.get("metadata").get("creationTimestamp")),
             deserved=_decode_amounts(resources, "quota"),
             limit=_decode_amounts(resources, "limit"),
             over_quota_weight=_decode_weights(resources),
             has_resources=resources.present,
             display_name=visible(spec.get("displayName").text(_MAX_TEXT)),
-            status=_queue_status(root.get("status")),
+            status=_decode_queue_status(root.get("status")),
             preempt_min_runtime=duration(spec.get("preemptMinRuntime").text(_MAX_TEXT)),
             reclaim_min_runtime=duration(spec.get("reclaimMinRuntime").text(_MAX_TEXT)),
             unset_limits=frozenset(each for each in RESOURCES if not resources.get(each).get("limit").present),
-            labels=_labels(root),
+            labels=_decode_labels(root),
         )
     except FieldError as error:
         raise QueueObjectError("Queue", _display_name(document), error) from error
@@ -500,15 +506,14 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
     Raises QueueObjectError if the object is invalid.
     """
     try:
-        root = _versioned_root(document, POD_GROUP_API)
+        root = _require_api_version(document, POD_GROUP_API)
         spec = root.get("spec")
         metadata, preemptibility = root.get("metadata"), spec.get("preemptibility").text(_MAX_TEXT)
         known = preemptibility in [each.value for each in Preemptibility]
         annotations = {
-            key: each.text(_MAX_TEXT)
-            for key, each in _selected_entries(metadata.get("annotations"), _GROUP_ANNOTATIONS)
+            key: each.text(_MAX_TEXT) for key, each in _select_entries(metadata.get("annotations"), _GROUP_ANNOTATIONS)
         }
-        created, least = _creation_time(metadata.get("creationTimestamp")), spec.get("minMember").integer()
+        created, least = _decode_creation_time(metadata.get("creationTimestamp")), spec.get("minMember").integer()
         subgroups = tuple(map(_decode_subgroup, spec.get("subGroups").elements(_MAX_SUBGROUPS)))
         grace_period = annotations.get(_STALE_SECONDS, "") or spec.get("stalenessGracePeriod").text(_MAX_TEXT)
         delay = duration(annotations.get(_DELAY, "") or spec.get("preemptionDelay").text(_MAX_TEXT)) or 0.0
@@ -520,7 +525,7 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             preemptibility=Preemptibility(preemptibility) if known else Preemptibility.UNSET,
             min_member=least if least is not None and least >= 0 else 0 if subgroups else 1,
             created=created,
-            backed_off=_backoff_node_pool(root),
+            backed_off=_find_backoff_node_pool(root),
             delayed_until=max(created, unix_time(annotations.get(_LAST_EVICTION, "")) or 0.0) + delay
             if delay > 0
             else 0.0,
@@ -533,7 +538,7 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             min_non_preemptible=spec.get("minNonPreemptible").integer(),
             stale_since=unix_time(annotations.get(_STALE, "")),
             stale_seconds=-1.0 if grace_period.startswith("-") else duration(grace_period),
-            labels=_labels(root),
+            labels=_decode_labels(root),
         )
     except FieldError as error:
         raise QueueObjectError("PodGroup", _display_name(document), error) from error
@@ -562,7 +567,7 @@ def _decode_subgroup(field: Field) -> Subgroup:
     )
 
 
-def _backoff_node_pool(root: Field) -> str:
+def _find_backoff_node_pool(root: Field) -> str:
     """Return the node pool of the last scheduling failure if the group sets `schedulingBackoff`, otherwise ""."""
     if root.get("spec").get("schedulingBackoff").integer() != 1:
         return ""
@@ -572,13 +577,13 @@ def _backoff_node_pool(root: Field) -> str:
     return max(numbered)[1] or "default" if numbered else ""
 
 
-def _selected_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
+def _select_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
     """Yield only the entries with these keys, because a PodGroup can have many long annotations."""
     return ((key, each) for key in keys if (each := field.get(key)).present)
 
 
 def unix_time(text: str) -> float | None:
-    """Parse an RFC 3339 time; None if it is invalid."""
+    """Parse an RFC 3339 time into Unix seconds. Return None if it is invalid."""
     try:
         found = datetime.fromisoformat(text) if text else None
     except ValueError:
@@ -613,8 +618,8 @@ def decode_node(document: Mapping[str, object]) -> ClusterNode:
             int(memory)
             if isinstance(memory, str) and memory.isascii() and memory.isdigit() and len(memory) < 10
             else None,
-            _why_not_ready(root),
-            _labels(root),
+            _unschedulable_reason(root),
+            _decode_labels(root),
             tuple(
                 Taint(*(each.get(key).text(_MAX_TEXT) for key in ("key", "value", "effect")))
                 for each in root.get("spec").get("taints").elements(_MAX_LABELS)
@@ -624,7 +629,7 @@ def decode_node(document: Mapping[str, object]) -> ClusterNode:
         raise QueueObjectError("Node", _display_name(document), error) from error
 
 
-def _why_not_ready(node: Field) -> str:
+def _unschedulable_reason(node: Field) -> str:
     """Return why the node is unschedulable, or "". As in KAI-Scheduler, a missing condition counts as healthy."""
     if node.get("spec").get("unschedulable").boolean():
         return "it is cordoned"
@@ -637,7 +642,7 @@ def _why_not_ready(node: Field) -> str:
     return ""
 
 
-def _versioned_root(document: Mapping[str, object], api_version: str) -> Field:
+def _require_api_version(document: Mapping[str, object], api_version: str) -> Field:
     root = Field(document)
     if (found := root.get("apiVersion").text(_MAX_TEXT)) not in ("", api_version):
         raise root.get("apiVersion").error(f"{found} is not supported", hint=f"write {api_version}")
@@ -653,7 +658,7 @@ def _validated_name(root: Field) -> str:
     return name
 
 
-def _labels(root: Field) -> Mapping[str, str]:
+def _decode_labels(root: Field) -> Mapping[str, str]:
     return {key: each.text(_MAX_TEXT) for key, each in root.get("metadata").get("labels").entries(_MAX_LABELS)}
 
 
@@ -690,7 +695,7 @@ def _decode_number(field: Field) -> float:
     return float(value)
 
 
-def _creation_time(field: Field) -> int:
+def _decode_creation_time(field: Field) -> int:
     """Parse a creation timestamp into Unix seconds, or return 0 if it is absent."""
     if not (text := field.text(_MAX_TEXT)):
         return 0
@@ -703,7 +708,7 @@ def _creation_time(field: Field) -> int:
     return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
 
 
-def _queue_status(status: Field) -> QueueStatus:
+def _decode_queue_status(status: Field) -> QueueStatus:
     return QueueStatus(
         allocated=decode_resources(status.get("allocated")),
         allocated_non_preemptible=decode_resources(status.get("allocatedNonPreemptible")),

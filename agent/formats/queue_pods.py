@@ -37,16 +37,16 @@ class QueuePods:
     def read(self, document: Mapping[str, object]) -> Pod:
         """Decode the fields of a pod that queues use, with API server defaults applied. Raises PodError."""
         try:
-            found = self._read_cached(document)
+            found = self._decode_with_cache(document)
         except (TypeError, ValueError, AttributeError, PodError):
             found = None  # fall back to the full decoder, which reports the error
         if found is not None:
             return found
-        pod = _with_placement_rules(as_stored(decode_pod(document)), document)
+        pod = _with_tolerations_and_affinity(as_stored(decode_pod(document)), document)
         return replace(pod, unchecked_constraints=unchecked_constraints(document))
 
-    def _read_cached(self, document: Mapping[str, object]) -> Pod | None:
-        """Decode a pod on the fast path.
+    def _decode_with_cache(self, document: Mapping[str, object]) -> Pod | None:
+        """Decode a pod, reusing the cached fields of pods with the same template.
 
         If the pod is not in the form that an API server writes, return None or raise a built-in exception.
         """
@@ -62,10 +62,10 @@ class QueuePods:
         uid, name, namespace, made, ends, node = texts
         if not has_plain_names(uid, name, namespace):
             return None
-        common: Any = _template_fields(spec, status, placed=node != "")
+        common: Any = _extract_template_fields(spec, status, placed=node != "")
         key = marshal.dumps(common, 2)  # marshal version 2 encodes equal values identically
         if (template := self._templates.get(key)) is None:
-            template = self._templates[key] = _with_placement_rules(as_stored(decode_pod(common)), common)
+            template = self._templates[key] = _with_tolerations_and_affinity(as_stored(decode_pod(common)), common)
         labels, annotations = metadata.get("labels") or {}, metadata.get("annotations") or {}
         kept = {
             key: text for key, text in annotations.items() if key in _ANNOTATIONS or key.startswith("kai.scheduler/")
@@ -78,8 +78,8 @@ class QueuePods:
             template.resources,
             template.overhead,
             template.priority,
-            self._intern(labels),
-            self._intern(kept),
+            self._intern_string_map(labels),
+            self._intern_string_map(kept),
             template.status,
             priority_class_name=template.priority_class_name,
             node_name=node,
@@ -94,7 +94,7 @@ class QueuePods:
             unchecked_constraints=unchecked_constraints(document),
         )
 
-    def _intern(self, texts: Mapping[str, str]) -> Mapping[str, str]:
+    def _intern_string_map(self, texts: Mapping[str, str]) -> Mapping[str, str]:
         """Return a shared copy of these labels or annotations.
 
         Raises TypeError if a key or value is not a string, and ValueError if a value is too long.
@@ -109,7 +109,9 @@ class QueuePods:
         return found
 
 
-def _template_fields(spec: Mapping[str, object], status: Mapping[str, object], *, placed: bool) -> Mapping[str, object]:
+def _extract_template_fields(
+    spec: Mapping[str, object], status: Mapping[str, object], *, placed: bool
+) -> Mapping[str, object]:
     """Return a Pod object with only the template fields and the status fields that many pods share."""
     wanted = {key: spec[key] for key in (*_SPEC, *_PLACEMENT_FIELDS) if key in spec}
     for listed in ("initContainers", "containers"):
@@ -125,7 +127,7 @@ def _template_fields(spec: Mapping[str, object], status: Mapping[str, object], *
     return {"metadata": {"name": "pod"}, "spec": wanted, "status": sizes}
 
 
-def _with_placement_rules(pod: Pod, document: Mapping[str, object]) -> Pod:
+def _with_tolerations_and_affinity(pod: Pod, document: Mapping[str, object]) -> Pod:
     """Return the pod with its tolerations and node affinity. Invalid ones are ignored: the API server rejects them."""
     spec = Field(document).get("spec")
     try:

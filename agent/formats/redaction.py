@@ -32,7 +32,10 @@ _ADDRESS_KEYS = frozenset({"url", "server", "host", "address", "name"})
 
 @dataclass(slots=True)
 class Redaction:
-    """The pseudonyms of one support bundle. Redact fields before messages, so that their names are already known."""
+    """The pseudonyms of one support bundle.
+
+    Redact structured fields before free-text messages: a name is replaced in a message only once it has been seen.
+    """
 
     key: bytes  # random, and never saved
     _known: dict[str, str] = field(default_factory=dict)
@@ -75,7 +78,10 @@ class Redaction:
             record,
             pod=self.pod(record.pod),
             first=FirstGrant(
-                self._by_container(first.cpus), self._by_container(first.memory), first.pod_cpus, first.pod_memory
+                self._redact_container_keys(first.cpus),
+                self._redact_container_keys(first.memory),
+                first.pod_cpus,
+                first.pod_memory,
             ),
             resize=replace(
                 resize,
@@ -84,7 +90,7 @@ class Redaction:
                 message=self.text(resize.message),
                 error=self.text(resize.error),
             ),
-            affinities=self._by_container(record.affinities),
+            affinities=self._redact_container_keys(record.affinities),
             unplaced=record.unplaced and replace(record.unplaced, message=self.text(record.unplaced.message)),
             degraded=record.degraded and replace(record.degraded, message=self.text(record.degraded.message)),
         )
@@ -100,14 +106,14 @@ class Redaction:
             containers=tuple(self._redact_container(container) for container in pod.containers),
             ephemeral_containers=tuple(self.name(name, "c") for name in pod.ephemeral_containers),
             labels={},
-            annotations=self._isolation_requests(pod),
+            annotations=self._redact_isolated_cpu_annotations(pod),
             node_name=self.name(pod.node_name, "node"),
             status=replace(
                 pod.status, container_statuses=statuses, conditions=(), message=self.text(pod.status.message)
             ),
         )
 
-    def _isolation_requests(self, pod: Pod) -> dict[str, str]:
+    def _redact_isolated_cpu_annotations(self, pod: Pod) -> dict[str, str]:
         """Return annotations that request isolated CPUs for the same containers, under their pseudonyms."""
         return {
             f"{PREFER_ISOLATED}/container.{self.name(each.name, 'c')}": str(wish).lower()
@@ -126,17 +132,17 @@ class Redaction:
         return Grants(
             replace(
                 cpu,
-                entries={self.uid(uid): self._by_container(sets) for uid, sets in cpu.entries.items()},
+                entries={self.uid(uid): self._redact_container_keys(sets) for uid, sets in cpu.entries.items()},
                 pod_entries={self.uid(uid): cpus for uid, cpus in cpu.pod_entries.items()},
             ),
             replace(
                 memory,
-                entries={self.uid(uid): self._by_container(blocks) for uid, blocks in memory.entries.items()},
+                entries={self.uid(uid): self._redact_container_keys(blocks) for uid, blocks in memory.entries.items()},
                 pod_entries={self.uid(uid): blocks for uid, blocks in memory.pod_entries.items()},
             ),
         )
 
-    def _by_container(self, values: Mapping[str, Any]) -> dict[str, Any]:
+    def _redact_container_keys(self, values: Mapping[str, Any]) -> dict[str, Any]:
         return {self.name(name, "c"): value for name, value in values.items()}
 
     def record(self, record: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -144,11 +150,11 @@ class Redaction:
         if record.get("kind") != "admission":
             return record
         asked, want = record["input"], record["want"]
-        changed = {**asked, "ops": [self._redact_op(op) for op in asked["ops"]]}
+        changed = {**asked, "ops": [self._redact_operation(op) for op in asked["ops"]]}
         if "before" in asked:
             changed["before"] = {
-                "grants": self._grants_json(asked["before"]["grants"]),
-                "pods": [self._pod_json(pod) for pod in asked["before"]["pods"]],
+                "grants": self._redact_grants_json(asked["before"]["grants"]),
+                "pods": [self._redact_pod_json(pod) for pod in asked["before"]["pods"]],
             }
         return {
             **record,
@@ -156,29 +162,34 @@ class Redaction:
             "want": {**want, "ops": [self._redact_outcome(each) for each in want["ops"]]},
         }
 
-    def _redact_op(self, op: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _redact_operation(self, op: Mapping[str, Any]) -> Mapping[str, Any]:
         if "pod" in op:
-            changed = {**op, "pod": self._pod_json(op["pod"])}
+            changed = {**op, "pod": self._redact_pod_json(op["pod"])}
             if "devices" in op:
-                changed["devices"] = {**op["devices"], "containers": self._by_container(op["devices"]["containers"])}
+                changed["devices"] = {
+                    **op["devices"],
+                    "containers": self._redact_container_keys(op["devices"]["containers"]),
+                }
             return changed
         return {**op, "uid": self.uid(op["uid"])} if "uid" in op else op
 
-    def _pod_json(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _redact_pod_json(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         meta, spec = pod["metadata"], dict(pod["spec"])
         for listed in ("initContainers", "containers"):
             if listed in spec:
                 spec[listed] = [{**each, "name": self.name(each["name"], "c")} for each in spec[listed]]
         names = {"name": self.name(meta["name"], "pod"), "namespace": self.name(meta.get("namespace", ""), "ns")}
         status = {"status": {"qosClass": qos}} if (qos := pod.get("status", {}).get("qosClass")) else {}
-        requests = {"annotations": self._isolation_requests(decode_pod(pod))} if meta.get("annotations") else {}
+        requests = (
+            {"annotations": self._redact_isolated_cpu_annotations(decode_pod(pod))} if meta.get("annotations") else {}
+        )
         return {"metadata": {**names, **requests, "uid": self.uid(meta.get("uid", ""))}, "spec": spec, **status}
 
-    def _grants_json(self, grants: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _redact_grants_json(self, grants: Mapping[str, Any]) -> Mapping[str, Any]:
         return {
             resource: {
                 **held,
-                "entries": {self.uid(uid): self._by_container(own) for uid, own in held["entries"].items()},
+                "entries": {self.uid(uid): self._redact_container_keys(own) for uid, own in held["entries"].items()},
                 "pod_entries": {self.uid(uid): own for uid, own in held["pod_entries"].items()},
             }
             for resource, held in grants.items()
@@ -195,8 +206,8 @@ class Redaction:
 
     def status(self, status: Mapping[str, Any]) -> Mapping[str, Any]:
         """Redact the output of `pinfold status -o json`. Problems contain file names, so only their count is preserved."""
-        pods = [self._status_pod(pod) for pod in status["pods"]]
-        refused = [{**self._redact_identity(each), **self._redact_messages(each)} for each in status["refused"]]
+        pods = [self._redact_pod_status_entry(pod) for pod in status["pods"]]
+        refused = [{**self._redact_pod_name_and_uid(each), **self._redact_messages(each)} for each in status["refused"]]
         numa = [
             {
                 **node,
@@ -208,7 +219,10 @@ class Redaction:
         problems = [REDACTED] * len(status["problems"])
         drift = [self.text(line) for line in status.get("drift", ())]
         readings = [
-            {**self._redact_identity(each), "container": each["container"] and self.name(each["container"], "c")}
+            {
+                **self._redact_pod_name_and_uid(each),
+                "container": each["container"] and self.name(each["container"], "c"),
+            }
             for each in status.get("interference", ())
         ]
         lists = {"pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
@@ -217,22 +231,25 @@ class Redaction:
         )
         return {**status, **lists, **isolation, "interference": readings}
 
-    def _status_pod(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _redact_pod_status_entry(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         named = [{**each, "name": self.name(each["name"], "c")} for each in pod["containers"]]
-        containers = [{**each, **self._redact_messages(each), **_without_paths(each)} for each in named]
+        containers = [{**each, **self._redact_messages(each), **_redact_cgroup_paths(each)} for each in named]
         return {
-            **self._redact_identity(pod),
+            **self._redact_pod_name_and_uid(pod),
             **self._redact_messages(pod),
-            **_without_paths(pod),
+            **_redact_cgroup_paths(pod),
             "containers": containers,
         }
 
-    def _redact_identity(self, pod: Mapping[str, Any]) -> dict[str, Any]:
+    def _redact_pod_name_and_uid(self, pod: Mapping[str, Any]) -> dict[str, Any]:
         uid = {"uid": self.uid(pod["uid"])} if "uid" in pod else {}
         return {**pod, **uid, "namespace": self.name(pod["namespace"], "ns"), "name": self.name(pod["name"], "pod")}
 
     def _redact_messages(self, pod: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the redacted messages of an entry. Any text with a space counts, so that a new field cannot leak a name."""
+        """Return the message fields of a status entry, redacted.
+
+        Any string that contains a space is treated as a message, so that a new field cannot leak a name.
+        """
         said: dict[str, Any] = {
             key: self.text(value)
             for key, value in pod.items()
@@ -246,13 +263,13 @@ class Redaction:
         return [{**each, "pod": self.full_name(each["pod"])} for each in held]
 
     def config(self, value: Any, key: str = "") -> Any:
-        """Return the configuration without server addresses. It contains no secrets, only the paths of files that do."""
+        """Return the configuration with server addresses redacted. It contains paths to secrets, but no secrets."""
         if isinstance(value, Mapping):
             return {name: self.config(each, name) for name, each in value.items()}
         return REDACTED if key in _ADDRESS_KEYS and value and isinstance(value, str) else value
 
 
-def _without_paths(entry: Mapping[str, Any]) -> dict[str, str]:
+def _redact_cgroup_paths(entry: Mapping[str, Any]) -> dict[str, str]:
     """Redact the enforcement reasons of an entry. They contain cgroup paths, which may include container names."""
     return {key: REDACTED for key in ("notApplied", "unverified", "enforcementReason") if entry.get(key)}
 

@@ -100,7 +100,7 @@ class GrantsEncoder:
         entries = {
             "cpu": self._cpus.update(lambda uid: member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
             "memory": self._memory.update(
-                lambda uid: member(uid, _encode_container_blocks(memory.entries[uid])), memory.entries
+                lambda uid: member(uid, _encode_container_memory(memory.entries[uid])), memory.entries
             ),
         }
         rest = encode_grants(Grants(replace(cpu, entries={}), replace(memory, entries={})))
@@ -159,9 +159,9 @@ def decode(data: bytes) -> State:
 
     Raises DamagedStateError, UnreadableStateError (with the invalid field) or NewerStateError.
     """
-    schema, payload = _verify(data)
+    schema, payload = _verify_and_parse(data)
     if schema > SCHEMA:
-        raise NewerStateError(schema, _readable_part(payload))
+        raise NewerStateError(schema, _decode_known_fields(payload))
     try:
         for older in range(schema, SCHEMA):
             _MIGRATIONS[older](payload)
@@ -172,8 +172,11 @@ def decode(data: bytes) -> State:
         ) from error
 
 
-def _verify(data: bytes) -> tuple[int, Any]:
-    """Verify the checksum, and return the schema and parsed payload. A damaged newer file has an empty payload."""
+def _verify_and_parse(data: bytes) -> tuple[int, Any]:
+    """Verify a state file's checksum, and return its schema version and parsed payload.
+
+    If a file with a newer schema is damaged, the payload is empty.
+    """
     if len(data) > MAX_BYTES:
         raise DamagedStateError(f"larger than {MAX_BYTES >> 20} MiB")
     line, _, rest = data.partition(b"\n")
@@ -203,14 +206,14 @@ def _verify(data: bytes) -> tuple[int, Any]:
 
 
 def _migrate_1_to_2(payload: object) -> None:
-    """Migrate to schema 2, which adds each pod's manifest fingerprint. "" is treated like a source without manifests."""
+    """Migrate to schema 2 by giving each pod an empty manifest fingerprint, as for pods that have no manifest."""
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict):
             pod.value.setdefault("fingerprint", "")
 
 
 def _migrate_2_to_3(payload: object) -> None:
-    """Migrate to schema 3, which adds actual resources to a resize. No schema 2 resize had started."""
+    """Migrate to schema 3 by adding default values for the new resize fields. Schema 2 never stored a resize in progress."""
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict) and isinstance(resize := pod.value.get("resize"), dict):
             resize.setdefault("error", "")
@@ -221,8 +224,8 @@ def _migrate_2_to_3(payload: object) -> None:
 _MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _migrate_1_to_2, 2: _migrate_2_to_3}
 
 
-def _readable_part(payload: object) -> State | None:
-    """Decode as much of a newer payload as possible.
+def _decode_known_fields(payload: object) -> State | None:
+    """Decode as much as possible of a state file written by a newer pinfold version.
 
     Unknown fields of the state, its policy and its pods are ignored. Return None if anything else is unknown.
     """
@@ -310,7 +313,7 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         "pod": encode_pod(record.pod),
         "first": {
             "cpus": encode_sets(first.cpus),
-            "memory": _encode_container_blocks(first.memory),
+            "memory": _encode_container_memory(first.memory),
         },
     }
     if first.pod_cpus is not None:
@@ -365,11 +368,11 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
         admitted_seconds=fields["admitted_seconds"].number(),
         source=fields["source"].text(),
         fingerprint=fields["fingerprint"].text(),
-        first=_decode_first_grant(fields["first"]),
+        first=_decode_original_allocation(fields["first"]),
         resize=_decode_optional(fields, "resize", _decode_resize) or Resize(),
         affinities={name: _decode_affinity(each) for name, each in fields.get("affinities").entries()},
-        unplaced=_decode_optional(fields, "unplaced", _decode_problem),
-        degraded=_decode_optional(fields, "degraded", _decode_problem),
+        unplaced=_decode_optional(fields, "unplaced", _decode_pod_problem),
+        degraded=_decode_optional(fields, "degraded", _decode_pod_problem),
     )
 
 
@@ -391,7 +394,7 @@ def _decode_pod(field: Field) -> Pod:
     return decode_pod(field.value)
 
 
-def _decode_first_grant(first: Field) -> FirstGrant:
+def _decode_original_allocation(first: Field) -> FirstGrant:
     first.only(_FIRST)
     return FirstGrant(
         cpus=first["cpus"].mapping(decode_set),
@@ -412,11 +415,11 @@ def _decode_resize(resize: Field) -> Resize:
         actual=_decode_optional(resize, "actual", _decode_pod),
         error=resize["error"].text(),
         generation=resize["generation"].count(),
-        shortfall=tuple(map(_decode_shortfall, resize["shortfall"].elements())),
+        shortfall=tuple(map(_decode_resize_shortfall, resize["shortfall"].elements())),
     )
 
 
-def _decode_shortfall(lack: Field) -> Shortfall:
+def _decode_resize_shortfall(lack: Field) -> Shortfall:
     lack.only(_SHORTFALL)
     return Shortfall(lack["resource"].text(), lack["amount"].count(), lack["nodes"].decoded(decode_nodes))
 
@@ -429,7 +432,7 @@ def _decode_affinity(affinity: Field) -> Affinity:
     return Affinity(nodes.decoded(decode_nodes) if nodes.present else None, bool(affinity["preferred"].boolean()))
 
 
-def _decode_problem(problem: Field) -> PodProblem:
+def _decode_pod_problem(problem: Field) -> PodProblem:
     problem.only(_PROBLEM)
     return PodProblem(problem["reason"].text(), problem["message"].text())
 
@@ -461,18 +464,18 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
             "pod_entries": encode_sets(cpu.pod_entries),
         },
         "memory": {
-            "machine": {str(node): _encode_node(state) for node, state in memory.machine.items()},
-            "entries": {uid: _encode_container_blocks(held) for uid, held in memory.entries.items()},
+            "machine": {str(node): _encode_numa_node(state) for node, state in memory.machine.items()},
+            "entries": {uid: _encode_container_memory(held) for uid, held in memory.entries.items()},
             "pod_entries": {uid: encode_blocks(blocks) for uid, blocks in memory.pod_entries.items()},
         },
     }
 
 
-def _encode_container_blocks(held: Mapping[str, Blocks]) -> dict[str, Any]:
+def _encode_container_memory(held: Mapping[str, Blocks]) -> dict[str, Any]:
     return {name: encode_blocks(blocks) for name, blocks in held.items()}
 
 
-def _encode_node(state: NUMANodeState) -> dict[str, Any]:
+def _encode_numa_node(state: NUMANodeState) -> dict[str, Any]:
     return {
         "assignments": state.assignments,
         "cells": format_list(state.cells),
@@ -511,10 +514,10 @@ def decode_blocks(value: object, path: str) -> Blocks:
     """Decode a list of memory blocks. Raises FieldError if it is invalid."""
     if value is None:
         raise FieldError(path, "must be a list, not null")
-    return tuple(_decode_block(each) for each in Field(value, path).elements())
+    return tuple(_decode_memory_block(each) for each in Field(value, path).elements())
 
 
-def _decode_block(block: Field) -> MemoryBlock:
+def _decode_memory_block(block: Field) -> MemoryBlock:
     block.only(_BLOCK)
     return MemoryBlock(block["type"].text(), block["size"].count(), block["nodes"].decoded(decode_nodes))
 
@@ -531,24 +534,24 @@ def decode_grants(cpu: object, memory: object) -> Grants:
             pod_entries=cpus["pod_entries"].mapping(decode_set),
         ),
         memory=MemoryState(
-            machine=mem["machine"].decoded(lambda value, path: numbered(value, path, _decode_node)),
+            machine=mem["machine"].decoded(lambda value, path: numbered(value, path, _decode_numa_node)),
             entries=mem["entries"].mapping(lambda value, path: mapping(value, path, decode_blocks)),
             pod_entries=mem["pod_entries"].mapping(decode_blocks),
         ),
     )
 
 
-def _decode_node(value: object, path: str) -> NUMANodeState:
+def _decode_numa_node(value: object, path: str) -> NUMANodeState:
     node = Field(value, path)
     node.only(_NODE)
     return NUMANodeState(
         assignments=node["assignments"].count(),
         cells=node["cells"].decoded(decode_nodes),
-        memory=node["memory"].mapping(_decode_table),
+        memory=node["memory"].mapping(_decode_memory_table),
     )
 
 
-def _decode_table(value: object, path: str) -> MemoryTable:
+def _decode_memory_table(value: object, path: str) -> MemoryTable:
     table = Field(value, path)
     table.only(_TABLE)
     return MemoryTable(**{name: table[name].count() for name in _TABLE})

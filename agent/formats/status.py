@@ -56,7 +56,7 @@ def encode_status(
     """
     late = late_starts or {}
     shown = [
-        _with_enforcement(
+        _with_enforcement_results(
             _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
         )
         for uid, record in (state.pods.items() if pods else ())
@@ -92,7 +92,7 @@ def encode_status(
             for node, numa in state.grants.memory.machine.items()
         },
         "numa": _encode_numa(state, managers),
-        "pods": [_as_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
+        "pods": [_show_as_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
         # separate from `pods`, which clients compare to detect changes
         "interference": [
             {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_reading(container, reading)}
@@ -141,7 +141,7 @@ def _encode_pod(
         "misaligned": misaligned.message if misaligned else "",
         "unbalanced": unbalanced_message(managers.cpu, state.grants.cpu, pod),
         "startedUnpinned": late_message(late),
-        **_sharing_fields(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
+        **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
             {
                 "name": placed.container,
@@ -155,7 +155,7 @@ def _encode_pod(
     }
 
 
-def _sharing_fields(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
+def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
     """Return the status fields that explain why a pod that appears to expect exclusive CPUs has none.
 
     `notPinned` is a problem: the pod would be pinned if it were recreated. `whyShared` is advice for a healthy pod.
@@ -172,8 +172,11 @@ def _sharing_fields(record: PodRecord, reasons: Mapping[str, SharingReason]) -> 
     return {**fields, "whyShared": str(reason)}
 
 
-def _with_enforcement(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
-    """Add enforcement results to an encoded pod. Pod-level fields also cover ephemeral containers, which are not listed."""
+def _with_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
+    """Return a pod's status entry with the results of checking that its allocation is applied.
+
+    The pod-level fields also cover ephemeral containers, which are not listed individually.
+    """
     verdicts = verification.of_pod(record.pod)
 
     def mark(outcome: Outcome) -> str:
@@ -195,8 +198,8 @@ def _with_enforcement(pod: Mapping[str, Any], record: PodRecord, verification: V
     }
 
 
-def _as_unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
-    """Return an encoded pod as it runs on a released node."""
+def _show_as_unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
+    """Return a pod's status entry with all pinning removed, for a node on which pinfold has released all containers."""
     anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online), "memory": []}
     return {
         **pod,

@@ -107,7 +107,7 @@ def render_body(content: PageContent) -> str:
     parts = [
         _render_summary(status),
         _render_problems(status["problems"]),
-        _render_not_applied(status["pods"]),
+        _render_unapplied_allocations(status["pods"]),
         _render_interference(status["pods"]),
         _render_rejections(status),
         _render_resizes(status["pods"]),
@@ -152,9 +152,9 @@ def _render_problems(problems: Sequence[str]) -> str:
     return f'<section class="trouble"><h2>Problems</h2><ul>{items}</ul></section>'
 
 
-def _render_not_applied(pods: Sequence[Mapping[str, Any]]) -> str:
+def _render_unapplied_allocations(pods: Sequence[Mapping[str, Any]]) -> str:
     items = "".join(
-        f'<div class="refusal" {_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>'
+        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>'
         f'<p class="wrap">{safe(pod["notApplied"])}</p></div>'
         for pod in pods
         if pod["notApplied"]
@@ -172,7 +172,7 @@ def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
         )
         command = f"<p>To find the cause, run <code>pinfold explain {safe(_pod_name(pod))}</code> on the node.</p>"
         heading = f'<h3 class="wrap">{safe(_pod_name(pod))}</h3>'
-        items += f'<div class="refusal" {_search_attributes(pod)}>{heading}{lines}{command}</div>'
+        items += f'<div class="refusal" {_render_search_attributes(pod)}>{heading}{lines}{command}</div>'
     return items and f'<section class="trouble"><h2>Interference on exclusive CPUs</h2>{items}</section>'
 
 
@@ -186,18 +186,18 @@ def _render_rejections(status: Mapping[str, Any]) -> str:
 
 
 def _render_rejection(each: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
-    lines = [each["message"], *_requested_and_free(each["asked"], nodes)]
+    lines = [each["message"], *_describe_requested_and_free(each["asked"], nodes)]
     hint = f'<p class="wrap"><b>Hint:</b> {safe(_truncate(each["hint"]))}</p>' if each["hint"] else ""
     paragraphs = "".join(f'<p class="wrap">{safe(_truncate(line))}</p>' for line in lines)
     return (
-        f'<div class="refusal" {_search_attributes(each, "rejected")}><h3 class="wrap">{safe(_pod_name(each))} '
+        f'<div class="refusal" {_render_search_attributes(each, "rejected")}><h3 class="wrap">{safe(_pod_name(each))} '
         f'<span class="pill bad">{safe(each["reason"])}</span></h3>'
         f"{paragraphs}{hint}<p>{_why_link(each, 'Show the full explanation')}</p></div>"
     )
 
 
-def _requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield the pod's exclusive requests next to the free amounts per NUMA node. This explains most rejections."""
+def _describe_requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield one sentence per resource that compares the pod's exclusive request with the free amount on each NUMA node."""
     for resource, amount in asked.items():
         if not amount:
             continue
@@ -233,7 +233,7 @@ def _render_resizes(pods: Sequence[Mapping[str, Any]]) -> str:
     if not waiting:
         return ""
     items = "".join(
-        f'<div class="refusal" {_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))} '
+        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))} '
         f'<span class="pill warn">{safe(pod["resize"])}</span></h3>'
         f'<p class="wrap">{safe(pod["resizeMessage"])}</p></div>'
         for pod in waiting
@@ -257,7 +257,7 @@ def _render_topology(content: PageContent) -> str:
     """Render the topology diagram with its legend, or "" if the topology is unknown."""
     if content.topology is None:
         return ""
-    owners = _with_interference(content)
+    owners = _owners_with_interference(content)
     picture = render_svg(content.topology, owners, legend=False)
     return (
         f'<section><h2>CPU topology</h2>{_render_legend(content, owners)}<div class="machine" tabindex="0" role="group" '
@@ -267,7 +267,7 @@ def _render_topology(content: PageContent) -> str:
     )
 
 
-def _with_interference(content: PageContent) -> Mapping[int, CPUOwner]:
+def _owners_with_interference(content: PageContent) -> Mapping[int, CPUOwner]:
     """Return the CPU owners with interference readings added. A container's reading overrides its pod's."""
     owners = dict(content.owners)
     for reading in content.status.get("interference", ()):
@@ -283,11 +283,14 @@ def _render_legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
     for cpu, owner in content.owners.items():
         cpus[owner] = cpus.get(owner, 0) | 1 << cpu
     items = [
-        _legend_item(owner.classes, owner.label, CPUSet(cpus[owner])) for owner in (RESERVED, SHARED) if owner in cpus
+        _render_legend_item(owner.classes, owner.label, CPUSet(cpus[owner]))
+        for owner in (RESERVED, SHARED)
+        if owner in cpus
     ]
     holders = [pod for pod in content.status["pods"] if pod["uid"] in content.colours]
     items += [
-        _legend_item(content.colours[pod["uid"]], _pod_name(pod), _pod_cpus(pod)) for pod in holders[:_LEGEND_PODS]
+        _render_legend_item(content.colours[pod["uid"]], _pod_name(pod), _pod_cpus(pod))
+        for pod in holders[:_LEGEND_PODS]
     ]
     if len(holders) > _LEGEND_PODS:
         repeat = "; colours repeat" if len(holders) > OWNER_LOOKS else ""
@@ -299,7 +302,7 @@ def _render_legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
     return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
 
 
-def _legend_item(classes: str, text: str, cpus: CPUSet) -> str:
+def _render_legend_item(classes: str, text: str, cpus: CPUSet) -> str:
     return f"<li {_highlight_attributes('legend ' + text, cpus)}>{_swatch(classes)}<span>{safe(text)} ({len(cpus)})</span></li>"
 
 
@@ -320,7 +323,7 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
         bars += [("shared", len(shared)), ("reserved", len(reserved))]
         parts.append(
             f'<div class="soft">{count_of(len(every), "CPU")} <span class="cpus">{_wrappable_cpu_list(every)}</span></div>'
-            f"{_render_bar(bars)}<ul>"
+            f"{_render_stacked_bar(bars)}<ul>"
         )
         for pod, cpus in held:
             parts.append(
@@ -342,7 +345,7 @@ def _render_cpu_item(key: str, what: str, cpus: CPUSet) -> str:
     return f'<li {_highlight_attributes(key, cpus)}><span class="wrap">{what}</span><span>{shown}</span></li>'
 
 
-def _render_bar(parts: Sequence[tuple[str, int]]) -> str:
+def _render_stacked_bar(parts: Sequence[tuple[str, int]]) -> str:
     """Render a stacked bar whose segment widths are proportional to their amounts."""
     total = sum(amount for _, amount in parts) or 1
     x, rects = 0.0, []
@@ -357,16 +360,16 @@ def _render_memory(table: Mapping[str, Any]) -> str:
     taken = table["allocatable"] - table["free"]
     lines = "".join(
         f'<li><span class="wrap">{safe(each["pod"])}</span>'
-        f"<span>{format_bytes(each['size'])}{_numa_span_suffix(each['numa'])}</span></li>"
+        f"<span>{format_bytes(each['size'])}{_format_multi_numa_suffix(each['numa'])}</span></li>"
         for each in table["held"]
     )
     return (
         f'<div class="soft">{safe(table["type"])}: {format_bytes(table["free"])} of {format_bytes(table["allocatable"])} free'
-        f"</div>{_render_bar([('taken', taken), ('rest', table['free'])])}<ul>{lines}</ul>"
+        f"</div>{_render_stacked_bar([('taken', taken), ('rest', table['free'])])}<ul>{lines}</ul>"
     )
 
 
-def _numa_span_suffix(numa: Sequence[int]) -> str:
+def _format_multi_numa_suffix(numa: Sequence[int]) -> str:
     return f" across NUMA {','.join(map(str, numa))}" if len(numa) > 1 else ""
 
 
@@ -379,7 +382,7 @@ def _pods(content: PageContent) -> str:
     pods = content.status["pods"]
     if not pods:
         return '<section><h2>Pods</h2><p class="soft">No pods are admitted.</p></section>'
-    rows = "".join(row for pod in pods for row in _pod_rows(pod, content.colours.get(pod["uid"], "")))
+    rows = "".join(row for pod in pods for row in _render_pod_rows(pod, content.colours.get(pod["uid"], "")))
     heads = "".join(f'<th scope="col">{name}</th>' for name in ("Pod", "Container", "CPUs", "Allocation", "Memory"))
     return (
         f'<section><h2>Pods ({len(pods)})</h2><div class="scroll"><table class="pods"><caption>In order of '
@@ -387,7 +390,7 @@ def _pods(content: PageContent) -> str:
     )
 
 
-def _search_attributes(pod: Mapping[str, Any], *words: str) -> str:
+def _render_search_attributes(pod: Mapping[str, Any], *words: str) -> str:
     """Return the HTML attributes that the search script filters by: the pod's name and its keywords."""
     containers = [container["name"] for container in pod.get("containers", ())]
     marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
@@ -396,8 +399,8 @@ def _search_attributes(pod: Mapping[str, Any], *words: str) -> str:
     return f'data-pod="{safe(_pod_name(pod))}" data-words="{safe(text.lower())}"'
 
 
-def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
-    name, found_by = _pod_name(pod), _search_attributes(pod)
+def _render_pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
+    name, found_by = _pod_name(pod), _render_search_attributes(pod)
     mark_of_colour = f"{_swatch(colour)} " if colour else ""
     head = f'<th scope="row">{mark_of_colour}{safe(name)}<br><span class="soft">{safe(pod["qos"])}, {safe(pod["phase"])}</span>'
     for mark, word in POD_MARKS.items():
@@ -406,13 +409,13 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
     head += f"<br>{_why_link(pod, 'Explain')}</th>"
     if pod["cpus"] or pod["memory"]:
         pod_cpus = CPUSet.parse(pod["cpus"] or "")
-        yield _render_row(
+        yield _render_table_row(
             found_by,
             head,
             f"{name} pod",
             "the whole pod",
             pod_cpus,
-            "pod-level" + _interference_pill(pod, WHOLE_POD) if pod_cpus else "",
+            "pod-level" + _render_interference_badge(pod, WHOLE_POD) if pod_cpus else "",
             pod["memory"],
         )
         head = "<td></td>"
@@ -421,15 +424,15 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
         how = safe(_ISOLATION.get(container["isolation"], ""))
         if outcome := container["enforcement"]:
             how += f' <span class="pill {_OUTCOME_CLASSES.get(outcome, "warn")}">{safe(outcome)}</span>'
-        how += _interference_pill(pod, container["name"])
+        how += _render_interference_badge(pod, container["name"])
         more = "" if head.startswith("<th") else ' class="more"'
-        yield _render_row(
+        yield _render_table_row(
             found_by + more, head, f"{name} {container['name']}", container["name"], cpus, how, container["memory"]
         )
         head = "<td></td>"
 
 
-def _interference_pill(pod: Mapping[str, Any], name: str) -> str:
+def _render_interference_badge(pod: Mapping[str, Any], name: str) -> str:
     if not (reading := pod["readings"].get(name)):
         return ""
     level = reading["level"]
@@ -438,7 +441,7 @@ def _interference_pill(pod: Mapping[str, Any], name: str) -> str:
     return f' <span class="pill {_OUTCOME_CLASSES.get(level, "warn")}"{title}>{safe(text)}</span>'
 
 
-def _render_row(
+def _render_table_row(
     attributes: str, head: str, key: str, what: str, cpus: CPUSet, how: str, memory: Sequence[Mapping[str, Any]]
 ) -> str:
     """Render one row of the pod table. `attributes`, `head` and `how` must already be escaped HTML."""

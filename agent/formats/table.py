@@ -46,14 +46,14 @@ class Cell:
 
 
 def toned(text: str, tone: Tone) -> str:
-    """Wrap the text in the ANSI escape codes of its tone."""
+    """Wrap the text in the ANSI escape codes for the given colour or emphasis."""
     return f"\x1b[{tone}m{text}\x1b[0m" if tone else text
 
 
 def table_lines(heads: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> Iterator[str]:
     """Yield the header line and one line per row. An empty cell is shown as "-"."""
     cells = [[Cell(head, Tone.STRONG) for head in heads]]
-    cells += [[_escaped_cell(cell) for cell in row] for row in rows]
+    cells += [[_escape_cell(cell) for cell in row] for row in rows]
     widths = [max(len(row[column].text) for row in cells) for column in range(len(heads))]
     for row in cells:
         padded = (
@@ -63,7 +63,7 @@ def table_lines(heads: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> I
         yield "  ".join(padded).rstrip()
 
 
-def _escaped_cell(cell: str | Cell) -> Cell:
+def _escape_cell(cell: str | Cell) -> Cell:
     text, tone = (cell.text, cell.tone) if isinstance(cell, Cell) else (cell, Tone.PLAIN)
     return Cell(visible(text) or NOTHING, tone)
 

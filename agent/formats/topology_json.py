@@ -25,13 +25,13 @@ def topology_object(topology: Topology) -> dict[str, JSON]:
         "format": FORMAT,
         "cpus": _encode_cpu_lists(topology),
         "counts": _encode_counts(topology),
-        "llc": _encode_llc(topology),
+        "llc": _encode_last_level_caches(topology),
         "packages": [{"key": row.key, "id": row.id, "cpus": str(row.cpus)} for row in topology.packages],
         "cores": [str(core) for core in topology.cores],
         "numa": [_encode_numa_node(node) for node in topology.numa],
-        "cpu": _cpu_rows(topology),
+        "cpu": _encode_cpus(topology),
         "node_states": {name: format_list(nodes) for name, nodes in topology.node_states or ()},
-        "hybrid": _encode_hybrid(topology.hybrid),
+        "hybrid": _encode_hybrid_core_types(topology.hybrid),
         "notes": list(topology.notes),
     }
 
@@ -55,16 +55,16 @@ def _serialize(value: JSON, depth: int) -> str:
 def _encode_cpu_lists(topology: Topology) -> dict[str, JSON]:
     lists = topology.lists
     return {
-        "possible": _optional_cpu_list(lists.possible),
-        "present": _optional_cpu_list(lists.present),
+        "possible": _format_optional_cpu_list(lists.possible),
+        "present": _format_optional_cpu_list(lists.present),
         "online": str(lists.online),
         "offline": str(lists.offline),
-        "offline_file": _optional_cpu_list(lists.offline_file),
+        "offline_file": _format_optional_cpu_list(lists.offline_file),
         "directories": str(lists.directories),
     }
 
 
-def _optional_cpu_list(cpus: CPUSet | None) -> str | None:
+def _format_optional_cpu_list(cpus: CPUSet | None) -> str | None:
     return None if cpus is None else str(cpus)
 
 
@@ -85,16 +85,16 @@ def _encode_counts(topology: Topology) -> dict[str, JSON]:
     }
 
 
-def _encode_llc(topology: Topology) -> dict[str, JSON]:
+def _encode_last_level_caches(topology: Topology) -> dict[str, JSON]:
     return {
-        "level": _one_or_all(sorted({cache.level for cache in topology.llc if cache.level is not None})),
-        "type": _one_or_all(sorted({cache.type for cache in topology.llc if cache.type is not None})),
+        "level": _unwrap_single_value(sorted({cache.level for cache in topology.llc if cache.level is not None})),
+        "type": _unwrap_single_value(sorted({cache.type for cache in topology.llc if cache.type is not None})),
         "fallback": topology.llc_is_package,
         "groups": [_encode_cache(cache) for cache in topology.llc],
     }
 
 
-def _one_or_all(values: Sequence[JSON]) -> JSON:
+def _unwrap_single_value(values: Sequence[JSON]) -> JSON:
     """Return None for no values, the value itself for one, and a list for several."""
     if len(values) < 2:
         return values[0] if values else None
@@ -126,7 +126,7 @@ def _encode_numa_node(node: NUMANode) -> dict[str, JSON]:
     }
 
 
-def _cpu_rows(topology: Topology) -> list[JSON]:
+def _encode_cpus(topology: Topology) -> list[JSON]:
     siblings = {cpu: str(core) for core in topology.cores for cpu in core}
     return [_encode_cpu(cpu, siblings[cpu.id]) for cpu in topology.cpus]
 
@@ -151,11 +151,11 @@ def _encode_cpu(cpu: CPU, siblings: str) -> dict[str, JSON]:
     }
 
 
-def _encode_hybrid(hybrid: Hybrid | None) -> dict[str, JSON] | None:
+def _encode_hybrid_core_types(hybrid: Hybrid | None) -> dict[str, JSON] | None:
     if hybrid is None:
         return None
-    return {"capacities": list(hybrid.capacities), "pmu_groups": _encode_groups(hybrid.pmu_groups)}
+    return {"capacities": list(hybrid.capacities), "pmu_groups": _encode_cpu_groups(hybrid.pmu_groups)}
 
 
-def _encode_groups(groups: Iterable[tuple[str, CPUSet]]) -> dict[str, JSON]:
+def _encode_cpu_groups(groups: Iterable[tuple[str, CPUSet]]) -> dict[str, JSON]:
     return {name: str(cpus) for name, cpus in groups}

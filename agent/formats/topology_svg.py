@@ -90,13 +90,13 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
     """
     owners = owners or {}
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
-    footer = [*_footer(topology), *(_legend(owners) if legend else ())]
+    footer = [*_build_footer_lines(topology), *(_build_legend_lines(owners) if legend else ())]
     width = max(width, *(_footer_width(line) for line in footer), 260)
     total_height = height + 2 * _MARGIN + (GAP + len(footer) * _LINE if footer else 0)
     cpus = {cpu.id: cpu for cpu in topology.cpus}
-    parts = [_svg_header(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
+    parts = [_render_svg_header(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
     parts += [line for block in placed for line in _render_block(block, cpus, owners)]
-    parts += [_footer_line(line, height + GAP + (index + 1) * _LINE) for index, line in enumerate(footer)]
+    parts += [_render_footer_line(line, height + GAP + (index + 1) * _LINE) for index, line in enumerate(footer)]
     parts.append("</g></svg>")
     return "\n".join(parts) + "\n"
 
@@ -111,38 +111,40 @@ def owner_fills(*scopes: str) -> str:
         names = [
             name for name in _FILLS if name.startswith("owner-") or name in ("shared", "reserved", "alarm", "doubt")
         ]
-        return f"{_fill_rules(names, scopes, scheme)}{_border_rules(scopes, scheme)}"
+        return f"{_css_fill_rules(names, scopes, scheme)}{_css_border_rules(scopes, scheme)}"
 
     return f"{rules(0)}@media (prefers-color-scheme:dark){{{rules(1)}}}"
 
 
-def _fill_rules(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
-    return "".join(f"{_selector(scopes, _classes_with_fill(name))}{{fill:{_FILLS[name][scheme]}}}" for name in names)
+def _css_fill_rules(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
+    return "".join(
+        f"{_css_selector(scopes, _css_classes_with_same_fill(name))}{{fill:{_FILLS[name][scheme]}}}" for name in names
+    )
 
 
-def _border_rules(scopes: Sequence[str], scheme: int) -> str:
+def _css_border_rules(scopes: Sequence[str], scheme: int) -> str:
     ink = f"stroke:{_FILLS['ink'][scheme]}"
     rules = [
-        f"{_selector(scopes, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
+        f"{_css_selector(scopes, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
         f"{{{ink};vector-effect:non-scaling-stroke;{edge}}}"
         for turn, edge in enumerate(_BORDERS)
         if edge
     ]
-    return f"{''.join(rules)}{_selector(scopes, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
+    return f"{''.join(rules)}{_css_selector(scopes, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
 
 
-def _classes_with_fill(name: str) -> list[str]:
+def _css_classes_with_same_fill(name: str) -> list[str]:
     """Return the CSS classes that share the fill colour of this class."""
     if not name.startswith("owner-"):
         return [name]
     return [f"owner-{number}" for number in range(int(name.removeprefix("owner-")), OWNER_LOOKS, HUES)]
 
 
-def _selector(scopes: Iterable[str], names: Iterable[str]) -> str:
+def _css_selector(scopes: Iterable[str], names: Iterable[str]) -> str:
     return ",".join(f"{scope} .{name}" for scope in scopes for name in names)
 
 
-def _svg_header(topology: Topology, width: str, height: str) -> str:
+def _render_svg_header(topology: Topology, width: str, height: str) -> str:
     title = (
         f"Machine with {count_of(len(topology.packages), 'socket')}, {count_of(len(topology.numa), 'NUMA node')}, "
         f"{count_of(len(topology.cores), 'core')} and {count_of(len(topology.cpus), 'CPU')}"
@@ -150,12 +152,12 @@ def _svg_header(topology: Topology, width: str, height: str) -> str:
     return (
         '<svg xmlns="http://www.w3.org/2000/svg" class="pinfold-machine" role="img" '
         f'width="{width}" height="{height}" viewBox="0 0 {width} {height}">'
-        f"<title>{escape(title)}</title>{_style_element(cell_size(len(topology.cpus)))}"
+        f"<title>{escape(title)}</title>{_render_style_element(cell_size(len(topology.cpus)))}"
         f'<rect class="paper" width="100%" height="100%"/><g transform="translate({_MARGIN} {_MARGIN})">'
     )
 
 
-def _style_element(cell: int) -> str:
+def _render_style_element(cell: int) -> str:
     """Return the diagram's <style> element. It avoids CSS variables, which some SVG viewers do not support."""
     digits = max(7.0, min(11.0, cell * 0.45))
     return (
@@ -163,14 +165,14 @@ def _style_element(cell: int) -> str:
         "font-family:system-ui,-apple-system,'Segoe UI',Roboto,'DejaVu Sans',sans-serif}"
         ".pinfold-machine .name{font-weight:600}"
         f".pinfold-machine .number{{font-size:{digits:.1f}px;text-anchor:middle;pointer-events:none}}"
-        f"{_colour_rules(0)}@media (prefers-color-scheme:dark){{{_colour_rules(1)}}}</style>"
+        f"{_css_colour_rules(0)}@media (prefers-color-scheme:dark){{{_css_colour_rules(1)}}}</style>"
     )
 
 
-def _colour_rules(scheme: int) -> str:
+def _css_colour_rules(scheme: int) -> str:
     scope = (".pinfold-machine",)
-    frames = _selector(scope, ("socket", "die", "node"))
-    return f"{_fill_rules(_FILLS, scope, scheme)}{frames}{{stroke:{_FRAMES[scheme]}}}{_border_rules(scope, scheme)}"
+    frames = _css_selector(scope, ("socket", "die", "node"))
+    return f"{_css_fill_rules(_FILLS, scope, scheme)}{frames}{{stroke:{_FRAMES[scheme]}}}{_css_border_rules(scope, scheme)}"
 
 
 def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
@@ -228,20 +230,20 @@ def _cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
     return "\n".join(lines)
 
 
-def _footer(topology: Topology) -> list[tuple[str, str]]:
-    """Return (swatch class or "", text) lines for NUMA nodes without CPUs and for offline CPUs."""
-    lines = [("", _node_line(node)) for node in topology.numa if not node.cpus]
+def _build_footer_lines(topology: Topology) -> list[tuple[str, str]]:
+    """Return the footer lines for NUMA nodes without CPUs and for offline CPUs, as (CSS class, text) pairs."""
+    lines = [("", _describe_cpuless_node(node)) for node in topology.numa if not node.cpus]
     if topology.lists.offline:
         lines.append(("", f"CPUs {topology.lists.offline}: offline"))
     return lines
 
 
-def _node_line(node: NUMANode) -> str:
+def _describe_cpuless_node(node: NUMANode) -> str:
     near = [f"nearest CPUs {node.local_cpus}"] if node.local_cpus else []
     return f"NUMA node {node.id}: " + ", ".join([node.kind.value, *node_facts(node), *near])
 
 
-def _legend(owners: Mapping[int, CPUOwner]) -> list[tuple[str, str]]:
+def _build_legend_lines(owners: Mapping[int, CPUOwner]) -> list[tuple[str, str]]:
     """Return one legend line per owner, ordered by lowest CPU."""
     counts: dict[CPUOwner, int] = {}
     for cpu in sorted(owners):
@@ -253,7 +255,7 @@ def _footer_width(line: tuple[str, str]) -> float:
     return min(MAX_WIDTH, len(line[1]) * 6.4 + 20)
 
 
-def _footer_line(line: tuple[str, str], y: float) -> str:
+def _render_footer_line(line: tuple[str, str], y: float) -> str:
     css_class, text = line
     swatch = f'<rect class="{css_class}" y="{y - 10:.1f}" width="12" height="12" rx="2"/>' if css_class else ""
     return f'{swatch}<text class="fact" x="{18 if css_class else 0}" y="{y:.1f}">{escape(text)}</text>'
@@ -283,7 +285,10 @@ class PlacedCore:
 
 @dataclass(frozen=True, slots=True)
 class PlacedBlock:
-    """The position and size of a block. Its children are positioned relative to its top left corner."""
+    """The position and size of a socket, die, NUMA node or cache in the diagram.
+
+    Its children are positioned relative to its top left corner.
+    """
 
     x: float
     y: float
@@ -301,20 +306,20 @@ def cell_size(cpus: int) -> int:
 
 def place(blocks: Sequence[Block], cell: int) -> tuple[tuple[PlacedBlock, ...], float, float]:
     """Lay out the outermost blocks in a grid. Return them with the total width and height."""
-    return _layout_grid([_placed_block(block, cell, MAX_WIDTH - 2 * PADDING) for block in blocks], MAX_WIDTH)
+    return _layout_grid([_layout_block(block, cell, MAX_WIDTH - 2 * PADDING) for block in blocks], MAX_WIDTH)
 
 
 def _header(block: Block) -> tuple[str, str]:
-    """Return a block's heading: its name and its first detail."""
+    """Return the heading of a socket, die, NUMA node or cache: its name and its first detail, such as its size."""
     fact = block.facts[0] if block.facts else ""
     return block.name, fact if block.whole else f"{fact} (partial)".strip()
 
 
-def _placed_block(block: Block, cell: int, max_width: float) -> PlacedBlock:
+def _layout_block(block: Block, cell: int, max_width: float) -> PlacedBlock:
     inner: tuple[PlacedBlock, ...] = ()
     cores: tuple[PlacedCore, ...] = ()
     if block.inner:
-        children = [_placed_block(child, cell, max_width - 2 * PADDING) for child in block.inner]
+        children = [_layout_block(child, cell, max_width - 2 * PADDING) for child in block.inner]
         inner, width, height = _layout_grid(children, max_width - 2 * PADDING)
     else:
         cores, width, height = _layout_cores(block.cores, cell)
@@ -366,6 +371,6 @@ def _layout_cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore,
 
 
 def _cores_per_row(count: int, ideal: float) -> int:
-    """Return the number of cores per row, at or somewhat above `ideal`, that leaves the fewest empty cells."""
+    """Return the number of cores per row that leaves the fewest empty cells, choosing from `ideal` to 1.7 times `ideal`."""
     least = max(1, round(ideal))
     return min(range(least, max(least + 1, ceil(ideal * 1.7) + 1)), key=lambda per_row: (-count % per_row, per_row))

@@ -38,70 +38,81 @@ class Block:
 
 
 @dataclass(frozen=True, slots=True)
-class _Group:
+class _CPUGroup:
     name: str
     facts: tuple[str, ...]
     cpus: CPUSet
 
 
-_Layer = tuple[TreeLevel, Sequence[_Group]]
+_Layer = tuple[TreeLevel, Sequence[_CPUGroup]]
 
 
 def topology_blocks(topology: Topology) -> tuple[Block, ...]:
     """Return the outermost blocks, ordered by lowest CPU. Together they contain every online CPU exactly once."""
-    layers: list[_Layer] = [(TreeLevel.SOCKET, _socket_groups(topology)), (TreeLevel.NUMA_NODE, _numa_groups(topology))]
-    if topology.dies is not None and _is_distinct_level(topology.dies, topology):
-        layers.append((TreeLevel.DIE, [_Group(f"die {index}", (), cpus) for index, cpus in enumerate(topology.dies)]))
+    layers: list[_Layer] = [
+        (TreeLevel.SOCKET, _group_cpus_by_socket(topology)),
+        (TreeLevel.NUMA_NODE, _group_cpus_by_numa_node(topology)),
+    ]
+    if topology.dies is not None and _differs_from_sockets_and_cores(topology.dies, topology):
+        layers.append(
+            (TreeLevel.DIE, [_CPUGroup(f"die {index}", (), cpus) for index, cpus in enumerate(topology.dies)])
+        )
     if _should_show_caches(topology):
         layers.append(
-            (TreeLevel.CACHE, [_Group(_cache_name(cache), _cache_facts(cache), cache.cpus) for cache in topology.llc])
+            (
+                TreeLevel.CACHE,
+                [_CPUGroup(_cache_name(cache), _cache_facts(cache), cache.cpus) for cache in topology.llc],
+            )
         )
     layers.sort(key=lambda layer: (len(layer[1]), list(TreeLevel).index(layer[0])))
-    return _nest_blocks(topology.lists.online, layers, topology.cores)
+    return _build_block_tree(topology.lists.online, layers, topology.cores)
 
 
 def _should_show_caches(topology: Topology) -> bool:
-    """Return whether to show caches: some span several cores, and none spans sockets, which would be a kernel guess."""
+    """Return whether the tree should show last-level caches.
+
+    They are shown if some cache is shared by several cores, unless one spans sockets, which means the kernel guessed.
+    """
     package = {cpu.id: cpu.package for cpu in topology.cpus}
     if any(len({package[cpu] for cpu in cache.cpus}) > 1 for cache in topology.llc):
         return False
     return any(cache.level is not None and cache.cpus not in topology.cores for cache in topology.llc)
 
 
-def _is_distinct_level(groups: Sequence[CPUSet], topology: Topology) -> bool:
+def _differs_from_sockets_and_cores(groups: Sequence[CPUSet], topology: Topology) -> bool:
     """Return whether these groups differ from both the sockets and the cores."""
     return tuple(groups) not in (tuple(package.cpus for package in topology.packages), topology.cores)
 
 
-def _nest_blocks(cpus: CPUSet, layers: Sequence[_Layer], cores: Sequence[CPUSet]) -> tuple[Block, ...]:
+def _build_block_tree(cpus: CPUSet, layers: Sequence[_Layer], cores: Sequence[CPUSet]) -> tuple[Block, ...]:
     if not layers:
         return ()
     (level, groups), rest = layers[0], layers[1:]
     blocks = []
     for group in groups:
         if part := group.cpus & cpus:
-            inner = _nest_blocks(part, rest, cores)
+            inner = _build_block_tree(part, rest, cores)
             own = () if inner else tuple(shared for core in cores if (shared := core & part))
             blocks.append(Block(level, group.name, group.facts, part, group.cpus <= cpus, inner, own))
     return tuple(blocks)
 
 
-def _socket_groups(topology: Topology) -> list[_Group]:
+def _group_cpus_by_socket(topology: Topology) -> list[_CPUGroup]:
     """Return the sockets, named by kernel ID if the IDs are unique (as in the policies), otherwise by lowest CPU."""
     ids = [package.id for package in topology.packages]
     unique = len(set(ids)) == len(ids) and all(package_id is not None and package_id >= 0 for package_id in ids)
-    return [_Group(f"socket {row.id if unique else row.key}", (), row.cpus) for row in topology.packages]
+    return [_CPUGroup(f"socket {row.id if unique else row.key}", (), row.cpus) for row in topology.packages]
 
 
-def _numa_groups(topology: Topology) -> list[_Group]:
+def _group_cpus_by_numa_node(topology: Topology) -> list[_CPUGroup]:
     """Return the NUMA nodes as groups. A CPU that several nodes list appears in only one."""
     groups = []
     for node in topology.numa:
         cpus = CPUSet.of(cpu.id for cpu in topology.cpus if cpu.node == node.id)
         if cpus:
-            groups.append(_Group(f"NUMA node {node.id}", node_facts(node), cpus))
+            groups.append(_CPUGroup(f"NUMA node {node.id}", node_facts(node), cpus))
     if without_node := CPUSet.of(cpu.id for cpu in topology.cpus if cpu.node is None):
-        groups.append(_Group("no NUMA node", (), without_node))
+        groups.append(_CPUGroup("no NUMA node", (), without_node))
     return sorted(groups, key=lambda group: min(group.cpus))
 
 
@@ -147,16 +158,16 @@ _CPUS_WIDTH = 28  # a longer CPU list shifts only the details on its own line
 def render_text(topology: Topology) -> str:
     """Render the summary, the tree, NUMA nodes without CPUs, distances and notes, with a final newline."""
     sections = (
-        _summary_lines(topology),
-        _tree_lines(topology_blocks(topology)),
-        _nodes_without_cpus(topology),
-        _distance_lines(topology),
-        _note_lines(topology),
+        _render_summary(topology),
+        _render_tree(topology_blocks(topology)),
+        _render_cpuless_nodes(topology),
+        _render_numa_distances(topology),
+        _render_notes(topology),
     )
     return "\n\n".join("\n".join(lines) for lines in sections if lines) + "\n"
 
 
-def _summary_lines(topology: Topology) -> list[str]:
+def _render_summary(topology: Topology) -> list[str]:
     threads = topology.threads_per_core
     parts = [
         count_of(len(topology.packages), "socket"),
@@ -191,26 +202,29 @@ def count_of(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def _tree_lines(blocks: Sequence[Block]) -> list[str]:
-    rows = [row for block in blocks for row in _block_rows(block, depth=0)]
+def _render_tree(blocks: Sequence[Block]) -> list[str]:
+    rows = [row for block in blocks for row in _build_tree_rows(block, depth=0)]
     name_width = max(len(row[0]) for row in rows if row[1])
     cpus_width = min(_CPUS_WIDTH, max(len(row[1]) for row in rows))
     return [f"{name:<{name_width}}  {cpus:<{cpus_width}}  {facts}".rstrip() for name, cpus, facts in rows]
 
 
-def _block_rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, CPUs and details of a block and its descendants. Lines that list cores use only the first column."""
+def _build_tree_rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]:
+    """Yield a (name, CPUs, details) row for a topology tree node and each of its descendants.
+
+    Rows that list cores use only the first column.
+    """
     indent = "  " * depth
     facts = [*block.facts, *([] if block.whole else ["partial"])]
     yield indent + block.name, f"CPUs {block.cpus}", ", ".join(facts)
     for inner in block.inner:
-        yield from _block_rows(inner, depth + 1)
+        yield from _build_tree_rows(inner, depth + 1)
     if block.cores:
-        for line in _core_lines(block.cores, indent + "  "):
+        for line in _render_cores(block.cores, indent + "  "):
             yield line, "", ""
 
 
-def _core_lines(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
+def _render_cores(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
     """Yield the SMT sibling lists, or the core count and a CPU list if every core has one CPU."""
     if all(len(core) == 1 for core in cores):
         first = f"{indent}{count_of(len(cores), 'core')}  "
@@ -223,7 +237,7 @@ def _core_lines(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
     )
 
 
-def _nodes_without_cpus(topology: Topology) -> list[str]:
+def _render_cpuless_nodes(topology: Topology) -> list[str]:
     lines = []
     for node in topology.numa:
         if not node.cpus:
@@ -234,7 +248,7 @@ def _nodes_without_cpus(topology: Topology) -> list[str]:
     return lines
 
 
-def _distance_lines(topology: Topology) -> list[str]:
+def _render_numa_distances(topology: Topology) -> list[str]:
     """Return the NUMA distance table, or no lines for a machine with a single NUMA node."""
     rows = [(node.id, node.distances) for node in topology.numa if node.distances is not None]
     if len(topology.numa) < 2 or not rows:
@@ -246,7 +260,7 @@ def _distance_lines(topology: Topology) -> list[str]:
     return lines
 
 
-def _note_lines(topology: Topology) -> list[str]:
+def _render_notes(topology: Topology) -> list[str]:
     return [
         line
         for note in topology.notes

@@ -61,26 +61,26 @@ class Workload:
 
 
 def is_workload_manifest(document: Mapping[str, object]) -> bool:
-    """Return whether the document is a new workload of a known kind, or a new Pod with `generateName`."""
+    """Return whether the document is an unapplied workload of a supported kind, or an unapplied Pod with `generateName`."""
     kind = document.get("apiVersion"), document.get("kind")
     if kind == ("v1", "Pod"):
         metadata = document.get("metadata")
         return isinstance(metadata, Mapping) and "generateName" in metadata and not metadata.get("name")
-    return kind in _KINDS and _is_new(document)
+    return kind in _KINDS and _is_not_yet_applied(document)
 
 
-def _is_new(document: Mapping[str, object]) -> bool:
+def _is_not_yet_applied(document: Mapping[str, object]) -> bool:
     metadata = document.get("metadata")
     return isinstance(metadata, Mapping) and not metadata.get("uid") and not document.get("status")
 
 
 def has_unknown_pods(document: Mapping[str, object]) -> bool:
-    """Return whether the document is a new workload of an unsupported kind, such as a PyTorchJob."""
-    return _is_new(document) and has_pod_spec(document.get("spec"))
+    """Return whether the document is an unapplied workload of an unsupported kind, such as a PyTorchJob."""
+    return _is_not_yet_applied(document) and has_pod_spec(document.get("spec"))
 
 
 def decode_workload(document: Mapping[str, object]) -> Workload:
-    """Return the workload without its pods, which `pods_of_workload` yields. Raises FieldError."""
+    """Decode a workload manifest, without its pods (see `pods_of_workload`). Raises FieldError if it is invalid."""
     root = Field(document)
     kind, metadata, owner = root.get("kind").text(), root.get("metadata"), template_owner(root)
     annotations = owner.get("metadata").get("annotations")
@@ -92,8 +92,8 @@ def decode_workload(document: Mapping[str, object]) -> Workload:
         root.get("apiVersion").text().rpartition("/")[0],
         metadata.get("namespace").text(_MAX_TEXT) or "default",
         name,
-        _string_map(owner.get("metadata").get("labels")),
-        _string_map(annotations, "kai.scheduler/"),
+        _decode_string_map(owner.get("metadata").get("labels")),
+        _decode_string_map(annotations, "kai.scheduler/"),
         idle=idle,
         generated=not metadata.get("name").value,
         sequential=kind == "StatefulSet" and root.get("spec").get("podManagementPolicy").text() != "Parallel",
@@ -107,14 +107,14 @@ def min_member(text: str) -> int | None:
 
 
 def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]:
-    """Yield the pods that run at the same time, as documents named NAME-0, NAME-1 and so on. Raises FieldError."""
+    """Yield a Pod object for each of the workload's concurrent pods, named NAME-0, NAME-1 and so on. Raises FieldError."""
     root, workload = Field(document), decode_workload(document)
     if workload.kind == "Pod":
-        yield {**document, "metadata": {**dict(_members(root.get("metadata"))), "name": workload.name}}
+        yield {**document, "metadata": {**dict(_raw_entries(root.get("metadata"))), "name": workload.name}}
         return
     template = template_owner(root).get("spec")["template"]
     labels, annotations = (
-        _string_map(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations")
+        _decode_string_map(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations")
     )
     if QUEUE_LABEL in workload.labels:
         labels[QUEUE_LABEL] = workload.labels[QUEUE_LABEL]
@@ -122,7 +122,7 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         annotations[SKIP_GROUPER_ANNOTATION] = "true"
     if annotations.get(SKIP_GROUPER_ANNOTATION) != "true":  # KAI replaces the annotation of a pod that has an owner
         annotations[POD_GROUP_ANNOTATION] = workload.name
-    spec = dict(_members(template["spec"]))
+    spec = dict(_raw_entries(template["spec"]))
     if claims := list(root.get("spec").get("volumeClaimTemplates").elements(_MAX_ENTRIES)):
         names = (each.get("metadata").get("name").text(_MAX_TEXT) for each in claims)
         volumes = [each.value for each in template["spec"].get("volumes").elements(_MAX_ENTRIES)]
@@ -133,9 +133,9 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def _members(field: Field) -> Iterator[tuple[str, object]]:
+def _raw_entries(field: Field) -> Iterator[tuple[str, object]]:
     return ((key, each.value) for key, each in field.entries())
 
 
-def _string_map(field: Field, prefix: str = "", limit: int | None = _MAX_TEXT) -> dict[str, str]:
+def _decode_string_map(field: Field, prefix: str = "", limit: int | None = _MAX_TEXT) -> dict[str, str]:
     return {key: each.text(limit) for key, each in field.entries(_MAX_ENTRIES) if key.startswith(prefix)}

@@ -36,14 +36,14 @@ class CPUInfo:
     uncore: int
 
 
-def _group_masks(pairs: Iterable[tuple[int, int]]) -> dict[int, int]:
+def _build_cpu_masks_by_id(pairs: Iterable[tuple[int, int]]) -> dict[int, int]:
     masks: dict[int, int] = {}
     for key, cpu in pairs:
         masks[key] = masks.get(key, 0) | 1 << cpu
     return dict(sorted(masks.items()))
 
 
-def _overlapping(element: int, masks: Mapping[int, int]) -> tuple[int, ...]:
+def _find_overlapping_masks(element: int, masks: Mapping[int, int]) -> tuple[int, ...]:
     return tuple(mask for mask in masks.values() if mask & element)
 
 
@@ -51,7 +51,7 @@ def _overlapping(element: int, masks: Mapping[int, int]) -> tuple[int, ...]:
 class CPUTopology:
     """A machine's online CPUs in ID order, with the CPU bitmask of each core, socket, NUMA node and uncore cache.
 
-    The `*_group_masks` mappings are sorted by ID. NUMA nodes without CPUs are omitted.
+    The `*_masks` mappings are sorted by ID. NUMA nodes without CPUs are omitted.
     """
 
     cpus: tuple[CPUInfo, ...]
@@ -72,7 +72,7 @@ class CPUTopology:
 
     @cached_property
     def without_uncore(self) -> frozenset[int]:
-        """The masks in `uncore_masks` that group CPUs without an uncore cache, on a machine whose other CPUs have one."""
+        """The entries of `uncore_masks` whose CPUs have no uncore cache, on a machine where other CPUs have one."""
         return frozenset(mask for uncore, mask in self.uncore_masks.items() if uncore < 0)
 
     @cached_property
@@ -91,25 +91,25 @@ class CPUTopology:
 
     @cached_property
     def outer_masks(self) -> tuple[int, ...]:
-        """The CPU masks of the first allocation level, either NUMA nodes or sockets, sorted by ID."""
+        """The CPU masks of the outer topology level (NUMA nodes or sockets, see `numa_is_outer`), sorted by ID."""
         return tuple((self.numa_masks if self.numa_is_outer else self.socket_masks).values())
 
     @cached_property
     def inner_of(self) -> Mapping[int, tuple[int, ...]]:
-        """For each mask of the first allocation level, the masks of the second level that overlap it."""
+        """The CPU masks of the sockets in each NUMA node, or of the NUMA nodes in each socket if sockets are the outer level."""
         inner = self.socket_masks if self.numa_is_outer else self.numa_masks
-        return {outer: _overlapping(outer, inner) for outer in self.outer_masks}
+        return {outer: _find_overlapping_masks(outer, inner) for outer in self.outer_masks}
 
     @cached_property
     def cores_of(self) -> Mapping[int, tuple[int, ...]]:
         """For each NUMA node, socket or uncore cache mask, the masks of its cores, sorted by core ID."""
         elements = {*self.numa_masks.values(), *self.socket_masks.values(), *self.uncore_masks.values()}
-        return {element: _overlapping(element, self.core_masks) for element in elements}
+        return {element: _find_overlapping_masks(element, self.core_masks) for element in elements}
 
     @cached_property
     def uncores_of(self) -> Mapping[int, tuple[int, ...]]:
         """For each NUMA node mask, the masks of the uncore caches that overlap it, sorted by ID."""
-        return {numa: _overlapping(numa, self.uncore_masks) for numa in self.numa_masks.values()}
+        return {numa: _find_overlapping_masks(numa, self.uncore_masks) for numa in self.numa_masks.values()}
 
     @property
     def cpus_per_core(self) -> int:
@@ -147,10 +147,10 @@ def discover(raw: Iterable[RawCPU]) -> CPUTopology:
         infos.append(CPUInfo(cpu.id, cores[key].id, cpu.socket, cpu.numa, uncores.get(key, cpu.socket)))
     return CPUTopology(
         cpus=tuple(infos),
-        core_masks=_group_masks((cpu.core, cpu.id) for cpu in infos),
-        socket_masks=_group_masks((cpu.socket, cpu.id) for cpu in infos),
-        numa_masks=_group_masks((cpu.numa, cpu.id) for cpu in infos),
-        uncore_masks=_group_masks((cpu.uncore, cpu.id) for cpu in infos),
+        core_masks=_build_cpu_masks_by_id((cpu.core, cpu.id) for cpu in infos),
+        socket_masks=_build_cpu_masks_by_id((cpu.socket, cpu.id) for cpu in infos),
+        numa_masks=_build_cpu_masks_by_id((cpu.numa, cpu.id) for cpu in infos),
+        uncore_masks=_build_cpu_masks_by_id((cpu.uncore, cpu.id) for cpu in infos),
     )
 
 

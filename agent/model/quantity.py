@@ -88,7 +88,7 @@ class Quantity:
         before the decimal point.
         """
         if isinstance(text, str):
-            return _parse(text)
+            return _parse_quantity(text)
         if isinstance(text, bool) or not isinstance(text, int | float):
             raise QuantityError(text)
         if isinstance(text, int) and text.bit_length() > 4 * MAX_TEXT:  # str() of a longer one is slow, or fails
@@ -98,7 +98,7 @@ class Quantity:
         if isinstance(text, float) and not isfinite(text):
             raise QuantityError(text)
         # repr gives the shortest spelling, which is what the file had: 0.1, not 0.1000000000000000055
-        return _parse(repr(text))
+        return _parse_quantity(repr(text))
 
     @staticmethod
     def of(number: int | Fraction, format: QuantityFormat = QuantityFormat.DECIMAL_SI) -> Quantity:
@@ -107,11 +107,11 @@ class Quantity:
 
     def value(self) -> int:
         """Return the amount in whole units, rounded away from zero."""
-        return _away_from_zero(self.number.numerator, self.number.denominator)
+        return _divide_rounding_away_from_zero(self.number.numerator, self.number.denominator)
 
     def milli_value(self) -> int:
         """Return the amount in thousandths, rounded away from zero."""
-        return _away_from_zero(self.number.numerator * 1000, self.number.denominator)
+        return _divide_rounding_away_from_zero(self.number.numerator * 1000, self.number.denominator)
 
     @property
     def is_whole(self) -> bool:
@@ -131,19 +131,19 @@ class Quantity:
         # As in Go, a small amount has no binary suffix: 512 is "512", not "0.5Ki". Unlike in Go, a sum above the cap
         # has none either, because it would be parsed back as the cap.
         if self.format is QuantityFormat.BINARY_SI and self.is_whole and 1024 <= abs(self.number) <= MAX_BINARY:
-            return _binary_text(self.number.numerator)
-        return _decimal_text(self.number, self.format is QuantityFormat.DECIMAL_EXPONENT)
+            return _format_binary_si(self.number.numerator)
+        return _format_decimal(self.number, self.format is QuantityFormat.DECIMAL_EXPONENT)
 
 
 ZERO = Quantity(Fraction(0))
 
 
-def _away_from_zero(numerator: int, denominator: int) -> int:
+def _divide_rounding_away_from_zero(numerator: int, denominator: int) -> int:
     return -(-numerator // denominator) if numerator >= 0 else numerator // denominator
 
 
 @lru_cache(maxsize=4096)  # a few spellings recur constantly; their length is limited, so the cache size is too
-def _parse(text: str) -> Quantity:
+def _parse_quantity(text: str) -> Quantity:
     match = _TEXT.fullmatch(text.strip()) if len(text) <= MAX_TEXT else None
     if match is None or not (match[2] or match[3]):
         raise QuantityError(text)
@@ -182,7 +182,7 @@ def _round_up_to_nano(mantissa: int, exponent: int) -> Fraction:
     return Fraction(-(-mantissa // 10**below_nano), 10**_NANO_DIGITS)
 
 
-def _binary_text(number: int) -> str:
+def _format_binary_si(number: int) -> str:
     index = 0
     while number % 1024 == 0 and index < len(_BINARY):
         number //= 1024
@@ -190,9 +190,9 @@ def _binary_text(number: int) -> str:
     return f"{number}{_BINARY_SUFFIXES[index]}"
 
 
-def _decimal_text(number: Fraction, as_exponent: bool) -> str:
+def _format_decimal(number: Fraction, as_exponent: bool) -> str:
     nanos = number * 10**_NANO_DIGITS
-    mantissa, exponent = _away_from_zero(nanos.numerator, nanos.denominator), -_NANO_DIGITS
+    mantissa, exponent = _divide_rounding_away_from_zero(nanos.numerator, nanos.denominator), -_NANO_DIGITS
     if not mantissa:
         return "0"
     while mantissa % 1000 == 0:

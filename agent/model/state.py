@@ -120,9 +120,10 @@ _EPOCH = re.compile(r"([0-9a-f]{12})-([0-9a-f]{16})", re.ASCII)
 
 @dataclass(frozen=True, slots=True, order=True)
 class Epoch:
-    """The ID of an unbroken sequence of state generations. The first start and any fallback begin a new epoch.
+    """The ID of an unbroken sequence of state generations.
 
-    Epochs and their strings are ordered, so a client that tracks the greatest (epoch, generation) never goes backwards.
+    A new epoch begins at the first start, and whenever the agent has to fall back from its latest state file. Epochs
+    and their strings are ordered, so a client that tracks the greatest (epoch, generation) never goes backwards.
     """
 
     number: int  # greater than that of every earlier epoch
@@ -201,7 +202,7 @@ class Resize:
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """A merged hint as the topology manager stored it."""
+    """The merged topology hint that the topology manager chose for a container or pod."""
 
     nodes: NodeMask | None  # None means any node, which is not the same as an empty mask
     preferred: bool
@@ -237,7 +238,7 @@ class FirstGrant:
 
     @classmethod
     def of(cls, grants: Grants, uid: str) -> Self:
-        """Return the pod's current allocation as its original allocation."""
+        """Return a FirstGrant that records the pod's current CPUs and memory."""
         return cls(
             grants.cpu.entries.get(uid, {}),
             grants.memory.entries.get(uid, {}),
@@ -246,7 +247,10 @@ class FirstGrant:
         )
 
     def within(self, grants: Grants, uid: str) -> FirstGrant:
-        """Return this original allocation, with each set that the pod no longer fully has replaced by its current one."""
+        """Return this original allocation, adjusted to what the pod still has.
+
+        If the pod has lost part of an original CPU set or memory allocation, its current one is used instead.
+        """
         now = FirstGrant.of(grants, uid)
         return FirstGrant(
             {name: _retained_cpus(cpus, now.cpus.get(name, CPUSet())) for name, cpus in self.cpus.items()},
@@ -270,7 +274,7 @@ class PodRecord:
     # container name -> stored topology hint; the key "" has the pod's hint in pod scope
     affinities: Mapping[str, Affinity] = field(default_factory=dict)
     unplaced: PodProblem | None = None  # set if it requested an exclusive allocation but runs in the shared pool
-    degraded: PodProblem | None = None  # set if it has less than it was allocated
+    degraded: PodProblem | None = None  # set if part of its allocation has been lost
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ _NOT_STARTED_OUTCOME = {
 
 
 @dataclass(slots=True)
-class _Node:
+class _SimulatedNode:
     """The state of the simulated node during a replay."""
 
     machine: Machine
@@ -51,7 +51,7 @@ class _Node:
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay an `admission` record, and return `init` and one outcome per op.
+    """Replay an `admission` record, and return the node's initial state (`init`) and the outcome of each operation.
 
     If the configuration is invalid, the result has `error` and empty outcomes. The daemon's records
     (`agent.formats.decision_record`) start from the state in `before`, or from the end of the record named in `follows`.
@@ -63,15 +63,15 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     managers, error = start_or_error(machine, decode_config(config))
     if managers is None:
         return {"init": error, "ops": [{} for _ in record_input["ops"]], **error}
-    node = _Node(machine, config, managers, fresh(managers))
+    node = _SimulatedNode(machine, config, managers, fresh(managers))
     if "before" in record_input:
         _load_initial_state(node, record_input)
         context.last = (context.current, node)
     init = {**cpu_facts(managers), "state": encode_grants(node.grants)}
-    return {"init": init, "ops": [_replay_op(node, op) for op in record_input["ops"]]}
+    return {"init": init, "ops": [_replay_operation(node, op) for op in record_input["ops"]]}
 
 
-def _load_initial_state(node: _Node, record_input: JSONObject) -> None:
+def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
     before, amounts = record_input["before"], record_input["node"]
     grants = decode_grants(before["grants"]["cpu"], before["grants"]["memory"])
     if grants != Grants():  # a node's first state is recorded before its pools are set up
@@ -85,14 +85,14 @@ def _load_initial_state(node: _Node, record_input: JSONObject) -> None:
 def _continue_previous_record(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     if context.last is None or context.last[0] != record_input["follows"]:
         raise BadInputError(f"this record must directly follow record {record_input['follows']!r}")
-    node: _Node = context.last[1]
+    node: _SimulatedNode = context.last[1]
     context.last = (context.current, node)
-    return {"init": {}, "ops": [_replay_op(node, op) for op in record_input["ops"]]}
+    return {"init": {}, "ops": [_replay_operation(node, op) for op in record_input["ops"]]}
 
 
-def _replay_op(node: _Node, op: JSONObject) -> dict[str, Any]:
+def _replay_operation(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     if op["op"] == "restart":
-        return _restart(node, op)
+        return _replay_restart(node, op)
     if node.down and op["op"] == "admit":
         return dict(_NOT_STARTED_OUTCOME)
     match op["op"]:
@@ -113,16 +113,18 @@ def _replay_op(node: _Node, op: JSONObject) -> dict[str, Any]:
     return {"state": encode_grants(node.grants)}
 
 
-def _replay_admit(node: _Node, op: JSONObject) -> dict[str, Any]:
-    """Replay an `admit` op. If `placed` is set, the pod was already running unplaced."""
+def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
+    """Replay one recorded pod admission. If its `placed` field is set, the pod was already running without an allocation."""
     pod = decode_pod(op["pod"])
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
     if op.get("placed"):
         node.pods.pop(pod.uid, None)
-    return _admit(node, pod, devices, second=bool(op.get("second")))
+    return _admit_simulated_pod(node, pod, devices, second=bool(op.get("second")))
 
 
-def _admit(node: _Node, pod: Pod, devices: PodDevices | None = None, *, second: bool = False) -> dict[str, Any]:
+def _admit_simulated_pod(
+    node: _SimulatedNode, pod: Pod, devices: PodDevices | None = None, *, second: bool = False
+) -> dict[str, Any]:
     if pod.uid in node.pods:  # a running pod's allocation is unchanged
         return {"admitted": True, "pod": _encode_pod_outcome(node, node.pods[pod.uid])}
     if node.fit is not None:
@@ -139,7 +141,7 @@ def _admit(node: _Node, pod: Pod, devices: PodDevices | None = None, *, second: 
 
 
 def _admit_with_node_fit(
-    node: _Node, fit: NodeCapacity, pod: Pod, devices: PodDevices | None, *, second: bool
+    node: _SimulatedNode, fit: NodeCapacity, pod: Pod, devices: PodDevices | None, *, second: bool
 ) -> AdmissionResult:
     """Run the daemon's full admission. Node fit is skipped for a pod that a kubelet has already admitted."""
     known = node.records
@@ -151,7 +153,7 @@ def _admit_with_node_fit(
     return admit_pod(node.managers, None if second else fit, state, pod, devices=devices, amounts=node.amounts)
 
 
-def _restart(node: _Node, op: JSONObject) -> dict[str, Any]:
+def _replay_restart(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     node.config.update(op.get("config") or {})
     managers, error = start_or_error(node.machine, decode_config(node.config))
     node.down = managers is None
@@ -162,18 +164,18 @@ def _restart(node: _Node, op: JSONObject) -> dict[str, Any]:
     node.grants = refit(managers, node.grants)
     gone = op.get("drop") or []
     running = [pod for uid, pod in node.pods.items() if uid not in gone]
-    readmitted = [_admit(node, pod) for pod in running] if op.get("readmit") else []
+    readmitted = [_admit_simulated_pod(node, pod) for pod in running] if op.get("readmit") else []
     _remove_pods(node, gone)  # last, because the agent learns of terminated pods only when its sources respond
     return {"boot": {}, "readmitted": readmitted, "state": encode_grants(node.grants)}
 
 
-def _remove_pods(node: _Node, uids: Sequence[str]) -> None:
+def _remove_pods(node: _SimulatedNode, uids: Sequence[str]) -> None:
     for uid in uids:
         node.grants = remove(node.managers, node.grants, uid)
         node.pods.pop(uid, None)
 
 
-def _encode_pod_outcome(node: _Node, pod: Pod) -> dict[str, Any]:
+def _encode_pod_outcome(node: _SimulatedNode, pod: Pod) -> dict[str, Any]:
     grants, gates = node.grants, node.managers.gates
     kinds = {container.name: str(container.kind) for container in pod.containers}
     containers = [

@@ -99,7 +99,7 @@ def _unsafe_ops(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str
                 continue
             return f"ops[{index}]: unsafe: no state"
         owned = _cpus_by_pod(state)
-        if found := _safety_violation(state, owned, running):
+        if found := _find_safety_violation(state, owned, running):
             return f"ops[{index}]: unsafe: {found}"
         for uid in (running & set(held)) - {fresh}:
             if owned.get(uid, CPUSet()) != held[uid]:
@@ -116,7 +116,7 @@ def _cpus_by_pod(state: Mapping[str, Any]) -> dict[str, CPUSet]:
     }
 
 
-def _safety_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
+def _find_safety_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
     holders = {*owned, *(state.get("memory_entries") or {}), *(state.get("memory_pod_entries") or {})}
     if gone := sorted(holders - running):
         return f"removed pods still have allocations: {gone}"
@@ -138,7 +138,7 @@ class KnownDifference:
     applies: Callable[[JSONObject, JSONObject], bool]  # (record, output) -> whether it explains the mismatch
 
 
-def _more_numa_nodes(record: JSONObject, output: JSONObject) -> bool:
+def _exceeds_upstream_numa_limit(record: JSONObject, output: JSONObject) -> bool:
     want: Any = record.get("want") or {}
     text = want.get("error") or want.get("new_error") or ""
     # startup may still fail in a check after the topology manager
@@ -153,13 +153,13 @@ KNOWN: tuple[KnownDifference, ...] = (
         "more-numa-nodes",
         "pinfold bounds the cost of generating and merging hints, so it supports more NUMA nodes than upstream",
         frozenset({"startup", "topology_hints"}),
-        _more_numa_nodes,
+        _exceeds_upstream_numa_limit,
     ),
 )
 
 
 def _known_difference(record: JSONObject, output: JSONObject) -> KnownDifference | None:
-    """Return the known difference that explains why `output` differs from `want`, or None."""
+    """Return the known difference that explains why the replayed result differs from the recorded one, or None."""
     return next((d for d in KNOWN if record.get("kind") in d.kinds and d.applies(record, output)), None)
 
 
@@ -176,7 +176,7 @@ def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18")
     """Compare one result with its record and update the tally. Return a description of an unexpected difference, or None."""
     try:
         difference = _find_difference(record, line, profile)
-        known = difference is not None and _is_known(record, line)
+        known = difference is not None and _is_known_difference(record, line)
     except (AgentError, *BAD_RECORD) as error:  # a malformed `want`
         difference, known = f"invalid `want` in the record: {type(error).__name__}: {error}", False
     if difference is None:
@@ -189,7 +189,7 @@ def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18")
     return None
 
 
-def _is_known(record: object, line: JSONObject) -> bool:
+def _is_known_difference(record: object, line: JSONObject) -> bool:
     output = line.get("output")
     return isinstance(record, Mapping) and isinstance(output, Mapping) and _known_difference(record, output) is not None
 
@@ -222,7 +222,7 @@ def _find_difference(record: object, line: JSONObject, profile: str) -> str | No
 
 
 def _without_informational_fields(kind: object, want: Any) -> Any:
-    """Return a record's `want` without its informational fields."""
+    """Return a record's expected result (`want`) without the informational fields, which are not compared."""
     if kind == "capacity_policy":  # its message is informational
         return {rule: {k: v for k, v in answer.items() if k != "message"} for rule, answer in want.items()}
     if kind == "resize_admission":
@@ -245,14 +245,17 @@ def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
 
 
 def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
-    """Compare `init` and the first `parity_until` ops of an `admission` record, and check that all ops are safe."""
+    """Compare a replayed `admission` record with its expected result, and return the first difference or None.
+
+    The initial state and the first `parity_until` operations must match, and all operations must be safe.
+    """
     want, ops = record["want"], output.get("ops") or []
     if len(ops) != len(record["input"]["ops"]):
         return output.get("error") or f"{len(ops)} outcomes for {len(record['input']['ops'])} ops"
     if difference := compare(output.get("init"), want["init"], "init"):
         return difference
     for index in range(record.get("parity_until", len(ops))):
-        wanted = _without_earlier_amounts(want["ops"][index])
+        wanted = _strip_legacy_message_suffix(want["ops"][index])
         where = f"ops[{index}]"
         if (ops[index].get("boot") or {}).get("error"):
             return f"{where}: failed to start: {ops[index]['boot']['error']}"
@@ -263,8 +266,8 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
     return _unsafe_ops(record["input"], ops)
 
 
-def _without_earlier_amounts(outcome: Any) -> Any:
-    """Return a recorded outcome without the amounts in an earlier version's wording, so that old logs still match."""
+def _strip_legacy_message_suffix(outcome: Any) -> Any:
+    """Remove the amounts that earlier versions appended to a TopologyAffinityError message, so that old logs still match."""
     if isinstance(outcome, Mapping) and outcome.get("reason") == "TopologyAffinityError" and "message" in outcome:
         return {**outcome, "message": _EARLIER_AMOUNTS.sub("", outcome["message"])}
     return outcome
@@ -274,7 +277,7 @@ def compare(have: Any, want: Any, where: str = "", key: str = "") -> str | None:
     """Return the first difference between a result and the expected value, with its path, or None if they match."""
     difference = f"{where or 'output'}: {_truncated_json(have)}, expected {_truncated_json(want)}"
     if key in _AS_SET and (isinstance(want, list) or want is None):
-        return None if _as_set(have) == _as_set(want) else difference
+        return None if _normalize_unordered_list(have) == _normalize_unordered_list(want) else difference
     match want:
         case Mapping():
             if isinstance(want.get("q"), str) and isinstance(have, Mapping):  # a quantity, not a queue named "q"
@@ -352,7 +355,7 @@ def _as_floats(shares: JSONObject) -> JSONObject:
     return {resource: float(amount) for resource, amount in shares.items()}
 
 
-def _as_set(items: Any) -> list[str]:
+def _normalize_unordered_list(items: Any) -> list[str]:
     rows = []
     for item in items or []:
         if isinstance(item, Mapping) and "size" in item:

@@ -34,7 +34,10 @@ _BOOLEAN_OPTIONS = (
 
 
 def effective_requests(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Return the pod's requests and limits for each of the record's `options`, and its option-independent properties."""
+    """Replay an `effective_requests` record.
+
+    Return the pod's requests and limits for each set of `options`, and its resize and pod-level resource flags.
+    """
     pod = decode_pod(record_input["pod"])
     return {
         "results": [

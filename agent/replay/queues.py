@@ -37,7 +37,7 @@ def _quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:
 def _queue_share(record: JSONObject) -> QueueShare:
     """Decode a recorded queue and its per-resource amounts. An absent amount is 0."""
 
-    def column(key: str) -> ResourceQuantities:
+    def decode_per_resource(key: str) -> ResourceQuantities:
         return ResourceQuantities(*(float((record.get(resource) or {}).get(key, 0)) for resource in RESOURCES))
 
     queue = Queue(
@@ -45,17 +45,17 @@ def _queue_share(record: JSONObject) -> QueueShare:
         parent=record.get("parent") or "",
         priority=DEFAULT_QUEUE_PRIORITY if record.get("priority") is None else record["priority"],
         created=record.get("created") or 0,
-        deserved=column("deserved"),
-        limit=column("limit"),
-        over_quota_weight=column("overQuotaWeight"),
+        deserved=decode_per_resource("deserved"),
+        limit=decode_per_resource("limit"),
+        over_quota_weight=decode_per_resource("overQuotaWeight"),
     )
     return QueueShare(
         queue,
-        allocated=column("allocated"),
-        allocated_non_preemptible=column("allocatedNonPreemptible"),
-        request=column("request"),
-        usage=column("usage"),
-        fair_share=column("fairShare"),
+        allocated=decode_per_resource("allocated"),
+        allocated_non_preemptible=decode_per_resource("allocatedNonPreemptible"),
+        request=decode_per_resource("request"),
+        usage=decode_per_resource("usage"),
+        fair_share=decode_per_resource("fairShare"),
     )
 
 
@@ -75,21 +75,21 @@ def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
 
 def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `queue_order` record. Return the order, the deciding rule, and the order with the queues swapped."""
-    left, right = (_decode_contender(record_input[side]) for side in ("left", "right"))
+    left, right = (_decode_compared_queue(record_input[side]) for side in ("left", "right"))
     total = _quantities(record_input["total"])
     off = QueueOptions(profile=Profile.parse(context.profile))
     return {
-        "off": _compare_both_ways(left, right, total, off),
-        "on": _compare_both_ways(left, right, total, replace(off, queue_priority_in_quota_reclaim=True)),
+        "off": _compare_in_both_orders(left, right, total, off),
+        "on": _compare_in_both_orders(left, right, total, replace(off, queue_priority_in_quota_reclaim=True)),
     }
 
 
-def _decode_contender(record: JSONObject) -> Contender:
+def _decode_compared_queue(record: JSONObject) -> Contender:
     victims = tuple(map(_quantities, record.get("victims") or ()))
     return Contender(_queue_share(record["queue"]), _quantities(record.get("job")), victims)
 
 
-def _compare_both_ways(
+def _compare_in_both_orders(
     left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions
 ) -> Mapping[str, Any]:
     order = compare(left, right, total, options)
@@ -114,13 +114,13 @@ def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str,
     )
     return {
         "canReclaimResources": can_reclaim(shares, reclaimer, off).allowed,
-        "leveled": [_encode_leveled_queues(shares, reclaimer.queue, group.queue) for group in victims],
-        "off": _reclaim_results(shares, reclaimer, victims, off),
-        "on": _reclaim_results(shares, reclaimer, victims, replace(off, queue_priority_in_quota_reclaim=True)),
+        "leveled": [_encode_diverging_queues(shares, reclaimer.queue, group.queue) for group in victims],
+        "off": _evaluate_reclaim(shares, reclaimer, victims, off),
+        "on": _evaluate_reclaim(shares, reclaimer, victims, replace(off, queue_priority_in_quota_reclaim=True)),
     }
 
 
-def _encode_leveled_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Mapping[str, str | None]:
+def _encode_diverging_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Mapping[str, str | None]:
     level = level_queues(shares, reclaimer_queue, victim_queue)
     return {
         "victim": victim_queue,
@@ -129,7 +129,7 @@ def _encode_leveled_queues(shares: QueueShares, reclaimer_queue: str, victim_que
     }
 
 
-def _reclaim_results(
+def _evaluate_reclaim(
     shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims], options: QueueOptions
 ) -> Mapping[str, Any]:
     return {

@@ -12,14 +12,17 @@ from agent.replay.runner import Context, JSONObject
 
 
 def _field_equals(record_input: JSONObject, field: str, word: str, other: str) -> bool:
-    """Return whether a field equals `word`. Its default is `other`. Raises BadInputError for any third value."""
+    """Return whether a two-valued field is set to `word` rather than its default, `other`.
+
+    Raises BadInputError for any other value.
+    """
     value = record_input.get(field, other)
     if value not in (word, other):
         raise BadInputError(f"{field} {value!r} is neither {word!r} nor {other!r}")
     return bool(value == word)
 
 
-def _integer_field(record_input: JSONObject, field: str, least: int) -> int:
+def _read_integer_field(record_input: JSONObject, field: str, least: int) -> int:
     value = record_input.get(field)
     if value is None and field != "n":
         return least
@@ -29,23 +32,23 @@ def _integer_field(record_input: JSONObject, field: str, least: int) -> int:
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Return the selected `cpus`, or `error` if the request cannot be satisfied. `min_numa_nodes` is optional input.
+    """Replay one CPU selection. Return the selected `cpus`, or `error` if the request cannot be satisfied.
 
-    Raises BadInputError if a field has an invalid value.
+    `min_numa_nodes` is optional in the input. Raises BadInputError if a field has an invalid value.
     """
     options = PickOptions(
         distribute_across_numa=_field_equals(record_input, "algo", "distributed", "packed"),
         distribute_across_cores=_field_equals(record_input, "sort", "spread", "packed"),
         prefer_uncore=bool(record_input.get("prefer_uncore")),
-        cpu_group_size=_integer_field(record_input, "cpu_group_size", 1),
+        cpu_group_size=_read_integer_field(record_input, "cpu_group_size", 1),
     )
     try:
         cpus = take_cpus(
             context.machine(record_input["topology"]).topology,
             CPUSet.parse(record_input["available"]),
-            _integer_field(record_input, "n", 0),
+            _read_integer_field(record_input, "n", 0),
             options,
-            min_numa_nodes=_integer_field(record_input, "min_numa_nodes", 0),
+            min_numa_nodes=_read_integer_field(record_input, "min_numa_nodes", 0),
         )
     except NotEnoughCPUs as error:
         return {"error": str(error)}

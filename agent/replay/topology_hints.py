@@ -19,18 +19,20 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `cpu_hints`, `memory_hints` or `merge` call. Raises BadInputError for any other call."""
     match record_input["call"]:
         case "cpu_hints":
-            return {"hints": _encode_hints(_cpu_hints(record_input, context))}
+            return {"hints": _encode_hints(_replay_cpu_hints(record_input, context))}
         case "memory_hints":
             return {
-                "hints": {resource: _encode_hints(hints) for resource, hints in _memory_hints(record_input).items()}
+                "hints": {
+                    resource: _encode_hints(hints) for resource, hints in _replay_memory_hints(record_input).items()
+                }
             }
         case "merge":
-            return _merge(record_input)
+            return _replay_hint_merge(record_input)
         case call:
             raise BadInputError(f"unknown call {call!r}; expected one of cpu_hints, memory_hints, merge")
 
 
-def _cpu_hints(record: JSONObject, context: Context) -> ResourceHints:
+def _replay_cpu_hints(record: JSONObject, context: Context) -> ResourceHints:
     return cpu_hints(
         context.machine(record["topology"]).topology,
         CPUSet.parse(record["available"]),
@@ -40,15 +42,15 @@ def _cpu_hints(record: JSONObject, context: Context) -> ResourceHints:
     )
 
 
-def _memory_hints(record: JSONObject) -> Mapping[str, ResourceHints]:
+def _replay_memory_hints(record: JSONObject) -> Mapping[str, ResourceHints]:
     return memory_hints(
-        {int(node): _node_state(state) for node, state in record["machine_state"].items()},
+        {int(node): _decode_numa_node_state(state) for node, state in record["machine_state"].items()},
         record["request"],
         {CPUSet.parse(nodes).mask: amounts for nodes, amounts in (record.get("reusable") or {}).items()},
     )
 
 
-def _node_state(record: JSONObject) -> NUMANodeState:
+def _decode_numa_node_state(record: JSONObject) -> NUMANodeState:
     tables = {
         resource: MemoryTable(
             total=table["total"],
@@ -62,7 +64,7 @@ def _node_state(record: JSONObject) -> NUMANodeState:
     return NUMANodeState(record["numberOfAssignments"], node_mask(record["cells"]), tables)
 
 
-def _merge(record: JSONObject) -> Mapping[str, Any]:
+def _replay_hint_merge(record: JSONObject) -> Mapping[str, Any]:
     numa_nodes: NodeMask = node_mask(record["numa_nodes"])
     distances = {int(node): tuple(row) for node, row in (record.get("distances") or {}).items()}
     try:
@@ -71,11 +73,13 @@ def _merge(record: JSONObject) -> Mapping[str, Any]:
         )
     except TopologyOptionError as error:
         return {"new_error": str(error)}
-    merged = merge(numa_nodes, distances, policy, [_decode_provider(provider) for provider in record["providers"]])
+    merged = merge(
+        numa_nodes, distances, policy, [_decode_provider_hints(provider) for provider in record["providers"]]
+    )
     return {"best": _encode_hint(merged.best), "admit": merged.admit, "exact": merged.exact}
 
 
-def _decode_provider(provider: JSONObject | None) -> ProviderHints:
+def _decode_provider_hints(provider: JSONObject | None) -> ProviderHints:
     if provider is None:
         return None
     return {

@@ -23,7 +23,7 @@ from agent.formats.documents import (
 )
 
 
-def broken(text: str) -> DocumentError:
+def parse_error(text: str) -> DocumentError:
     with pytest.raises(DocumentError) as refused:
         read_yaml(text)
     return refused.value
@@ -106,7 +106,7 @@ def test_keys_are_not_resolved_as_scalars() -> None:
     assert read_yaml("{1: a, yes: b, on: c, '': d}").value == {"1": "a", "yes": "b", "on": "c", "": "d"}
 
 
-def test_anchors_and_merges_work_and_explicit_keys_win() -> None:
+def test_explicit_keys_override_keys_merged_from_anchors() -> None:
     text = (
         "base: &b {cpu: 1, memory: 2}\nmore: &m {cpu: 9, disk: 3}\na:\n  <<: *b\n  cpu: 5\nc: {<<: [*b, *m]}\nd: *b\n"
     )
@@ -117,7 +117,7 @@ def test_anchors_and_merges_work_and_explicit_keys_win() -> None:
     assert value["d"] == {"cpu": 1, "memory": 2}
 
 
-def _bomb(levels: int) -> str:
+def _alias_bomb(levels: int) -> str:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{level}: &a{level} [{', '.join([f'*a{level - 1}'] * 9)}]" for level in range(1, levels)]
     return "\n".join(lines)
@@ -141,7 +141,7 @@ def _deep_by_aliases() -> str:
         pytest.param("a: !x {}", 1, "the tag '!x' is not allowed", id="an own tag"),
         pytest.param("a: *b", 1, "alias *b", id="an alias of nothing"),
         pytest.param("a: &a [*a]", 1, "alias *a", id="an alias of itself"),
-        pytest.param(_bomb(12), 6, "expands to more than", id="a billion laughs"),
+        pytest.param(_alias_bomb(12), 6, "expands to more than", id="a billion laughs"),
         pytest.param(_deep_by_aliases(), 2, "nested more than", id="aliases that nest"),
         pytest.param("[" * (MAX_DEPTH + 1) + "]" * (MAX_DEPTH + 1), 1, "nested more than", id="deep lists"),
         pytest.param("[" * 100_000, 1, "", id="very deep lists"),
@@ -151,7 +151,7 @@ def _deep_by_aliases() -> str:
     ],
 )
 def test_invalid_yaml_error_has_line_number(text: str, line: int, why: str) -> None:
-    error = broken(text)
+    error = parse_error(text)
     assert (error.line, why in str(error)) == (line, True)
     assert len(str(error)) < 300
 
@@ -284,7 +284,7 @@ def test_go_mode_uses_last_duplicate_key_and_first_document() -> None:
     assert read_document(b"a: 1\na: 2\n---\nb: 3\n", as_go=True).value == {"a": 2}
 
 
-def test_list_items_are_streamed_before_the_list_itself() -> None:
+def test_list_items_are_yielded_before_the_enclosing_list() -> None:
     text = "apiVersion: v1\nitems:\n- {kind: A, items: [{kind: B}]}\n- {name: c}\n- &d {kind: D}\n- *d\nkind: List\n"
     found = list(read_yaml_objects(text))
     assert found[:3] == [{"kind": "A", "items": [{"kind": "B"}]}, {"kind": "D"}, {"kind": "D"}]

@@ -13,12 +13,12 @@ from tests.policy.cpu_machines import regular
 from tests.serve.views import empty_view, exclusive, with_pods
 
 
-def explained(view: NodeView, pod: Pod) -> list[str]:
+def explanation_lines(view: NodeView, pod: Pod) -> list[str]:
     return [line.strip() for line in explain(view.managers, view.capacity, view.state, pod).text.splitlines()]
 
 
 def test_lint_note_has_one_prefix() -> None:
-    lines = explained(empty_view(), named("web", app("cpu=2 memory=1Gi")))
+    lines = explanation_lines(empty_view(), named("web", app("cpu=2 memory=1Gi")))
     notes = [line for line in lines if line.startswith("note: ")]
     assert notes
     assert not any(line.startswith("note: note:") for line in notes)
@@ -26,22 +26,22 @@ def test_lint_note_has_one_prefix() -> None:
 
 def test_lint_warning_is_not_prefixed_as_note() -> None:
     size = "cpu=1500m memory=1Gi"
-    lines = explained(empty_view(), named("web", app(size, size)))
+    lines = explanation_lines(empty_view(), named("web", app(size, size)))
     assert any(line.startswith("warning: ") for line in lines)
     assert not any(line.startswith("note: warning:") for line in lines)
 
 
-def test_burstable_pod_is_not_said_to_request_zero_cpus() -> None:
-    assert "cpu: nothing exclusive to allocate" in explained(empty_view(), named("web", app("cpu=10")))
+def test_explanation_of_burstable_pod_does_not_report_zero_requested_cpus() -> None:
+    assert "cpu: nothing exclusive to allocate" in explanation_lines(empty_view(), named("web", app("cpu=10")))
 
 
 def test_request_for_one_cpu_is_singular() -> None:
-    assert "cpu: requests 1 exclusive CPU" in explained(empty_view(), exclusive("db", 1))
+    assert "cpu: requests 1 exclusive CPU" in explanation_lines(empty_view(), exclusive("db", 1))
 
 
 def test_rejection_counts_only_assignable_cpus() -> None:
     view = with_pods(empty_view(), exclusive("a", 4), exclusive("b", 5))
-    lines = explained(view, exclusive("late", 5))
+    lines = explanation_lines(view, exclusive("late", 5))
     assert lines[0] == "pod default/late  Guaranteed, rejected"
     assert "NUMA 0: 3 of 7 assignable CPUs free; allocated to default/a (4 CPUs)" in lines
     assert "NUMA 1: 3 of 8 assignable CPUs free; allocated to default/b (5 CPUs)" in lines
@@ -51,14 +51,16 @@ def test_rejection_counts_only_assignable_cpus() -> None:
 
 def test_running_pod_is_reported_as_already_admitted() -> None:
     pod = exclusive("db", 2)
-    assert "rule: already admitted; its allocation is unchanged" in explained(with_pods(empty_view(), pod), pod)
+    assert "rule: already admitted; its allocation is unchanged" in explanation_lines(with_pods(empty_view(), pod), pod)
 
 
 def test_hints_are_listed_with_preferred_ones_first() -> None:
-    lines = explained(empty_view(), exclusive("db", 2))
+    lines = explanation_lines(empty_view(), exclusive("db", 2))
     assert "cpu hints: NUMA 0 (preferred), NUMA 1 (preferred), NUMA 0,1 (not preferred)" in lines
 
 
 def test_hints_are_summarized_on_many_numa_nodes() -> None:
     view = empty_view(node(regular(32, sockets=2, numa=8), topology_policy="restricted"))
-    assert "cpu hints: subsets of NUMA 0,1,2,3,4,5,6,7 (preferred size: 1 node)" in explained(view, exclusive("db", 2))
+    assert "cpu hints: subsets of NUMA 0,1,2,3,4,5,6,7 (preferred size: 1 node)" in explanation_lines(
+        view, exclusive("db", 2)
+    )

@@ -41,7 +41,7 @@ LIST = (
 JSON = json.dumps(yaml.safe_load(POD), indent=2)
 
 
-def damaged(text: str, character: str) -> list[tuple[int, str]]:
+def variants_with_character(text: str, character: str) -> list[tuple[int, str]]:
     """Return (line number, text) variants with the character inserted into the indentation or after a key."""
     lines, found = text.splitlines(), []
     for number, line in enumerate(lines):
@@ -57,7 +57,7 @@ def damaged(text: str, character: str) -> list[tuple[int, str]]:
 @pytest.mark.parametrize("character", CHARACTERS, ids=ascii)
 @pytest.mark.parametrize("text", [POD, POD.replace("\n", "\r\n"), JSON], ids=["yaml", "crlf", "json"])
 def test_manifest_error_has_the_line_and_the_code_point(text: str, character: str) -> None:
-    for line, each in damaged(text, character):
+    for line, each in variants_with_character(text, character):
         found = decode_manifests(each.replace("\n", "\r\n" if "\r" in text else "\n").encode(), "web.yaml")
         assert not found.pods, each
         assert f"web.yaml:{line}: invisible character U+{ord(character):04X}" in str(found.problems[0]), each
@@ -66,12 +66,12 @@ def test_manifest_error_has_the_line_and_the_code_point(text: str, character: st
 @pytest.mark.parametrize("character", "\u00a0\u200b\u3164", ids=ascii)
 @pytest.mark.parametrize("text", [POD, LIST, JSON], ids=["yaml", "kubectl", "json"])
 def test_queue_file_error_has_the_line_and_the_code_point(text: str, character: str) -> None:
-    for line, each in damaged(text, character):
+    for line, each in variants_with_character(text, character):
         with pytest.raises(ObjectFileError, match=rf"q.yaml:{line}: invisible character U\+{ord(character):04X}"):
             list(read_objects(each, "q.yaml"))
 
 
-def test_rejected_in_pinfold_config_but_accepted_in_kubelet_config(tmp_path: Path) -> None:
+def test_invisible_character_is_rejected_in_pinfold_config_but_not_in_kubelet_config(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text("cpuManagerPolicy: static\nfeatureGates:\n  \u00a0PodLevelResources: false\n")
     with pytest.raises(ConfigError, match=r"config.yaml:3: invisible character U\+00A0 \(no-break space\)"):

@@ -90,7 +90,7 @@ def test_parses_pod_as_written_by_kubectl() -> None:
     assert rest == {"apiVersion": "v1", "items": [], "kind": "List", "metadata": {"resourceVersion": ""}}
 
 
-def test_an_error_names_its_line() -> None:
+def test_parse_error_includes_line_number() -> None:
     with pytest.raises(DocumentError) as caught:
         list(read_kubectl_list(POD.replace("    name: a\n", "    name: a\n    name: b\n"), 10))
     assert caught.value.line == 19

@@ -45,7 +45,7 @@ def test_invalid_lease_error_names_the_field(document: Any, why: str) -> None:
         decode_lease(b"{")
 
 
-def test_never_held_lease_omits_acquire_time() -> None:
+def test_lease_that_was_never_acquired_omits_acquire_time() -> None:
     made = json.loads(encode_lease(LeaseRecord("", 15, "", "now", 0), "pinfold", "queues"))
     assert made["metadata"] == {"name": "queues", "namespace": "pinfold"}
     assert made["spec"] == {"holderIdentity": "", "leaseDurationSeconds": 15, "renewTime": "now", "leaseTransitions": 0}

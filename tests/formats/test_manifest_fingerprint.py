@@ -22,7 +22,7 @@ spec:
 """
 
 
-def of(text: str) -> str:
+def fingerprint_of(text: str) -> str:
     value = read_yaml(text).value
     assert isinstance(value, dict)
     return fingerprint(value)
@@ -43,7 +43,7 @@ def of(text: str) -> str:
 )
 def test_cpu_and_memory_edits_keep_the_fingerprint(old: str, new: str) -> None:
     assert old in WEB
-    assert of(WEB.replace(old, new)) == of(WEB)
+    assert fingerprint_of(WEB.replace(old, new)) == fingerprint_of(WEB)
 
 
 @pytest.mark.parametrize(
@@ -57,9 +57,9 @@ def test_cpu_and_memory_edits_keep_the_fingerprint(old: str, new: str) -> None:
         pytest.param("resources: {requests: {cpu: 1}}", "resources: 1", id="nonsense"),
     ],
 )
-def test_other_edits_change_the_fingerprint(old: str, new: str) -> None:
+def test_edits_other_than_cpu_and_memory_change_the_fingerprint(old: str, new: str) -> None:
     assert old in WEB
-    assert of(WEB.replace(old, new)) != of(WEB)
+    assert fingerprint_of(WEB.replace(old, new)) != fingerprint_of(WEB)
 
 
 def test_fingerprint_ignores_key_order_but_not_container_order() -> None:
@@ -70,4 +70,4 @@ def test_fingerprint_ignores_key_order_but_not_container_order() -> None:
 
 def test_malformed_manifests_have_a_fingerprint() -> None:
     odd = ("spec:", "spec: 1", "spec: []", "spec: {}", "spec: {containers: 1}", "spec: {containers: [1]}")
-    assert len({of(text) for text in odd}) == len(odd)
+    assert len({fingerprint_of(text) for text in odd}) == len(odd)

@@ -192,7 +192,9 @@ def test_parses_container_id(text: str, expected: str) -> None:
     ("name", "stays"),
     [("deferred", True), ("infeasible", True), ("inprogress", False), ("error", False), ("done", False)],
 )
-def test_recorded_resizes_are_allocated_unless_deferred_or_infeasible(shared_dir: Path, name: str, stays: bool) -> None:
+def test_recorded_resizes_count_as_allocated_unless_deferred_or_infeasible(
+    shared_dir: Path, name: str, stays: bool
+) -> None:
     """The kubelet has accepted every recorded resize except the deferred and infeasible ones."""
     obj = json.loads((SHARED / f"samples/pods/pod-{name}.json").read_text())
     for container, raw in zip(decode_node_pod(obj).pod.containers, obj["spec"]["containers"], strict=True):

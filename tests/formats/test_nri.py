@@ -39,7 +39,7 @@ def recorded_bytes(sender: str) -> bytes:
     return b"".join(bytes.fromhex(each["hex"]) for each in RECORDED["frames"] if each["from"] == sender)
 
 
-def test_reassembles_recorded_frames_from_any_chunking() -> None:
+def test_reassembles_frames_regardless_of_chunk_size() -> None:
     whole = recorded_bytes("runtime")
     expected = list(MessageReader().feed(whole))
     called = [nri.read_call(each).method for each in expected if each.kind is MessageKind.REQUEST]
@@ -206,7 +206,7 @@ def test_unknown_method_returns_unimplemented() -> None:
         (struct.pack(">IIIIBB", 1, 10, 0, 1, 9, 0), "message type 9"),
     ],
 )
-def test_rejects_invalid_stream_at_its_header(data: bytes, message: str) -> None:
+def test_rejects_stream_with_invalid_header(data: bytes, message: str) -> None:
     with pytest.raises(NRIError, match=message):
         list(MessageReader().feed(data))
 

@@ -83,7 +83,7 @@ def test_report_has_documented_format() -> None:
 
 
 @given(histories())
-def test_caching_encoder_matches_fresh_encoder(history: list[tuple[Node, Occupancy]]) -> None:
+def test_cached_encoding_equals_uncached_encoding(history: list[tuple[Node, Occupancy]]) -> None:
     encoder = OccupancyEncoder()
     for _, report in history:
         text = encoder.encode(report)
@@ -92,7 +92,7 @@ def test_caching_encoder_matches_fresh_encoder(history: list[tuple[Node, Occupan
 
 
 @given(histories())
-def test_accountant_decodes_full_and_incremental_reports_equally(history: list[tuple[Node, Occupancy]]) -> None:
+def test_incremental_report_decodes_to_same_result_as_full_report(history: list[tuple[Node, Occupancy]]) -> None:
     base, known = None, dict[str, Any]()
     for _, report in history:
         read = decode_report(encode_occupancy(report).encode())
@@ -159,7 +159,7 @@ def test_encodes_node_resource_topology() -> None:
 @pytest.mark.parametrize(
     ("running_only", "counted"), [(False, ["web", "job", "lost"]), (True, ["web"])], ids=["Dedicated", "Shared"]
 )
-def test_the_fingerprint_counts_the_pods_that_the_scheduler_counts(running_only: bool, counted: list[str]) -> None:
+def test_fingerprint_covers_same_pods_as_scheduler(running_only: bool, counted: list[str]) -> None:
     phases = {"web": "Running", "job": "Succeeded", "lost": "Failed", "new": "Pending"}
     node_ = small_node()
     node_.want(named("db", guaranteed("2")))
@@ -170,7 +170,7 @@ def test_the_fingerprint_counts_the_pods_that_the_scheduler_counts(running_only:
     assert value == fingerprint([("default", name) for name in counted])
 
 
-def test_without_a_memory_manager_every_zone_has_the_memory_of_the_machine() -> None:
+def test_every_zone_reports_total_memory_when_memory_manager_is_off() -> None:
     managers = node(regular(8, numa=2), memory_gib=4, topology_policy="single-numa-node")
     node_ = Node(managers, capacity("cpu=7 memory=8Gi"))
     node_.want(named("wide", guaranteed("2", "6Gi")))
@@ -230,7 +230,7 @@ def test_attributes_and_optional_fingerprint_are_encoded() -> None:
         (b"Nobody inspects the spammish repetition", 0xFBCEA83C8A378BF1),
     ],
 )
-def test_the_hash_is_xxh64(data: bytes, expected: int) -> None:
+def test_xxh64_matches_known_hashes(data: bytes, expected: int) -> None:
     assert xxh64(data) == expected
 
 

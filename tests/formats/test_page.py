@@ -84,7 +84,7 @@ def test_pods_get_distinct_colours_while_available() -> None:
     assert len(set(pod_colours(view.state).values())) == 8
 
 
-def test_reused_hues_have_different_borders_and_adjacent_pods_different_hues() -> None:
+def test_pod_colours_stay_distinguishable_when_hues_are_reused() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(31)))
     classes = list(pod_colours(view.state).values())
     assert len(set(classes)) == len(classes) == 31
@@ -168,7 +168,7 @@ def test_escaped_text_has_no_markup_or_control_characters(text: str) -> None:
     assert re.fullmatch(r"[A-Za-z0-9._~%-]*", query_value(text))
 
 
-def test_an_explanation_keeps_its_lines_and_escapes_its_text() -> None:
+def test_explanation_page_preserves_lines_and_escapes_text() -> None:
     page = render_explanation("n", "<b>", "first\n  <script>second")
     assert "first\n  &lt;script&gt;second" in page
     assert "<b>" not in page.replace("<body>", "")

@@ -80,7 +80,7 @@ def test_amounts_finer_than_a_thousandth_are_rounded_up() -> None:
         ),
     ],
 )
-def test_pod_level_request_defaults(
+def test_missing_pod_level_requests_are_defaulted(
     containers: list[Container], resources: ResourceRequirements, requests: str, limits: str
 ) -> None:
     web = pod(*containers, resources=resources)

@@ -66,7 +66,7 @@ def test_valid_pods_and_newer_fields_have_no_errors() -> None:
     assert unknown_fields({"spec": {"containers": ["x", None]}, "metadata": []}) == ()
 
 
-def test_pod_with_unknown_field_is_decoded_with_findings() -> None:
+def test_pod_with_unknown_field_is_decoded_and_field_is_reported() -> None:
     text = pod_text("a", "2").replace("resources:", "resource:")
     found = decode_manifests(text.encode(), "a.yaml")
     assert found.problems == ()

@@ -24,7 +24,7 @@ from tests.shared import SHARED
 times = st.sampled_from(["", "2026-01-01T00:00:00Z", "1999-12-31T23:59:59Z", "9999-12-31T23:59:59Z"])
 
 
-def as_go_writes(pod: Pod) -> Pod:
+def without_empty_collections(pod: Pod) -> Pod:
     """Remove empty maps and lists, which Go omits in both JSON and protobuf."""
     status = pod.status
     resources = status.resources
@@ -44,7 +44,7 @@ def as_go_writes(pod: Pod) -> Pod:
 
 @given(pods, times, times)
 def test_protobuf_pod_decodes_like_json(pod: Pod, created: str, deleted: str) -> None:
-    obj = encode_pod(as_go_writes(replace(pod, creation_timestamp=created, deletion_timestamp=deleted)))
+    obj = encode_pod(without_empty_collections(replace(pod, creation_timestamp=created, deletion_timestamp=deleted)))
     assert decode_pod(decode_pod_message(pod_bytes(obj))) == decode_pod(obj)
 
 

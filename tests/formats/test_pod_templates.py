@@ -43,7 +43,9 @@ def read(*documents: object) -> Templates:
         ("Rollout", {"replicas": 5}, 5, ""),
     ],
 )
-def test_each_kind_yields_its_pod_and_count(kind: str, fields: dict[str, Any], replicas: int | None, idle: str) -> None:
+def test_each_workload_kind_yields_pod_template_and_replica_count(
+    kind: str, fields: dict[str, Any], replicas: int | None, idle: str
+) -> None:
     (found,) = read(workload(kind, **fields)).templates
     assert (found.kind, found.replicas, found.idle, found.is_named_pod) == (kind, replicas, idle, kind == "Pod")
     assert found.desired.pod.namespaced_name == "default/web"
@@ -88,7 +90,7 @@ def test_skipped_objects_are_summarized_in_one_line() -> None:
     )
 
 
-def test_text_keeps_only_pod_documents_at_original_line_numbers() -> None:
+def test_filtered_text_keeps_pod_documents_at_original_line_numbers() -> None:
     other = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "secret\n" * 9}}
     found = read(other, workload("Job"), workload("Pod"), other, workload("CronJob"), other)
     again = decode_templates(found.text.encode(), "all.yaml")

@@ -36,21 +36,21 @@ def test_pod_encoding_matches_kubelet() -> None:
     assert encode_get(pod).hex() == "0a20" + "0a0170" + "12016e" + "1a18" + container
 
 
-def test_pod_level_fields_use_1_37_field_numbers() -> None:
+def test_pod_level_fields_use_field_numbers_of_kubernetes_1_37() -> None:
     pod = PodView("p", "n", cpus=CPUSet.of([1]), memory=(MemoryBlock("memory", 1, 0b10),))
     assert encode_get(pod).hex() == "0a1b" + "0a0170" + "12016e" + "220101" + "2a10" + (
         "0a066d656d6f7279" + "1001" + "1a040a020801"
     )
 
 
-def test_a_zero_sized_block_is_an_entry_without_size() -> None:
+def test_zero_sized_memory_block_is_encoded_without_size() -> None:
     container = ContainerView("c", memory=(MemoryBlock("memory", 0, 0b1),))
     message = v1.GetPodResourcesResponse.FromString(encode_get(PodView("p", "n", (container,))))
     (entry,) = message.pod_resources.containers[0].memory
     assert (entry.memory_type, entry.size, len(entry.topology.nodes)) == ("memory", 0, 1)
 
 
-def test_multi_node_block_is_one_entry_and_entries_are_sorted() -> None:
+def test_memory_entries_are_sorted_and_multi_numa_block_is_one_entry() -> None:
     memory = (
         MemoryBlock("memory", 5, 0b10),
         MemoryBlock("memory", 5, 0b101),
@@ -79,7 +79,7 @@ def test_v1alpha1_lists_only_app_container_names() -> None:
     assert answers.list_v1alpha1 == wanted.SerializeToString()
 
 
-def test_duplicate_pod_name_get_returns_later_and_list_returns_both() -> None:
+def test_get_returns_latest_pod_with_duplicate_name_and_list_returns_both() -> None:
     old, new = PodView("db-0", "n", (ContainerView("old"),)), PodView("db-0", "n", (ContainerView("new"),))
     answers = AnswersEncoder().encode(PodResourcesView((old, new)))
     assert answers.get[("n", "db-0")] == encode_get(new)
@@ -90,7 +90,7 @@ def test_node_without_pods_has_empty_responses() -> None:
     assert AnswersEncoder().encode(PodResourcesView()) == Answers()
 
 
-def test_encoder_caches_only_pods_of_latest_view() -> None:
+def test_encoder_cache_drops_removed_pods() -> None:
     encoder = AnswersEncoder()
     kept = encoder.encode(PodResourcesView((PodView("kept", "n"), PodView("pod-0", "n")))).get["n", "kept"]
     gc.collect()
@@ -129,14 +129,14 @@ def test_responses_round_trip_in_sorted_order(view: PodResourcesView) -> None:
     assert [[(one.name, list(one.cpu_ids), len(one.memory)) for one in pod.containers] for pod in listed] == [
         [(one.name, sorted(one.cpus), len(one.memory)) for one in pod.containers] for pod in view.pods
     ]
-    assert answers.list == in_our_order(v1.ListPodResourcesResponse.FromString(answers.list)).SerializeToString()
+    assert answers.list == sort_response(v1.ListPodResourcesResponse.FromString(answers.list)).SerializeToString()
     assert list(v1.AllocatableResourcesResponse.FromString(answers.allocatable).cpu_ids) == sorted(
         view.allocatable_cpus
     )
     assert answers.get.keys() == {(pod.namespace, pod.name) for pod in view.pods}
 
 
-def in_our_order(message: Message) -> Message:
+def sort_response(message: Message) -> Message:
     """Sort the IDs and memory entries, which the kubelet returns in random order."""
     for field, value in message.ListFields():
         if field.name == "cpu_ids":
@@ -145,7 +145,7 @@ def in_our_order(message: Message) -> Message:
             value.sort(key=lambda entry: (entry.memory_type, [node.ID for node in entry.topology.nodes], entry.size))
         elif field.message_type is not None:
             for nested in value if isinstance(value, Iterable) else [value]:
-                in_our_order(nested)
+                sort_response(nested)
     return message
 
 
@@ -155,7 +155,7 @@ def recorded(path: Path) -> bytes:
     return bytes.fromhex(line.removeprefix("hex: "))
 
 
-def kubelet_answers(node: Path, shape: Shape) -> Answers:
+def responses_for_kubelet_state(node: Path, shape: Shape) -> Answers:
     """Return pinfold's responses for a captured kubelet's state, with pods in the order of the recorded List."""
     pods = [decode_pod(item) for item in json.loads((node / "pods.json").read_text())["items"]]
     grants = Grants(
@@ -181,20 +181,20 @@ def sample_nodes() -> list[Any]:
 @pytest.mark.shared
 @pytest.mark.parametrize(("node", "shape"), sample_nodes())
 def test_responses_match_real_kubelet_bytes_after_sorting(node: Path, shape: Shape) -> None:
-    answers = kubelet_answers(node, shape)
+    answers = responses_for_kubelet_state(node, shape)
     listing = v1.ListPodResourcesResponse.FromString(recorded(node / "podresources-List.txt"))
-    assert answers.list == in_our_order(listing).SerializeToString()
+    assert answers.list == sort_response(listing).SerializeToString()
     allocatable = v1.AllocatableResourcesResponse.FromString(
         recorded(node / "podresources-GetAllocatableResources.txt")
     )
-    assert answers.allocatable == in_our_order(allocatable).SerializeToString()
+    assert answers.allocatable == sort_response(allocatable).SerializeToString()
     found = {(pod.namespace, pod.name) for pod in listing.pod_resources}
     assert answers.get.keys() == found
     for namespace, name in found:
         path = node / f"podresources-Get-{name}.txt"
         if path.exists():
             wanted = v1.GetPodResourcesResponse.FromString(recorded(path))
-            assert answers.get[(namespace, name)] == in_our_order(wanted).SerializeToString()
+            assert answers.get[(namespace, name)] == sort_response(wanted).SerializeToString()
 
 
 @pytest.mark.shared

@@ -23,7 +23,7 @@ def with_container(**fields: object) -> dict[str, Any]:
     return manifest(containers=[{"name": "app", **fields}])
 
 
-def refusal(obj: object) -> str:
+def decode_error(obj: object) -> str:
     with pytest.raises(PodError) as refused:
         decode_pod(obj)  # type: ignore[arg-type]
     assert refused.value.hint
@@ -38,7 +38,7 @@ def test_pod_round_trips(pod: Pod) -> None:
 
 
 @given(pods, pods)
-def test_decoding_with_previous_version_gives_same_pod(before: Pod, after: Pod) -> None:
+def test_reusing_previously_decoded_pod_gives_same_result(before: Pod, after: Pod) -> None:
     earlier = encode_pod(before)
     known = earlier, decode_pod(earlier)
     for later in (encode_pod(after), {**encode_pod(after), "status": earlier.get("status", {})}):
@@ -53,7 +53,7 @@ def test_decodes_minimal_pod() -> None:
     assert encode_pod(pod) == {"metadata": {"name": "web", "namespace": "default"}, "spec": {}}
 
 
-def test_an_init_container_that_always_restarts_is_a_sidecar() -> None:
+def test_init_container_with_restart_policy_always_is_sidecar() -> None:
     policies = ("Always", "OnFailure", "Never", "Sometimes", None)
     inits = [{"name": f"i{index}", "restartPolicy": policy} for index, policy in enumerate(policies)]
     pod = decode_pod(manifest(initContainers=inits))
@@ -115,7 +115,7 @@ def test_decodes_lifecycle_fields() -> None:
     assert (debug.state, debug.listed) == (ContainerState.WAITING, StatusList.EPHEMERAL)
 
 
-def test_container_paths_are_indexed_per_list() -> None:
+def test_init_and_app_container_paths_are_indexed_separately() -> None:
     pod = decode_pod(manifest(initContainers=[{"name": "i"}, {"name": "s", "restartPolicy": "Always"}]))
     assert [(path, container.name) for path, container in pod.spec_paths()] == [
         ("spec.initContainers[0]", "i"),
@@ -204,13 +204,13 @@ def test_container_paths_are_indexed_per_list() -> None:
     ],
 )
 def test_invalid_field_error_names_the_path(obj: object, where: str) -> None:
-    assert where in refusal(obj)
+    assert where in decode_error(obj)
 
 
 def test_error_truncates_long_field_values() -> None:
-    assert len(refusal({"metadata": {"name": "x" * 4000}})) < 600
-    assert len(refusal({"metadata": {"name": "x" * 10**6}})) < 600
-    assert len(refusal(with_container(resources={"requests": {"x" * 10**6: 1}}))) < 600
+    assert len(decode_error({"metadata": {"name": "x" * 4000}})) < 600
+    assert len(decode_error({"metadata": {"name": "x" * 10**6}})) < 600
+    assert len(decode_error(with_container(resources={"requests": {"x" * 10**6: 1}}))) < 600
 
 
 def objects(value: object) -> Iterator[dict[str, Any]]:

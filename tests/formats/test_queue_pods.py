@@ -64,7 +64,7 @@ def test_cached_decoding_matches_individual_decoding() -> None:
         pytest.param(pod("a", status={"conditions": 3}), "status.conditions", id="conditions"),
     ],
 )
-def test_an_error_names_the_pod_and_its_field(document: dict[str, Any], path: str) -> None:
+def test_decode_error_names_the_pod_and_field(document: dict[str, Any], path: str) -> None:
     with pytest.raises(PodError) as caught:
         QueuePods().read(document)
     assert (caught.value.pod, caught.value.path) == (f"t/{document['metadata']['name']}", path)

@@ -172,7 +172,7 @@ def test_redacts_rejection_messages_in_records() -> None:
     assert reconcile == {"op": "reconcile"}
 
 
-def test_recorded_devices_follow_container_pseudonyms() -> None:
+def test_redacts_container_names_in_recorded_devices() -> None:
     pod = {"metadata": {"name": "payroll", "uid": "payroll-7"}, "spec": {"containers": [{"name": "auditor"}]}}
     held = {"example.com/gpu": [[1]]}
     devices = {"containers": {"auditor": held}, "allocatable": {"example.com/gpu": [[0], [1]]}}
@@ -184,12 +184,12 @@ def test_recorded_devices_follow_container_pseudonyms() -> None:
     assert admit["devices"] == {**devices, "containers": {container["name"]: held}}
 
 
-def test_request_for_isolated_cpus_follows_the_pseudonym_of_its_container() -> None:
+def test_isolated_cpu_annotation_uses_redacted_container_name() -> None:
     pod = Redaction(b"key").pod(replace(secret_pod(), annotations={f"{LOAD_BALANCING}/auditor": "disable"}))
     assert pod.annotations == {f"{PREFER_ISOLATED}/container.{pod.containers[0].name}": "true"}
 
 
-def test_request_for_isolated_cpus_is_kept_in_a_record() -> None:
+def test_redacted_record_keeps_isolated_cpu_annotation() -> None:
     metadata = {"name": "payroll", "annotations": {f"{LOAD_BALANCING}/auditor": "disable"}}
     op = {"op": "admit", "pod": {"metadata": metadata, "spec": {"containers": [{"name": "auditor"}]}}}
     hidden = redaction().record({"kind": "admission", "input": {"ops": [op]}, "want": {"ops": [{"admitted": True}]}})

@@ -25,7 +25,7 @@ from agent.model.state import Epoch, EpochError, PodPhase, State
 from tests.states import epochs, small_state, states
 
 
-def forged(payload: object, schema: int = SCHEMA, inner_schema: int | None = None) -> bytes:
+def file_with_valid_checksum(payload: object, schema: int = SCHEMA, inner_schema: int | None = None) -> bytes:
     """Return a state file with a valid checksum over an arbitrary payload."""
     if isinstance(payload, dict):
         payload = {**payload, "schema": schema if inner_schema is None else inner_schema}
@@ -79,8 +79,10 @@ def test_detects_truncation_at_any_offset() -> None:
         pytest.param(b'{"policyName":"static","defaultCpuSet":"0-3","checksum":1}', id="another program's file"),
         pytest.param(encode(small_state()) + b"\n", id="one byte more"),
         pytest.param(b" " + encode(small_state()), id="a byte before"),
-        pytest.param(forged({}, schema=SCHEMA, inner_schema=SCHEMA + 1), id="header and payload of two schemas"),
-        pytest.param(forged({}, schema=SCHEMA + 1, inner_schema=SCHEMA), id="header raised by hand"),
+        pytest.param(
+            file_with_valid_checksum({}, schema=SCHEMA, inner_schema=SCHEMA + 1), id="header and payload of two schemas"
+        ),
+        pytest.param(file_with_valid_checksum({}, schema=SCHEMA + 1, inner_schema=SCHEMA), id="header raised by hand"),
         pytest.param(b"x" * (MAX_BYTES + 1), id="larger than allowed"),
     ],
 )
@@ -89,14 +91,14 @@ def test_invalid_header_or_checksum_is_damaged(data: bytes) -> None:
         decode(data)
 
 
-def drop(name: str) -> Callable[[dict[str, object]], None]:
+def drop_field(name: str) -> Callable[[dict[str, object]], None]:
     def change(payload: dict[str, object]) -> None:
         del payload[name]
 
     return change
 
 
-def put(name: str, value: object) -> Callable[[dict[str, object]], None]:
+def set_field(name: str, value: object) -> Callable[[dict[str, object]], None]:
     def change(payload: dict[str, object]) -> None:
         payload[name] = value
 
@@ -106,18 +108,24 @@ def put(name: str, value: object) -> Callable[[dict[str, object]], None]:
 @pytest.mark.parametrize(
     ("change", "path"),
     [
-        pytest.param(drop("generation"), "generation", id="a field is missing"),
-        pytest.param(put("comment", 1), "comment", id="a field is unknown"),
-        pytest.param(put("generation", True), "generation", id="true is no number"),
-        pytest.param(put("generation", -1), "generation", id="negative"),
-        pytest.param(put("epoch", "yesterday"), "yesterday", id="no epoch"),
-        pytest.param(put("pods", {}), "pods", id="pods not a list"),
-        pytest.param(put("cpu", {"default": "3-1", "entries": {}, "pod_entries": {}}), "cpu.default", id="no CPU list"),
+        pytest.param(drop_field("generation"), "generation", id="a field is missing"),
+        pytest.param(set_field("comment", 1), "comment", id="a field is unknown"),
+        pytest.param(set_field("generation", True), "generation", id="true is no number"),
+        pytest.param(set_field("generation", -1), "generation", id="negative"),
+        pytest.param(set_field("epoch", "yesterday"), "yesterday", id="no epoch"),
+        pytest.param(set_field("pods", {}), "pods", id="pods not a list"),
         pytest.param(
-            put("cpu", {"default": "99999999", "entries": {}, "pod_entries": {}}), "cpu.default", id="CPU id too large"
+            set_field("cpu", {"default": "3-1", "entries": {}, "pod_entries": {}}), "cpu.default", id="no CPU list"
         ),
         pytest.param(
-            put("memory", {"machine": {"-1": {}}, "entries": {}, "pod_entries": {}}), "memory.machine.-1", id="no node"
+            set_field("cpu", {"default": "99999999", "entries": {}, "pod_entries": {}}),
+            "cpu.default",
+            id="CPU id too large",
+        ),
+        pytest.param(
+            set_field("memory", {"machine": {"-1": {}}, "entries": {}, "pod_entries": {}}),
+            "memory.machine.-1",
+            id="no node",
         ),
     ],
 )
@@ -125,21 +133,21 @@ def test_schema_violation_error_names_the_field(change: Callable[[dict[str, obje
     payload = payload_of(small_state())
     change(payload)
     with pytest.raises(UnreadableStateError, match=path):
-        decode(forged(payload))
+        decode(file_with_valid_checksum(payload))
 
 
 def test_rejects_unknown_field_anywhere_in_pod() -> None:
     payload = payload_of(small_state())
     payload["pods"][0]["first"]["colour"] = "red"  # type: ignore[index]
     with pytest.raises(UnreadableStateError, match=r"pods\[0\].first.colour"):
-        decode(forged(payload))
+        decode(file_with_valid_checksum(payload))
 
 
 def test_rejects_duplicate_pod_uid() -> None:
     payload = payload_of(small_state())
     payload["pods"] *= 2  # type: ignore[operator]
     with pytest.raises(UnreadableStateError, match="duplicate UID uid-0"):
-        decode(forged(payload))
+        decode(file_with_valid_checksum(payload))
 
 
 def test_deeply_nested_json_is_unreadable_without_crash() -> None:
@@ -153,20 +161,20 @@ def test_deeply_nested_json_is_unreadable_without_crash() -> None:
         decode(header + text + b"\n")
 
 
-def test_newer_schema_error_carries_readable_state() -> None:
+def test_newer_schema_error_includes_partially_decoded_state() -> None:
     state = small_state(7)
     payload = payload_of(state)
     payload["moon_phase"] = "waning"
     payload["pods"][0]["mood"] = "good"  # type: ignore[index]
     with pytest.raises(NewerStateError) as caught:
-        decode(forged(payload, schema=SCHEMA + 3))
+        decode(file_with_valid_checksum(payload, schema=SCHEMA + 3))
     assert caught.value.schema == SCHEMA + 3
     assert caught.value.state == state
 
 
 @pytest.mark.parametrize("cut", [0, 20])
-def test_torn_or_undecodable_newer_file_is_still_reported_as_newer(cut: int) -> None:
-    data = forged({"all": "different"}, schema=SCHEMA + 1)
+def test_damaged_file_with_newer_schema_is_reported_as_newer(cut: int) -> None:
+    data = file_with_valid_checksum({"all": "different"}, schema=SCHEMA + 1)
     with pytest.raises(NewerStateError) as caught:
         decode(data[: len(data) - cut])
     assert caught.value.state is None

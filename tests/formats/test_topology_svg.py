@@ -41,7 +41,7 @@ def test_every_online_cpu_has_one_square(machine: str) -> None:
     assert drawn == list(topology.lists.online)
 
 
-def test_512_cpus_fit_a_page_and_their_ids_stay_readable(large: Topology) -> None:
+def test_diagram_of_512_cpus_fits_page_width_with_readable_ids(large: Topology) -> None:
     picture = ElementTree.fromstring(render_svg(large))
     assert len(cpu_squares(render_svg(large))) == 512
     assert int(picture.get("width", "")) <= MAX_WIDTH + 24
@@ -49,15 +49,15 @@ def test_512_cpus_fit_a_page_and_their_ids_stay_readable(large: Topology) -> Non
     assert cell_size(512) >= 16
 
 
-def boxes(placed: PlacedBlock) -> Iterator[tuple[float, float, float, float]]:
+def child_rectangles(placed: PlacedBlock) -> Iterator[tuple[float, float, float, float]]:
     yield from ((inner.x, inner.y, inner.width, inner.height) for inner in placed.inner)
     yield from ((core.x, core.y, core.width, core.height) for core in placed.cores)
 
 
-def everything(placed: tuple[PlacedBlock, ...]) -> Iterator[PlacedBlock]:
+def walk_blocks(placed: tuple[PlacedBlock, ...]) -> Iterator[PlacedBlock]:
     for block in placed:
         yield block
-        yield from everything(block.inner)
+        yield from walk_blocks(block.inner)
 
 
 @pytest.mark.parametrize("machine", MACHINES)
@@ -65,8 +65,8 @@ def test_blocks_stay_inside_parent_and_do_not_overlap(machine: str) -> None:
     topology = read_topology(FIXTURES / machine)
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
     assert all(block.x + block.width <= width and block.y + block.height <= height for block in placed)
-    for block in everything(placed):
-        within = list(boxes(block))
+    for block in walk_blocks(placed):
+        within = list(child_rectangles(block))
         for x, y, box_width, box_height in within:
             assert x >= 0
             assert y >= 0
@@ -78,7 +78,7 @@ def test_blocks_stay_inside_parent_and_do_not_overlap(machine: str) -> None:
                 assert apart or y + box_height <= other_y or other_y + other_height <= y
 
 
-def test_owners_colour_their_cpus_and_appear_in_the_legend() -> None:
+def test_cpus_are_coloured_by_owner_and_owners_appear_in_legend() -> None:
     topology = read_topology(FIXTURES / "two-socket-smt")
     owners = {cpu: CPUOwner("shared pool", "shared") for cpu in range(32)} | {
         cpu: CPUOwner("default/db: main", "owner-0") for cpu in (1, 17)

@@ -38,12 +38,12 @@ def innermost(blocks: tuple[Block, ...]) -> list[Block]:
         pytest.param("q-arm64-2s2c3n", ["socket 0", "NUMA node 0"], id="a cache said to span sockets is no layer"),
     ],
 )
-def test_coarser_level_is_outermost(machine: str, order: list[str]) -> None:
+def test_coarser_topology_level_is_outermost_in_tree(machine: str, order: list[str]) -> None:
     assert names(topology_blocks(read_topology(FIXTURES / machine))) == order
 
 
 @pytest.mark.parametrize("machine", MACHINES)
-def test_innermost_blocks_contain_every_cpu_once(machine: str) -> None:
+def test_tree_leaves_contain_every_cpu_exactly_once(machine: str) -> None:
     topology = read_topology(FIXTURES / machine)
     leaves = innermost(topology_blocks(topology))
     assert sum(len(leaf.cpus) for leaf in leaves) == len(topology.cpus)
@@ -124,7 +124,7 @@ def test_cpuless_node_is_listed_below_tree_with_nearest_cpus(local: str, line: s
     assert line in lines_of(replace(topology, numa=(*topology.numa, far)))
 
 
-def test_distance_table_requires_several_numa_nodes_with_distances(tmp_path: Path) -> None:
+def test_distance_table_is_shown_only_for_several_numa_nodes_with_distances(tmp_path: Path) -> None:
     alone = read_topology(write_tree(tmp_path / "alone", regular()))
     pair = read_topology(write_tree(tmp_path / "pair", regular(packages=2)))
     untold = replace(pair, numa=tuple(replace(node, distances=None) for node in pair.numa))

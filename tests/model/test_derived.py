@@ -10,7 +10,7 @@ mappings = st.dictionaries(st.sampled_from("abcd"), st.sampled_from([None, 1, 2]
 
 
 @given(st.lists(st.tuples(mappings, mappings, st.sampled_from("xxxy")), max_size=6))
-def test_results_equal_full_computation_and_are_never_modified(calls) -> None:
+def test_cached_results_equal_recomputed_results_and_are_never_modified(calls) -> None:
     derived, found, expected = Derived(), [], []
     for keys, other, context in calls:
         full = {key: (value, other.get(key, "absent"), context) for key, value in keys.items()}

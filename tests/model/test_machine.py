@@ -24,7 +24,7 @@ def test_same_core_id_in_different_socket_or_node_is_different_core() -> None:
     assert lists(dict(topology.core_masks)) == {0: "0", 1: "1", 2: "2-3"}
 
 
-def test_uncore_cache_defaults_to_socket() -> None:
+def test_uncore_cache_id_defaults_to_socket_id() -> None:
     topology = discover([RawCPU(0, 0, 7, 0), RawCPU(1, 1, 7, 0), RawCPU(2, 0, 9, 1)])
     assert lists(dict(topology.uncore_masks)) == {7: "0-1", 9: "2"}
 
@@ -69,7 +69,7 @@ def test_averages_round_down_like_kubelet(
         ),
     ],
 )
-def test_allocation_levels_order_sockets_and_numa_nodes(
+def test_sockets_and_numa_nodes_are_nested_in_allocation_order(
     drawing: str, numa_is_outer: bool, outer: list[str], inner: list[list[str]]
 ) -> None:
     topology = drawn(drawing)

@@ -54,7 +54,7 @@ from tests.pods import quantities
         (1e21, 10**21),
     ],
 )
-def test_a_quantity_is_an_exact_number(text: str | int | float, number: int | Fraction) -> None:
+def test_quantity_parses_to_exact_number(text: str | int | float, number: int | Fraction) -> None:
     assert Quantity.parse(text).number == number
 
 
@@ -132,7 +132,7 @@ def test_rejects_extremely_large_integer() -> None:
         ("-1.5Gi", "-1536Mi"),
     ],
 )
-def test_prints_canonical_form_of_suffix_family(text: str, canonical: str) -> None:
+def test_formats_quantity_in_canonical_form(text: str, canonical: str) -> None:
     assert str(Quantity.parse(text)) == canonical
 
 
@@ -153,7 +153,7 @@ def test_whole_units_and_thousandths_are_rounded_away_from_zero(text: str, value
     assert (quantity.value(), quantity.milli_value(), quantity.is_whole) == (value, milli, whole)
 
 
-def test_suffix_family_does_not_affect_equality() -> None:
+def test_equality_ignores_suffix_format() -> None:
     assert Quantity.parse("1Ki") == Quantity.parse("1024") == Quantity.parse("1.024e3")
     assert len({Quantity.parse("1Ki"), Quantity.parse("1024")}) == 1
     assert Quantity.parse("1000m") < Quantity.parse("1.5") < Quantity.parse("1Ki")
@@ -166,7 +166,7 @@ def test_sum_uses_format_of_first_nonzero_operand() -> None:
     assert Quantity.parse("0.1") + Quantity.parse("0.2") == Quantity.parse("0.3")
 
 
-def test_sum_above_binary_cap_round_trips() -> None:
+def test_sum_above_int64_max_round_trips() -> None:
     most = Quantity.parse("8Ei")
     assert str(most + most) == "18446744073709551614"
     assert str(Quantity.of(1 << 64, QuantityFormat.BINARY_SI)) == "18446744073709551616"
@@ -209,7 +209,7 @@ def test_decimal_point_position_does_not_change_value(digits: int, places: int, 
         ("two", "not a number with an optional suffix"),
     ],
 )
-def test_informal_spelling_error_suggests_correction(text: str, said: str) -> None:
+def test_error_suggests_correction_for_informal_spelling(text: str, said: str) -> None:
     with pytest.raises(QuantityError) as refused:
         Quantity.parse(text)
     assert str(refused.value).endswith(said)

@@ -34,12 +34,12 @@ def test_sum_and_maximum_include_resources_of_all_lists() -> None:
         pytest.param([], "", id="no containers"),
     ],
 )
-def test_aggregate_is_peak_over_pod_lifetime(parts: list[Container], expected: str) -> None:
+def test_aggregate_request_is_peak_usage_over_pod_lifetime(parts: list[Container], expected: str) -> None:
     assert spelt(aggregate((part.kind, part.resources.requests) for part in parts)) == expected
 
 
 @given(containers)
-def test_usage_never_exceeds_aggregate(parts: tuple[Container, ...]) -> None:
+def test_pod_usage_never_exceeds_aggregate_request(parts: tuple[Container, ...]) -> None:
     total = aggregate((part.kind, part.resources.requests) for part in parts)
     running: list[Container] = []
     for part in parts:

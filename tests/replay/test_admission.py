@@ -19,7 +19,7 @@ STATIC = {"cpu_policy": "static", "reserved_cpus": "0", "memory_policy": "None"}
 
 
 @pytest.fixture(scope="module")
-def ours() -> dict[str, Any]:
+def differences_by_record() -> dict[str, Any]:
     """Map the ID of each record in tests/replay/records to the difference that `check` finds."""
     context, found = Context(), {}
     for text in lines(OURS):
@@ -29,11 +29,11 @@ def ours() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ids(OURS, "admission"))
-def test_admission_scenario_matches_expected_result(name: str, ours: dict[str, Any]) -> None:
-    assert ours[name] is None
+def test_admission_scenario_matches_expected_result(name: str, differences_by_record: dict[str, Any]) -> None:
+    assert differences_by_record[name] is None
 
 
-def replayed(*ops: dict[str, Any], **config: Any) -> dict[str, Any]:
+def replay_ops(*ops: dict[str, Any], **config: Any) -> dict[str, Any]:
     record_input = {"topology": MACHINE, "config": {**STATIC, **config}, "ops": list(ops)}
     line = answer({"kind": "admission", "id": "x", "input": record_input}, Context())
     output = line.get("output", line)
@@ -42,7 +42,7 @@ def replayed(*ops: dict[str, Any], **config: Any) -> dict[str, Any]:
 
 
 def test_invalid_config_returns_error_and_empty_outcomes() -> None:
-    output = replayed(ADMITTED, {"op": "reconcile"}, cpu_policy="dynamic")
+    output = replay_ops(ADMITTED, {"op": "reconcile"}, cpu_policy="dynamic")
     assert output["error"] == output["init"]["error"] == 'unknown policy: "dynamic"'
     assert output["ops"] == [{}, {}]
 
@@ -51,7 +51,7 @@ def test_while_agent_is_down_pods_are_rejected_and_removals_are_applied() -> Non
     down = {"op": "restart", "readmit": True, "config": {"cpu_policy": "dynamic"}}
     up = {"op": "restart", "readmit": True, "config": {"cpu_policy": "static"}}
     ended = {"op": "remove", "uid": "a"}
-    first, boot, refused, silent, again = replayed(ADMITTED, down, ADMITTED, ended, up)["ops"]
+    first, boot, refused, silent, again = replay_ops(ADMITTED, down, ADMITTED, ended, up)["ops"]
     assert first["admitted"]
     assert boot["boot"]["stage"] == "cpu_manager_new"
     assert (refused["admitted"], refused["reason"]) == (False, "NotStarted")
@@ -60,7 +60,7 @@ def test_while_agent_is_down_pods_are_rejected_and_removals_are_applied() -> Non
 
 
 def test_unknown_op_is_bad_record() -> None:
-    assert "unknown op 'evict'" in replayed({"op": "evict"})["error"]
+    assert "unknown op 'evict'" in replay_ops({"op": "evict"})["error"]
 
 
 @pytest.mark.shared

@@ -17,7 +17,7 @@ FIELDS = ("topology", "cpus", "available", "n", "call", "config", "ops", "pod", 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("want", [5, "x", [], [[1]], {"init": 1}, {"error": 7}, {"ops": {}}, {"fairShare": {"q": 1}}])
 @pytest.mark.parametrize("output", [{}, {"error": "e"}, {"ops": [{}]}, {"delta": {"cpu": "1"}}, {"cpus": "0"}])
-def test_malformed_want_never_aborts_replay(kind: str, want: object, output: dict[str, object]) -> None:
+def test_malformed_expected_result_does_not_abort_replay(kind: str, want: object, output: dict[str, object]) -> None:
     assert handler(kind) is not None
     tally = Tally()
     check({"kind": kind, "id": "x", "input": {}, "want": want}, {"kind": kind, "id": "x", "output": output}, tally)

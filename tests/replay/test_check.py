@@ -61,11 +61,11 @@ def changed(output: Any, path: Path, value: Any) -> Any:
     return copied
 
 
-def judged(record: dict[str, Any], output: Any) -> str | None:
+def check_output(record: dict[str, Any], output: Any) -> str | None:
     return check(record, {"kind": record["kind"], "id": record["id"], "output": output}, Tally())
 
 
-def whole(name: str) -> list[tuple[dict[str, Any], Any]]:
+def records_with_full_want(name: str) -> list[tuple[dict[str, Any], Any]]:
     """Return the project's records with `want` set to pinfold's full result, each paired with that result."""
     found = []
     for record, line in answered(RECORDS / name):
@@ -75,18 +75,18 @@ def whole(name: str) -> list[tuple[dict[str, Any], Any]]:
     return found
 
 
-OURS = [*whole("admission.jsonl"), *whole("startup.jsonl")]
+OURS = [*records_with_full_want("admission.jsonl"), *records_with_full_want("startup.jsonl")]
 
 
 def test_correct_result_matches() -> None:
-    assert [judged(record, output) for record, output in OURS] == [None] * len(OURS)
+    assert [check_output(record, output) for record, output in OURS] == [None] * len(OURS)
 
 
 @given(st.data())
 def test_detects_every_changed_value(data: st.DataObject) -> None:
     record, output = data.draw(st.sampled_from(OURS))
     path, value = data.draw(st.sampled_from(list(mutations(output))))
-    assert judged(record, changed(output, path, value)) is not None, (record["id"], path, value)
+    assert check_output(record, changed(output, path, value)) is not None, (record["id"], path, value)
 
 
 @given(st.data())
@@ -99,7 +99,7 @@ def test_detects_every_missing_key(data: st.DataObject) -> None:
     for step in path[:-1]:
         place = place[step]
     del place[path[-1]]
-    assert judged(record, copied) is not None, (record["id"], path)
+    assert check_output(record, copied) is not None, (record["id"], path)
 
 
 def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
@@ -145,10 +145,10 @@ STATE = {
         pytest.param(("machine_state", "0", "memory", "hugepages-1Gi"), {"free": 1}, id="a resource more"),
     ],
 )
-def test_detects_extra_keys_in_data_maps(path: Path, extra: Any) -> None:
+def test_detects_unexpected_keys_in_maps_keyed_by_name(path: Path, extra: Any) -> None:
     record = scenario({"ops": [{"state": STATE}], "init": {}})
-    assert judged(record, {"init": {}, "ops": [{"state": STATE}]}) is None
-    assert judged(record, {"init": {}, "ops": [{"state": changed(STATE, path, extra)}]}) is not None
+    assert check_output(record, {"init": {}, "ops": [{"state": STATE}]}) is None
+    assert check_output(record, {"init": {}, "ops": [{"state": changed(STATE, path, extra)}]}) is not None
 
 
 def scenario(want: dict[str, Any] | None, ops: int = 1, **more: Any) -> dict[str, Any]:
@@ -161,21 +161,21 @@ def scenario(want: dict[str, Any] | None, ops: int = 1, **more: Any) -> dict[str
     } | more
 
 
-def test_blocks_and_hints_compare_as_sets_and_null_equals_empty() -> None:
+def test_memory_blocks_and_hints_compare_unordered_and_null_equals_empty() -> None:
     record = scenario({"init": {}, "ops": [{"state": STATE}]})
     state = changed(STATE, ("memory_pod_entries", "a"), list(reversed(STATE["memory_pod_entries"]["a"])))  # type: ignore[index]
-    assert judged(record, {"init": {}, "ops": [{"state": {**state, "more": 1}}]}) is None
+    assert check_output(record, {"init": {}, "ops": [{"state": {**state, "more": 1}}]}) is None
     pod = {"containers": [{"name": "c", "assigned_cpus": None, "memory": None}], "pod_memory": None}
     record = scenario({"init": {}, "ops": [{"pod": pod, "state": {}}]})
     bare = {"containers": [{"name": "c", "memory": []}]}
-    assert judged(record, {"init": {}, "ops": [{"pod": bare, "state": {"shared_cpus": "0"}}]}) is None
+    assert check_output(record, {"init": {}, "ops": [{"pod": bare, "state": {"shared_cpus": "0"}}]}) is None
 
 
 def test_messages_match_by_prefix() -> None:
     record = scenario({"init": {}, "ops": [{"admitted": False, "reason": "R", "message": "too few"}]})
     for message, right in (("too few CPUs", True), ("too few", True), ("too fe", False), ("far too few", False)):
         answer_ = {"admitted": False, "reason": "R", "message": message}
-        assert (judged(record, {"init": {}, "ops": [answer_]}) is None) is right
+        assert (check_output(record, {"init": {}, "ops": [answer_]}) is None) is right
 
 
 @pytest.mark.parametrize(
@@ -211,16 +211,16 @@ def test_messages_match_by_prefix() -> None:
         ),
     ],
 )
-def test_result_without_want_must_still_be_safe(outcomes: list[dict[str, Any]], found: str) -> None:
-    said = judged(scenario(None, ops=2), {"init": {}, "ops": outcomes})
+def test_safety_is_checked_even_without_expected_result(outcomes: list[dict[str, Any]], found: str) -> None:
+    said = check_output(scenario(None, ops=2), {"init": {}, "ops": outcomes})
     assert said is not None
     if found != "no outcome":
         assert found in said
     until = scenario({"init": {}, "ops": [{}, {}]}, ops=2, parity_until=0)
-    assert judged(until, {"init": {}, "ops": outcomes}) is not None
+    assert check_output(until, {"init": {}, "ops": outcomes}) is not None
 
 
-def test_cpu_selection_without_want_must_have_right_size_and_be_available() -> None:
+def test_cpu_selection_size_and_availability_are_checked_without_expected_result() -> None:
     record = {"kind": "take_cpus", "id": "x", "input": {"n": 2, "available": "1-3"}, "want": None}
     for output, right in (
         ({"cpus": "1-2"}, True),
@@ -229,7 +229,7 @@ def test_cpu_selection_without_want_must_have_right_size_and_be_available() -> N
         ({"cpus": "3-4"}, False),
         ({}, False),
     ):
-        assert (judged(record, output) is None) is right, output
+        assert (check_output(record, output) is None) is right, output
 
 
 @pytest.mark.parametrize(
@@ -244,16 +244,16 @@ def test_cpu_selection_without_want_must_have_right_size_and_be_available() -> N
 )
 def test_error_and_success_do_not_match_each_other(want: dict[str, Any], output: dict[str, Any]) -> None:
     record = {"kind": "take_cpus", "id": "x", "input": {"n": 1, "available": "1"}, "want": want}
-    assert judged(record, output) is not None
+    assert check_output(record, output) is not None
 
 
-def test_only_listed_alternative_errors_match() -> None:
+def test_error_must_be_one_of_the_recorded_alternatives() -> None:
     record = {"kind": "startup", "id": "x", "input": {}, "want": {"error": "a"}, "alternative_errors": ["a", "b"]}
     for output, right in (({"error": "b!"}, True), ({"error": "c"}, False), ({"error": ""}, False), ({}, False)):
-        assert (judged(record, output) is None) is right, output
+        assert (check_output(record, output) is None) is right, output
 
 
-def test_bad_record_and_record_without_want_count_as_differences() -> None:
+def test_invalid_record_and_missing_expected_result_count_as_differences() -> None:
     tally = Tally()
     assert check({"kind": "startup"}, {"error": "bad record"}, tally) == "bad record"
     assert check({"kind": "startup"}, {"output": {}}, tally) is not None
@@ -277,7 +277,7 @@ NOT_COMPARED = {
 def test_detects_changed_result_of_recorded_decision(name: str, data: st.DataObject) -> None:
     record, output, wanted = data.draw(st.sampled_from(recorded(name)))
     path, value = data.draw(st.sampled_from(wanted))
-    assert judged(record, changed(output, path, value)) is not None, (record["id"], path, value)
+    assert check_output(record, changed(output, path, value)) is not None, (record["id"], path, value)
 
 
 @functools.cache
@@ -292,7 +292,7 @@ def recorded(name: str) -> list[tuple[dict[str, Any], Any, list[tuple[Path, Any]
         wanted = [
             (path, value)
             for path, value in mutations(output)
-            if reaches(record["want"], path) and not {*path} & NOT_COMPARED.get(name, set())
+            if is_path_compared(record["want"], path) and not {*path} & NOT_COMPARED.get(name, set())
         ]
         if wanted and "unsupported on machines" not in str(record["want"]):
             found.append((record, output, wanted))
@@ -301,7 +301,7 @@ def recorded(name: str) -> list[tuple[dict[str, Any], Any, list[tuple[Path, Any]
     return found
 
 
-def reaches(want: Any, path: Path) -> bool:
+def is_path_compared(want: Any, path: Path) -> bool:
     """Return whether the comparison covers this path of a result."""
     for step in path:
         try:

@@ -100,7 +100,7 @@ def test_detects_changed_outcome() -> None:
     assert "assigned_cpus" in differences(records)[0]
 
 
-def test_rejection_recorded_with_earlier_wording_of_amounts_still_matches() -> None:
+def test_rejection_with_legacy_message_format_still_matches() -> None:
     strict = node(regular(8, sockets=2, numa=2), topology_policy="single-numa-node")
     records = list(record_iterations(strict, [[DesiredPod(PODS["large"])]]))
     outcome = records[1]["want"]["ops"][0]
@@ -112,7 +112,7 @@ def test_rejection_recorded_with_earlier_wording_of_amounts_still_matches() -> N
     assert len(differences(records)) == 1
 
 
-def test_follows_record_requires_its_predecessor() -> None:
+def test_incremental_record_requires_previous_record() -> None:
     machine, first, second = record_iterations(
         NODE, [[DesiredPod(PODS["small"])], [DesiredPod(PODS["small"]), DesiredPod(PODS["middle"])]]
     )
@@ -121,7 +121,7 @@ def test_follows_record_requires_its_predecessor() -> None:
     assert "must directly follow" in differences([machine, second])[0]
 
 
-def test_unplaced_pod_allocated_later_is_replayed_as_placed() -> None:
+def test_replays_pod_that_is_allocated_cpus_after_it_started() -> None:
     full = [DesiredPod(PODS["large"], "kubelet"), DesiredPod(PODS["middle"], "kubelet")]
     records = list(record_iterations(NODE, [full, full[1:]]))
     ops = records[-1]["input"]["ops"]
@@ -151,7 +151,7 @@ def test_record_includes_devices_used_in_decision() -> None:
         ([Decision(DecisionKind.ADOPTED, POD_LEVEL)], False),
     ],
 )
-def test_only_replayable_iterations_can_be_followed(decisions: list[Decision], follows: bool) -> None:
+def test_next_record_is_incremental_only_after_replayable_decisions(decisions: list[Decision], follows: bool) -> None:
     assert can_follow(decisions) is follows
 
 
@@ -176,7 +176,7 @@ def test_record_omits_pod_labels_and_status() -> None:
     assert "hush" not in json.dumps(list(record_iterations(NODE, [[DesiredPod(told)]])))
 
 
-def test_the_first_record_of_a_node_replays_without_recorded_pools() -> None:
+def test_first_record_replays_when_shared_pool_is_not_yet_initialized() -> None:
     machine, record = record_iterations(NODE, [[DesiredPod(PODS["middle"])]])
     record["input"]["before"]["grants"] = encode_grants(Grants())
     assert differences([machine, record]) == []

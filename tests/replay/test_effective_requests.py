@@ -10,7 +10,7 @@ from agent.replay.runner import Context
 from tests.shared import KUBELET, records
 
 
-def test_returns_one_result_per_option() -> None:
+def test_returns_one_result_per_set_of_options() -> None:
     resources = {"requests": {"cpu": "250m", "memory": "1000"}, "limits": {"cpu": "1.0005"}}
     spec = {"containers": [{"name": "a", "resources": resources}], "overhead": {"cpu": "100m"}}
     options = [{}, {"exclude_overhead": True, "non_missing_container_requests": {"ephemeral-storage": "1Gi"}}]

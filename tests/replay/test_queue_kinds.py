@@ -30,7 +30,7 @@ def test_recorded_queue_decisions_match(kind: str, profile: Profile) -> None:
     assert not tally.known
 
 
-def test_result_is_one_of_upstream_alternatives() -> None:
+def test_result_is_one_of_the_results_upstream_can_produce() -> None:
     decide = handler("fair_share")
     assert decide is not None
     for record in records(SELECTED / "queues" / "fair_share_order_dependent.jsonl.gz"):
@@ -165,7 +165,7 @@ def resize_record(cpu: str, *, group: bool = True, preemptible: bool = True) -> 
         ),
     ],
 )  # fmt: skip
-def test_resize_reports_first_exceeded_bound(record_input: dict[str, Any], output: dict[str, Any]) -> None:
+def test_rejected_resize_reports_first_exceeded_bound(record_input: dict[str, Any], output: dict[str, Any]) -> None:
     answered = answer({"kind": "resize_admission", "id": "x", "input": record_input}, Context())["output"]
     assert {key: answered.get(key) for key in output} == output
     grouped = "pod-group-name" in record_input["newPod"]["metadata"]["annotations"]
@@ -178,7 +178,7 @@ def gpus(name: str, deserved: float, allocated: float, priority: int = 100) -> d
     return {"name": name, "priority": priority, "gpu": amounts}
 
 
-def test_reclaim_is_replayed_with_flag_off_and_on() -> None:
+def test_reclaim_is_replayed_with_queue_priority_flag_off_and_on() -> None:
     record_input: dict[str, Any] = {
         "queues": [gpus("poor", 4, 1), gpus("rich", 4, 7), gpus("under", 4, 3)],
         "reclaimer": {"queue": "poor", "preemptible": True, "resources": {"gpu": 2}},

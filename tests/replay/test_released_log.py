@@ -9,7 +9,7 @@ from agent.cli import main
 LOG = Path(__file__).resolve().parents[2] / "fixtures/decision-log-0.1.0.jsonl"
 
 
-def test_decision_log_of_0_1_0_replays_without_differences(capsys):
+def test_decision_log_from_version_0_1_0_replays_without_differences(capsys):
     assert "cpu: asked 20;" in LOG.read_text()
     with pytest.raises(SystemExit) as exited:
         main(["replay", "--check", str(LOG)])

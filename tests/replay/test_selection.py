@@ -60,7 +60,7 @@ def test_recorded_decisions_stay_below_one_megabyte() -> None:
 
 
 @pytest.mark.shared
-def test_selection_is_reproducible_from_the_full_vectors() -> None:
+def test_record_subset_is_reproducible_from_full_test_vectors() -> None:
     assert len(sources()) == len(list(SELECTED.glob("*/*.jsonl.gz")))
     for source in sources():
         assert lines(SELECTED / source.relative_to(CONFORMANCE)) == select(source), source.name

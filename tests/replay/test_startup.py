@@ -16,7 +16,7 @@ OURS = RECORDS / "startup.jsonl"
 
 
 @pytest.fixture(scope="module")
-def ours() -> dict[str, Any]:
+def results_by_record() -> dict[str, Any]:
     """Map the ID of each record in tests/replay/records to its `check` result and known-difference count."""
     context, found = Context(), {}
     for text in lines(OURS):
@@ -28,8 +28,8 @@ def ours() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ids(OURS, "startup"))
-def test_config_starts_or_is_rejected_as_expected(name: str, ours: dict[str, Any]) -> None:
-    difference, known, output, want = ours[name]
+def test_config_starts_or_is_rejected_as_expected(name: str, results_by_record: dict[str, Any]) -> None:
+    difference, known, output, want = results_by_record[name]
     assert difference is None
     assert known == (name == "many-nodes")
     if "stage" in want and not known:

@@ -91,7 +91,7 @@ def one_node(free: int, assignments: int = 0, cells: tuple[int, ...] = (0,)) -> 
         ),
     ],
 )
-def test_each_call_returns_recorded_format(record: dict[str, Any], expected: dict[str, Any]) -> None:
+def test_each_hint_call_returns_result_in_recorded_format(record: dict[str, Any], expected: dict[str, Any]) -> None:
     assert replay(record, Context()) == expected
 
 
@@ -101,7 +101,7 @@ def test_unknown_call_error_names_the_call() -> None:
 
 
 @pytest.mark.shared
-def test_the_recorded_hints_and_merges_are_reproduced() -> None:
+def test_replayed_hints_and_merges_match_recorded_results() -> None:
     context, tally = Context(), Tally()
     differences = []
     for record in records(KUBELET / "topology_hints.jsonl.gz"):

@@ -56,7 +56,7 @@ _FILE = GoStruct("state.Checkpoint", (GoField("Data", "data", STRING), GoField("
 
 
 def read_allocated_pods(data: bytes) -> Reading:
-    """Parse and verify the file by the same rules as the other checkpoints. Errors are returned as a verdict."""
+    """Parse and verify an `allocated_pods_state` file. Errors are reported in the result, not raised."""
     try:
         if len(data) > MAX_BYTES:
             raise GoJSONError(f"larger than {MAX_BYTES >> 20} MiB")
@@ -72,9 +72,9 @@ def read_allocated_pods(data: bytes) -> Reading:
 
 
 def allocations(reading: Reading) -> dict[str, PodAllocation]:
-    """Return the allocated resources by pod UID.
+    """Return the allocated resources in a parsed checkpoint, keyed by pod UID.
 
-    Raises CheckpointError if the reading has no content or an amount is not a valid quantity.
+    Raises CheckpointError if the checkpoint has no content or an amount is not a valid quantity.
     """
     found: dict[str, PodAllocation] = {}
     for uid, pod in (reading.content()["entries"] or {}).items():

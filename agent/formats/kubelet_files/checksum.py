@@ -61,7 +61,7 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """One version of the layout of a checkpoint's inline fields."""
+    """The field layout of one version of a kubelet checkpoint file."""
 
     version: str
     type: GoStruct
@@ -105,11 +105,11 @@ def data_matches(fields: Mapping[str, Any]) -> bool | None:
 
 
 def seal(form: Form, content: GoFields) -> GoFields:
-    """Return the fields with the checksum that the kubelet expects for this layout."""
+    """Return the checkpoint fields with the checksum that the kubelet expects for this file version."""
     return {**content, "checksum": checksum(form.names[0], dump(form.type, {**content, "checksum": 0}))}
 
 
 def with_data(kind: GoStruct, inline: GoFields) -> GoFields:
-    """Return the inline fields with the `data` and `dataChecksum` fields that newer kubelets read."""
+    """Return the checkpoint fields with `data` and `dataChecksum` added, which newer kubelets read."""
     data = encode(kind, inline)
     return {**inline, "data": data, "dataChecksum": string_checksum(data)}

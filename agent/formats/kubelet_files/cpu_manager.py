@@ -78,10 +78,10 @@ _EMPTY_FILE: Mapping[str, Any] = {**_EMPTY, "checksum": 0, "data": "", "dataChec
 
 
 def read_cpu_checkpoint(data: bytes) -> Reading:
-    """Parse and verify a `cpu_manager_state`. Errors are returned as a verdict, not raised."""
+    """Parse and verify a `cpu_manager_state` file. Errors are reported in the result, not raised."""
     try:
         members = read_object(data)
-        by_id, fields = _decode(members)
+        by_id, fields = _decode_checkpoint_fields(members)
     except GoJSONError as error:
         return Reading(ChecksumResult.UNREADABLE, why=str(error))
     forms = (_V1,) if by_id else (_V2, _V3) if fields["entries"] else (_V2, _V3, _V1)
@@ -95,19 +95,19 @@ def read_cpu_checkpoint(data: bytes) -> Reading:
             ChecksumResult.DAMAGED, version, why=f"dataChecksum {fields['dataChecksum']} does not match data"
         )
     try:
-        newest = read_data(_DATA, fields["data"], dict(_EMPTY)) if fields["data"] else _inline_content(fields)
+        newest = read_data(_DATA, fields["data"], dict(_EMPTY)) if fields["data"] else _select_inline_fields(fields)
     except GoJSONError as error:
         return Reading(ChecksumResult.UNREADABLE, why=str(error))
     try:
-        for text in _cpu_set_strings(newest):
+        for text in _iter_cpu_set_strings(newest):
             parse_ranges(text)
     except GoCPUSetError as error:
         return Reading(ChecksumResult.DAMAGED, version, why=str(error))
     verdict = ChecksumResult.VALID if matched or data_ok else ChecksumResult.UNVERIFIED
-    return Reading(verdict, version, newest, inline_differs=_inline_differs(newest, fields))
+    return Reading(verdict, version, newest, inline_differs=_inline_fields_differ_from_data(newest, fields))
 
 
-def _decode(members: Members) -> tuple[bool, GoFields]:
+def _decode_checkpoint_fields(members: Members) -> tuple[bool, GoFields]:
     """Decode a CPU checkpoint. Return whether its entries are keyed by container ID, and its fields."""
     try:
         return False, decode(_FILE, members, dict(_EMPTY_FILE))
@@ -128,16 +128,16 @@ def _detect_version(fields: Mapping[str, Any], matched: Form | None, by_id: bool
     return matched.version if matched else "v2"
 
 
-def _inline_content(fields: Mapping[str, Any]) -> GoFields:
+def _select_inline_fields(fields: Mapping[str, Any]) -> GoFields:
     return {name: fields[name] for name in _EMPTY}
 
 
-def _inline_differs(newest: Mapping[str, Any], fields: Mapping[str, Any]) -> bool:
-    """Return whether the inline fields of a V4 file differ from `data`, ignoring pod-level entries."""
+def _inline_fields_differ_from_data(newest: Mapping[str, Any], fields: Mapping[str, Any]) -> bool:
+    """Return whether the top-level fields of a V4 checkpoint differ from their copy in `data`, ignoring pod-level entries."""
     return any((newest[name] or None) != (fields[name] or None) for name in ("policyName", "defaultCpuSet", "entries"))
 
 
-def _cpu_set_strings(fields: Mapping[str, Any]) -> Iterator[str]:
+def _iter_cpu_set_strings(fields: Mapping[str, Any]) -> Iterator[str]:
     yield fields["defaultCpuSet"]
     for entry in (fields["entries"] or {}).values():
         yield from (entry,) if isinstance(entry, str) else (entry or {}).values()
@@ -157,7 +157,7 @@ def cpu_state(reading: Reading, containers: Mapping[str, ContainerKey] | None = 
     try:
         for name, entry in (fields["entries"] or {}).items():
             if isinstance(entry, str):
-                uid, container = _container_key(name, containers or {})
+                uid, container = _resolve_container_id(name, containers or {})
                 entries.setdefault(uid, {})[container] = parse_cpuset(entry)
             else:
                 entries[name] = {container: parse_cpuset(text) for container, text in (entry or {}).items()}
@@ -167,7 +167,7 @@ def cpu_state(reading: Reading, containers: Mapping[str, ContainerKey] | None = 
         raise CheckpointError(str(error)) from error
 
 
-def _container_key(container_id: str, containers: Mapping[str, ContainerKey]) -> ContainerKey:
+def _resolve_container_id(container_id: str, containers: Mapping[str, ContainerKey]) -> ContainerKey:
     try:
         return containers[container_id]
     except KeyError:
@@ -198,7 +198,7 @@ def write_cpu_checkpoint(
     match version:
         case CPUVersion.V1:
             return encode(
-                _V1.type, seal(_V1, {**content, "entries": _entries_by_id(content["entries"], ids or {})})
+                _V1.type, seal(_V1, {**content, "entries": _entries_by_container_id(content["entries"], ids or {})})
             ).encode()
         case CPUVersion.V2:
             return encode(_V2.type, seal(_V2, content)).encode()
@@ -210,7 +210,9 @@ def write_cpu_checkpoint(
             return encode(_FILE, with_data(_DATA, {**content, "checksum": 0})).encode()
 
 
-def _entries_by_id(entries: Mapping[str, Mapping[str, str]], ids: Mapping[ContainerKey, str]) -> dict[str, str]:
+def _entries_by_container_id(
+    entries: Mapping[str, Mapping[str, str]], ids: Mapping[ContainerKey, str]
+) -> dict[str, str]:
     try:
         return {ids[uid, name]: text for uid, sets in entries.items() for name, text in sets.items()}
     except KeyError as error:

@@ -62,7 +62,11 @@ def parse(data: bytes) -> Members:
     text = data.decode("utf-8", "surrogateescape")  # one escape per invalid byte, as Go emits one U+FFFD per byte
     try:
         parsed = json.loads(
-            text, object_pairs_hook=Members, parse_int=Number, parse_float=Number, parse_constant=_reject_constant
+            text,
+            object_pairs_hook=Members,
+            parse_int=Number,
+            parse_float=Number,
+            parse_constant=_reject_non_finite_number,
         )
     except (ValueError, RecursionError) as error:
         raise GoJSONError(f"invalid JSON: {error}") from error
@@ -71,7 +75,7 @@ def parse(data: bytes) -> Members:
     return parsed
 
 
-def _reject_constant(name: str) -> None:
+def _reject_non_finite_number(name: str) -> None:
     raise ValueError(f"{name} is not JSON")
 
 
@@ -100,7 +104,7 @@ def _decode_struct(kind: GoStruct, members: Members, old: GoFields, path: str) -
     for key, item in members:
         field = _find_field(by_name, key)
         if field is not None:
-            value[field.json] = _decode(field.type, item, value[field.json], f"{path}.{field.json}".lstrip("."))
+            value[field.json] = _decode_value(field.type, item, value[field.json], f"{path}.{field.json}".lstrip("."))
     return value
 
 
@@ -108,7 +112,7 @@ def _find_field(by_name: dict[str, GoField], key: str) -> GoField | None:
     return by_name.get(_fold_case(key))
 
 
-def _decode(kind: GoType, item: Any, old: Any, path: str) -> Any:
+def _decode_value(kind: GoType, item: Any, old: Any, path: str) -> Any:
     if item is None:
         return None if isinstance(kind, GoMap | GoSlice | GoPointer) else old
     match kind:
@@ -119,7 +123,9 @@ def _decode(kind: GoType, item: Any, old: Any, path: str) -> Any:
         case GoSlice() if type(item) is list:
             before = old or []
             return [
-                _decode(kind.item, each, before[index] if index < len(before) else zero(kind.item), f"{path}[{index}]")
+                _decode_value(
+                    kind.item, each, before[index] if index < len(before) else zero(kind.item), f"{path}[{index}]"
+                )
                 for index, each in enumerate(item)
             ]
         case GoMap() if isinstance(item, Members):
@@ -140,7 +146,7 @@ def _decode_map(kind: GoMap, members: Members, path: str) -> dict[Any, Any]:
             if not _INTEGER.fullmatch(key) or len(key) > 20 or int(key) not in range(-(1 << 63), 1 << 63):
                 raise GoJSONError(f"{path}: the key {key[:30]!r} is not an integer")
             name = int(key)
-        found[name] = _decode(kind.value, item, zero(kind.value), f"{path}.{name}")
+        found[name] = _decode_value(kind.value, item, zero(kind.value), f"{path}.{name}")
     return found
 
 

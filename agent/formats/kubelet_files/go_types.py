@@ -168,7 +168,7 @@ def dump(kind: GoStruct, value: GoFields) -> str:
 
     Raises GoCPUSetError if a pod's CPU set is invalid.
     """
-    return _SpewDumper().dump_struct(kind, value)
+    return _GoValueDumper().dump_struct(kind, value)
 
 
 def checksum(type_name: str, dumped: str) -> int:
@@ -176,16 +176,16 @@ def checksum(type_name: str, dumped: str) -> int:
     return fnv1a(f"(*{type_name}){dumped}")
 
 
-class _SpewDumper:
+class _GoValueDumper:
     def __init__(self) -> None:
         self._parts: list[str] = []
         self._type_known = True  # the caller writes the top-level type name
 
     def dump_struct(self, kind: GoStruct, value: GoFields) -> str:
-        self._write(kind, value)
+        self._write_value(kind, value)
         return "".join(self._parts)
 
-    def _write(self, kind: GoType, value: Any) -> None:
+    def _write_value(self, kind: GoType, value: Any) -> None:
         write = self._parts.append
         if isinstance(kind, GoPointer):
             if value is None:
@@ -193,7 +193,7 @@ class _SpewDumper:
                 return
             write("<*>")
             self._type_known = True
-            self._write(kind.target, value)
+            self._write_value(kind.target, value)
             return
         if not self._type_known:
             write(f"({kind.name})")
@@ -205,35 +205,35 @@ class _SpewDumper:
                 ids = " ".join(f"{cpu}:{{}}" for cpu in parse_cpuset(value))
                 write(f"{{elems:(map[int]struct {{}})map[{ids}]}}")
             case GoStruct():
-                self._write_fields(kind, value)
+                self._write_struct(kind, value)
             case GoSlice() | GoMap() if value is None:
                 write("<nil>")
             case GoSlice():
-                self._write_items(kind, value)
+                self._write_slice(kind, value)
             case GoMap():
-                self._write_entries(kind, value)
+                self._write_map(kind, value)
 
-    def _write_fields(self, kind: GoStruct, value: GoFields) -> None:
+    def _write_struct(self, kind: GoStruct, value: GoFields) -> None:
         before = "{"
         for field in kind.fields:
             self._parts.append(f"{before}{field.name}:")
-            self._write(field.type, value[field.json])
+            self._write_value(field.type, value[field.json])
             before = " "
         self._parts.append("}")
 
-    def _write_items(self, kind: GoSlice, value: list[Any]) -> None:
+    def _write_slice(self, kind: GoSlice, value: list[Any]) -> None:
         self._parts.append("[")
         for index, item in enumerate(value):
             if index:
                 self._parts.append(" ")
             self._type_known = True
-            self._write(kind.item, item)
+            self._write_value(kind.item, item)
         self._parts.append("]")
 
-    def _write_entries(self, kind: GoMap, value: dict[Any, Any]) -> None:
+    def _write_map(self, kind: GoMap, value: dict[Any, Any]) -> None:
         self._parts.append("map[")
         for index, key in enumerate(sorted(value)):
             self._parts.append(f" {key}:" if index else f"{key}:")
             self._type_known = True
-            self._write(kind.value, value[key])
+            self._write_value(kind.value, value[key])
         self._parts.append("]")

@@ -118,13 +118,16 @@ def export(state: State, forms: Forms) -> Export:
                 for uid, record in state.pods.items()
             }
         )
-    return Export(files, tuple(_lost_information(state, forms)), tuple(_startup_failures(state, cpu)))
+    return Export(
+        files, tuple(_describe_export_losses(state, forms)), tuple(_predict_kubelet_startup_failures(state, cpu))
+    )
 
 
 def with_isolated_cpus_shared(state: State) -> State:
-    """Return the state with the free `isolcpus=` CPUs in the shared pool: a kubelet rejects a file that omits them.
+    """Return the state with the unallocated `isolcpus=` CPUs added to the shared pool.
 
-    In a saved state, these are the CPUs that are neither in the shared pool nor allocated to a pod.
+    A kubelet rejects a checkpoint that omits them. In a saved state, they are the CPUs that are neither in the shared
+    pool nor allocated to a pod.
     """
     cpu, policy = state.grants.cpu, state.policy
     if policy.cpu_policy != "static":
@@ -136,7 +139,7 @@ def with_isolated_cpus_shared(state: State) -> State:
 
 
 def _without_pod_level_cpus(cpu: CPUState) -> CPUState:
-    """Return pod-level CPUs that no container uses to the shared pool, so that the kubelet finds every CPU."""
+    """Move the pod-level CPUs that no container uses to the shared pool, so that the checkpoint accounts for every CPU."""
     kept = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
     return CPUState(cpu.default | (union(cpu.pod_entries.values()) - kept), cpu.entries)
 
@@ -159,7 +162,7 @@ def _without_allocations(machine: MachineState) -> MachineState:
     }
 
 
-def _lost_information(state: State, forms: Forms) -> Iterator[str]:
+def _describe_export_losses(state: State, forms: Forms) -> Iterator[str]:
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
     if not forms.pod_entries:
         for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
@@ -198,7 +201,7 @@ def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
             yield state.pods[uid].pod.namespaced_name if uid in state.pods else uid
 
 
-def _startup_failures(state: State, cpu: CPUState) -> Iterator[str]:
+def _predict_kubelet_startup_failures(state: State, cpu: CPUState) -> Iterator[str]:
     """Yield the kubelet's startup checks that this state would fail, as far as they can be predicted."""
     if state.policy.cpu_policy != "static":
         return
@@ -248,7 +251,9 @@ def read_files(
 
     Raises CheckpointError if a file is damaged, unreadable or unverified, or contains an invalid value.
     """
-    readings = {name: _read_verified(name, data, accept_unverified=accept_unverified) for name, data in files.items()}
+    readings = {
+        name: _read_verified_checkpoint(name, data, accept_unverified=accept_unverified) for name, data in files.items()
+    }
     cpu = readings.get(CPU_FILE)
     memory = readings.get(MEMORY_FILE)
     allocated = readings.get(ALLOCATED_FILE)
@@ -258,7 +263,7 @@ def read_files(
     )
     cpu_policy = cpu.content()["policyName"] if cpu is not None else "none"
     memory_policy = memory.content()["policyName"] if memory is not None else "None"
-    notes = [*_file_notes(readings), *_pair_notes(grants, cpu_policy, memory_policy)]
+    notes = [*_collect_file_warnings(readings), *_pair_notes(grants, cpu_policy, memory_policy)]
     notes += [
         f"{name}: {newer}, which will be ignored"
         for name, data in files.items()
@@ -289,7 +294,7 @@ def _unknown_fields_message(data: bytes) -> str:
     return f"found unknown fields from a newer kubelet ({', '.join(map(repr, unknown[:3]))})" if unknown else ""
 
 
-def _read_verified(name: str, data: bytes, *, accept_unverified: bool) -> Reading:
+def _read_verified_checkpoint(name: str, data: bytes, *, accept_unverified: bool) -> Reading:
     reading = _READERS[name](data)
     if reading.verdict in (ChecksumResult.DAMAGED, ChecksumResult.UNREADABLE):
         newer = _unknown_fields_message(data)
@@ -307,7 +312,7 @@ def _read_verified(name: str, data: bytes, *, accept_unverified: bool) -> Readin
     return reading
 
 
-def _file_notes(readings: Mapping[str, Reading]) -> Iterator[str]:
+def _collect_file_warnings(readings: Mapping[str, Reading]) -> Iterator[str]:
     for name, reading in readings.items():
         if reading.verdict is ChecksumResult.UNVERIFIED:
             yield f"{name}: imported without a checksum"

@@ -107,7 +107,7 @@ _EMPTY_FILE: Mapping[str, Any] = {**_EMPTY, "checksum": 0, "data": "", "dataChec
 
 
 def read_memory_checkpoint(data: bytes) -> Reading:
-    """Parse and verify a `memory_manager_state`. Errors are returned as a verdict, not raised."""
+    """Parse and verify a `memory_manager_state` file. Errors are reported in the result, not raised."""
     try:
         fields = decode(_FILE, read_object(data), dict(_EMPTY_FILE))
     except GoJSONError as error:
@@ -142,27 +142,30 @@ def memory_state(reading: Reading) -> MemoryState:
     fields = reading.content()
     return MemoryState(
         machine={
-            _checked_node_id(node): _decode_node(node, state) for node, state in (fields["machineState"] or {}).items()
+            _validate_numa_id(node): _decode_numa_node(node, state)
+            for node, state in (fields["machineState"] or {}).items()
         },
         entries={
-            uid: {name: _decode_blocks(blocks) for name, blocks in (held or {}).items()}
+            uid: {name: _decode_memory_blocks(blocks) for name, blocks in (held or {}).items()}
             for uid, held in (fields["entries"] or {}).items()
         },
-        pod_entries={uid: _decode_blocks(pod["memoryBlocks"]) for uid, pod in (fields["podEntries"] or {}).items()},
+        pod_entries={
+            uid: _decode_memory_blocks(pod["memoryBlocks"]) for uid, pod in (fields["podEntries"] or {}).items()
+        },
     )
 
 
-def _checked_node_id(node: int) -> int:
+def _validate_numa_id(node: int) -> int:
     if not 0 <= node < MAX_NODES:
         raise CheckpointError(f"NUMA node {node} is not between 0 and {MAX_NODES - 1}")
     return node
 
 
 def _decode_node_mask(nodes: Iterable[int] | None) -> NodeMask:
-    return node_mask(_checked_node_id(node) for node in nodes or ())
+    return node_mask(_validate_numa_id(node) for node in nodes or ())
 
 
-def _decode_node(node: int, state: Mapping[str, Any] | None) -> NUMANodeState:
+def _decode_numa_node(node: int, state: Mapping[str, Any] | None) -> NUMANodeState:
     if state is None or None in (state["memoryMap"] or {}).values():
         raise CheckpointError(f"machineState of NUMA node {node} is null or has a null table")
     tables = {
@@ -178,7 +181,7 @@ def _decode_node(node: int, state: Mapping[str, Any] | None) -> NUMANodeState:
     return NUMANodeState(state["numberOfAssignments"], _decode_node_mask(state["cells"]), tables)
 
 
-def _decode_blocks(blocks: Iterable[Mapping[str, Any]] | None) -> Blocks:
+def _decode_memory_blocks(blocks: Iterable[Mapping[str, Any]] | None) -> Blocks:
     return tuple(
         MemoryBlock(block["type"], block["size"], _decode_node_mask(block["numaAffinity"])) for block in blocks or ()
     )
@@ -193,11 +196,14 @@ def write_memory_checkpoint(policy: str, state: MemoryState, version: MemoryVers
     """
     content: GoFields = {
         "policyName": policy,
-        "machineState": {node: _encode_node(tables) for node, tables in state.machine.items()},
+        "machineState": {node: _encode_numa_node(tables) for node, tables in state.machine.items()},
         "entries": {
-            uid: {name: _encode_blocks(blocks) for name, blocks in held.items()} for uid, held in state.entries.items()
+            uid: {name: _encode_memory_blocks(blocks) for name, blocks in held.items()}
+            for uid, held in state.entries.items()
         },
-        "podEntries": {uid: {"memoryBlocks": _encode_blocks(blocks)} for uid, blocks in state.pod_entries.items()},
+        "podEntries": {
+            uid: {"memoryBlocks": _encode_memory_blocks(blocks)} for uid, blocks in state.pod_entries.items()
+        },
     }
     match version:
         case MemoryVersion.V1:
@@ -210,7 +216,7 @@ def write_memory_checkpoint(policy: str, state: MemoryState, version: MemoryVers
             return encode(_V3, with_data(_DATA, {**content, "checksum": 0})).encode()
 
 
-def _encode_node(state: NUMANodeState) -> GoFields:
+def _encode_numa_node(state: NUMANodeState) -> GoFields:
     return {
         "numberOfAssignments": state.assignments,
         "memoryMap": {
@@ -227,5 +233,5 @@ def _encode_node(state: NUMANodeState) -> GoFields:
     }
 
 
-def _encode_blocks(blocks: Blocks) -> list[GoFields]:
+def _encode_memory_blocks(blocks: Blocks) -> list[GoFields]:
     return [{"numaAffinity": list(node_ids(block.nodes)), "type": block.type, "size": block.size} for block in blocks]

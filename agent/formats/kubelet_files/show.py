@@ -73,7 +73,7 @@ def guess_manager(name: str, data: bytes) -> str:
 
 
 def view(manager: str, data: bytes) -> CheckpointView:
-    """Parse a state file of the given manager. Errors are returned as a verdict, not raised."""
+    """Parse a state file of the given manager for display. Errors are reported in the result, not raised."""
     if manager == "pinfold":
         return _view_pinfold_state(data)
     reading = _KUBELET_READERS[manager](data)
@@ -109,7 +109,7 @@ def render(name: str, found: CheckpointView) -> str:
     return "\n".join(lines)
 
 
-def _cpu_lines(state: Mapping[str, Any]) -> Iterator[str]:
+def _render_cpu_checkpoint(state: Mapping[str, Any]) -> Iterator[str]:
     yield f"policy {state['policyName']}"
     yield f"shared pool {state['defaultCpuSet'] or 'empty'}"
     for name, entry in sorted((state["entries"] or {}).items()):
@@ -122,7 +122,7 @@ def _cpu_lines(state: Mapping[str, Any]) -> Iterator[str]:
         yield f"pod {uid}  whole pod  cpus {pod['cpuSet']}"
 
 
-def _memory_lines(state: Mapping[str, Any]) -> Iterator[str]:
+def _render_memory_checkpoint(state: Mapping[str, Any]) -> Iterator[str]:
     yield f"policy {state['policyName']}"
     for node, tables in sorted((state["machineState"] or {}).items()):
         if tables is None:
@@ -138,17 +138,17 @@ def _memory_lines(state: Mapping[str, Any]) -> Iterator[str]:
                 yield f"  {kind}: {sizes}, {print_bytes(table['reserved'])} allocated to pods"
     for uid, held in sorted((state["entries"] or {}).items()):
         for container, blocks in sorted((held or {}).items()):
-            yield f"pod {uid}  container {container}  {_format_blocks(blocks)}"
+            yield f"pod {uid}  container {container}  {_format_memory_blocks(blocks)}"
     for uid, pod in sorted((state["podEntries"] or {}).items()):
-        yield f"pod {uid}  whole pod  {_format_blocks(pod['memoryBlocks'])}"
+        yield f"pod {uid}  whole pod  {_format_memory_blocks(pod['memoryBlocks'])}"
 
 
-def _format_blocks(blocks: list[Mapping[str, Any]] | None) -> str:
+def _format_memory_blocks(blocks: list[Mapping[str, Any]] | None) -> str:
     parts = [f"{block['type']} {print_bytes(block['size'])} on {block['numaAffinity']}" for block in blocks or ()]
     return ", ".join(parts) or "nothing"
 
 
-def _allocated_lines(state: Mapping[str, Any]) -> Iterator[str]:
+def _render_allocated_pods(state: Mapping[str, Any]) -> Iterator[str]:
     for uid, pod in sorted((state["entries"] or {}).items()):
         for container, resources in sorted((pod["ContainerResources"] or {}).items()):
             yield f"pod {uid}  container {container}  {_format_resources(resources)}"
@@ -164,7 +164,7 @@ def _format_resources(resources: Mapping[str, Any]) -> str:
     return "  ".join(parts)
 
 
-def _pinfold_lines(state: Mapping[str, Any]) -> Iterator[str]:
+def _render_pinfold_state(state: Mapping[str, Any]) -> Iterator[str]:
     yield f"epoch {state['epoch']}  generation {state['generation']}  boot {state['boot_id'] or 'unknown'}"
     policy = state["policy"]
     reserved = policy["reserved_cpus"] or "none"
@@ -181,8 +181,8 @@ def _pinfold_lines(state: Mapping[str, Any]) -> Iterator[str]:
 
 
 _RENDERERS: Mapping[str, Callable[[Mapping[str, Any]], Iterator[str]]] = {
-    "cpu": _cpu_lines,
-    "memory": _memory_lines,
-    "allocated-pods": _allocated_lines,
-    "pinfold": _pinfold_lines,
+    "cpu": _render_cpu_checkpoint,
+    "memory": _render_memory_checkpoint,
+    "allocated-pods": _render_allocated_pods,
+    "pinfold": _render_pinfold_state,
 }

@@ -28,7 +28,7 @@ PODS = {
 }
 
 
-def wrapped(data: str, checksum: int | None = None) -> bytes:
+def checkpoint_with_data(data: str, checksum: int | None = None) -> bytes:
     return json.dumps({"data": data, "checksum": string_checksum(data) if checksum is None else checksum}).encode()
 
 
@@ -49,26 +49,28 @@ def test_empty_checkpoint_has_empty_data_object() -> None:
 @pytest.mark.parametrize(
     ("data", "verdict"),
     [
-        pytest.param(wrapped("{}"), ChecksumResult.VALID, id="valid"),
-        pytest.param(wrapped("{}", 0), ChecksumResult.UNVERIFIED, id="no checksum"),
-        pytest.param(wrapped("{}", 1), ChecksumResult.DAMAGED, id="wrong checksum"),
-        pytest.param(wrapped("{"), ChecksumResult.UNREADABLE, id="data cut off"),
-        pytest.param(wrapped(""), ChecksumResult.UNREADABLE, id="no data"),
-        pytest.param(wrapped('{"entries":[]}'), ChecksumResult.UNREADABLE, id="entries a list"),
+        pytest.param(checkpoint_with_data("{}"), ChecksumResult.VALID, id="valid"),
+        pytest.param(checkpoint_with_data("{}", 0), ChecksumResult.UNVERIFIED, id="no checksum"),
+        pytest.param(checkpoint_with_data("{}", 1), ChecksumResult.DAMAGED, id="wrong checksum"),
+        pytest.param(checkpoint_with_data("{"), ChecksumResult.UNREADABLE, id="data cut off"),
+        pytest.param(checkpoint_with_data(""), ChecksumResult.UNREADABLE, id="no data"),
+        pytest.param(checkpoint_with_data('{"entries":[]}'), ChecksumResult.UNREADABLE, id="entries a list"),
         pytest.param(b"{}", ChecksumResult.UNREADABLE, id="nothing in it"),
         pytest.param(b"", ChecksumResult.UNREADABLE, id="empty"),
     ],
 )
-def test_checkpoint_verdicts(data: bytes, verdict: ChecksumResult) -> None:
+def test_checkpoint_is_classified_as_valid_damaged_or_unreadable(data: bytes, verdict: ChecksumResult) -> None:
     assert read_allocated_pods(data).verdict is verdict
 
 
 def test_newer_format_with_pod_list_is_read_from_its_entries() -> None:
-    data = wrapped('{"podList":"AAAA","entries":{"u":{"ContainerResources":{"c":{}},"EmptyDirVolumeLimits":null}}}')
+    data = checkpoint_with_data(
+        '{"podList":"AAAA","entries":{"u":{"ContainerResources":{"c":{}},"EmptyDirVolumeLimits":null}}}'
+    )
     assert allocations(read_allocated_pods(data)) == {"u": PodAllocation({"c": ResourceRequirements()})}
 
 
 def test_invalid_quantity_error_names_the_pod() -> None:
-    data = wrapped('{"entries":{"uid-x":{"ContainerResources":{"c":{"limits":{"cpu":"much"}}}}}}')
+    data = checkpoint_with_data('{"entries":{"uid-x":{"ContainerResources":{"c":{"limits":{"cpu":"much"}}}}}}')
     with pytest.raises(CheckpointError, match="pod uid-x: invalid quantity 'much'"):
         allocations(read_allocated_pods(data))

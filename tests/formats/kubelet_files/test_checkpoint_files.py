@@ -32,7 +32,7 @@ READERS: dict[str, Callable[[bytes], Reading]] = {
 }
 
 
-def written_again(name: str, version: str, reading: Reading, folder: Path) -> bytes:
+def reencode_checkpoint(name: str, version: str, reading: Reading, folder: Path) -> bytes:
     fields = reading.content()
     if name == "cpu_manager_state":
         known = folder / "containers.json"
@@ -67,11 +67,11 @@ def test_sample_matches_expected_state_and_reencodes_byte_for_byte(path: Path) -
     assert reading.verdict is ChecksumResult.VALID
     assert reading.version == version.removesuffix("-interim")
     assert json.loads(json.dumps(reading.fields)) == json.loads((path.parent / "state.json").read_text())
-    assert written_again(path.name, version, reading, path.parent) == path.read_bytes()
+    assert reencode_checkpoint(path.name, version, reading, path.parent) == path.read_bytes()
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.parent.name}-{path.parent.name}")
-def test_corrupted_sample_is_damaged_and_has_no_content(path: Path) -> None:
+def test_corrupted_checkpoint_is_reported_as_damaged_without_content(path: Path) -> None:
     reading = READERS[path.name](path.with_name(f"{path.name}.damaged").read_bytes())
     assert (reading.verdict, reading.fields) == (ChecksumResult.DAMAGED, None)
     assert "does not match" in reading.why
@@ -103,4 +103,4 @@ def test_real_kubelet_checkpoints_verify_and_reencode_byte_for_byte(name: str) -
     for path in found:
         reading = READERS[name](path.read_bytes())
         assert reading.verdict is ChecksumResult.VALID, path
-        assert written_again(name, reading.version, reading, path.parent) == path.read_bytes(), path
+        assert reencode_checkpoint(name, reading.version, reading, path.parent) == path.read_bytes(), path

@@ -24,7 +24,7 @@ NO_POD_LEVEL = CPUState(STATE.default, STATE.entries)
 IDS = {("uid-a", "app"): "cid-1", ("uid-a", "log"): "cid-2"}
 
 
-def file(version: CPUVersion, state: CPUState = STATE, **changes: Any) -> bytes:
+def checkpoint_file(version: CPUVersion, state: CPUState = STATE, **changes: Any) -> bytes:
     """Return a valid checkpoint with these fields changed. None removes a field."""
     fields = {**json.loads(write_cpu_checkpoint("static", state, version, IDS)), **changes}
     return json.dumps({name: value for name, value in fields.items() if value is not None}).encode()
@@ -32,13 +32,13 @@ def file(version: CPUVersion, state: CPUState = STATE, **changes: Any) -> bytes:
 
 @pytest.mark.parametrize("version", [CPUVersion.V3, CPUVersion.V4, CPUVersion.V4_INTERIM])
 def test_versions_with_pod_level_allocations_round_trip(version: CPUVersion) -> None:
-    assert cpu_state(read_cpu_checkpoint(file(version))) == STATE
+    assert cpu_state(read_cpu_checkpoint(checkpoint_file(version))) == STATE
 
 
 def test_v1_and_v2_drop_only_pod_level_allocations() -> None:
     known = {container_id: key for key, container_id in IDS.items()}
-    assert cpu_state(read_cpu_checkpoint(file(CPUVersion.V1)), known) == NO_POD_LEVEL
-    assert cpu_state(read_cpu_checkpoint(file(CPUVersion.V2))) == NO_POD_LEVEL
+    assert cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V1)), known) == NO_POD_LEVEL
+    assert cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V2))) == NO_POD_LEVEL
 
 
 names = st.text(min_size=1, max_size=6)
@@ -64,51 +64,69 @@ def test_any_state_round_trips_in_versions_that_support_it(
 @pytest.mark.parametrize(
     ("data", "verdict"),
     [
-        pytest.param(file(CPUVersion.V2, checksum=0), ChecksumResult.UNVERIFIED, id="checksum zero"),
-        pytest.param(file(CPUVersion.V2, checksum=None), ChecksumResult.UNVERIFIED, id="no checksum"),
-        pytest.param(file(CPUVersion.V4, checksum=0), ChecksumResult.VALID, id="no inline checksum, data verified"),
-        pytest.param(file(CPUVersion.V4, dataChecksum=0), ChecksumResult.VALID, id="inline verified, data not"),
-        pytest.param(file(CPUVersion.V4, checksum=0, dataChecksum=0), ChecksumResult.UNVERIFIED, id="neither"),
-        pytest.param(file(CPUVersion.V4, checksum=1), ChecksumResult.DAMAGED, id="inline wrong, data right"),
-        pytest.param(file(CPUVersion.V4, dataChecksum=1), ChecksumResult.DAMAGED, id="inline right, data wrong"),
+        pytest.param(checkpoint_file(CPUVersion.V2, checksum=0), ChecksumResult.UNVERIFIED, id="checksum zero"),
+        pytest.param(checkpoint_file(CPUVersion.V2, checksum=None), ChecksumResult.UNVERIFIED, id="no checksum"),
         pytest.param(
-            file(CPUVersion.V2, dataChecksum=1), ChecksumResult.DAMAGED, id="a checksum of data that is not there"
+            checkpoint_file(CPUVersion.V4, checksum=0), ChecksumResult.VALID, id="no inline checksum, data verified"
         ),
-        pytest.param(file(CPUVersion.V2, defaultCpuSet="0,5-7"), ChecksumResult.DAMAGED, id="a set edited"),
         pytest.param(
-            file(CPUVersion.V3, podEntries={"uid-a": {"cpuSet": "1-4"}}),
+            checkpoint_file(CPUVersion.V4, dataChecksum=0), ChecksumResult.VALID, id="inline verified, data not"
+        ),
+        pytest.param(
+            checkpoint_file(CPUVersion.V4, checksum=0, dataChecksum=0), ChecksumResult.UNVERIFIED, id="neither"
+        ),
+        pytest.param(checkpoint_file(CPUVersion.V4, checksum=1), ChecksumResult.DAMAGED, id="inline wrong, data right"),
+        pytest.param(
+            checkpoint_file(CPUVersion.V4, dataChecksum=1), ChecksumResult.DAMAGED, id="inline right, data wrong"
+        ),
+        pytest.param(
+            checkpoint_file(CPUVersion.V2, dataChecksum=1),
+            ChecksumResult.DAMAGED,
+            id="a checksum of data that is not there",
+        ),
+        pytest.param(checkpoint_file(CPUVersion.V2, defaultCpuSet="0,5-7"), ChecksumResult.DAMAGED, id="a set edited"),
+        pytest.param(
+            checkpoint_file(CPUVersion.V3, podEntries={"uid-a": {"cpuSet": "1-4"}}),
             ChecksumResult.DAMAGED,
             id="a pod-level allocation edited",
         ),
-        pytest.param(file(CPUVersion.V2, entries={}), ChecksumResult.DAMAGED, id="entries emptied"),
+        pytest.param(checkpoint_file(CPUVersion.V2, entries={}), ChecksumResult.DAMAGED, id="entries emptied"),
         pytest.param(
-            file(CPUVersion.V2, NO_POD_LEVEL, checksum=0, defaultCpuSet="0, 6-7"),
+            checkpoint_file(CPUVersion.V2, NO_POD_LEVEL, checksum=0, defaultCpuSet="0, 6-7"),
             ChecksumResult.DAMAGED,
             id="a blank in a set",
         ),
         pytest.param(
-            file(CPUVersion.V3, checksum=0, podEntries={"u": {"cpuSet": "x"}}),
+            checkpoint_file(CPUVersion.V3, checksum=0, podEntries={"u": {"cpuSet": "x"}}),
             ChecksumResult.DAMAGED,
             id="pod-level allocation no set",
         ),
-        pytest.param(file(CPUVersion.V2, checksum=-1), ChecksumResult.UNREADABLE, id="checksum negative"),
-        pytest.param(file(CPUVersion.V2, checksum="1"), ChecksumResult.UNREADABLE, id="checksum a string"),
-        pytest.param(file(CPUVersion.V2, checksum=1.0), ChecksumResult.UNREADABLE, id="checksum a float"),
-        pytest.param(file(CPUVersion.V2, checksum=1 << 64), ChecksumResult.UNREADABLE, id="checksum beyond uint64"),
-        pytest.param(file(CPUVersion.V2, entries=[]), ChecksumResult.UNREADABLE, id="entries a list"),
+        pytest.param(checkpoint_file(CPUVersion.V2, checksum=-1), ChecksumResult.UNREADABLE, id="checksum negative"),
+        pytest.param(checkpoint_file(CPUVersion.V2, checksum="1"), ChecksumResult.UNREADABLE, id="checksum a string"),
+        pytest.param(checkpoint_file(CPUVersion.V2, checksum=1.0), ChecksumResult.UNREADABLE, id="checksum a float"),
         pytest.param(
-            file(CPUVersion.V2, entries={"a": "1", "b": {"c": "2"}}), ChecksumResult.UNREADABLE, id="V1 and V2 mixed"
+            checkpoint_file(CPUVersion.V2, checksum=1 << 64), ChecksumResult.UNREADABLE, id="checksum beyond uint64"
+        ),
+        pytest.param(checkpoint_file(CPUVersion.V2, entries=[]), ChecksumResult.UNREADABLE, id="entries a list"),
+        pytest.param(
+            checkpoint_file(CPUVersion.V2, entries={"a": "1", "b": {"c": "2"}}),
+            ChecksumResult.UNREADABLE,
+            id="V1 and V2 mixed",
         ),
         pytest.param(
-            file(CPUVersion.V4, checksum=0, dataChecksum=0, data="{"), ChecksumResult.UNREADABLE, id="data cut off"
+            checkpoint_file(CPUVersion.V4, checksum=0, dataChecksum=0, data="{"),
+            ChecksumResult.UNREADABLE,
+            id="data cut off",
         ),
-        pytest.param(file(CPUVersion.V4, data="{"), ChecksumResult.DAMAGED, id="data cut off and its checksum says so"),
+        pytest.param(
+            checkpoint_file(CPUVersion.V4, data="{"), ChecksumResult.DAMAGED, id="data cut off and its checksum says so"
+        ),
         pytest.param(b"{}", ChecksumResult.UNREADABLE, id="neither policy nor checksum"),
         pytest.param(b'{"checksum":0}', ChecksumResult.UNVERIFIED, id="a checksum alone"),
         pytest.param(b" " * (MAX_BYTES + 1), ChecksumResult.UNREADABLE, id="too large"),
     ],
 )
-def test_cpu_checkpoint_verdicts(data: bytes, verdict: ChecksumResult) -> None:
+def test_cpu_checkpoint_is_classified_as_valid_damaged_or_unreadable(data: bytes, verdict: ChecksumResult) -> None:
     reading = read_cpu_checkpoint(data)
     assert reading.verdict is verdict
     assert (reading.fields is None) == (verdict in (ChecksumResult.DAMAGED, ChecksumResult.UNREADABLE))
@@ -116,22 +134,22 @@ def test_cpu_checkpoint_verdicts(data: bytes, verdict: ChecksumResult) -> None:
 
 
 def test_all_64_checksum_bits_are_compared() -> None:
-    fields = json.loads(file(CPUVersion.V2))
+    fields = json.loads(checkpoint_file(CPUVersion.V2))
     assert (
-        read_cpu_checkpoint(file(CPUVersion.V2, checksum=fields["checksum"] + (1 << 32))).verdict
+        read_cpu_checkpoint(checkpoint_file(CPUVersion.V2, checksum=fields["checksum"] + (1 << 32))).verdict
         is ChecksumResult.DAMAGED
     )
 
 
 @pytest.mark.parametrize(("name", "version"), [("V1", CPUVersion.V1), ("V2", CPUVersion.V2)])
-def test_a_checksum_over_the_versioned_type_name_is_accepted(name: str, version: CPUVersion) -> None:
+def test_accepts_checksum_computed_with_versioned_go_type_name(name: str, version: CPUVersion) -> None:
     kind = "map[string]string" if name == "V1" else "map[string]map[string]string"
     entries = "map[cid-1:1-2 cid-2:3]" if name == "V1" else "map[uid-a:map[app:1-2 log:3]]"
     own = fnv1a(
         f"(*state.CPUManagerCheckpoint{name}){{PolicyName:(string)static DefaultCPUSet:(string)0,6-7 "
         f"Entries:({kind}){entries} Checksum:(checksum.Checksum)0}}"
     )
-    reading = read_cpu_checkpoint(file(version, checksum=own))
+    reading = read_cpu_checkpoint(checkpoint_file(version, checksum=own))
     assert (reading.verdict, reading.version) == (ChecksumResult.VALID, name.lower())
 
 
@@ -144,25 +162,28 @@ def test_null_entries_differ_from_absent_entries() -> None:
 
 
 def test_unknown_fields_are_ignored() -> None:
-    reading = read_cpu_checkpoint(file(CPUVersion.V4, epoch=9, layout={"a": [1]}))
+    reading = read_cpu_checkpoint(checkpoint_file(CPUVersion.V4, epoch=9, layout={"a": [1]}))
     assert reading.verdict is ChecksumResult.VALID
     assert cpu_state(reading) == STATE
 
 
-def test_data_field_wins_and_inline_mismatch_is_reported() -> None:
-    assert not read_cpu_checkpoint(file(CPUVersion.V4)).inline_differs
-    edited = read_cpu_checkpoint(file(CPUVersion.V4, checksum=0, defaultCpuSet="0-7"))
+def test_data_field_overrides_top_level_fields_and_mismatch_is_reported() -> None:
+    assert not read_cpu_checkpoint(checkpoint_file(CPUVersion.V4)).inline_differs
+    edited = read_cpu_checkpoint(checkpoint_file(CPUVersion.V4, checksum=0, defaultCpuSet="0-7"))
     assert edited.inline_differs
     assert cpu_state(edited) == STATE
 
 
-def test_invalid_cpu_set_in_superseded_inline_fields_is_ignored() -> None:
-    assert read_cpu_checkpoint(file(CPUVersion.V4, checksum=0, defaultCpuSet="x")).verdict is ChecksumResult.VALID
+def test_invalid_top_level_cpu_set_is_ignored_when_data_field_is_present() -> None:
+    assert (
+        read_cpu_checkpoint(checkpoint_file(CPUVersion.V4, checksum=0, defaultCpuSet="x")).verdict
+        is ChecksumResult.VALID
+    )
 
 
-def test_v1_without_container_list_error_names_the_container() -> None:
+def test_v1_import_error_names_container_whose_id_is_unknown() -> None:
     with pytest.raises(CheckpointError, match="cid-1"):
-        cpu_state(read_cpu_checkpoint(file(CPUVersion.V1)))
+        cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V1)))
 
 
 def test_writing_v1_requires_every_container_id() -> None:
@@ -180,7 +201,7 @@ def test_out_of_range_cpu_id_verifies_but_cannot_be_imported() -> None:
 
 def test_checkpoint_without_content_cannot_be_imported() -> None:
     with pytest.raises(CheckpointError, match="damaged: checksum 1 does not match"):
-        cpu_state(read_cpu_checkpoint(file(CPUVersion.V2, checksum=1)))
+        cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V2, checksum=1)))
 
 
 def test_html_characters_are_escaped_twice_in_data() -> None:

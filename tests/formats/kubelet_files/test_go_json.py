@@ -115,7 +115,7 @@ def test_rejects_invalid_utf8_outside_strings() -> None:
         read(b'{"text":"a"}\xff')
 
 
-def test_an_error_names_the_field() -> None:
+def test_decode_error_names_the_field() -> None:
     with pytest.raises(GoJSONError, match=r"nodes\.3\.ids\[1\]"):
         read('{"nodes":{"3":{"ids":[1,"2"]}}}')
 

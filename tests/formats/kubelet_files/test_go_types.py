@@ -47,7 +47,7 @@ def test_fnv1a_matches_published_vectors(text: str, hash_: int) -> None:
     assert fnv1a(text) == hash_
 
 
-def test_dump_has_types_only_for_fields_and_sorts_integer_keys_numerically() -> None:
+def test_dump_prints_field_types_and_sorts_integer_keys_numerically() -> None:
     nodes = {10: {"tables": {}, "cells": []}, 9: {"tables": {"b": {"size": 2}, "a": {"size": 1}}, "cells": [9, 10]}}
     assert dump(WHOLE, {"name": "n", "nodes": nodes, "cpus": "7,2-3"}) == (
         "{Name:(string)n Nodes:(x.Nodes)map["
@@ -57,7 +57,7 @@ def test_dump_has_types_only_for_fields_and_sorts_integer_keys_numerically() -> 
     )
 
 
-def test_nil_differs_from_empty_and_trailing_nil_pointer_omits_next_type() -> None:
+def test_dump_formats_nil_values_like_go_spew() -> None:
     assert dump(NODE, {"tables": None, "cells": None}) == "{Tables:(map[string]*x.Table)<nil> Cells:([]int)<nil>}"
     assert dump(NODE, {"tables": {"a": None, "b": {"size": 1}}, "cells": None}) == (
         "{Tables:(map[string]*x.Table)map[a:<nil> b:<*>{Size:(uint64)1}] Cells:([]int)<nil>}"
@@ -67,7 +67,7 @@ def test_nil_differs_from_empty_and_trailing_nil_pointer_omits_next_type() -> No
     )
 
 
-def test_the_type_name_is_part_of_the_checksum() -> None:
+def test_checksum_depends_on_go_type_name() -> None:
     assert checksum("x.A", "{}") == fnv1a("(*x.A){}")
     assert checksum("x.A", "{}") != checksum("x.B", "{}")
     assert string_checksum("x") == fnv1a("(string)x")

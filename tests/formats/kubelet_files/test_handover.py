@@ -87,7 +87,7 @@ def test_export_round_trips_with_pod_level_allocations(version: str, gate: bool)
     assert back.allocated["b"].pod == STATE.pods["b"].pod.resources
 
 
-def test_older_formats_return_unused_pod_level_cpus_to_shared_pool_and_report_it() -> None:
+def test_export_to_older_format_moves_unused_pod_level_cpus_to_shared_pool() -> None:
     made = export(STATE, forms_for("1.30", pod_level_managers=False))
     assert not made.refused
     assert set(made.files) == {"cpu_manager_state", "memory_manager_state"}
@@ -139,7 +139,7 @@ def test_node_without_policies_exports_none_policy_checkpoints() -> None:
     assert (made.lost, made.refused) == ((), ())
 
 
-def test_damaged_file_fails_import_with_its_name() -> None:
+def test_import_error_names_the_damaged_file() -> None:
     files = export(STATE, forms_for("1.37", pod_level_managers=False)).files
     for name, data in files.items():
         with pytest.raises(CheckpointError, match=rf"{name} \(version v\d\): damaged"):
@@ -163,7 +163,7 @@ def test_warns_if_cpu_and_memory_checkpoints_disagree() -> None:
     )
 
 
-def test_warns_if_inline_fields_differ_from_data() -> None:
+def test_warns_if_top_level_fields_differ_from_data_field() -> None:
     data = write_cpu_checkpoint("static", cpus("0-7"), CPUVersion.V4).replace(
         b'"defaultCpuSet":"0-7"', b'"defaultCpuSet":"0"', 1
     )

@@ -31,18 +31,20 @@ STATE = MemoryState(
 )
 
 
-def file(version: MemoryVersion, **changes: Any) -> bytes:
+def checkpoint_file(version: MemoryVersion, **changes: Any) -> bytes:
     fields = {**json.loads(write_memory_checkpoint("Static", STATE, version)), **changes}
     return json.dumps({name: value for name, value in fields.items() if value is not None}).encode()
 
 
 @pytest.mark.parametrize("version", [MemoryVersion.V2, MemoryVersion.V3, MemoryVersion.V3_INTERIM])
 def test_versions_with_pod_level_allocations_round_trip(version: MemoryVersion) -> None:
-    assert memory_state(read_memory_checkpoint(file(version))) == STATE
+    assert memory_state(read_memory_checkpoint(checkpoint_file(version))) == STATE
 
 
 def test_v1_drops_only_pod_level_allocations() -> None:
-    assert memory_state(read_memory_checkpoint(file(MemoryVersion.V1))) == MemoryState(STATE.machine, STATE.entries)
+    assert memory_state(read_memory_checkpoint(checkpoint_file(MemoryVersion.V1))) == MemoryState(
+        STATE.machine, STATE.entries
+    )
 
 
 names = st.text(min_size=1, max_size=6)
@@ -73,26 +75,36 @@ def test_any_memory_state_round_trips(state: MemoryState) -> None:
 @pytest.mark.parametrize(
     ("data", "verdict"),
     [
-        pytest.param(file(MemoryVersion.V1, checksum=0), ChecksumResult.UNVERIFIED, id="checksum zero"),
-        pytest.param(file(MemoryVersion.V2, checksum=None), ChecksumResult.UNVERIFIED, id="no checksum"),
-        pytest.param(file(MemoryVersion.V3, checksum=None), ChecksumResult.VALID, id="data verified"),
-        pytest.param(file(MemoryVersion.V3, data="{}"), ChecksumResult.DAMAGED, id="data edited"),
-        pytest.param(file(MemoryVersion.V1, policyName="None"), ChecksumResult.DAMAGED, id="policy edited"),
-        pytest.param(file(MemoryVersion.V1, machineState=None), ChecksumResult.DAMAGED, id="machine state dropped"),
+        pytest.param(checkpoint_file(MemoryVersion.V1, checksum=0), ChecksumResult.UNVERIFIED, id="checksum zero"),
+        pytest.param(checkpoint_file(MemoryVersion.V2, checksum=None), ChecksumResult.UNVERIFIED, id="no checksum"),
+        pytest.param(checkpoint_file(MemoryVersion.V3, checksum=None), ChecksumResult.VALID, id="data verified"),
+        pytest.param(checkpoint_file(MemoryVersion.V3, data="{}"), ChecksumResult.DAMAGED, id="data edited"),
+        pytest.param(checkpoint_file(MemoryVersion.V1, policyName="None"), ChecksumResult.DAMAGED, id="policy edited"),
         pytest.param(
-            file(MemoryVersion.V2, entries={"u": {"c": [{"size": -1}]}}), ChecksumResult.UNREADABLE, id="size negative"
+            checkpoint_file(MemoryVersion.V1, machineState=None), ChecksumResult.DAMAGED, id="machine state dropped"
         ),
         pytest.param(
-            file(MemoryVersion.V2, machineState={"a": {}}), ChecksumResult.UNREADABLE, id="a node that is no number"
+            checkpoint_file(MemoryVersion.V2, entries={"u": {"c": [{"size": -1}]}}),
+            ChecksumResult.UNREADABLE,
+            id="size negative",
         ),
-        pytest.param(file(MemoryVersion.V2, machineState=[]), ChecksumResult.UNREADABLE, id="machine state a list"),
         pytest.param(
-            file(MemoryVersion.V3, checksum=0, dataChecksum=0, data="[]"), ChecksumResult.UNREADABLE, id="data a list"
+            checkpoint_file(MemoryVersion.V2, machineState={"a": {}}),
+            ChecksumResult.UNREADABLE,
+            id="a node that is no number",
+        ),
+        pytest.param(
+            checkpoint_file(MemoryVersion.V2, machineState=[]), ChecksumResult.UNREADABLE, id="machine state a list"
+        ),
+        pytest.param(
+            checkpoint_file(MemoryVersion.V3, checksum=0, dataChecksum=0, data="[]"),
+            ChecksumResult.UNREADABLE,
+            id="data a list",
         ),
         pytest.param(b'{"policyName":"Static"}', ChecksumResult.UNVERIFIED, id="a policy alone"),
     ],
 )
-def test_memory_checkpoint_verdicts(data: bytes, verdict: ChecksumResult) -> None:
+def test_memory_checkpoint_is_classified_as_valid_damaged_or_unreadable(data: bytes, verdict: ChecksumResult) -> None:
     assert read_memory_checkpoint(data).verdict is verdict
 
 
@@ -111,14 +123,14 @@ def test_null_machine_state_differs_from_empty() -> None:
         ({"-1": {}}, "NUMA node -1 is not between"),
     ],
 )
-def test_invalid_content_verifies_but_cannot_be_imported(machine: Any, message: str) -> None:
+def test_invalid_content_passes_checksum_but_cannot_be_imported(machine: Any, message: str) -> None:
     reading = read_memory_checkpoint(json.dumps({"policyName": "Static", "machineState": machine}).encode())
     assert reading.verdict is ChecksumResult.UNVERIFIED
     with pytest.raises(CheckpointError, match=message):
         memory_state(reading)
 
 
-def test_data_field_wins_and_inline_mismatch_is_reported() -> None:
-    reading = read_memory_checkpoint(file(MemoryVersion.V3, checksum=0, entries=None))
+def test_data_field_overrides_top_level_fields_and_mismatch_is_reported() -> None:
+    reading = read_memory_checkpoint(checkpoint_file(MemoryVersion.V3, checksum=0, entries=None))
     assert reading.inline_differs
     assert memory_state(reading) == STATE

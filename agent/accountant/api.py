@@ -89,15 +89,15 @@ class QueueAPI:
     def query_routes(self) -> Mapping[str, PostRoute]:
         """Return the read-only POST routes, which take a query in the request body."""
 
-        def posting(run_query: Callable[[object], QueryResult], threads: Executor | None = None) -> PostRoute:
+        def query_post_route(run_query: Callable[[object], QueryResult], threads: Executor | None = None) -> PostRoute:
             route = self._with_forwarding(_query_route(lambda request: run_query(parse_question(request.body))))
             return PostRoute(route, MAX_QUESTION_BYTES, threads)
 
         queries = self._questions
         return {
-            "/v1/check-resize": posting(queries.check_resize, self.reads),
-            "/v1/reclaim": posting(queries.reclaim),
-            "/v1/simulate": posting(queries.simulate),
+            "/v1/check-resize": query_post_route(queries.check_resize, self.reads),
+            "/v1/reclaim": query_post_route(queries.reclaim),
+            "/v1/simulate": query_post_route(queries.simulate),
         }
 
     def write_routes(self) -> Mapping[str, PostRoute | AsyncPostRoute]:
@@ -108,7 +108,7 @@ class QueueAPI:
         }
 
     def _with_forwarding(self, route: Route) -> Route:
-        return error_responses(
+        return with_error_responses(
             lambda request: self._forward_to_leader(request, WAIT_SECONDS, QUERY_SECONDS) or route(request)
         )
 
@@ -136,7 +136,7 @@ class QueueAPI:
                 report = decode_report(request.body)
                 if _may_report_for_node(request.peer, report.node) and self._service.record_heartbeat(report):
                     return self._acknowledge_report(report, Taken.OLD)
-        take = error_responses(self._apply_report)
+        take = with_error_responses(self._apply_report)
         return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
 
     def _apply_report(self, request: Request) -> Response:
@@ -193,7 +193,7 @@ def _may_report_for_node(peer: str, node: str) -> bool:
     return not peer.startswith(NODE_PREFIX) or peer == f"{NODE_PREFIX}{node}"
 
 
-def error_responses(route: Route) -> Route:
+def with_error_responses(route: Route) -> Route:
     """Wrap a route so that an AgentError becomes a response."""
 
     def handle(request: Request) -> Response:

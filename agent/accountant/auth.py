@@ -14,7 +14,7 @@ from agent.config.schema import QueuesAuthSection
 from agent.errors import AgentError
 from agent.formats.access_review import User
 from agent.kube.access_reviews import AccessReviews
-from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission, is_granted, node_of
+from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission, is_granted, node_name_of_user
 from agent.serve.routes import Request, Response
 
 PROBES = ("/livez", "/readyz", "/healthz")
@@ -74,7 +74,7 @@ class Authorizer:
             user = await self._authenticate(request, permission)
             if await self._has_permission(user, permission):
                 return ""
-            if permission is Permission.REPORT_ANY_NODE and (node := node_of(user)):
+            if permission is Permission.REPORT_ANY_NODE and (node := node_name_of_user(user)):
                 permission = Permission.REPORT_OWN_NODE
                 if await self._has_permission(user, permission):
                     return node

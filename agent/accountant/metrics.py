@@ -89,7 +89,7 @@ class _GaugeFamily:
     cells: dict[str, str] = field(default_factory=dict)  # formatted samples by queue name
     text: bytes = b""  # the whole formatted family
 
-    def write(self, labels: _QueueLabels, row: _QueueValues) -> bool:
+    def format_queue_samples(self, labels: _QueueLabels, row: _QueueValues) -> bool:
         """Format the samples of one queue, and return whether they changed."""
         of = (labels.kai,) if self.kai else labels.ours
         samples = zip(of, self.amounts(row), strict=False)  # some gauges have fewer resources, or none
@@ -100,7 +100,7 @@ class _GaugeFamily:
         self.cells[queue] = cell
         return True
 
-    def join(self) -> None:
+    def rebuild_text(self) -> None:
         """Rebuild the metric family's text from the cached samples."""
         self.text = (family_head(self.name, "gauge", self.help) + "".join(self.cells.values())).encode()
 
@@ -131,9 +131,9 @@ class QueueGauges:
             if name in changed
         ]
         for gauge in self._gauges:
-            others = [gauge.write(labels, row) for labels, row in rows]
+            others = [gauge.format_queue_samples(labels, row) for labels, row in rows]
             if any(others) or not gauge.text:
-                gauge.join()
+                gauge.rebuild_text()
         self._shares, self._reserved, self._stale = view.shares, view.reserved, view.stale
         return [gauge.text for gauge in self._gauges]
 

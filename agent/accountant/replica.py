@@ -29,7 +29,7 @@ LINGER_SECONDS = 1.0  # time for the last admitted resize to reach the next lead
 
 
 @dataclass(frozen=True, slots=True)
-class Forwarding:
+class ForwardingDependencies:
     """The dependencies of a replica when standbys forward requests to the leader.
 
     fetch: returns the ledger of the replica with the given identity, or raises AgentError.
@@ -51,7 +51,7 @@ class Replica:
         service: AccountantService,
         lease: LeaseCandidate | None,
         linger_seconds: float = LINGER_SECONDS,
-        forwarding: Forwarding | None = None,
+        forwarding: ForwardingDependencies | None = None,
     ) -> None:
         self._service = service
         self._lease = lease
@@ -112,7 +112,7 @@ class Replica:
         """
         if self._lease is None or self._forwarding is None or self._lease.term():
             raise StandbyError("this replica has not released the lease")
-        reservations = self._service.complete_reservations()
+        reservations = self._service.reservations_if_complete()
         if not self._term or self._taking_over or self._is_catching_up() or reservations is None:
             raise StandbyError("the ledger of this replica may be incomplete")
         # Read the last pod event after the reservations: it may have released some of them.
@@ -139,7 +139,7 @@ class Replica:
         self._service.take_over()
         self._term, self._taking_over = term, False
 
-    def _inherit_ledger(self, lease: LeaseCandidate, forwarding: Forwarding, predecessor: str) -> None:
+    def _inherit_ledger(self, lease: LeaseCandidate, forwarding: ForwardingDependencies, predecessor: str) -> None:
         try:
             found = forwarding.fetch(predecessor)
         except AgentError as error:

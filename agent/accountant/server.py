@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from agent.accountant.api import QueueAPI, error_responses
+from agent.accountant.api import QueueAPI, with_error_responses
 from agent.accountant.auth import PROBES, Authorizer
 from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH, Forward, Forwarder
 from agent.accountant.grpc import QueueService
@@ -24,7 +24,7 @@ from agent.accountant.lease import LeaseCandidate
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.accountant.objects import ClusterObjects, QueueIntake
 from agent.accountant.questions import QueueQueries
-from agent.accountant.replica import Forwarding, Replica
+from agent.accountant.replica import ForwardingDependencies, Replica
 from agent.accountant.service import AccountantService, Clock, steady_clock
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH as WEBHOOK_PATH
@@ -189,7 +189,7 @@ class QueueServer:
 
     def _start_replica(self, intake: QueueIntake) -> Forward | None:
         forwarder = self._forwarder
-        forwarding = None if forwarder is None else Forwarding(intake, forwarder.fetch_ledger)
+        forwarding = None if forwarder is None else ForwardingDependencies(intake, forwarder.fetch_ledger)
         self._replica = replica = Replica(self.service, self._lease, forwarding=forwarding)
         replica.start()
         self._stack.callback(replica.stop)  # runs after all listeners have stopped
@@ -227,7 +227,7 @@ class QueueServer:
             standby=self._replica.standby,
             forward_review=None if holder is None else holder.review,
             known_pods_only=self._section.webhook.knownPodsOnly,
-        ).posting()
+        ).post_route()
 
     def _serve_webhook(
         self, section: QueuesWebhookSection, health: Mapping[str, Route], forward: Forward | None
@@ -265,7 +265,7 @@ class QueueServer:
                 )
         if self._forwarder is not None:
             posts[REVIEW_PATH] = self._create_review_route()
-            ledger = error_responses(lambda _: Response(encode_handover(self._replica.handover())))
+            ledger = with_error_responses(lambda _: Response(encode_handover(self._replica.handover())))
             routes = {**routes, LEDGER_PATH: InlineRoute(ledger)}
         self.api = HTTPServer(loop, section.address, section.port, routes, limits, posts=posts, tls=tls, guard=guard)
         self._start_server(self.api)

@@ -21,10 +21,10 @@ from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
-from agent.queues.accounting.known_objects import PodChanges, compare, in_batches
+from agent.queues.accounting.known_objects import PodChanges, compare, split_into_batches
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import NodeReport
-from agent.queues.accounting.resize_check import Unready, decide, is_known, refuse_growth
+from agent.queues.accounting.resize_check import Unready, decide, is_pod_known, refuse_growth
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
 from agent.queues.rules.resize_admission import ResizeAnswer
@@ -106,7 +106,7 @@ class AccountantService:
             self._accountant.ledger, kept = store.load_ledger()
             if kept is not JournalStatus.WHOLE:
                 self._accountant.rebuild_ledger(now)
-            self._accountant.ledger_watch.unreadable_at = now - store.seconds_since_loss()
+            self._accountant.ledger_watch.unreadable_at = now - store.seconds_since_ledger_loss()
             if kept is JournalStatus.NONE:
                 self._accountant.ledger_watch.begin_empty()
             self._journal = LedgerJournal(store)
@@ -131,7 +131,7 @@ class AccountantService:
             self._accountant.ledger_watch.inherit(reservations, self._clock())
             self._mark_changed()
 
-    def complete_reservations(self) -> Mapping[str, Reservation] | None:
+    def reservations_if_complete(self) -> Mapping[str, Reservation] | None:
         """Return all reservations, or None if the ledger may be incomplete."""
         with self._lock:
             lost = self._accountant.ledger_watch.is_lost(self._clock())
@@ -142,10 +142,10 @@ class AccountantService:
         in_sync = self._accountant.objects_seen is not None and not self._accountant.is_outdated(self._clock())
         return in_sync and not self.store_problem
 
-    def is_known(self, pod: Pod) -> bool:
+    def is_pod_known(self, pod: Pod) -> bool:
         """Return whether the API server has this pod."""
         with self._lock:
-            return is_known(self._accountant, pod)
+            return is_pod_known(self._accountant, pod)
 
     def take_objects(self, objects: QueueObjects | None, pods: PodChanges | None = None) -> None:
         """Apply changes to objects and pods.
@@ -157,7 +157,7 @@ class AccountantService:
             known = self._accountant.known  # only this method modifies it
             changes = compare(known, known.objects if objects is None else objects)
             # Apply the initial list in one step, or a part of it would be mistaken for the whole cluster.
-            for step, some in in_batches(changes, pods, _BATCH_SIZE) if self.has_objects else [(changes, pods)]:
+            for step, some in split_into_batches(changes, pods, _BATCH_SIZE) if self.has_objects else [(changes, pods)]:
                 with self._lock:
                     gone = self._accountant.take_objects(step, self._clock(), some)
                     self._mark_changed()
@@ -236,7 +236,7 @@ class AccountantService:
         with self._lock:
             gone = self._accountant.tick(self._clock())
             self._mark_changed()
-            done = self._journal.write_ledger(self._accountant.ledger.reservations) if self._journal else None
+            done = self._journal.write_differences(self._accountant.ledger.reservations) if self._journal else None
             pods = len(self._accountant.groups)
         if done is not None:
             with suppress(StoreError, TimeoutError):  # the journal reports these errors

@@ -147,7 +147,7 @@ class AccountantStore:
             raise StoreError(self._journal, error) from error
         return Ledger(found), kept
 
-    def seconds_since_loss(self) -> float:
+    def seconds_since_ledger_loss(self) -> float:
         """Return the seconds since an unreadable journal was last moved to a backup file, or infinity if none was.
 
         Backups made by earlier processes count too.
@@ -306,7 +306,7 @@ class LedgerJournal:
 
     def __init__(self, store: AccountantStore) -> None:
         self._store = store
-        self._guard = threading.RLock()  # reentrant because `write_ledger` calls `write`
+        self._guard = threading.RLock()  # reentrant because `write_differences` calls `write`
         self._batch: _WriteBatch | None = None  # the next batch to write
         self._wakeup = threading.Event()
         # the contents of the journal once all queued entries are written
@@ -362,7 +362,7 @@ class LedgerJournal:
         """Start writing all queued entries."""
         self._wakeup.set()
 
-    def write_ledger(self, reservations: Mapping[str, Reservation]) -> Future[None] | None:
+    def write_differences(self, reservations: Mapping[str, Reservation]) -> Future[None] | None:
         """Queue the differences between these reservations and the journal. Return None if there are none."""
         with self._guard:
             changed: dict[str, Reservation | None] = {
@@ -378,7 +378,9 @@ class LedgerJournal:
                 self._store.save(batch.entries)
             except Exception as error:  # noqa: BLE001 - waiting reviews must be notified of any failure
                 with self._guard:
-                    self._expected = dict(self._store.reservations)  # the next `write_ledger` adds the lost entries
+                    self._expected = dict(
+                        self._store.reservations
+                    )  # the next `write_differences` adds the lost entries
                 self._set_problem(str(error))
                 batch.done.set_exception(error)
             else:

@@ -79,7 +79,7 @@ class ResizeWebhook:
         self._standby = standby
         self._commits = _CommitWaiter(service.commit)
 
-    def posting(self) -> AsyncPostRoute:
+    def post_route(self) -> AsyncPostRoute:
         """Return the POST handler to register under PATH."""
         return AsyncPostRoute(self.answer, MAX_BYTES)
 
@@ -123,7 +123,7 @@ class ResizeWebhook:
             text = "incomplete review: oldObject has no status.phase"
             return self._unchecked_response(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
         why = self._standby()
-        unknown = self._known_pods_only and not self._service.is_known(old)
+        unknown = self._known_pods_only and not self._service.is_pod_known(old)
         try:
             verdict, durable = self._service.begin_resize(old, new, reserve=not (review.dry_run or why or unknown))
             if durable is not None:

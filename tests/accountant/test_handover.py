@@ -94,7 +94,7 @@ def start_replica(
     replica.start()
     hook = ResizeWebhook(found, Counters(QUEUE_SERIES), fail_open=False, standby=replica.standby)
     path = store.directory / "hook.sock"
-    server = HTTPServer(loop, "", 0, {}, posts={PATH: hook.posting()}, socket=SocketAccess(path))
+    server = HTTPServer(loop, "", 0, {}, posts={PATH: hook.post_route()}, socket=SocketAccess(path))
     server.start()
     return ReplicaUnderTest(found, replica, server, QueueClient(ServerAddress(str(path))))
 

@@ -93,7 +93,7 @@ def start(loop: ServingLoop, ca: Pair, server_pair: Pair) -> Iterator[Start]:
         counters, accounts = Counters(QUEUE_SERIES), found or service()
         webhook = ResizeWebhook(accounts, counters, fail_open=fail_open)
         tls = ServerTLS(pair.certificate, pair.key)
-        posts = {PATH: webhook.posting()}
+        posts = {PATH: webhook.post_route()}
         server = HTTPServer(loop, "127.0.0.1", 0, {}, WEBHOOK_LIMITS, posts=posts, tls=tls)
         server.start()
         hooks.append(Hook(server, accounts, counters, ca))
@@ -405,7 +405,7 @@ def test_missing_request_body_times_out(loop: ServingLoop, ca: Pair, server_pair
     webhook = ResizeWebhook(service(), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
     limits = replace(WEBHOOK_LIMITS, body_seconds=0.2)
-    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.posting()}, tls=tls)
+    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.post_route()}, tls=tls)
     server.start()
     hook = Hook(server, service(), Counters(QUEUE_SERIES), ca)
     connection = hook.connect()
@@ -426,7 +426,7 @@ def test_idle_connection_stays_open(loop: ServingLoop, ca: Pair, server_pair: Pa
     webhook = ResizeWebhook(service_with_report(p1=1), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
     limits = replace(WEBHOOK_LIMITS, response_seconds=0.2)
-    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.posting()}, tls=tls)
+    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.post_route()}, tls=tls)
     server.start()
     connection = Hook(server, service(), Counters(QUEUE_SERIES), ca).connect()
     for _ in range(4):

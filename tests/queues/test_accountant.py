@@ -58,7 +58,7 @@ def accountant(*, ledger: bool = False, taken: QueueObjects | None = None) -> Ac
     return found
 
 
-def everybody_reports(found: Accountant, cores: float = 2) -> Accountant:
+def report_all_nodes(found: Accountant, cores: float = 2) -> Accountant:
     for number in range(3):
         found.take_report(full(f"n{number}", 1, **{f"u{number}": reported(cores, f"p{number}")}), 0)
     return found
@@ -79,7 +79,7 @@ def resize(found: Accountant, uid: str, before: int, after: int, now: float = 1)
 
 
 def test_reports_are_charged_to_the_queue_of_the_pod_group() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     found.take_report(delta("n0", 1, 2, u9=reported(1, "p9", group="", label="other")), 1)
     assert (allocated_millicores(found, "leaf"), allocated_millicores(found, "other"), allocated_millicores(found)) == (
         6000,
@@ -104,7 +104,7 @@ def test_pod_of_another_scheduler_is_not_charged_despite_queue_label() -> None:
 
 
 def test_pod_group_change_moves_reported_charges_to_new_queue() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     moved = replace(objects(), pod_groups=(PodGroup("prod", "pg", "other"),))
     found.take_objects(moved, 1)
     assert (allocated_millicores(found, "leaf"), allocated_millicores(found, "other"), allocated_millicores(found)) == (
@@ -117,7 +117,7 @@ def test_pod_group_change_moves_reported_charges_to_new_queue() -> None:
 
 def test_priority_class_change_updates_preemptibility() -> None:
     by_class = (PodGroup("prod", "pg", "leaf", priority_class="train"),)
-    found = everybody_reports(accountant(taken=replace(objects(), pod_groups=by_class)))
+    found = report_all_nodes(accountant(taken=replace(objects(), pod_groups=by_class)))
     assert view(found).shares["leaf"].allocated_non_preemptible.cpu == 0
     found.take_objects(replace(objects(), pod_groups=by_class, priority_classes=(PriorityClass("train", 125),)), 1)
     assert view(found).shares["leaf"].allocated_non_preemptible.cpu == 6000
@@ -127,7 +127,7 @@ def test_growth_cannot_be_checked_until_every_node_has_reported() -> None:
     found = accountant()
     assert resize(found, "u0", 2, 4) == (ResizeReason.FITS, Unready.NODES_MISSING)
     assert resize(found, "u0", 4, 2) == (ResizeReason.NO_GROWTH, None)
-    everybody_reports(found)
+    report_all_nodes(found)
     assert resize(found, "u0", 2, 4) == (ResizeReason.FITS, None)
 
 
@@ -167,7 +167,7 @@ def test_waits_for_node_reports_after_startup_if_there_are_no_node_objects() -> 
 
 
 def test_stale_node_stays_charged() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     found.take_report(delta("n1", 1, 2), 100)
     found.tick(150)
     stale = view(found)
@@ -179,7 +179,7 @@ def test_stale_node_stays_charged() -> None:
 
 
 def test_node_charges_are_removed_on_admin_request_or_node_deletion() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     assert found.release("n0", 1)
     assert not found.release("n9", 1)
     assert allocated_millicores(found) == 4000
@@ -188,7 +188,7 @@ def test_node_charges_are_removed_on_admin_request_or_node_deletion() -> None:
 
 
 def test_missed_report_triggers_full_resync_without_double_counting() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     assert found.take_report(delta("n0", 5, 6, u0=reported(9)), 1) is Taken.GAP
     assert found.take_report(full("n0", 6, u0=reported(3)), 1) is Taken.APPLIED
     assert found.take_report(delta("n0", 5, 6, u0=reported(9)), 1) is Taken.OLD
@@ -196,7 +196,7 @@ def test_missed_report_triggers_full_resync_without_double_counting() -> None:
 
 
 def test_restart_restores_saved_reports_as_stale() -> None:
-    first = everybody_reports(accountant())
+    first = report_all_nodes(accountant())
     first.take_report(delta("n0", 1, 4, u0=reported(5, "p0")), 1)
     again = accountant()
     for node in ("n0", "n1"):
@@ -211,7 +211,7 @@ def test_restart_restores_saved_reports_as_stale() -> None:
 
 
 def test_reservation_is_released_when_report_shows_growth() -> None:
-    found = everybody_reports(accountant(ledger=True))
+    found = report_all_nodes(accountant(ledger=True))
     assert resize(found, "u0", 2, 6)[0] is ResizeReason.FITS
     assert resize(found, "u1", 2, 3)[0] is ResizeReason.REJECTED
     assert view(found).reserved["dept"].cpu_millis == 4000
@@ -223,7 +223,7 @@ def test_reservation_is_released_when_report_shows_growth() -> None:
 
 
 def test_reservation_is_released_on_pod_deletion_node_release_or_expiry() -> None:
-    found = everybody_reports(accountant(ledger=True))
+    found = report_all_nodes(accountant(ledger=True))
     for end in (
         lambda: found.take_report(delta("n0", 1, 2, "u0"), 1),
         lambda: found.release("n0", 1),
@@ -238,7 +238,7 @@ def test_reservation_is_released_on_pod_deletion_node_release_or_expiry() -> Non
 
 def test_larger_size_is_charged_when_report_and_api_server_keep_differing() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
-    found = everybody_reports(accountant(taken=objects(pods=(seen,))))
+    found = report_all_nodes(accountant(taken=objects(pods=(seen,))))
     assert allocated_millicores(found, "leaf") == 6000
     found.tick(100)
     assert allocated_millicores(found, "leaf") == 9000
@@ -254,7 +254,7 @@ def test_api_server_pods_are_charged_on_nodes_without_agent() -> None:
 
 
 def test_jobs_are_derived_from_node_reports_without_pod_objects() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     jobs = jobs_of_capture(captured_jobs(found))
     assert [(job.name, job.queue, len(job.running)) for job in jobs] == [("prod/pg", "leaf", 3)]
 
@@ -277,7 +277,7 @@ def test_replicas_agree_regardless_of_report_order() -> None:
 
 
 def test_recreated_node_starts_without_charges() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     assert found.take_objects(objects(nodes=NODES[1:]), 1) == {"n0"}
     found.take_objects(objects(), 2)
     assert allocated_millicores(found) == 4000
@@ -287,7 +287,7 @@ def test_recreated_node_starts_without_charges() -> None:
 
 
 def test_late_report_of_deleted_node_is_dropped_once_stale() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     found.take_objects(objects(nodes=NODES[1:]), 1)
     found.take_report(full("n0", 2, u0=reported(2, "p0")), 2)
     for number in (1, 2):
@@ -297,7 +297,7 @@ def test_late_report_of_deleted_node_is_dropped_once_stale() -> None:
 
 
 def test_node_deleted_while_accountant_was_down_is_released() -> None:
-    kept = everybody_reports(accountant()).report_of("n2")
+    kept = report_all_nodes(accountant()).report_of("n2")
     assert kept is not None
     again = Accountant(AccountantOptions(), started=0)
     again.resume(kept, 0)
@@ -309,7 +309,7 @@ def test_node_deleted_while_accountant_was_down_is_released() -> None:
 
 def test_pods_bound_to_released_node_are_charged_from_api_server() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     found.take_objects(found.known.objects, 1, {"u0": seen})
     found.take_objects(objects(nodes=NODES[1:]), 2)
     assert allocated_millicores(found) == 5000
@@ -331,7 +331,7 @@ def test_bound_pod_is_charged_on_its_node_and_no_longer_pending() -> None:
 
 
 def test_charges_of_deleted_queue_are_shown_and_restored_on_recreation() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     found.take_objects(objects(*(each for each in QUEUES if each.name != "leaf")), 1)
     assert allocated_millicores(found) == 0
     assert view(found).unknown["leaf"].allocated.cpu == 6 * NANO
@@ -351,7 +351,7 @@ def test_gpu_memory_requests_use_node_label() -> None:
 
 
 def test_huge_amounts_are_charged_and_shown() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     huge = QueueAmounts(10**60, 10**60, 10**30)
     found.take_report(full("n0", 2, u0=reported(1)._replace(allocated=huge, requested=huge)), 1)
     assert allocated_millicores(found) > 1e50
@@ -392,7 +392,7 @@ def test_watched_pods_are_charged_like_listed_pods(
 
 def test_admitted_growth_follows_a_pod_group_to_its_new_queue() -> None:
     """Otherwise the quota reserved for a moved pod could be admitted a second time in its new queue."""
-    found = everybody_reports(accountant(ledger=True))
+    found = report_all_nodes(accountant(ledger=True))
     assert resize(found, "u0", 2, 4)[0] is ResizeReason.FITS
     before = objects()
     group = replace(before.pod_groups[0], queue="renamed")

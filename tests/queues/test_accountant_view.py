@@ -14,7 +14,7 @@ from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.view import AccountantView, capture, view_of
 from agent.queues.rules.options import QueueOptions
 from tests.queues.build import queue
-from tests.queues.test_accountant import CORES, accountant, everybody_reports, full, objects, reported, resize
+from tests.queues.test_accountant import CORES, accountant, full, objects, report_all_nodes, reported, resize
 
 NAMES = ("top", "dept", "leaf", "other", "third")
 GROUPS = ("pg", "g1", "g2")
@@ -50,7 +50,7 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
 class World:
     """An accountant and its latest incrementally computed view."""
 
-    found: Accountant = field(default_factory=lambda: everybody_reports(accountant(ledger=True)))
+    found: Accountant = field(default_factory=lambda: report_all_nodes(accountant(ledger=True)))
     view: AccountantView | None = None
     generation: int = 1
     now: float = 0
@@ -91,7 +91,7 @@ def test_incremental_view_equals_full_view(data: st.DataObject, total: ResourceQ
 
 
 def test_only_changed_queues_and_ancestors_are_recomputed() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     before = view_of(capture(found, 1))
     found.take_report(full("n0", 2, u0=reported(3, "p0")), 2)
     after = view_of(capture(found, 2), None, before)
@@ -102,7 +102,7 @@ def test_only_changed_queues_and_ancestors_are_recomputed() -> None:
 
 def test_sibling_is_recomputed_when_its_fair_share_changes() -> None:
     both = (PodGroup("prod", "pg", "leaf"), PodGroup("prod", "po", "other"))
-    found = everybody_reports(accountant(taken=replace(objects(*_queues_without_quota()), pod_groups=both)))
+    found = report_all_nodes(accountant(taken=replace(objects(*_queues_without_quota()), pod_groups=both)))
     found.take_report(full("n1", 2, u8=reported(40, "p8", "po")), 1)
     total = ResourceQuantities(10_000, 1e12, 0)
     before = view_of(capture(found, 1), total)
@@ -122,7 +122,7 @@ def with_marker_fair_shares(view: AccountantView) -> AccountantView:
 
 
 def test_changed_options_disable_reuse_of_earlier_view() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     before = with_marker_fair_shares(view_of(capture(found, 1)))
     other = replace(capture(found, 1), options=QueueOptions(k_value=3))
     assert view_of(other, None, before) == view_of(other)

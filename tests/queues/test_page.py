@@ -14,7 +14,7 @@ from agent.queues.accounting.view import AccountantView
 from agent.queues.output.page import render_page
 from tests.html_outline import Outline
 from tests.queues.build import amounts, queue, share
-from tests.queues.test_accountant import accountant, everybody_reports, objects, resize, view
+from tests.queues.test_accountant import accountant, objects, report_all_nodes, resize, view
 
 GIB = 1 << 30
 
@@ -32,11 +32,11 @@ def shown(found: AccountantView) -> str:
 
 def with_queues(*queues: Queue) -> AccountantView:
     """Return a view of these queues in which every node has reported no pods."""
-    return view(everybody_reports(accountant(taken=objects(*queues)), cores=0))
+    return view(report_all_nodes(accountant(taken=objects(*queues)), cores=0))
 
 
 def test_page_has_timestamp_and_no_external_resources() -> None:
-    text = render_page(view(everybody_reports(accountant())))
+    text = render_page(view(report_all_nodes(accountant())))
     assert not re.search(r'(src|href)="(https?:|//)', text)
     assert "<script" not in text
     assert "as of 1970-01-01 00:00:01 UTC" in Outline(text).text
@@ -46,7 +46,7 @@ def test_page_has_timestamp_and_no_external_resources() -> None:
 
 
 def test_healthy_page_shows_no_problems() -> None:
-    page = page_outline(everybody_reports(accountant()))
+    page = page_outline(report_all_nodes(accountant()))
     assert [a["class"] for tag, a in page.elements if "pill" in a.get("class", "")] == ["pill good"]
     assert "every node accounted for" in page.text
     assert "Total capacity: cpu 192 cores , memory 768 Gi , gpu 0 GPUs" in page.text
@@ -64,7 +64,7 @@ def test_healthy_page_shows_no_problems() -> None:
     ],
 )
 def test_summary_shows_missing_node_data_first(missing: set[str], from_status: bool, said: str) -> None:
-    whole = view(everybody_reports(accountant()))
+    whole = view(report_all_nodes(accountant()))
     taken = replace(whole.capture, complete=False, missing=frozenset(missing))
     text = shown(replace(whole, capture=taken, from_status=from_status))
     assert said in text
@@ -73,7 +73,7 @@ def test_summary_shows_missing_node_data_first(missing: set[str], from_status: b
 
 
 def test_stale_nodes_and_their_queues_are_marked() -> None:
-    found = everybody_reports(accountant())
+    found = report_all_nodes(accountant())
     found.tick(10_000)
     text = page_outline(found, 10_000).text
     assert "3 stale nodes, still charged" in text
@@ -86,7 +86,7 @@ def test_stale_nodes_and_their_queues_are_marked() -> None:
 
 def test_problems_are_listed_and_escaped() -> None:
     found = accountant(taken=objects(queue("<s>dept"), queue("lost", "<s>nowhere")))
-    everybody_reports(found)
+    report_all_nodes(found)
     whole = view(found)
     page = Outline(render_page(replace(whole, capture=replace(whole.capture, status_differs={"<u>dept": 61.0}))))
     assert not page.wrong
@@ -100,12 +100,12 @@ def test_problems_are_listed_and_escaped() -> None:
 
 
 def test_pods_without_queue_and_pods_in_unknown_queue_are_counted_separately() -> None:
-    found = everybody_reports(accountant(taken=replace(objects(), pod_groups=())))
+    found = report_all_nodes(accountant(taken=replace(objects(), pod_groups=())))
     assert "uncharged: 3 pods in no queue" in page_outline(found).text
 
 
 def test_exceeded_bound_shows_values_and_marks_its_bar() -> None:
-    page = page_outline(everybody_reports(accountant(), cores=5))
+    page = page_outline(report_all_nodes(accountant(), cores=5))
     assert "1 limit or quota exceeded" in page.text
     assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in page.text
     assert bars(page, "held over") == [("width", 100.0)]
@@ -113,7 +113,7 @@ def test_exceeded_bound_shows_values_and_marks_its_bar() -> None:
 
 @pytest.mark.parametrize(("count", "more"), [(50, ""), (53, "and 3 more: see JSON")])
 def test_long_problem_list_is_truncated(count: int, more: str) -> None:
-    whole = view(everybody_reports(accountant()))
+    whole = view(report_all_nodes(accountant()))
     taken = replace(whole.capture, missing=frozenset(f"n{number:02}" for number in range(count)))
     text = shown(replace(whole, capture=taken))
     assert text.count("missing: node") == 50
@@ -193,7 +193,7 @@ def test_bar_draws_allocation_quota_and_limit_on_same_scale(
 
 
 def test_reserved_amount_is_drawn_after_allocation() -> None:
-    found = everybody_reports(accountant(ledger=True))
+    found = report_all_nodes(accountant(ledger=True))
     resize(found, "u0", 2, 4)
     page = page_outline(found)
     leaf = [a["style"] for _, a in page.elements if a.get("class") == "reserved" and "style" in a][-1]
@@ -239,7 +239,7 @@ def test_queue_without_allocation_or_bounds_has_empty_bar() -> None:
 
 
 def test_reservations_are_listed_with_remaining_amount_and_expiry() -> None:
-    found = everybody_reports(accountant(ledger=True))
+    found = report_all_nodes(accountant(ledger=True))
     resize(found, "u0", 2, 4)
     text = page_outline(found).text
     assert "Pending resize reservations (1)" in text

@@ -11,7 +11,7 @@ from agent.queues.accounting.ledger import Ledger, LedgerOptions
 from agent.queues.rules.quantities import format_amount
 from tests.queues import build, test_cycle
 from tests.queues.manifests import node, queue, run, template, workload
-from tests.queues.test_accountant import accountant, everybody_reports, view
+from tests.queues.test_accountant import accountant, report_all_nodes, view
 from tests.queues.test_ledger import directory_of, grow
 from tests.queues.test_page import shown
 
@@ -45,7 +45,7 @@ def test_reclaim_pluralizes_omitted_queue_count(others: int, text: str) -> None:
     ],
 )
 def test_page_pluralizes_missing_and_stale_node_counts(nodes: list[str], missing: str, stale: str) -> None:
-    whole = view(everybody_reports(accountant()))
+    whole = view(report_all_nodes(accountant()))
     capture = replace(whole.capture, complete=False, missing=frozenset(nodes), stale_since=dict.fromkeys(nodes, 0.0))
     text = shown(replace(whole, capture=capture))
     assert missing in text
@@ -54,7 +54,7 @@ def test_page_pluralizes_missing_and_stale_node_counts(nodes: list[str], missing
 
 @pytest.mark.parametrize(("count", "text"), [(1, "1 limit or quota exceeded"), (2, "2 limits or quotas exceeded")])
 def test_page_pluralizes_exceeded_limit_count(count: int, text: str) -> None:
-    over = view(everybody_reports(accountant(), cores=5))
+    over = view(report_all_nodes(accountant(), cores=5))
     assert text in shown(replace(over, violations=over.violations[:1] * count))
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from agent.queues.output.text import accountant_lines, status_lines
-from tests.queues.test_accountant import accountant, delta, everybody_reports, full, reported, resize, view
+from tests.queues.test_accountant import accountant, delta, full, report_all_nodes, reported, resize, view
 
 
 def test_healthy_accountant_output_matches_file_output() -> None:
-    found = view(everybody_reports(accountant()))
+    found = view(report_all_nodes(accountant()))
     assert list(accountant_lines(found)) == list(status_lines(found.snapshot, ()))
 
 
@@ -17,7 +17,7 @@ def test_missing_and_stale_nodes_are_listed() -> None:
     lines = list(accountant_lines(view(found)))
     assert "missing: node n1 has not reported" in lines
     assert lines[-1].startswith("incomplete: not every node is accounted for")
-    everybody_reports(found)
+    report_all_nodes(found)
     found.tick(500)
     lines = list(accountant_lines(view(found, 500)))
     assert "stale: node n0 has not reported since 00:00:00 UTC; it is still charged" in lines
@@ -25,7 +25,7 @@ def test_missing_and_stale_nodes_are_listed() -> None:
 
 
 def test_exceeded_bounds_and_pods_without_queue_are_listed() -> None:
-    found = everybody_reports(accountant(), cores=5)
+    found = report_all_nodes(accountant(), cores=5)
     found.take_report(delta("n0", 1, 2, u9=reported(1, "p9", group="")), 1)
     lines = list(accountant_lines(view(found)))
     assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in lines
@@ -33,7 +33,7 @@ def test_exceeded_bounds_and_pods_without_queue_are_listed() -> None:
 
 
 def test_reserved_growth_is_shown_on_every_queue_of_the_path() -> None:
-    found = everybody_reports(accountant(ledger=True))
+    found = report_all_nodes(accountant(ledger=True))
     resize(found, "u0", 2, 4)
     lines = [" ".join(line.split()) for line in accountant_lines(view(found))]
     for name in ("dept", "leaf"):

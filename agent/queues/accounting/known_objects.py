@@ -91,7 +91,7 @@ def _index_pod_groups(groups: Sequence[PodGroup], before: KnownObjects) -> Mappi
     return Directory.of((), groups).pod_groups  # a name occurs twice
 
 
-def in_batches(
+def split_into_batches(
     changes: ObjectChanges, pods: PodChanges | None, size: int
 ) -> Iterator[tuple[ObjectChanges, PodChanges | None]]:
     """Split a change into batches of at most `size` pods or pod groups, so that reviews can run between them."""

@@ -34,7 +34,7 @@ ACTIONS: Mapping[Permission, Action] = {
 }
 
 
-def node_of(user: User) -> str:
+def node_name_of_user(user: User) -> str:
     """Return the node of a kubelet's identity or of a pod's token; empty for other users."""
     if user.name.startswith(NODE_PREFIX):
         return user.name.removeprefix(NODE_PREFIX)

@@ -69,13 +69,13 @@ def decide(
     return answer, unready, ledger if reserve else accountant.ledger
 
 
-def is_known(accountant: Accountant, pod: Pod) -> bool:
+def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
     """Return whether the API server has a pod with this UID, name and pod group."""
 
-    def facts(each: Pod) -> tuple[str, str | None]:
+    def identity(each: Pod) -> tuple[str, str | None]:
         return each.namespaced_name, each.annotations.get(POD_GROUP_ANNOTATION)
 
-    return (known := accountant.observed.pods.get(uid_of(pod))) is not None and facts(known) == facts(pod)
+    return (known := accountant.observed.pods.get(uid_of(pod))) is not None and identity(known) == identity(pod)
 
 
 def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:

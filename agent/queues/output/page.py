@@ -232,17 +232,17 @@ def _render_bar(
     over: bool,
     says: str,
 ) -> str:
-    def percent(amount: float) -> str:
+    def css_percentage(amount: float) -> str:
         return f"{min(100.0, max(0.0, amount / full * 100)):.4g}%"
 
-    parts = [f'<i class="held{" over" if over else ""}" style="width:{percent(held)}"></i>']
+    parts = [f'<i class="held{" over" if over else ""}" style="width:{css_percentage(held)}"></i>']
     if fixed > 0:
-        parts.append(f'<i class="fixed" style="width:{percent(fixed)}"></i>')
+        parts.append(f'<i class="fixed" style="width:{css_percentage(fixed)}"></i>')
     if coming > 0:
-        parts.append(f'<i class="reserved" style="left:{percent(held)};width:{percent(coming)}"></i>')
+        parts.append(f'<i class="reserved" style="left:{css_percentage(held)};width:{css_percentage(coming)}"></i>')
     for kind, amount in (("quota", quota), ("fair", fair), ("limit", limit)):
         if amount != UNLIMITED and (amount > 0 or kind == "limit"):
-            parts.append(f'<i class="mark {kind}" style="left:{percent(amount)}"></i>')
+            parts.append(f'<i class="mark {kind}" style="left:{css_percentage(amount)}"></i>')
     return f'<span class="bar" role="img" aria-label="{says}">{"".join(parts)}</span>'
 
 

@@ -136,7 +136,7 @@ def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCha
     """
     if pod.status.phase not in ("Pending", "Running"):
         return None
-    return _build_pod_charge(pod, _amounts(pod, options), directory, options)
+    return _build_pod_charge(pod, _allocated_and_requested(pod, options), directory, options)
 
 
 class PodCharges:
@@ -155,12 +155,12 @@ class PodCharges:
         parts = pod.containers, pod.status, pod.resources, pod.overhead
         key = (*map(id, parts), *gpus, pod.scheduling_gates, gpus[1] and pod.node_name, not pod.node_name)
         if (amounts := self._amounts.get(key)) is None:
-            amounts = self._amounts[key] = _amounts(pod, self._options)
+            amounts = self._amounts[key] = _allocated_and_requested(pod, self._options)
             self._pods.append(pod)
         return _build_pod_charge(pod, amounts, self._directory, self._options)
 
 
-def _amounts(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
+def _allocated_and_requested(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
     """Return a pod's allocated and requested amounts."""
     if is_allocated(pod):
         requests = pod_requests(pod, _EFFECTIVE)

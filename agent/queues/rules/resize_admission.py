@@ -167,7 +167,7 @@ def _build_step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, hol
 def _headroom(
     path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharge] | None, *, preemptible: bool
 ) -> int:
-    """Return the largest growth of the failed step's resource that would fit every queue on the path."""
+    """Return the largest growth of the rejected resource that would fit the pod's queue and all its ancestors."""
     if failed.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA):
         return 0
     bounds = [

@@ -20,7 +20,13 @@ from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass
 from agent.queues.rules.options import Profile
 from agent.queues.rules.workloads import GroupKey
 from agent.queues.scheduler.jobs import Job, workload_of
-from agent.queues.scheduler.pod_grouper import DEFAULT_CLASS, DEFAULT_QUEUE, PodGrouper, as_owner, spark_application
+from agent.queues.scheduler.pod_grouper import (
+    DEFAULT_CLASS,
+    DEFAULT_QUEUE,
+    PodGrouper,
+    pod_as_workload,
+    spark_group_name,
+)
 from agent.queues.scheduler.shards import Part
 
 __all__ = ["DEFAULT_QUEUE", "completed", "job_without_pods"]
@@ -149,7 +155,7 @@ class _PodGroupAssignment:
             elif pod.scheduler_name not in self._ours:
                 yield _with_group_annotation(pod, "")
             else:
-                if (separate := self._grouper.groups_each_pod(workload)) or not name:
+                if (separate := self._grouper.uses_one_group_per_pod(workload)) or not name:
                     name = self._unique_group_name(pod.namespace, pod.name if separate else workload.name)
                     self._reported.append(self._add_group(name, workload, pod))
                     self._remarks += (f"{subject}: {each}" for each in self._grouper.ignored_annotations(workload, pod))
@@ -166,17 +172,17 @@ class _PodGroupAssignment:
             if pod.scheduler_name in (*self._ours, _OTHER_SCHEDULER) and (pod.namespace, name) not in self._known:
                 self._add_missing_group(name, pod)
             return pod
-        owner = as_owner(pod)
+        owner = pod_as_workload(pod)
         if pod.scheduler_name not in self._ours or not self._grouper.queue(owner, pod):
             return pod
-        name = spark_application(pod) or self._unique_group_name(pod.namespace, pod.name)
+        name = spark_group_name(pod) or self._unique_group_name(pod.namespace, pod.name)
         if (pod.namespace, name) not in self._known:
             self._add_group(name, owner, pod)
         return _with_group_annotation(pod, name)
 
     def _add_missing_group(self, name: str, pod: Pod) -> None:
         """Create a pod group that a pod refers to but the input lacks, using the pod's metadata in place of its owner's."""
-        owner = as_owner(pod)
+        owner = pod_as_workload(pod)
         if workload_of(name) != pod.name:  # KAI reads topology annotations from the owner only
             owner = replace(owner, annotations={})
         group = self._add_group(name, owner, pod)

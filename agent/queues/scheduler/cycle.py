@@ -212,10 +212,10 @@ class Cycle:
     def state(self) -> frozenset[object]:
         """Return a fingerprint of the placement changes since the start. Equal fingerprints mean equal states."""
 
-        def places(pods: Iterable[JobPod]) -> tuple[object, ...]:
+        def placements(pods: Iterable[JobPod]) -> tuple[object, ...]:
             return tuple(sorted((*pod.amounts, pod.node or "") for pod in pods))
 
-        found = ((name, places(work.held), places(work.job.held)) for name, work in self._moved.items())
+        found = ((name, placements(work.held), placements(work.job.held)) for name, work in self._moved.items())
         return frozenset((name, now) for name, now, before in found if now != before)
 
     def _ordered_jobs(self, kind: EventKind) -> Turns:

@@ -336,7 +336,7 @@ def workload_of(group: str) -> str:
     return group if made is None else made[1]
 
 
-def first_pod_of(workload: str) -> str:
+def first_pod_name(workload: str) -> str:
     """Return the name of the first pod generated for a workload manifest, which can be used to look up its job."""
     return f"{workload}-0"
 
@@ -349,7 +349,7 @@ def job_named(jobs: Iterable[Job], name: str) -> Job | None:
     of_workload: list[Job] = []
     of_pod: list[Job] = []
     of_manifest: list[Job] = []
-    first_pod = first_pod_of(name)
+    first_pod = first_pod_name(name)
     for job in jobs:
         if job.name == name:
             return job

@@ -66,7 +66,7 @@ class PodGrouper:
             labels={**node_pool, **owner.labels},
         )
 
-    def groups_each_pod(self, owner: Workload) -> bool:
+    def uses_one_group_per_pod(self, owner: Workload) -> bool:
         """Return whether every pod of the workload is put in a separate pod group."""
         return owner.kind == "Deployment" and self.part.settings.get("gangScheduleDeployment") is False
 
@@ -111,19 +111,19 @@ class PodGrouper:
     def _supports_min_member(self, owner: Workload) -> bool:
         if owner.kind == "StatefulSet":
             return self.profile is Profile.MAIN and not owner.sequential
-        return owner.kind in ("Job", "Deployment") and not self.groups_each_pod(owner)
+        return owner.kind in ("Job", "Deployment") and not self.uses_one_group_per_pod(owner)
 
     def _min_member(self, owner: Workload) -> int:
         least = min_member(owner.annotations.get(MIN_MEMBER_ANNOTATION, ""))
         return least if least is not None and self._supports_min_member(owner) else 1
 
 
-def as_owner(pod: Pod) -> Workload:
+def pod_as_workload(pod: Pod) -> Workload:
     """Return a Workload that represents a pod without an owner."""
     return Workload("Pod", "", pod.namespace, pod.name, pod.labels, pod.annotations)
 
 
-def spark_application(pod: Pod) -> str:
+def spark_group_name(pod: Pod) -> str:
     """Return the name of the group that the pods of a Spark application share; "" for other pods."""
     return pod.labels.get("spark-app-selector", "") if "spark-app-name" in pod.labels else ""
 

@@ -17,7 +17,7 @@ from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup
 from agent.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile, QueueOptions
 from agent.queues.rules.workloads import SCHEDULER_NAME
-from agent.queues.scheduler.jobs import Job, first_pod_of, workload_of
+from agent.queues.scheduler.jobs import Job, first_pod_name, workload_of
 
 DEFAULT_SHARD = "default"  # the shard that KAI-Scheduler creates automatically
 _WORKERS = "node-role.kubernetes.io/"
@@ -185,7 +185,7 @@ def shard_of_job(objects: QueueObjects, job: str) -> str:
         return ""
     pod = next((each for each in objects.pods if each.namespaced_name == job), None)
     if pod is None and not any(job in _group_and_workload_names(each) for each in objects.pod_groups):
-        pod = next((each for each in objects.pods if each.namespaced_name == first_pod_of(job)), None)
+        pod = next((each for each in objects.pods if each.namespaced_name == first_pod_name(job)), None)
     names = {job}
     if pod is not None and (own := pod.annotations.get(POD_GROUP_ANNOTATION)):
         names.add(f"{pod.namespace}/{own}")

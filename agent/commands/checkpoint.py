@@ -40,10 +40,8 @@ from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 Steps = Sequence[Mapping[str, Any]]
-_LOCATION_KEYS = {
-    "state.directory",
-    "control.socket",
-}  # these keys select an agent; all others change its configuration
+# These keys only select which agent to contact; all others change its configuration.
+_LOCATION_KEYS = {"state.directory", "control.socket"}
 _OUTPUT = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 _MANAGER = click.option(
     "--manager",
@@ -100,7 +98,7 @@ def verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
       pinfold checkpoint verify cpu_manager_state.bak --manager cpu
     """
     found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
-    notes = [note for path in paths if path.is_dir() for note in _consistency_notes(path)]
+    notes = [note for path in paths if path.is_dir() for note in _check_cpu_memory_consistency(path)]
     if output == "json":
         files = [{"file": str(path), **each.as_json(), "state": None} for path, each in found]
         click.echo(json.dumps({"files": files, "notes": notes}, indent=2))
@@ -128,7 +126,7 @@ def _read_checkpoint(path: Path, manager: str | None) -> CheckpointView:
     return view(manager or guess_manager(path.name, data), data)
 
 
-def _consistency_notes(directory: Path) -> tuple[str, ...]:
+def _check_cpu_memory_consistency(directory: Path) -> tuple[str, ...]:
     files = {name: read_file(directory / name) for name in (CPU_FILE, MEMORY_FILE) if (directory / name).is_file()}
     try:
         return read_files(files, accept_unverified=True).notes
@@ -188,7 +186,10 @@ def _overrides_config(flags: tuple[str, ...]) -> bool:
 
 
 def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bool) -> Steps | None:
-    """Request the repair from the running agent, and return its steps; None if no agent uses this state directory."""
+    """Send the repair request to the running agent, and return the repair steps.
+
+    Return None if no running agent uses this state directory.
+    """
     values = load(find_config(config), parse_flags(flags)).config
     directory = Path(values.state.directory).resolve()
     try:

@@ -32,13 +32,13 @@ _STATE_FILES = ("mode", "late_starts", HANDED_BACK, f"{NAME}.previous", NAME)
 
 
 class StillInstalledError(AgentError):
-    """The agent DaemonSet still exists, so an agent that is not running may just be restarting."""
+    """pinfold is still installed: its DaemonSet exists, so a stopped agent may only be restarting."""
 
     hint = "uninstall pinfold first; to keep pinfold, delete the DaemonSet pinfold-cleanup"
 
 
 class CleanupTimeoutError(AgentError):
-    """Some nodes were not released in time."""
+    """The cleanup did not finish on all nodes before the timeout."""
 
     hint = "when these nodes are available, repeat the cleanup (see `pinfold docs upgrade`), or reboot them"
     exit_status = 1

@@ -57,10 +57,13 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
       pinfold config show --changed
     """
     loaded = load_with_kubelet_defaults(find_config(config), parse_flags(flags))
-    values = {key: (value, _origin(loaded, key, default=default)) for key, value, default in flatten(loaded.config)}
+    values = {
+        key: (value, _value_origin(loaded, key, default=default))
+        for key, value, default in flatten_config(loaded.config)
+    }
     if changed:
         values = {key: found for key, found in values.items() if found[1] != "default"}
-        for key in _optional_sections(loaded.config):
+        for key in _present_optional_sections(loaded.config):
             if not any(other.startswith(f"{key}.") for other in values):
                 values[key] = {}, loaded.origin(key)  # the section is enabled, although all its values are defaults
     origins = {key: origin for key, (_, origin) in values.items()}
@@ -206,7 +209,7 @@ def _adjacent_sibling_warnings(topology: CPUTopology) -> Iterator[str]:
         )
 
 
-def flatten(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool]]:
+def flatten_config(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool]]:
     """Yield each dotted key with its value, and whether that value is the default.
 
     Lists and maps with arbitrary keys are yielded as single values.
@@ -215,21 +218,21 @@ def flatten(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool
     for key, field in type(section).model_fields.items():
         inner = getattr(section, key)
         if isinstance(inner, Section):
-            yield from flatten(inner, f"{prefix}{key}.")
+            yield from flatten_config(inner, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", plain[key], inner == field.default
 
 
-def _optional_sections(section: Section, prefix: str = "") -> Iterator[str]:
+def _present_optional_sections(section: Section, prefix: str = "") -> Iterator[str]:
     """Yield the dotted keys of the optional sections that are present."""
     for key, field in type(section).model_fields.items():
         inner = getattr(section, key)
         if isinstance(inner, Section):
             if field.default is None:
                 yield f"{prefix}{key}"
-            yield from _optional_sections(inner, f"{prefix}{key}.")
+            yield from _present_optional_sections(inner, f"{prefix}{key}.")
 
 
-def _origin(loaded: LoadedConfig, key: str, *, default: bool) -> str:
-    """Return the origin of a value. A key that is omitted from its section in a file counts as a default."""
+def _value_origin(loaded: LoadedConfig, key: str, *, default: bool) -> str:
+    """Return where a configuration value was set, or "default" if no file or flag sets it."""
     return "default" if default and key not in loaded.origins else loaded.origin(key)

@@ -20,7 +20,7 @@ import yaml
 
 from agent.commands.output import plural
 from agent.commands.run_directory import writable_hierarchy
-from agent.commands.status import numa_table, pod_lines
+from agent.commands.status import format_numa_table, format_pod_table
 from agent.errors import AgentError
 from agent.formats.table import cpu_names
 from agent.model.cpuset import CPUSet
@@ -120,11 +120,11 @@ def _demo_this_machine(directory: Path) -> None:
         },
     }
     try:
-        with _running_agent(directory, config) as client:
+        with _run_agent_subprocess(directory, config) as client:
             _print_step(1, "Two pods without CPU limits run in the shared pool.")
             _add_manifest(directory, "shared.yaml", SHARED_PODS)
             _wait_for_status(client, lambda status: len(status["pods"]) == 2)
-            with contextlib.nullcontext(()) if hierarchy is None else _shared_processes(directory) as pids:
+            with contextlib.nullcontext(()) if hierarchy is None else _run_shared_pool_processes(directory) as pids:
                 _demo_exclusive_pod(directory, client, pids, has_spare_cpu=len(cpus) > 1)
     finally:
         if hierarchy is not None:
@@ -167,7 +167,7 @@ def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int])
 
 
 @contextmanager
-def _shared_processes(directory: Path) -> Iterator[tuple[int, ...]]:
+def _run_shared_pool_processes(directory: Path) -> Iterator[tuple[int, ...]]:
     """Start one process in each shared pod with `pinfold exec`, and yield their PIDs."""
     started = []
     try:
@@ -207,15 +207,17 @@ def _demo_captured_machine(directory: Path, root: Path) -> None:
         "topologyManagerScope": "pod",
         "enforcement": {"backend": "none"},
     }
-    with _running_agent(directory, config) as client:
+    with _run_agent_subprocess(directory, config) as client:
         _print_step(
             4, "Each Guaranteed pod gets exclusive CPUs and memory from one NUMA node. Other pods share the rest."
         )
         _add_manifest(directory, "pods.yaml", (files("agent.examples") / "pods.yaml").read_text(encoding="utf-8"))
         status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
-        _print_result([*pod_lines(_without_enforcement(status)), "", *numa_table(status["numa"], wide=False)])
+        _print_result(
+            [*format_pod_table(_strip_enforcement_status(status)), "", *format_numa_table(status["numa"], wide=False)]
+        )
         _print_step(5, "Monitoring agents read the same allocations from the standard PodResources API.")
-        _print_result(_podresources_lines(directory))
+        _print_result(_format_podresources_list(directory))
         _print_step(
             6, "A pod requests 18 CPUs, more than any one NUMA node has. `pinfold explain` shows what would fit."
         )
@@ -224,14 +226,14 @@ def _demo_captured_machine(directory: Path, root: Path) -> None:
 
 
 def _explanation_summary(text: str) -> Iterator[str]:
-    """Yield the verdict, the reason, the rule and the suggestion of an explanation, without the details between them."""
+    """Yield the lines of `pinfold explain` output that the demo shows: the verdict, reason, rule and suggestion."""
     lines = text.splitlines()
     for line in (*lines[:3], lines[-1]):
         yield from textwrap.wrap(line, 100, subsequent_indent="    ", break_on_hyphens=False)
 
 
-def _without_enforcement(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the status without kernel checks and interference, which are unknown on a captured machine."""
+def _strip_enforcement_status(status: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the status without its enforcement and interference fields, which do not apply to a captured machine."""
     pods = [
         {**pod, "unverified": "", "containers": [{**each, "enforcement": ""} for each in pod["containers"]]}
         for pod in status["pods"]
@@ -260,7 +262,7 @@ def _base_config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
 
 
 @contextmanager
-def _running_agent(directory: Path, config: dict[str, Any]) -> Iterator[ControlClient]:
+def _run_agent_subprocess(directory: Path, config: dict[str, Any]) -> Iterator[ControlClient]:
     """Run the agent in a subprocess, and stop it with SIGTERM on exit."""
     (directory / "manifests").mkdir(parents=True)
     path = directory / "config.yaml"
@@ -305,8 +307,8 @@ def _wait_for_status(
     raise DemoError(f"timed out after {WAIT_SECONDS:.0f} s waiting for the agent")
 
 
-def _podresources_lines(directory: Path) -> Iterator[str]:
-    """Yield a line for each pod in the response of the PodResources call List."""
+def _format_podresources_list(directory: Path) -> Iterator[str]:
+    """Call List on the PodResources API, and yield a line with the exclusive CPUs of each pod."""
     for pod in query(directory / "pod-resources" / "kubelet.sock", None, WAIT_SECONDS).found:
         parts = [f"pod-level {cpu_names(cpu_set(pod.cpu_ids))}"] if pod.cpu_ids else []
         parts += [f"{each.name} on {cpu_names(cpu_set(each.cpu_ids))}" for each in pod.containers if each.cpu_ids]

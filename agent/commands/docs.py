@@ -28,18 +28,18 @@ def manual_directory() -> Path:
 
 
 def find_pages(directory: Path) -> dict[str, Path]:
-    """Return the manual's files by name: Markdown pages by stem, JSON and YAML files by file name."""
+    """Return the manual's files by page name. The name of a Markdown page omits ".md"; JSON and YAML files keep their suffix."""
     paths = sorted(directory.rglob("*"))
     pages = {path.stem: path for path in paths if path.suffix == ".md"}
     return pages | {path.name: path for path in paths if path.suffix in _DATA_FORMATS}
 
 
-def _complete_page(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
+def _complete_page_name(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
     return [name for name in find_pages(manual_directory()) if name.startswith(prefix)]
 
 
 @click.command()
-@click.argument("page", required=False, shell_complete=_complete_page)
+@click.argument("page", required=False, shell_complete=_complete_page_name)
 @click.option("--path", "path_only", is_flag=True, help="Print the path of the page, or of the manual's directory.")
 def command(page: str | None, path_only: bool) -> int:
     """Print a page of the manual, or list all pages if PAGE is omitted.
@@ -57,7 +57,7 @@ def command(page: str | None, path_only: bool) -> int:
     directory = manual_directory()
     pages = find_pages(directory)
     if page is None:
-        click.echo(directory if path_only else "\n".join(_index(directory, pages)))
+        click.echo(directory if path_only else "\n".join(_format_page_index(directory, pages)))
         return 0
     path = _select_page(pages, page)
     if path_only:
@@ -84,20 +84,20 @@ def _select_page(pages: Mapping[str, Path], requested: str) -> Path:
     raise BadInputError(f"no such page: {requested}", hint=f"did you mean {suggestion}? {hint}" if similar else hint)
 
 
-def _index(directory: Path, pages: Mapping[str, Path]) -> Iterator[str]:
+def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[str]:
     """Yield the lines that list the pages by section, with their titles."""
     sections: dict[str, list[str]] = {section: [] for section in _SECTION_ORDER}
     width = max(map(len, pages))
     for name, path in pages.items():
         section = "/".join(path.relative_to(directory).parts[:-1])
-        sections.setdefault(section, []).append(f"  {name:<{width}}  {_title(path)}")
+        sections.setdefault(section, []).append(f"  {name:<{width}}  {_read_page_title(path)}")
     for section, lines in sections.items():
         if lines:
             yield from (f"{section.capitalize() or 'Overview'}:", *lines, "")
     yield "To read a page, run `pinfold docs PAGE`."
 
 
-def _title(path: Path) -> str:
+def _read_page_title(path: Path) -> str:
     """Return the first heading of a page, or the format of a data file."""
     if path.suffix in _DATA_FORMATS:
         return "(JSON Schema)" if path.name.endswith(".schema.json") else f"({_DATA_FORMATS[path.suffix]} file)"

@@ -89,12 +89,12 @@ def run_checks(config: Config) -> Iterator[CheckResult]:
     section = config.enforcement
     if section.traits.enforces:
         yield from doctor_checks.cgroups(Path(section.cgroupRoot), group_path(section.parent))
-        yield from _check_units(section)
+        yield from _check_systemd_units(section)
         yield from doctor_checks.runtime(section.runtimeEndpoint, kubelet.runtime or kubelet.socket)
         yield from _check_nri(config)
         yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
-        yield _source_result(name, fault, kubelet)
+        yield _pod_source_check_result(name, fault, kubelet)
     yield from doctor_checks.services(root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else [])
     yield from doctor_checks.unit_enabled(root)
     yield from _check_running_agent(config)
@@ -149,7 +149,7 @@ def _check_nri(config: Config) -> Iterator[CheckResult]:
         yield CheckResult("nri", Severity.WARNING, text, problem.hint)
 
 
-def _check_units(section: EnforcementSection) -> Iterator[CheckResult]:
+def _check_systemd_units(section: EnforcementSection) -> Iterator[CheckResult]:
     try:
         hierarchy = detect(Path(section.cgroupRoot))
     except AgentError:
@@ -212,7 +212,7 @@ def _check_running_agent(config: Config) -> Iterator[CheckResult]:
         yield from doctor_checks.host_processes(Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive)
 
 
-def _source_result(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
+def _pod_source_check_result(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if fault is None:
         return CheckResult("source", Severity.OK, f"sources.{name} is reachable")
     if name in ("kubelet", "pods") and not kubelet.runs and not isinstance(fault, StatusError):

@@ -68,7 +68,7 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
 
     ended = run_in_cgroups(prepare, argv)
     _report_exit(client, granted[0], ended)
-    return _exit_code(ended)
+    return _propagate_exit_status(ended)
 
 
 def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
@@ -78,7 +78,10 @@ def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
 
 
 def _report_exit(client: ControlClient, grant: ExecGrant, ended: ExitStatus) -> None:
-    """Report the command's exit to the agent. For an init container, retry, because its pod is waiting for it."""
+    """Report the command's exit to the agent.
+
+    For an init container the report is retried, because the pod's next container cannot start without it.
+    """
     finished = ExecFinished(grant.uid, grant.container, ended.exit_code, ended.signal).encode()
     deadline = time.monotonic() + (REPORT_SECONDS if grant.must_report else 0.0)
     while True:
@@ -100,7 +103,7 @@ def _report_exit(client: ControlClient, grant: ExecGrant, ended: ExitStatus) -> 
             return
 
 
-def _exit_code(ended: ExitStatus) -> int:
+def _propagate_exit_status(ended: ExitStatus) -> int:
     if ended.signal is None:
         return ended.exit_code or 0
     # Terminate with the same signal as the command, so that the calling shell or service manager sees it. Do not dump

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from agent.commands.explain_interference import with_interference
+from agent.commands.explain_interference import add_interference_findings
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, namespace_option, parse_flags, socket_option
 from agent.commands.output import output_option, plural, show
@@ -43,7 +43,7 @@ _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
 
 @dataclass(frozen=True, slots=True)
-class _Node:
+class _OfflineNode:
     managers: Managers
     capacity: NodeCapacity
     state: State
@@ -107,12 +107,14 @@ def command(
     if not pods and not files:
         raise click.UsageError("specify a pod or a manifest file, for example: pinfold explain web.yaml")
     if lint:
-        return lint_files(dict(_read_arguments(pods, files)), _lint_config(config, flags), output)
+        return lint_files(dict(_read_manifest_arguments(pods, files)), _load_config_for_lint(config, flags), output)
     if offline or root is not None or config is not None or flags or state_path is not None:
-        results = _explain_offline(dict(_read_arguments(pods, files)), _load_node(root, config, flags, state_path))
+        results = _explain_offline(
+            dict(_read_manifest_arguments(pods, files)), _load_offline_node(root, config, flags, state_path)
+        )
     else:
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
-        results = list(_explain_online(socket, subjects, namespace))
+        results = list(_explain_via_agent(socket, subjects, namespace))
     show(
         output,
         [result["json"] for result in results],
@@ -122,18 +124,18 @@ def command(
 
 
 def _colour_verdict(text: str) -> str:
-    """Return an explanation with its verdict, which ends the first line, in colour."""
+    """Colour the verdict, such as "admitted", at the end of an explanation's first line."""
     first, end, rest = text.partition("\n")
     subject, comma, verdict = first.rpartition(", ")
     return subject + comma + toned(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD) + end + rest
 
 
-def _read_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
+def _read_manifest_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
     """Read all POD arguments and -f options as manifest files."""
     return read_files([*map(Path, pods), *files])
 
 
-def _decode(files: Mapping[str, bytes], gates: FeatureGates | None = None) -> dict[str, Templates]:
+def _decode_manifest_files(files: Mapping[str, bytes], gates: FeatureGates | None = None) -> dict[str, Templates]:
     """Decode the manifests, print a note about skipped objects, and return the files that contain pods.
 
     Raises BadInputError if a file is invalid or none contains a pod.
@@ -147,27 +149,34 @@ def _decode(files: Mapping[str, bytes], gates: FeatureGates | None = None) -> di
     return {name: each for name, each in found.items() if each.templates}
 
 
-def _explain_online(socket: Path, subjects: Sequence[Path | str], namespace: str | None) -> Iterator[Mapping[str, Any]]:
+def _explain_via_agent(
+    socket: Path, subjects: Sequence[Path | str], namespace: str | None
+) -> Iterator[Mapping[str, Any]]:
     """Yield the agent's results for the files and pod names, in argument order."""
     client = ControlClient(socket)
     files = {each: dict(read_files([each])) for each in dict.fromkeys(subjects) if isinstance(each, Path)}
-    found = _decode({name: data for each in files.values() for name, data in each.items()})
+    found = _decode_manifest_files({name: data for each in files.values() for name, data in each.items()})
     for subject in subjects:
         if isinstance(subject, Path):
             for name in filter(found.__contains__, files[subject]):
                 yield from _explain_file(client, socket, name, found[name])
         else:
             name = subject if namespace is None else full_names(subject, namespace)[0]
-            yield from (with_interference(client, each) for each in client.call("explain", {"pod": name})["pods"])
+            yield from (
+                add_interference_findings(client, each) for each in client.call("explain", {"pod": name})["pods"]
+            )
 
 
 def _explain_file(client: ControlClient, socket: Path, name: str, found: Templates) -> Sequence[Mapping[str, Any]]:
-    """Return the agent's results for a file. A large file is evaluated locally, so that it does not stall the agent."""
+    """Return the agent's explanation of each pod in a manifest file.
+
+    A large file is evaluated in this process instead, so that it does not stall the agent.
+    """
     data = found.text.encode()
     if len(data) > MAX_BYTES and (values := load(find_config(None)).config).control.socket == str(socket):
         directory = Path(values.state.directory)
         click.echo(f"note: {name} is large, so it is evaluated locally, using the state in {directory}", err=True)
-        return _explain_offline({name: data}, _load_node(None, find_config(None), (), directory))
+        return _explain_offline({name: data}, _load_offline_node(None, find_config(None), (), directory))
     try:
         results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": found.text})["pods"]
     except AgentNotRunningError as error:
@@ -179,18 +188,25 @@ def _explain_file(client: ControlClient, socket: Path, name: str, found: Templat
     return results
 
 
-def _explain_offline(files: Mapping[str, bytes], node: _Node) -> list[Mapping[str, Any]]:
-    templates = [each for found in _decode(files, node.managers.gates).values() for each in found.templates]
+def _explain_offline(files: Mapping[str, bytes], node: _OfflineNode) -> list[Mapping[str, Any]]:
+    templates = [
+        each for found in _decode_manifest_files(files, node.managers.gates).values() for each in found.templates
+    ]
     results = explain_each(node.managers, node.capacity, node.state, templates, node.hugepages)
     return [{"text": each.text, "json": each.encoded} for each in results]
 
 
-def _lint_config(path: Path | None, flags: tuple[str, ...]) -> Config:
-    """Return the specified configuration, or the defaults, because the manifest may be meant for another node."""
+def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
+    """Return the configuration given by --config and --set, or the defaults if neither is used.
+
+    This node's configuration is ignored, because the manifest may be meant for another node.
+    """
     return load(path, parse_flags(flags)).config if path is not None or flags else Config()
 
 
-def _load_node(root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None) -> _Node:
+def _load_offline_node(
+    root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None
+) -> _OfflineNode:
     config = load_with_kubelet_defaults(config_path, parse_flags(flags)).config
     with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
@@ -201,7 +217,7 @@ def _load_node(root: Path | None, config_path: Path | None, flags: tuple[str, ..
         state = read_state(state_path)
     fitted = replace(state, grants=refit(managers, state.grants))
     capacity = replace(node_capacity(machine, config), has_kubelet=True)  # the file may be meant for any node
-    return _Node(managers, capacity, fitted, hugepages)
+    return _OfflineNode(managers, capacity, fitted, hugepages)
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
@@ -216,24 +232,26 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
         aligned = config.topologyManagerPolicy != TopologyPolicyName.NONE
         scope = TopologyScope(config.topologyManagerScope) if aligned else TopologyScope.CONTAINER
     pods = [
-        (f"{Path(file)}:{each.desired.line}", each, _findings(each, gates, scope))
-        for file, found in _decode(files, gates).items()
+        (f"{Path(file)}:{each.desired.line}", each, _collect_lint_findings(each, gates, scope))
+        for file, found in _decode_manifest_files(files, gates).items()
         for each in found.templates
     ]
     show(
         output,
         [_encode_lint_result(*pod) for pod in pods],
-        ("\n\n".join("\n".join(_lint_lines(*pod)) for pod in pods),),
+        ("\n\n".join("\n".join(_format_lint_result(*pod)) for pod in pods),),
     )
     bad = any(finding.severity is LintSeverity.ERROR for _, _, findings in pods for finding in findings)
     return 1 if bad else 0
 
 
-def _findings(template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None) -> tuple[LintFinding, ...]:
+def _collect_lint_findings(
+    template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None
+) -> tuple[LintFinding, ...]:
     return (*template.desired.findings, *template.locate(lint_pod(template.desired.pod, gates, scope)))
 
 
-def _lint_lines(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
+def _format_lint_result(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
     name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
     yield f"{place}: {name}: {plural(len(findings), 'problem') if findings else 'no problems'} found"
     for finding in findings:

@@ -28,7 +28,7 @@ _SAMPLE_SECONDS = 1.0
 Encoded = Mapping[str, Any]
 
 
-def with_interference(client: ControlClient, result: Encoded) -> Encoded:
+def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded:
     """Add interference findings to the agent's explanation of a running pod."""
     try:
         site = client.call("interference", {"pod": result["json"]["pod"]})
@@ -40,9 +40,9 @@ def with_interference(client: ControlClient, result: Encoded) -> Encoded:
 
 
 def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
-    """Return the interference measurement of each owner of exclusive CPUs, with its causes.
+    """Return the measured interference, and its causes, for each container or pod that has exclusive CPUs.
 
-    `causes` is None if no search was made.
+    `causes` is None in a result for which the causes were not checked.
 
     site: the agent's response to the `interference` request.
     """
@@ -50,7 +50,7 @@ def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> li
     measured = {name: each for name, each in owners.items() if "cgroup" in each}
     found: Mapping[str, Encoded] = {}
     try:
-        found = _search_causes(site, measured, wait) if measured else {}
+        found = _find_interference_causes(site, measured, wait) if measured else {}
     except AgentError as error:
         found = {name: {"notChecked": [f"causes, because the cgroups cannot be read: {error}"]} for name in measured}
     return [
@@ -58,10 +58,10 @@ def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> li
     ]
 
 
-def _search_causes(
+def _find_interference_causes(
     site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float], None]
 ) -> Mapping[str, Encoded]:
-    """Take two snapshots of CPU activity, and return the causes of interference by owner. Raises CgroupError."""
+    """Sample CPU activity twice, and return the causes of interference by container name. Raises CgroupError."""
     root, hierarchy = Path(site["root"]), detect(Path(site["cgroupRoot"]))
     subjects = {
         name: MeasurementTarget(CPUSet.parse(each["reading"]["cpus"]), PurePosixPath(each["cgroup"]))
@@ -80,7 +80,7 @@ def _search_causes(
         return Activity(now, times, threads, read_interrupts(root))
 
     siblings = {name: CPUSet.parse(each["siblings"]) for name, each in owners.items()}
-    with _leave_examined_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
+    with _run_outside_measured_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
         before = snapshot()
         wait(_SAMPLE_SECONDS)
         after = snapshot()
@@ -99,13 +99,13 @@ def _search_causes(
             tracks[name].reading().shares.others,
         )
         causes = [asdict(each) for each in find_causes(scene, victim)]
-        found[name] = {"causes": causes, "notChecked": _unchecked_causes(root, after, has_memory=memory is not None)}
+        found[name] = {"causes": causes, "notChecked": _list_skipped_checks(root, after, has_memory=memory is not None)}
     return found
 
 
 @contextmanager
-def _leave_examined_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
-    """Move this process off the examined CPUs and their SMT siblings, if other CPUs are available."""
+def _run_outside_measured_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
+    """Temporarily move this process off the measured CPUs and their SMT siblings, if other CPUs are available."""
     allowed = CPUSet.of(os.sched_getaffinity(0))
     os.sched_setaffinity(0, allowed - cpus - siblings or allowed - cpus or allowed)
     try:
@@ -124,8 +124,8 @@ def _container_processes(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iter
             yield from ((pid, name) for pid in hierarchy.processes(PurePosixPath(group)))
 
 
-def _unchecked_causes(root: Path, activity: Activity, *, has_memory: bool) -> Sequence[str]:
-    """Return the causes that could not be checked, each with the reason."""
+def _list_skipped_checks(root: Path, activity: Activity, *, has_memory: bool) -> Sequence[str]:
+    """Return the interference checks that had to be skipped, each with the reason."""
     gaps = []
     if not any(each.is_kernel for each in activity.threads.values()):
         gaps.append(f"other processes, because {root / 'proc'} hides them; run as root in the host's PID namespace")

@@ -1,4 +1,4 @@
-"""Finds the default agent for a command: the installed one, or else the one started by `pinfold run --directory`."""
+"""Finds the agent that a command connects to by default: the installed one, or one started by `pinfold run --directory`."""
 
 from __future__ import annotations
 
@@ -20,20 +20,23 @@ CONFIG_NAME = "config.yaml"
 
 def find_socket() -> Path:
     """Return the control socket of the running agent, or the configured path if no agent is found."""
-    if _may_exist(CONTROL_SOCKET):
+    if _socket_may_exist(CONTROL_SOCKET):
         return CONTROL_SOCKET
-    directory = registered_directory()
+    directory = find_agent_directory()
     return directory / CONTROL_NAME if directory is not None else _configured_socket()
 
 
 def find_podresources_socket() -> Path:
     """Return the PodResources socket of the running agent."""
-    directory = None if _may_exist(PODRESOURCES_SOCKET) else registered_directory()
+    directory = None if _socket_may_exist(PODRESOURCES_SOCKET) else find_agent_directory()
     return PODRESOURCES_SOCKET if directory is None else directory / PODRESOURCES_NAME
 
 
-def _may_exist(socket: Path) -> bool:
-    """Return whether a socket exists. Assume so if access is denied: connecting then fails with a useful hint."""
+def _socket_may_exist(socket: Path) -> bool:
+    """Return whether a socket exists.
+
+    If access is denied, return True, so that the connection attempt fails with a hint about permissions.
+    """
     try:
         return socket.exists()
     except PermissionError:
@@ -45,7 +48,7 @@ def find_config(named: Path | None) -> Path | None:
 
     named: the value of --config. Without it, the file of a running `pinfold run --directory` is used.
     """
-    directory = None if named is not None or _may_exist(CONTROL_SOCKET) else registered_directory()
+    directory = None if named is not None or _socket_may_exist(CONTROL_SOCKET) else find_agent_directory()
     return named if directory is None else directory / CONFIG_NAME
 
 
@@ -59,28 +62,28 @@ def _configured_socket() -> Path:
     return CONTROL_SOCKET
 
 
-def _link_path() -> Path:
+def _directory_symlink_path() -> Path:
     """Return the path of the per-user symlink to the directory of `pinfold run --directory`."""
     caches = Path(os.environ.get("XDG_CACHE_HOME", ""))
     return (caches if caches.is_absolute() else Path.home() / ".cache") / "pinfold" / "directory"
 
 
-def registered_directory() -> Path | None:
+def find_agent_directory() -> Path | None:
     """Return the directory of the running `pinfold run --directory`, or None if there is none."""
     with contextlib.suppress(OSError, RuntimeError):  # no home directory
-        directory = _link_path().readlink()
+        directory = _directory_symlink_path().readlink()
         return directory if (directory / CONTROL_NAME).exists() else None
     return None
 
 
 @contextmanager
-def register_directory(directory: Path) -> Iterator[None]:
-    """Register an agent's directory while the context is active, so that this user's commands find the agent.
+def register_agent_directory(directory: Path) -> Iterator[None]:
+    """Publish an agent's directory in a per-user symlink, so that other commands find the agent. Remove it on exit.
 
     If several agents are running, the one that started last is used.
     """
     with contextlib.suppress(OSError, RuntimeError):
-        link = _link_path()
+        link = _directory_symlink_path()
         link.parent.mkdir(parents=True, exist_ok=True)
         new = link.with_name(f"{link.name}.{os.getpid()}")
         new.unlink(missing_ok=True)
@@ -90,5 +93,5 @@ def register_directory(directory: Path) -> Iterator[None]:
         yield
     finally:
         with contextlib.suppress(OSError, RuntimeError):
-            if _link_path().readlink() == directory:
-                _link_path().unlink()
+            if _directory_symlink_path().readlink() == directory:
+                _directory_symlink_path().unlink()

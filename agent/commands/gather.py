@@ -77,7 +77,7 @@ def command(
     if click.get_current_context().get_parameter_source("socket") is not ParameterSource.COMMANDLINE:
         socket = Path(loaded.config.control.socket)
     archive = SupportArchive(max_bytes)
-    collector = _Collector(archive, loaded.config, None if no_redact else Redaction(secrets.token_bytes(32)))
+    collector = _BundleCollector(archive, loaded.config, None if no_redact else Redaction(secrets.token_bytes(32)))
     collector.collect(socket)
     about = {"pinfold": __version__, "time": now.isoformat(timespec="seconds"), "redacted": not no_redact}
     contents = archive.write(path, about, int(time.time()))
@@ -94,22 +94,22 @@ def command(
 
 
 @dataclass(slots=True)
-class _Collector:
-    """Fills a support bundle. A file that cannot be read is recorded as skipped, and collection continues."""
+class _BundleCollector:
+    """Collects the files of a support bundle. A file that cannot be read is listed as skipped."""
 
     archive: SupportArchive
     config: Config
     redaction: Redaction | None  # None disables redaction
 
     def collect(self, socket: Path) -> None:
-        self._add_file("versions.json", lambda: _json(_versions()))
-        self._add_file("config.json", lambda: _json(self._config()))
-        self._add_file(NAME, self._state)
-        self._add_file("status.json", lambda: _json(self._status(socket)))
+        self._add_file("versions.json", lambda: _encode_json(_collect_versions()))
+        self._add_file("config.json", lambda: _encode_json(self._dump_config()))
+        self._add_file(NAME, self._read_state_file)
+        self._add_file("status.json", lambda: _encode_json(self._fetch_agent_status(socket)))
         self._add_file("topology.json", lambda: render_json(read_topology(Path(self.config.node.root))).encode())
         for name, content in capture(Path(self.config.node.root)):
             self.archive.add(name, content)
-        self._add_file(DECISIONS, self._decisions)  # last, because the decision log fills the remaining space
+        self._add_file(DECISIONS, self._read_decision_logs)  # last, because the decision log fills the remaining space
 
     def _add_file(self, name: str, make: Any) -> None:
         try:
@@ -123,26 +123,26 @@ class _Collector:
         ) as error:  # a damaged file can raise any of these
             self.archive.left_out[name] = str(error)
 
-    def _config(self) -> Any:
+    def _dump_config(self) -> Any:
         values = self.config.model_dump(mode="json")
         return values if self.redaction is None else self.redaction.config(values)
 
-    def _state(self) -> bytes:
+    def _read_state_file(self) -> bytes:
         with (Path(self.config.state.directory) / NAME).open("rb") as stream:
             data = stream.read(MAX_STATE_BYTES)
         return data if self.redaction is None else encode(self.redaction.state(decode(data)))
 
-    def _status(self, socket: Path) -> Any:
+    def _fetch_agent_status(self, socket: Path) -> Any:
         status = ControlClient(socket).call("status", {})
         return status if self.redaction is None else self.redaction.status(status)
 
-    def _decisions(self) -> bytes:
-        """Return the current decision log, preceded by the previous one if both fit. Each can be replayed separately."""
-        files = [b"".join(self._records(name)) for name in (PREVIOUS, CURRENT)]
+    def _read_decision_logs(self) -> bytes:
+        """Return the current decision log, preceded by the previous log if the bundle has room for both."""
+        files = [b"".join(self._read_decision_records(name)) for name in (PREVIOUS, CURRENT)]
         whole = b"".join(files)
         return whole if len(whole) <= self.archive.room else files[1]
 
-    def _records(self, name: str) -> Iterator[bytes]:
+    def _read_decision_records(self, name: str) -> Iterator[bytes]:
         path = Path(self.config.state.directory) / name
         if not path.exists():
             return
@@ -154,11 +154,11 @@ class _Collector:
                     yield json.dumps(self.redaction.record(json.loads(line)), separators=(",", ":")).encode() + b"\n"
 
 
-def _json(value: object) -> bytes:
+def _encode_json(value: object) -> bytes:
     return json.dumps(value, indent=1).encode()
 
 
-def _versions() -> Mapping[str, object]:
+def _collect_versions() -> Mapping[str, object]:
     uname = os.uname()
     return {
         "pinfold": __version__,

@@ -1,8 +1,10 @@
 """Removes pinfold's cgroup settings while no agent is running.
 
-A kubelet sets the cpusets of containers, never those of QoS classes and pods. If these stay restricted, new containers
-fail to start (cgroup v1) or run on too few CPUs (v2). If the kubelet's managers take over, containers keep their CPUs
-(`hand_back_cgroups`); otherwise they get all CPUs too (`release_cgroups`).
+The kubelet sets the cpusets of container cgroups, but never those of QoS class and pod cgroups. If pinfold left these
+restricted, new containers would fail to start (cgroup v1) or run on too few CPUs (cgroup v2).
+
+`hand_back_cgroups` prepares the node for the kubelet's managers, so containers keep their CPUs. `release_cgroups` also
+resets the containers to all CPUs.
 """
 
 from __future__ import annotations
@@ -34,29 +36,29 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Kubepods, Pod
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
-def _kubepods(hierarchy: Hierarchy, config: Config, state: State) -> Kubepods | None:
-    """Locate the kubepods cgroup by the known pods, or else by the kubelet's settings. Either may be unavailable."""
+def _locate_kubepods_cgroup(hierarchy: Hierarchy, config: Config, state: State) -> Kubepods | None:
+    """Locate the kubepods cgroup from the cgroups of known pods, or else from the kubelet's settings."""
     found = locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
     return found or locate_kubepods(hierarchy, kubelet_cgroup_root(config))
 
 
-def _parent_cgroups(hierarchy: Hierarchy, top: Kubepods | None) -> Sequence[PurePosixPath]:
+def _list_qos_and_pod_cgroups(hierarchy: Hierarchy, top: Kubepods | None) -> Sequence[PurePosixPath]:
     """Return the QoS class cgroups, followed by the pod cgroups."""
     found = {} if top is None else find_kubepods(hierarchy, top, {})
     return [found[key] for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup))]
 
 
-def restricted_cgroups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | None) -> Sequence[PurePosixPath]:
+def find_restricted_cgroups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | None) -> Sequence[PurePosixPath]:
     """Return the QoS class and pod cgroups whose cpusets lack some online CPUs, parents first."""
     narrow = []
-    for group in _parent_cgroups(hierarchy, top):
+    for group in _list_qos_and_pod_cgroups(hierarchy, top):
         with suppress(CgroupGoneError):
             if (cpus := hierarchy.observe(group).cpus) and not online <= cpus:
                 narrow.append(group)
     return narrow
 
 
-def widen(writer: CgroupOperations, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
+def widen_cpusets(writer: CgroupOperations, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
     """Set the cpusets of these cgroups to all online CPUs. Raises CgroupError."""
     for group in groups:
         try:
@@ -96,10 +98,10 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
         if hierarchy is None:
             return {"applied": apply, "changes": [], "failed": {}}
         machine = read_machine(config)
-        top = _kubepods(hierarchy, config, state)
+        top = _locate_kubepods_cgroup(hierarchy, config, state)
         if enforcement.kubelet is not None:
             enforcement.kubelet.top = top
-        containers = _containers(hierarchy, state, top)
+        containers = _find_container_cgroups(hierarchy, state, top)
         enforcement.list_instances(containers)
         memory = {uid: {**entries, "": ()} for uid, entries in state.grants.memory.entries.items()}
         everything = replace(state, grants=replace(state.grants, memory=replace(state.grants.memory, entries=memory)))
@@ -109,14 +111,17 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
         if apply and enforcement.units is not None:
             enforcement.units.forget(machine.topology.all)
         if apply and config.enforcement.runtimeEndpoint:
-            failed = {**failed, **_update_runtime(config.enforcement.runtimeEndpoint, containers, machine.topology.all)}
+            failed = {
+                **failed,
+                **_update_runtime_cpusets(config.enforcement.runtimeEndpoint, containers, machine.topology.all),
+            }
         return {"applied": apply, "changes": changes, "failed": {str(key): str(why) for key, why in failed.items()}}
 
 
-def _update_runtime(
+def _update_runtime_cpusets(
     endpoint: str, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
 ) -> Mapping[CgroupKey, AgentError]:
-    """Replace the cpusets that the runtime has stored, which it would otherwise reapply at the kubelet's next resize."""
+    """Overwrite the cpusets stored in the container runtime, so that it does not restore them when a container is resized."""
     from agent.node.cgroups.runtime import CRIClient, StoredCpusets
 
     failed: dict[CgroupKey, AgentError] = {}
@@ -133,10 +138,11 @@ def _update_runtime(
     return failed
 
 
-def _containers(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Mapping[str, ContainerCgroup]:
-    """Return the containers of kubelet-managed pods by id.
+def _find_container_cgroups(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Mapping[str, ContainerCgroup]:
+    """Return the containers of kubelet-managed pods by container ID.
 
-    A container with exclusive CPUs is identified by its cpuset. The others are left unnamed, since all get the same settings.
+    A container with exclusive CPUs is matched to its name by its cpuset. Other containers get an empty name, because they all
+    receive the same settings.
     """
     found: dict[str, ContainerCgroup] = {}
     for key, group in (find_kubepods(hierarchy, top, {}) if top is not None else {}).items():
@@ -152,22 +158,24 @@ def _containers(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Map
 
 
 def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
-    """Return the QoS class and pod cgroups with restricted cpusets. Raises CgroupError.
+    """Return the QoS class and pod cgroups with restricted cpusets, and optionally reset them to all CPUs.
 
-    apply: also widen these cgroups and reset their systemd slices.
+    apply: reset these cgroups and their systemd slices.
+
+    Raises CgroupError.
     """
     section = config.enforcement
     if not section.traits.enforces:
         return ()
     hierarchy = detect(Path(section.cgroupRoot))
-    top = _kubepods(hierarchy, config, state)
-    narrow = restricted_cgroups(hierarchy, online, top)
+    top = _locate_kubepods_cgroup(hierarchy, config, state)
+    narrow = find_restricted_cgroups(hierarchy, online, top)
     if apply:
         bus = systemd(section, hierarchy).bus
         units = None if bus is None else UnitWriter(hierarchy, bus)
-        widen(units or hierarchy, narrow, online)
+        widen_cpusets(units or hierarchy, narrow, online)
         if units is not None:
-            units.forget(online, _parent_cgroups(hierarchy, top))
+            units.forget(online, _list_qos_and_pod_cgroups(hierarchy, top))
     return narrow
 
 
@@ -183,9 +191,9 @@ def persist_unlimited_quotas(config: Config, state: State, endpoint: str) -> Non
     if not section.traits.writes_directly or not endpoint:
         return
     hierarchy = detect(Path(section.cgroupRoot))
-    if (top := _kubepods(hierarchy, config, state)) is None:
+    if (top := _locate_kubepods_cgroup(hierarchy, config, state)) is None:
         return
-    containers = _containers(hierarchy, state, top)
+    containers = _find_container_cgroups(hierarchy, state, top)
     with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
         for key, group in find_kubepods(hierarchy, top, containers).items():
             with suppress(CgroupGoneError):

@@ -15,10 +15,10 @@ from typing import Any
 import click
 
 from agent.commands.handover_settings import (
-    adopted_settings,
-    settings_lost_on_stop,
-    settings_text,
-    take_over_warnings,
+    find_unpersisted_kubelet_settings,
+    format_settings_yaml,
+    migration_warnings,
+    select_settings_to_import,
 )
 from agent.commands.options import config_options, parse_flags
 from agent.commands.output import plural
@@ -57,7 +57,8 @@ from agent.policy.repair.plan import Holders
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 _MANAGER_FILES = (CPU_FILE, MEMORY_FILE)
-# In the state directory: the backup of the kubelet's checkpoints, and the stamp of the last exported state.
+# Names in the state directory: the backup of the kubelet's checkpoints, and the file that identifies the last exported
+# state.
 BACKUP_DIRECTORY = "kubelet-files"
 HANDED_BACK = "handed-back"
 
@@ -66,7 +67,8 @@ HANDED_BACK = "handed-back"
 class KubeletState:
     """The kubelet's checkpoint files and their decoded contents.
 
-    records, uids: the results of `record_pods`.
+    records: the records of the pods that have allocations, by UID.
+    uids: the UIDs of static pods, by "namespace/name".
     """
 
     files: Mapping[str, bytes]
@@ -145,16 +147,16 @@ def import_command(
     loaded, drop_in = load(config, options), (config or DEFAULT_PATH).parent / "config.d" / "kubelet.yaml"
     values, settings, whole = loaded.config, {}, directory is None
     running = node_kubelet(values) if whole else None
-    kubelet = _stopped_kubelet(values, saved_settings)
+    kubelet = _locate_kubelet_as_stopped(values, saved_settings)
     if running is not None and running.runs and running.directory.resolve() != kubelet.directory.resolve():
         raise BadInputError(
             f"the kubelet's root directory {running.directory} cannot be found once the kubelet is stopped",
             hint="set node.kubeletRoot to that directory",
         )
     directory = directory or kubelet.directory
-    files = _manager_files(directory)
+    files = _read_kubelet_checkpoints(directory)
     if whole:
-        files |= _interrupted_import_backups(files, Path(values.state.directory))
+        files |= _read_backups_if_import_interrupted(files, Path(values.state.directory))
     if whole and not files.keys() & set(_MANAGER_FILES):
         return _report_nothing_to_import(directory, Path(values.state.directory))
     if not files:
@@ -164,11 +166,11 @@ def import_command(
         return _report_nothing_to_import(directory, Path(values.state.directory))
     if running is not None:
         if apply_:
-            require_stopped(values, running)
-        _check_settings(running, kubelet, force=force)
-        settings = adopted_settings(loaded, kubelet, imported, drop_in)
+            require_agent_and_kubelet_stopped(values, running)
+        _check_kubelet_settings(running, kubelet, force=force)
+        settings = select_settings_to_import(loaded, kubelet, imported, drop_in)
         values = load(config, {**settings, **options}).config
-        for warning in take_over_warnings(loaded, kubelet, settings):
+        for warning in migration_warnings(loaded, kubelet, settings):
             click.echo(f"warning: {visible(warning)}")
     rules = local_rules(values, root)
     records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet)
@@ -179,12 +181,12 @@ def import_command(
         click.echo(line)
     if apply_:
         with StateStore(Path(values.state.directory)) as store:
-            known = save_import(store, rules, KubeletState(files, imported, records, uids), whole=whole)
+            known = save_imported_state(store, rules, KubeletState(files, imported, records, uids), whole=whole)
         click.echo(
             f"{'written' if known else 'unchanged'}: {values.state.directory}, {plural(len(records), 'pod')} identified by name"
         )
     if whole:
-        _finish_take_over(values, drop_in, settings, directory, files, apply_=apply_)
+        _finish_migration(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:
         click.echo(
             "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move or delete these files:"
@@ -193,7 +195,7 @@ def import_command(
     return 1 if plan.waiting else 0
 
 
-def _stopped_kubelet(config: Config, saved_settings: Path | None) -> Kubelet:
+def _locate_kubelet_as_stopped(config: Config, saved_settings: Path | None) -> Kubelet:
     """Locate the kubelet as if it were stopped, so that --plan and --apply use the same settings."""
     kubelet = locate_kubelet(config, stopped=True)
     if saved_settings is None:
@@ -201,7 +203,7 @@ def _stopped_kubelet(config: Config, saved_settings: Path | None) -> Kubelet:
     return replace(kubelet, file=saved_settings, on_disk=read_kubelet_config(saved_settings, None), problem="")
 
 
-def _check_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
+def _check_kubelet_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
     """Warn about kubelet settings that would not be imported.
 
     Raises BadInputError if the settings cannot be found, unless `force` is set.
@@ -216,7 +218,7 @@ def _check_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
         if not force:
             raise BadInputError(problem, hint=f"{save}; or set them in pinfold's configuration and add --force")
         click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be imported")
-    elif running.runs and (keys := settings_lost_on_stop(running, stopped)):
+    elif running.runs and (keys := find_unpersisted_kubelet_settings(running, stopped)):
         found = f"the import reads the kubelet's files and unit, but the running kubelet differs in {', '.join(keys)}"
         click.echo(f"warning: {found}. To import the running values: {save}")
 
@@ -226,17 +228,17 @@ def read_kubelet_state(config: Config, directory: Path) -> KubeletState:
 
     Raises BadInputError or CheckpointError.
     """
-    files = _manager_files(directory)
-    files |= _interrupted_import_backups(files, Path(config.state.directory))
+    files = _read_kubelet_checkpoints(directory)
+    files |= _read_backups_if_import_interrupted(files, Path(config.state.directory))
     return KubeletState(files, read_files(files), {}, {})
 
 
-def _manager_files(directory: Path) -> dict[str, bytes]:
+def _read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
     names = (*_MANAGER_FILES, ALLOCATED_FILE)
     return {name: read_file(directory / name) for name in names if (directory / name).is_file()}
 
 
-def _interrupted_import_backups(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
+def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
     """Return the backups of the checkpoints that an interrupted import had already replaced.
 
     An import was interrupted if one checkpoint has the none policy and the other is still the kubelet's original.
@@ -245,7 +247,7 @@ def _interrupted_import_backups(files: Mapping[str, bytes], own: Path) -> dict[s
     """
     kept = own / BACKUP_DIRECTORY
     with suppress(BadInputError):
-        if _is_handed_back(own, read_state(own)):
+        if _was_exported_to_kubelet(own, read_state(own)):
             return {}
     off = {name for name, data in files.items() if name in _MANAGER_FILES and has_none_policy(name, data)}
     if not off or not files.keys() & set(_MANAGER_FILES) - off:
@@ -253,14 +255,14 @@ def _interrupted_import_backups(files: Mapping[str, bytes], own: Path) -> dict[s
     return {name: read_file(kept / name) for name in off if (kept / name).is_file()}
 
 
-def _is_handed_back(own: Path, state: State) -> bool:
-    """Return whether this exact state was exported, so that the kubelet now owns its allocations."""
+def _was_exported_to_kubelet(own: Path, state: State) -> bool:
+    """Return whether this version of the state was exported to the kubelet, which then owns its allocations."""
     with suppress(BadInputError):
-        return read_file(own / HANDED_BACK) == handed_back_stamp(state)
+        return read_file(own / HANDED_BACK) == encode_export_marker(state)
     return False
 
 
-def handed_back_stamp(state: State) -> bytes:
+def encode_export_marker(state: State) -> bytes:
     return f"{state.epoch} {state.generation}\n".encode()
 
 
@@ -281,7 +283,7 @@ def _report_nothing_to_import(directory: Path, own: Path) -> int:
     )
 
 
-def _finish_take_over(
+def _finish_migration(
     config: Config,
     drop_in: Path,
     settings: Mapping[str, Any],
@@ -298,7 +300,7 @@ def _finish_take_over(
         if apply_:
             drop_in.parent.mkdir(parents=True, exist_ok=True)
             earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
-            write_file(drop_in, settings_text({**earlier, **settings}).encode(), 0o644)
+            write_file(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
         click.echo(
             f"{'written' if apply_ else 'to write'}: {drop_in}, with these kubelet settings: {', '.join(settings)}"
         )
@@ -331,13 +333,15 @@ def _next_epoch(before: Epoch | None) -> Epoch:
     return Epoch.after(before, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 
-def save_import(
+def save_imported_state(
     store: StateStore, rules: NodeRules, theirs: KubeletState, *, whole: bool = True, replace_any: bool = False
 ) -> bool:
     """Save the kubelet's allocations as pinfold's state. Return False if the state already contains them.
 
-    whole: the whole node is migrated. This is idempotent, and it cancels an earlier `pinfold release`.
-    replace_any: overwrite a state that contains pods. Otherwise such a state raises BadInputError, unless it was exported.
+    whole: True if the whole node is being migrated. The import can then be repeated, and it undoes `pinfold release`.
+    replace_any: overwrite the existing state even if it contains pods.
+
+    Raises BadInputError if the existing state contains pods that may not be overwritten.
     """
     directory, change = store.path.parent, rules.change_from(None)
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)
@@ -349,7 +353,7 @@ def save_import(
     is_new = True
     if before is not None and not replace_any and (before.pods or Holders.of(before.grants, {}).order):
         is_new = not (whole and before.grants == state.grants)
-        if is_new and not (whole and _is_handed_back(directory, before)):
+        if is_new and not (whole and _was_exported_to_kubelet(directory, before)):
             raise BadInputError(
                 f"{store.path}: the state already contains CPU or memory allocations",
                 hint="an import needs an empty state: move or delete this file if you do not need it",
@@ -395,7 +399,7 @@ def has_none_policy(name: str, data: bytes) -> bool:
     return found.state is not None and str(found.state.get("policyName", "")).lower() == "none"
 
 
-def require_stopped(config: Config, kubelet: Kubelet) -> None:
+def require_agent_and_kubelet_stopped(config: Config, kubelet: Kubelet) -> None:
     """Raise BadInputError if the agent or the kubelet is running, because either would overwrite the changes."""
     try:
         ControlClient(Path(config.control.socket)).call("status", {})

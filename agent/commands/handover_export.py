@@ -8,12 +8,18 @@ from typing import Any
 
 import click
 
-from agent.commands.handover import HANDED_BACK, handed_back_stamp, has_none_policy, require_stopped, write_file
+from agent.commands.handover import (
+    HANDED_BACK,
+    encode_export_marker,
+    has_none_policy,
+    require_agent_and_kubelet_stopped,
+    write_file,
+)
 from agent.commands.handover_settings import (
     KubeletSettings,
+    format_settings_yaml,
     kubelet_settings,
     needs_pod_level_managers,
-    settings_text,
     with_kubelet_cpu_reservation,
 )
 from agent.commands.options import config_options, parse_flags
@@ -104,7 +110,7 @@ def export_command(
         target = target or kubelet.directory
         pod_level_managers = pod_level_managers or needs_pod_level_managers(values, theirs, minor)
     if mode == "apply":
-        require_stopped(values, kubelet)
+        require_agent_and_kubelet_stopped(values, kubelet)
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
     made = export(with_isolated_cpus_shared(state), forms)
     for text in made.lost:
@@ -112,17 +118,17 @@ def export_command(
     if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
         pod_level_managers = True
         click.echo("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
-    values = _without_unsafe_options(values, state) if mode is not None else values
+    values = _drop_full_pcpus_only_if_unsafe(values, state) if mode is not None else values
     settings = kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
     for text in made.refused:
         click.echo(f"kubelet {kubelet_version} would fail to start: {text}")
-    files = _exported_files(made.files, state, target)
+    files = _select_files_to_export(made.files, state, target)
     if target is None or (made.refused and not force):
-        _list_files("not written: ", files)
+        _print_file_sizes("not written: ", files)
     elif mode == "plan":
-        _list_files(f"to write: {target}/", files)
-        _hand_back_cgroups(values, state, kubelet, apply_=False)
-        _print_settings("afterwards the kubelet needs these settings:", settings)
+        _print_file_sizes(f"to write: {target}/", files)
+        _reset_cgroups_for_kubelet(values, state, kubelet, apply_=False)
+        _print_kubelet_settings("afterwards the kubelet needs these settings:", settings)
     elif mode == "apply":
         if not (force or kubelet.is_present or target != kubelet.directory):
             raise BadInputError(
@@ -130,17 +136,19 @@ def export_command(
                 hint="set node.kubeletRoot to the kubelet's --root-dir, or add --force",
             )
         _write_checkpoints(target, files, force=force, hands_back=True)
-        _hand_back_cgroups(values, state, kubelet, apply_=True)
+        _reset_cgroups_for_kubelet(values, state, kubelet, apply_=True)
         if state_path is None:
-            write_file(Path(values.state.directory) / HANDED_BACK, handed_back_stamp(state))
-        _print_settings("next: set the kubelet's cpuManagerPolicy and the other keys below, then start it:", settings)
+            write_file(Path(values.state.directory) / HANDED_BACK, encode_export_marker(state))
+        _print_kubelet_settings(
+            "next: set the kubelet's cpuManagerPolicy and the other keys below, then start it:", settings
+        )
     else:
         _write_checkpoints(target, files, force=force, hands_back=False)
     return 1 if made.refused else 0
 
 
 def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
-    """Hand the node back to a stopped kubelet that already has its new settings.
+    """Export pinfold's allocations to a stopped kubelet whose config already enables its static policies.
 
     This is idempotent. Raises AgentError.
     """
@@ -156,23 +164,23 @@ def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
     for text in made.lost:
         click.echo(f"lost: {text}")
     # Write the files last, because the kubelet may start as soon as they exist.
-    _hand_back_cgroups(config, state, kubelet, apply_=True)
-    write_file(own / HANDED_BACK, handed_back_stamp(state))
+    _reset_cgroups_for_kubelet(config, state, kubelet, apply_=True)
+    write_file(own / HANDED_BACK, encode_export_marker(state))
     _write_checkpoints(
-        kubelet.directory, _exported_files(made.files, state, kubelet.directory), force=False, hands_back=True
+        kubelet.directory, _select_files_to_export(made.files, state, kubelet.directory), force=False, hands_back=True
     )
 
 
 def settings_for_kubelet(config: Config, kubelet: Kubelet, version: str) -> KubeletSettings:
-    """Return the settings that this kubelet needs to take over the saved state. Raises BadInputError."""
+    """Return the settings that the kubelet needs to take over pinfold's allocations. Raises BadInputError."""
     theirs, minor = kubelet.settings.values if kubelet.settings is not None else {}, minor_of(version) or 0
-    config = _without_unsafe_options(config, read_state(Path(config.state.directory)))
+    config = _drop_full_pcpus_only_if_unsafe(config, read_state(Path(config.state.directory)))
     config = with_kubelet_cpu_reservation(config, theirs)
     return kubelet_settings(config, theirs, minor, pod_level_managers=needs_pod_level_managers(config, theirs, minor))
 
 
-def _exported_files(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:
-    """Return the files to write, omitting the allocated pod resources if the kubelet maintains that file itself."""
+def _select_files_to_export(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:
+    """Return the checkpoint files to write. The allocated pods file is omitted if the kubelet maintains it itself."""
     theirs = any(admitted_by_kubelet(record.source) for record in state.pods.values())
     if ALLOCATED_FILE in files and (theirs or (target is not None and (target / ALLOCATED_FILE).exists())):
         click.echo(f"skipped: {ALLOCATED_FILE}, which the kubelet maintains itself")
@@ -180,12 +188,12 @@ def _exported_files(files: Mapping[str, bytes], state: State, target: Path | Non
     return files
 
 
-def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
+def _print_file_sizes(prefix: str, files: Mapping[str, bytes]) -> None:
     for name, data in files.items():
         click.echo(f"{prefix}{name}, {len(data)} bytes")
 
 
-def _without_unsafe_options(config: Config, state: State) -> Config:
+def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
     """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
     if not (ended := list(ended_by_whole_cores(with_isolated_cpus_shared(state), read_machine(config).topology))):
         return config
@@ -200,11 +208,13 @@ def _without_unsafe_options(config: Config, state: State) -> Config:
 def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
     """Write checkpoint files. Raises BadInputError if that would overwrite other allocations.
 
-    hands_back: skip files that already have the right content, so that a hand-back can be repeated.
+    hands_back: skip files that already have the right content, so that `export --apply` can be repeated.
     """
-    to_write = {name: data for name, data in files.items() if not (hands_back and _has_content(target / name, data))}
+    to_write = {
+        name: data for name, data in files.items() if not (hands_back and _file_content_equals(target / name, data))
+    }
     for name in to_write:
-        if not force and not _is_replaceable(target / name):
+        if not force and not _is_safe_to_overwrite(target / name):
             hint = "move or delete the file, or add --force"
             if hands_back:
                 hint = "if the kubelet wrote it after an earlier export, the node is already handed back: start the kubelet"
@@ -215,16 +225,16 @@ def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool,
         click.echo(f"{'written' if name in to_write else 'unchanged'}: {target / name}, {len(data)} bytes")
 
 
-def _has_content(path: Path, data: bytes) -> bool:
+def _file_content_equals(path: Path, data: bytes) -> bool:
     return path.is_file() and read_file(path) == data
 
 
-def _is_replaceable(path: Path) -> bool:
-    """Return whether the checkpoint is missing or has the none policy, so that it contains no allocations."""
+def _is_safe_to_overwrite(path: Path) -> bool:
+    """Return whether a checkpoint file contains no allocations, because it is missing or has the none policy."""
     return not path.exists() or has_none_policy(path.name, read_file(path))
 
 
-def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
+def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
     # Imported here because they load the systemd and runtime clients, which no other checkpoint command needs.
     from agent.commands.hand_back import hand_back_cgroups, persist_unlimited_quotas
     from agent.daemon.host_isolation import restore_host
@@ -246,9 +256,9 @@ def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_
         )
 
 
-def _print_settings(heading: str, settings: KubeletSettings) -> None:
+def _print_kubelet_settings(heading: str, settings: KubeletSettings) -> None:
     for warning in settings.warnings:
         click.echo(f"warning: {visible(warning)}")
     click.echo(heading)
-    for line in settings_text(settings.values, header="").splitlines():
+    for line in format_settings_yaml(settings.values, header="").splitlines():
         click.echo(f"  {line}")

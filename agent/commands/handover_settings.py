@@ -49,25 +49,27 @@ _MANAGER_GATES = {
 # --- from the kubelet ---
 
 
-def adopted_settings(loaded: LoadedConfig, kubelet: Kubelet, imported: Imported, drop_in: Path) -> dict[str, Any]:
-    """Return the kubelet's settings that pinfold's own configuration does not set.
+def select_settings_to_import(
+    loaded: LoadedConfig, kubelet: Kubelet, imported: Imported, drop_in: Path
+) -> dict[str, Any]:
+    """Return the kubelet's settings to import: those that pinfold's own configuration does not set.
 
-    imported: the kubelet's state files; they have the active policies and reserved memory even if its configuration changed.
-    drop_in: written by an earlier import; its settings are imported again.
+    imported: the kubelet's checkpoints, which record the active policies and reserved memory even if its config has changed.
+    drop_in: the configuration file written by an earlier import; its settings are imported again.
     """
     config, kubelet_values = loaded.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
     if imported.cpu_policy == "static":
         kubelet_values["cpuManagerPolicy"] = imported.cpu_policy
     if imported.memory_policy == "Static":
         kubelet_values["memoryManagerPolicy"] = imported.memory_policy
-        kubelet_values["reservedMemory"] = kubelet_values.get("reservedMemory") or _reserved_memory(imported)
+        kubelet_values["reservedMemory"] = kubelet_values.get("reservedMemory") or _derive_reserved_memory(imported)
     # With `kubeletConfig`, reservations are still read from the kubelet. The manager keys are always copied, because
     # the administrator may remove them from the kubelet config.
     keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *RESERVATION_KEYS)
     own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
     adopted = {key: kubelet_values[key] for key in keys if kubelet_values.get(key) and key not in own}
     ours = config.featureGates if _GATES in own else {}
-    if (gates := {**_imported_gates(kubelet_values, imported, config), **ours}) != ours:
+    if (gates := {**_feature_gates_to_import(kubelet_values, imported, config), **ours}) != ours:
         adopted[_GATES] = gates  # the complete map, because a drop-in replaces it
     if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.traits.enforces:
         # the runtime must be notified when pinfold changes a cpuset that the kubelet set
@@ -75,13 +77,13 @@ def adopted_settings(loaded: LoadedConfig, kubelet: Kubelet, imported: Imported,
     return adopted
 
 
-def missing_settings(
+def find_missing_kubelet_settings(
     config: Config, kubelet: Kubelet, imported: Imported, reserved: CPUSet, *, pod_level_pods: bool
 ) -> dict[str, Any]:
-    """Return the kubelet's settings without which pinfold would treat this node differently.
+    """Return the kubelet's settings that pinfold's configuration lacks and needs in order to behave like the kubelet.
 
     reserved: the CPUs that pinfold reserves.
-    pod_level_pods: whether a pod here has pod-level resources, which pinfold manages by default and most kubelets do not.
+    pod_level_pods: whether a pod on the node has pod-level resources. pinfold manages these by default; most kubelets do not.
     """
     kubelet_values, ours = (kubelet.settings or _NO_SETTINGS).values, config.model_dump()
     ours["reservedSystemCPUs"] = str(reserved)
@@ -90,14 +92,14 @@ def missing_settings(
         for key in MANAGER_KEYS
         if kubelet_values.get(key)
         and kubelet_values[key] != Config.model_fields[key].default
-        and _canonical(key, kubelet_values[key]) != _canonical(key, ours[key])
+        and _normalize_setting(key, kubelet_values[key]) != _normalize_setting(key, ours[key])
     }
     reserves_more = not kubelet_values.get("reservedSystemCPUs") and (reserved_by_kubelet(kubelet_values) or 0) > len(
         reserved
     )
     if reserves_more or missing.keys() & {"memoryManagerPolicy", "reservedMemory"}:
         missing |= {key: kubelet_values[key] for key in RESERVATION_KEYS if kubelet_values.get(key)}
-    gates, effective = _imported_gates(kubelet_values, imported, config), feature_gates(config)
+    gates, effective = _feature_gates_to_import(kubelet_values, imported, config), feature_gates(config)
     if not pod_level_pods:
         del gates[POD_LEVEL_MANAGERS]
     relevant = (*_MANAGER_GATES, *_ALPHA_GATES.values(), POD_LEVEL_MANAGERS)
@@ -106,7 +108,7 @@ def missing_settings(
     return missing
 
 
-def _imported_gates(kubelet_values: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
+def _feature_gates_to_import(kubelet_values: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
     """Return the kubelet's feature gates that pinfold knows.
 
     PodLevelResourceManagers is always included, because pinfold enables it by default, which could move running pods.
@@ -120,7 +122,7 @@ def _get_map(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
     return dict(found) if isinstance(found := settings.get(key), Mapping) else {}
 
 
-def settings_lost_on_stop(running: Kubelet, stopped: Kubelet) -> list[str]:
+def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> list[str]:
     """Return the keys whose values in the running kubelet differ from those in its files and systemd unit."""
     now, later = ((each.settings or _NO_SETTINGS).values for each in (running, stopped))
 
@@ -128,26 +130,25 @@ def settings_lost_on_stop(running: Kubelet, stopped: Kubelet) -> list[str]:
         found = settings.get(key) or Config.model_fields[key].default
         if key == _GATES:
             found = {name: on for name, on in _get_map(settings, key).items() if name in known_gates()}
-        return _canonical(key, found)
+        return _normalize_setting(key, found)
 
     # a running kubelet rewrites the reservations if it has reservedSystemCPUs, and adds defaults to evictionHard
     keys = (*MANAGER_KEYS, _GATES, *(() if now.get("reservedSystemCPUs") else ("systemReserved", "kubeReserved")))
     return [key for key in keys if running.settings is not None and value(now, key) != value(later, key)]
 
 
-def take_over_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each setting that makes the node behave differently than under its kubelet."""
+def migration_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning for each setting that would make pinfold behave differently from the kubelet after the migration."""
     config = loaded.config
     ours, kubelet_values = config.model_dump(), (kubelet.on_disk or _NO_SETTINGS).values
     for key in MANAGER_KEYS:
-        is_off = (
-            str(kubelet_values.get(key)).lower() == "none"
-        )  # the administrator may have prepared the kubelet already
+        # the administrator may already have set the kubelet's policy to none
+        is_off = str(kubelet_values.get(key)).lower() == "none"
         if (
             key not in adopted
             and kubelet_values.get(key)
             and not is_off
-            and _canonical(key, ours[key]) != _canonical(key, kubelet_values[key])
+            and _normalize_setting(key, ours[key]) != _normalize_setting(key, kubelet_values[key])
         ):
             yield (
                 f"{loaded.origin(key)}: {key} is {ours[key]}, but the kubelet has {kubelet_values[key]}; "
@@ -160,15 +161,15 @@ def take_over_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[
         )
 
 
-def _canonical(key: str, value: object) -> str:
-    """Return a canonical form, so that equal settings compare equal."""
+def _normalize_setting(key: str, value: object) -> str:
+    """Return a setting's value as a canonical string, so that equivalent values compare equal."""
     if key == "reservedSystemCPUs":
         with suppress(AgentError):
             return str(CPUSet.parse(str(value)))
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def _reserved_memory(imported: Imported) -> list[dict[str, Any]]:
+def _derive_reserved_memory(imported: Imported) -> list[dict[str, Any]]:
     """Derive the `reservedMemory` setting from the memory manager's checkpoint."""
     found = []
     for node, state in imported.grants.memory.machine.items():
@@ -203,9 +204,9 @@ def needs_pod_level_managers(config: Config, kubelet_values: Mapping[str, Any], 
 def kubelet_settings(
     config: Config, kubelet_values: Mapping[str, Any], minor: int, *, pod_level_managers: bool
 ) -> KubeletSettings:
-    """Return the settings for a kubelet of version 1.`minor`.
+    """Return the settings that a kubelet of version 1.`minor` needs in order to behave like pinfold.
 
-    theirs: the kubelet's current settings, as far as they are known.
+    kubelet_values: the kubelet's current settings, as far as they are known.
     """
     plain = config.model_dump(include=set(MANAGER_KEYS))
     values = {key: plain[key] for key in MANAGER_KEYS if getattr(config, key) != Config.model_fields[key].default}
@@ -222,17 +223,17 @@ def kubelet_settings(
         values |= {key: options} if options else {}
     gates |= {name: on for name, on in config.featureGates.items() if minor >= _MANAGER_GATES.get(name, minor + 1)}
     gates |= {POD_LEVEL_MANAGERS: True} if pod_level_managers and minor >= 36 else {}
-    values |= _reservations(config, kubelet_values) | (
+    values |= _required_reservation_changes(config, kubelet_values) | (
         {_GATES: gates} if gates != _get_map(kubelet_values, _GATES) else {}
     )
     return KubeletSettings(values, tuple(warnings))
 
 
 def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
-    """Return the configuration with the kubelet's reserved CPU amounts, if they round up to as many CPUs as pinfold's.
+    """Return the configuration with the kubelet's CPU reservation, if both round up to the same number of CPUs.
 
-    Raising 500m to 1 would reserve the same CPU but lower the node's allocatable, and a restarted kubelet rejects running pods
-    that no longer fit.
+    Changing the kubelet's reservation from 500m to 1 would reserve the same CPU, but lower the node's allocatable CPU. The
+    restarted kubelet would then reject running pods that no longer fit.
     """
     if kubelet_values.get("reservedSystemCPUs") or reserved_by_kubelet(kubelet_values) != reserved_by_kubelet(
         config.model_dump()
@@ -246,15 +247,15 @@ def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, An
     return config.model_copy(update=amounts)
 
 
-def _reservations(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the kubelet's reservations that must change.
+def _required_reservation_changes(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the kubelet's resource reservations that must change for its static policies to start.
 
     The static policies require a CPU reservation, and memory reservations that add up to `reservedMemory`.
     """
     counts_cpus = config.cpuManagerPolicy == "static" and not config.reservedSystemCPUs
     counts_memory = config.memoryManagerPolicy == "Static"
 
-    def matters(name: str) -> bool:
+    def is_checked_by_static_policy(name: str) -> bool:
         return counts_cpus if name == CPU else counts_memory and (is_memory(name) or name == "memory.available")
 
     changed: dict[str, Any] = {}
@@ -262,13 +263,13 @@ def _reservations(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str
         before = (
             _get_map(kubelet_values, key) if key in kubelet_values or key != "evictionHard" else DEFAULT_EVICTION_HARD
         )
-        after = {name: text for name, text in before.items() if not matters(name)}
-        after |= {name: text for name, text in getattr(config, key).items() if matters(name)}
+        after = {name: text for name, text in before.items() if not is_checked_by_static_policy(name)}
+        after |= {name: text for name, text in getattr(config, key).items() if is_checked_by_static_policy(name)}
         changed |= {key: after} if after != before else {}
     return changed
 
 
-def settings_text(settings: Mapping[str, Any], header: str = _HEADER, *, flow: bool = False) -> str:
+def format_settings_yaml(settings: Mapping[str, Any], header: str = _HEADER, *, flow: bool = False) -> str:
     """Render the settings as a configuration file; with `flow`, on one line."""
     plain = dict(settings)
     if RUNTIME in plain:

@@ -78,13 +78,13 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
     wanted: Mapping[PurePosixPath, str] = {}
     if mode != "remove":
         _require_pods_outside_host_units(loaded)
-        cpus, notes = host_cpus(loaded, shared=shared)
+        cpus, notes = cpus_for_host_services(loaded, shared=shared)
         wanted = drop_ins(cpus, detect(Path(loaded.enforcement.cgroupRoot)).version)
     changes = drop_in_files.plan(directory, wanted, every_path(), MARK)
     done = mode != "plan"
     if done:
         drop_in_files.apply(changes)
-    after = next_commands(changes, loaded) if done else []
+    after = commands_to_apply_drop_ins(changes, loaded) if done else []
     if output == "json":
         files = [{"path": str(each.path), "change": str(each.verb), "content": each.content} for each in changes]
         click.echo(json.dumps({"applied": done, "files": files, "next": after, "warnings": notes}, indent=2))
@@ -95,7 +95,7 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
     return 0
 
 
-def host_cpus(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
+def cpus_for_host_services(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
     """Return the CPUs that host services may use, and any warnings. Raises ConfigError if there are no such CPUs."""
     machine = policy_machine(read_topology(Path(config.node.root)))
     managers = start(machine, manager_config(machine, config))
@@ -118,7 +118,7 @@ def host_cpus(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
     return cpus, notes
 
 
-def next_commands(changes: Sequence[FileChange], config: Config) -> list[str]:
+def commands_to_apply_drop_ins(changes: Sequence[FileChange], config: Config) -> list[str]:
     """Return the commands that root must run to apply these changes.
 
     The cpuset of a unit whose drop-in was removed is widened directly. systemd would request an empty cpuset, which the kernel
@@ -144,7 +144,7 @@ def _is_cgroup_v1_drop_in(change: FileChange) -> bool:
 def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -> Iterator[str]:
     """Format the changes as lines of text, including the contents of each file.
 
-    after: the result of `next_commands`.
+    after: the result of `commands_to_apply_drop_ins`.
     """
     count = sum(change.verb is not FileAction.KEEP for change in changes)
     for change in changes:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def no_interning() -> Iterator[None]:
-    """Make `sys.intern` return its argument. The interpreter still interns identifiers."""
+    """Temporarily make `sys.intern` a no-op. The interpreter still interns identifiers."""
     intern = sys.intern
     sys.intern = str
     try:

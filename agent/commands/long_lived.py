@@ -12,8 +12,8 @@ import gc
 _YOUNG = 10_000  # size of the young generation; collecting it takes a few milliseconds
 _MAX_COLLECTED = 3 * _YOUNG  # larger batches are frozen without being collected first
 _NEVER = 1 << 30
-# Frozen garbage cycles are freed only by a full collection, which runs when far more objects are frozen than the pods
-# need.
+# Frozen objects that become cyclic garbage are freed only by a full collection. One runs when the number of frozen
+# objects far exceeds what the pods account for.
 _OBJECTS_PER_POD = 20
 _MIN_FROZEN = 300_000
 
@@ -27,7 +27,7 @@ class GarbageCollectionPolicy:
         gc.set_threshold(_YOUNG, _NEVER)
 
     def collect(self, kept: int) -> None:
-        """Freeze the surviving objects if there are many.
+        """Exclude live objects from future collections (`gc.freeze`) once enough of them have accumulated.
 
         kept: the number of pods in the state.
         """

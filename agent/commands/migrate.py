@@ -21,11 +21,11 @@ from urllib.parse import quote
 
 import click
 
-from agent.commands.handover import read_kubelet_state, replace_kubelet_checkpoints, save_import
+from agent.commands.handover import read_kubelet_state, replace_kubelet_checkpoints, save_imported_state
 from agent.commands.handover_export import hand_back, settings_for_kubelet
 from agent.commands.handover_settings import (
-    missing_settings,
-    settings_text,
+    find_missing_kubelet_settings,
+    format_settings_yaml,
 )
 from agent.commands.options import config_options, parse_flags
 from agent.commands.state_files import lock_state
@@ -81,7 +81,7 @@ def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[s
     """
     set_up(verbose=False)
     values = load(config, parse_flags(flags)).config
-    migration, stopping = Migration(values, lambda: _node_facts(values)), threading.Event()
+    migration, stopping = Migration(values, lambda: _fetch_node_info(values)), threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     while not stopping.is_set():
         is_ready = migration.poll()
@@ -119,33 +119,41 @@ class Migration:
         self._logged = ""
 
     def poll(self) -> bool:
-        """Migrate the node if its kubelet's policies changed. Return whether it is ready for a migration, and log why."""
+        """Migrate the node if the kubelet's policies have changed.
+
+        Return whether the node is ready for a migration. The reason is logged.
+        """
         try:
             kubelet = locate_kubelet(self._config, earlier=self._start)
             if not kubelet.runs:
-                self._convert(kubelet, *_policies(kubelet))
+                self._convert_state(kubelet, *_read_kubelet_policies(kubelet))
             elif kubelet.start != self._start or self._clock() >= self._next_check:
                 self._start, self._next_check = kubelet.start, self._clock() + _RETRY_SECONDS
-                self._check(kubelet, *_policies(kubelet))
+                self._check_migration_readiness(kubelet, *_read_kubelet_policies(kubelet))
         except (AgentError, OSError) as error:
             self._is_ready = False
-            self._report(logging.ERROR, f"cannot migrate: {error}", getattr(error, "hint", ""))
+            self._log_if_changed(logging.ERROR, f"cannot migrate: {error}", getattr(error, "hint", ""))
         return self._is_ready
 
-    def _check(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
-        """Log the administrator's next step. Raises AgentError if a migration would change how the node behaves."""
-        config, facts = self._config, self._current_facts()
+    def _check_migration_readiness(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
+        """Check that the node can be migrated, and log the administrator's next step.
+
+        Raises AgentError if a migration would change how the node behaves.
+        """
+        config, facts = self._config, self._get_node_info()
         if any(written):
             _check_import(config, kubelet, facts)
             text = f"ready to import: restart the kubelet with {_OFF}, and without cpuManagerPolicyOptions"
         else:
             needed = settings_for_kubelet(config, kubelet, facts.kubelet_version)
-            text = f"pinfold manages this node; to roll back, restart the kubelet with {_one_line(needed.values)}"
+            text = f"pinfold manages this node; to roll back, restart the kubelet with {_format_settings_inline(needed.values)}"
             text = "; ".join((text, *needed.warnings))
-        self._report(logging.INFO, text if written == configured else f"waiting for the restart with {configured}")
+        self._log_if_changed(
+            logging.INFO, text if written == configured else f"waiting for the restart with {configured}"
+        )
         self._is_ready, self._next_check = True, self._clock() + _CHECK_SECONDS
 
-    def _convert(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
+    def _convert_state(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
         config = self._config
         own = _static_policies(config.model_dump())
         step = decide_migration(written, configured, own)
@@ -157,14 +165,14 @@ class Migration:
         if step is Step.IMPORT:
             rules, theirs = local_rules(config, None), read_kubelet_state(config, kubelet.directory)
             with self._stop_agent_and_lock() as store:
-                save_import(store, rules, theirs, replace_any=True)
+                save_imported_state(store, rules, theirs, replace_any=True)
                 replace_kubelet_checkpoints(Path(config.state.directory), kubelet.directory, theirs.files)
-            self._report(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
+            self._log_if_changed(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
         elif step is Step.EXPORT:
-            version = self._current_facts().kubelet_version
+            version = self._get_node_info().kubelet_version
             with self._stop_agent_and_lock():
                 hand_back(config, kubelet, version)
-            self._report(logging.INFO, "exported pinfold's allocations; the kubelet can start")
+            self._log_if_changed(logging.INFO, "exported pinfold's allocations; the kubelet can start")
 
     def _stop_agent_and_lock(self) -> StateStore:
         """Stop the agent and lock its state directory. The kubelet restarts the agent later."""
@@ -172,22 +180,22 @@ class Migration:
             ControlClient(Path(self._config.control.socket)).call("stop", {})
         return lock_state(Path(self._config.state.directory), _AGENT_EXIT_SECONDS)
 
-    def _current_facts(self) -> NodeFacts:
+    def _get_node_info(self) -> NodeFacts:
         try:
             self._facts = self._read_facts()
         except AgentError:
-            # otherwise use the cached facts: the API server may be down while this kubelet is stopped
+            # fall back to the cached values, because the API server may be down while this kubelet is stopped
             if self._facts is None:
                 raise
         return self._facts
 
-    def _report(self, level: int, text: str, hint: str = "") -> None:
+    def _log_if_changed(self, level: int, text: str, hint: str = "") -> None:
         if text != self._logged:
             self._logged = text
             say(_log, level, text, hint=hint or None)
 
 
-def _policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
+def _read_kubelet_policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
     """Return the policies in the kubelet's checkpoints, and the policies configured for its next start.
 
     Raises MigrationError if either is unknown.
@@ -213,10 +221,12 @@ def _static_policies(settings: Mapping[str, Any]) -> Policies:
 def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
     rules, theirs = local_rules(config, None), read_kubelet_state(config, kubelet.directory)
     reserved = rules.managers.cpu.reserved if rules.managers.cpu is not None else CPUSet()
-    if missing := missing_settings(config, kubelet, theirs.imported, reserved, pod_level_pods=facts.pod_level_pods):
+    if missing := find_missing_kubelet_settings(
+        config, kubelet, theirs.imported, reserved, pod_level_pods=facts.pod_level_pods
+    ):
         raise MigrationError(
             "the kubelet has settings that pinfold lacks",
-            hint=f"add them to `config` in the chart's values, or to this node's pool: {_one_line(missing)}",
+            hint=f"add them to `config` in the chart's values, or to this node's pool: {_format_settings_inline(missing)}",
         )
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.change_from(None))
     if plan.waiting:
@@ -227,11 +237,11 @@ def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
         )
 
 
-def _one_line(settings: Mapping[str, Any]) -> str:
-    return settings_text(settings, header="", flow=True).strip()
+def _format_settings_inline(settings: Mapping[str, Any]) -> str:
+    return format_settings_yaml(settings, header="", flow=True).strip()
 
 
-def _node_facts(config: Config) -> NodeFacts:
+def _fetch_node_info(config: Config) -> NodeFacts:
     """Read the kubelet version and the node's pods from the API server. Raises AccessError."""
     server, name = Server(apiserver_access(config)), node_name(config)
     path = f"/api/v1/nodes/{quote(name)}"

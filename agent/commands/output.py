@@ -26,7 +26,7 @@ def show(output: str, value: object, lines: Iterable[str]) -> None:
     value: the result for the JSON and YAML formats.
     lines: the result for the text, wide and name formats.
     """
-    text = structured(output, value) if output in ("json", "yaml") else "\n".join(lines)
+    text = serialize_json_or_yaml(output, value) if output in ("json", "yaml") else "\n".join(lines)
     if text:
         click.echo(text)
 
@@ -36,7 +36,7 @@ def plural(count: int, noun: str) -> str:
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def structured(output: str, value: object) -> str:
+def serialize_json_or_yaml(output: str, value: object) -> str:
     """Serialize a value as JSON or YAML."""
     if output == "json":
         return json.dumps(value, indent=2)

@@ -1,4 +1,4 @@
-"""`pinfold pin` and `pinfold unpin`: write and remove the manifest of a service or container, and the service's drop-in."""
+"""`pinfold pin` and `pinfold unpin`: manage the pod manifest and systemd drop-in that pin a service or container."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: boo
       pinfold pin --container shop --cpu 2 --memory 1Gi
     """
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
-    for line in pin_workload(_host(socket), name, sizes, container=container):
+    for line in pin_workload(_connect_to_host(socket), name, sizes, container=container):
         click.echo(visible(line))
     return 0
 
@@ -102,17 +102,20 @@ def unpin(name: str, container: bool, socket: Path) -> int:
       pinfold unpin redis-server.service && systemctl restart redis-server
       pinfold unpin --container shop
     """
-    for line in unpin_workload(_host(socket), name, container=container):
+    for line in unpin_workload(_connect_to_host(socket), name, container=container):
         click.echo(visible(line))
     return 0
 
 
-def _host(socket: Path) -> Host:
+def _connect_to_host(socket: Path) -> Host:
     return Host(ControlClient(socket), SystemdBus(timeout_seconds=_SYSTEMD_TIMEOUT_SECONDS))
 
 
 def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, container: bool) -> list[str]:
-    """Pin or resize a workload, and return the lines to print. Raises AgentError after restoring the files."""
+    """Pin or resize a workload, and return the lines to print.
+
+    Raises AgentError on failure, after rolling back the changed files.
+    """
     host.agent.call("pin-slice", {})  # fail early if the node does not support pinning
     service = "" if container else services.resolve(host.systemd, services.service_name(name))
     pod = pod_name(service or name)
@@ -120,22 +123,23 @@ def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, contai
     if service:
         services.check_pinnable(host.systemd, service, unit)
     path = _manifest_path(host, pod)
-    before = _pinned_pod(path, service)
-    text = _manifest(pod, service, {**(before.containers[0].resources.limits if before else {}), **sizes})
-    if _status(host, pod) is None:
+    before = _read_pinned_pod(path, service)
+    text = _build_pod_manifest(pod, service, {**(before.containers[0].resources.limits if before else {}), **sizes})
+    if _fetch_pod_status(host, pod) is None:
         _check_admission(host, pod, text)
     with ExitStack() as undo:
-        undo.callback(_reconcile, host)
-        _replace_file(path, text, undo)
+        undo.callback(_request_reconcile, host)
+        _replace_file_with_rollback(path, text, undo)
         host.agent.call("pin-confirm", {"manifest": text})
-        if service:  # after the confirmation, because the service must not start in a slice that has no CPUs yet
+        # only after the agent has confirmed the allocation, so that the service cannot start in a slice without CPUs
+        if service:
             _move_to_slice(host, service, unit, undo)
             host.agent.call("pin-confirm", {"manifest": text})
-        status = _status(host, pod)
+        status = _fetch_pod_status(host, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
         undo.pop_all()
-    return list(_pinned_lines(service or f"container {name}", service, unit, status))
+    return list(_format_pin_result(service or f"container {name}", service, unit, status))
 
 
 def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
@@ -146,16 +150,16 @@ def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
     pod, subject = pod_name(service or name), service or f"container {name}"
     path, drop_in = _manifest_path(host, pod), host.units / services.drop_in_path(service)
     has_drop_in = bool(service) and drop_in.exists()
-    if _pinned_pod(path, service) is None and not has_drop_in:
+    if _read_pinned_pod(path, service) is None and not has_drop_in:
         raise BadInputError(f"{subject} is not pinned", hint="see `pinfold status`; for a container, add --container")
     if service:  # remove the drop-in first, because the service must not start in the slice once its CPUs are released
-        _write(drop_in, None)
+        _write_or_remove_file(drop_in, None)
         if host.systemd.listens():
             host.systemd.reload()
-    _write(path, None)
+    _write_or_remove_file(path, None)
     with suppress(AgentNotRunningError):
         host.agent.call("look", {})
-        if _status(host, pod) is None:
+        if _fetch_pod_status(host, pod) is None:
             return [f"{subject} is unpinned, and its CPUs are released"]
     step = f"run `systemctl restart {shlex.quote(service)}`" if service else "recreate it without --cgroup-parent"
     return [f"{subject} is unpinned, but keeps its CPUs while it runs", f"To release them, {step}"]
@@ -173,8 +177,11 @@ def _manifest_path(host: Host, pod: str) -> Path:
     return Path(directory, f"pin-{pod}.yaml")
 
 
-def _pinned_pod(path: Path, service: str) -> Pod | None:
-    """Return the pod of an earlier `pinfold pin`. Raises BadInputError if it belongs to another workload."""
+def _read_pinned_pod(path: Path, service: str) -> Pod | None:
+    """Return the pod in the manifest that an earlier `pinfold pin` wrote, or None if there is none.
+
+    Raises BadInputError if the manifest belongs to another workload.
+    """
     pods = decode_manifests(path.read_bytes(), str(path)).pods if path.exists() else ()
     if pods and (owner := service_of(pods[0].pod)) != service:
         hint = "choose another name for the container, or check the use of --container"
@@ -182,7 +189,7 @@ def _pinned_pod(path: Path, service: str) -> Pod | None:
     return pods[0].pod if pods else None
 
 
-def _manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -> str:
+def _build_pod_manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -> str:
     if missing := [f"--{resource}" for resource in (CPU, MEMORY) if resource not in sizes]:
         raise BadInputError(
             f"missing {' and '.join(missing)}",
@@ -199,7 +206,7 @@ def _manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -> str:
     return f"{MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
 
 
-def _status(host: Host, pod: str) -> Mapping[str, Any] | None:
+def _fetch_pod_status(host: Host, pod: str) -> Mapping[str, Any] | None:
     """Return the status of the pod if it is admitted. Raises BadInputError if another pod has its name."""
     status = host.agent.call("status", {})
     for each in (*status["pods"], *status["refused"]):
@@ -220,20 +227,20 @@ def _move_to_slice(host: Host, service: str, unit: str, undo: ExitStack) -> None
     if services.slice_of(host.systemd, service) == unit and path.exists():
         return
     undo.callback(host.systemd.reload)
-    _replace_file(path, text, undo)
+    _replace_file_with_rollback(path, text, undo)
     host.systemd.reload()
     if (actual := services.slice_of(host.systemd, service)) != unit:
         hint = f"find it with `systemctl cat {shlex.quote(service)}`, and remove that line"
         raise services.ServiceError(f"{service}: a drop-in after {path.name} sets Slice={actual}", hint=hint)
 
 
-def _replace_file(path: Path, text: str, undo: ExitStack) -> None:
+def _replace_file_with_rollback(path: Path, text: str, undo: ExitStack) -> None:
     before = path.read_text(errors="replace") if path.exists() else None
-    _write(path, text)
-    undo.callback(_write, path, before)
+    _write_or_remove_file(path, text)
+    undo.callback(_write_or_remove_file, path, before)
 
 
-def _write(path: Path, text: str | None) -> None:
+def _write_or_remove_file(path: Path, text: str | None) -> None:
     """Durably write a file, or remove it if `text` is None.
 
     Raises DropInError on failure, or if the existing file does not begin with MARK.
@@ -243,12 +250,12 @@ def _write(path: Path, text: str | None) -> None:
     host_services.apply(changes, prune=path.suffix == ".conf")  # never remove the manifest directory
 
 
-def _reconcile(host: Host) -> None:
+def _request_reconcile(host: Host) -> None:
     with suppress(AgentError):  # do not mask the error that caused the rollback
         host.agent.call("look", {})
 
 
-def _pinned_lines(subject: str, service: str, unit: str, status: Mapping[str, Any]) -> Iterator[str]:
+def _format_pin_result(subject: str, service: str, unit: str, status: Mapping[str, Any]) -> Iterator[str]:
     container = status["containers"][0]
     kind = "shared" if container["isolation"] == "host" else "exclusive"
     yield f"{subject}: {kind} {cpu_names(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"

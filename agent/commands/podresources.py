@@ -71,7 +71,7 @@ def check(pod: str | None, namespace: str | None, path: Path, output: str, timeo
       pinfold podresources check --socket /var/lib/kubelet/pod-resources/kubelet.sock -o json
     """
     seen = _query_pods(path, pod, namespace, timeout)
-    show(output, {"socket": str(path), **_json(seen)}, _text_lines(path, seen))
+    show(output, {"socket": str(path), **_encode_responses(seen)}, _format_resources_text(path, seen))
 
 
 def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: float) -> PodResourcesResponses:
@@ -87,18 +87,20 @@ def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: flo
     return query(path, (last[0], last[2]), timeout)
 
 
-def _text_lines(path: Path, seen: PodResourcesResponses) -> Iterator[str]:
+def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[str]:
     allocatable = seen.allocatable
     yield f"{path}: connected"
     rows = [("CPUs", str(cpu_set(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
     rows += [(each.memory_type, _format_size(each.size), str(block_nodes(each))) for each in allocatable.memory]
-    rows += [(each.resource_name, " ".join(each.device_ids), _device_nodes(each)) for each in allocatable.devices]
+    rows += [
+        (each.resource_name, " ".join(each.device_ids), _format_device_numa_nodes(each)) for each in allocatable.devices
+    ]
     yield from table_lines(("ALLOCATABLE", "AMOUNT", "NUMA"), rows)
     yield ""
     if not seen.found:
         yield "no active pods"
         return
-    parts = [(pod, part) for pod in seen.found for part in _table_entries(pod)]
+    parts = [(pod, part) for pod in seen.found for part in _pod_and_container_entries(pod)]
     yield from table_lines(
         ("POD", "CONTAINER", "CPUS", "MEMORY", "DEVICES"),
         [
@@ -106,24 +108,24 @@ def _text_lines(path: Path, seen: PodResourcesResponses) -> Iterator[str]:
                 f"{pod.namespace}/{pod.name}",
                 part.name or "(pod)",
                 str(cpu_set(part.cpu_ids)),
-                ", ".join(map(_memory_text, part.memory)),
-                ", ".join(map(_device_text, part.devices)),
+                ", ".join(map(_format_memory_block, part.memory)),
+                ", ".join(map(_format_device, part.devices)),
             )
             for pod, part in parts
         ],
     )
-    yield from _empty_field_reasons(seen)
+    yield from _explain_empty_fields(seen)
 
 
-def _table_entries(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
+def _pod_and_container_entries(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
     """Yield one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
     if pod.cpu_ids or pod.memory:
         yield v1.ContainerResources(cpu_ids=pod.cpu_ids, memory=pod.memory)
     yield from pod.containers or [v1.ContainerResources(name="none")]
 
 
-def _empty_field_reasons(seen: PodResourcesResponses) -> Iterator[str]:
-    """Yield each reason for an empty field once, with the containers that it applies to."""
+def _explain_empty_fields(seen: PodResourcesResponses) -> Iterator[str]:
+    """Yield a line for each reason why CPUs or memory are not reported, with the containers that it applies to."""
     reasons: dict[str, list[str]] = {}
     for pod in seen.found:
         for container in pod.containers:
@@ -138,17 +140,17 @@ def _empty_field_reasons(seen: PodResourcesResponses) -> Iterator[str]:
         yield visible(f"{', '.join(names[:_MAX_LISTED])}{more}: {reason}")
 
 
-def _memory_text(memory: v1.ContainerMemory) -> str:
+def _format_memory_block(memory: v1.ContainerMemory) -> str:
     kind = "" if memory.memory_type == "memory" else f"{memory.memory_type} "
     return f"{kind}{_format_size(memory.size)} on NUMA {block_nodes(memory)}"
 
 
-def _device_text(device: v1.ContainerDevices) -> str:
-    nodes = _device_nodes(device)
+def _format_device(device: v1.ContainerDevices) -> str:
+    nodes = _format_device_numa_nodes(device)
     return f"{device.resource_name} {' '.join(device.device_ids)}" + (f" on NUMA {nodes}" if nodes else "")
 
 
-def _device_nodes(device: v1.ContainerDevices) -> str:
+def _format_device_numa_nodes(device: v1.ContainerDevices) -> str:
     return ",".join(str(node.ID) for node in device.topology.nodes)
 
 
@@ -159,43 +161,43 @@ def _format_size(size: int) -> str:
     return f"{size} B"
 
 
-def _json(seen: PodResourcesResponses) -> Mapping[str, Any]:
+def _encode_responses(seen: PodResourcesResponses) -> Mapping[str, Any]:
     return {
         "allocatable": {
             "cpus": str(cpu_set(seen.allocatable.cpu_ids)),
-            "memory": list(map(_memory_json, seen.allocatable.memory)),
-            "devices": list(map(_device_json, seen.allocatable.devices)),
+            "memory": list(map(_encode_memory_block, seen.allocatable.memory)),
+            "devices": list(map(_encode_device, seen.allocatable.devices)),
         },
         "pods": [
             {
                 "namespace": pod.namespace,
                 "name": pod.name,
                 "cpus": str(cpu_set(pod.cpu_ids)),
-                "memory": list(map(_memory_json, pod.memory)),
-                "containers": [_container_json(pod, container, seen) for container in pod.containers],
+                "memory": list(map(_encode_memory_block, pod.memory)),
+                "containers": [_encode_container(pod, container, seen) for container in pod.containers],
             }
             for pod in seen.found
         ],
     }
 
 
-def _container_json(
+def _encode_container(
     pod: v1.PodResources, container: v1.ContainerResources, seen: PodResourcesResponses
 ) -> Mapping[str, Any]:
     return {
         "name": container.name,
         "cpus": str(cpu_set(container.cpu_ids)),
         "why_no_cpus": why_no_cpus(pod, container, seen.allocatable),
-        "memory": list(map(_memory_json, container.memory)),
+        "memory": list(map(_encode_memory_block, container.memory)),
         "why_no_memory": why_no_memory(pod, container, seen.allocatable),
-        "devices": list(map(_device_json, container.devices)),
+        "devices": list(map(_encode_device, container.devices)),
     }
 
 
-def _memory_json(memory: v1.ContainerMemory) -> Mapping[str, Any]:
+def _encode_memory_block(memory: v1.ContainerMemory) -> Mapping[str, Any]:
     return {"type": memory.memory_type, "bytes": memory.size, "numa": str(block_nodes(memory))}
 
 
-def _device_json(device: v1.ContainerDevices) -> Mapping[str, Any]:
+def _encode_device(device: v1.ContainerDevices) -> Mapping[str, Any]:
     nodes = [node.ID for node in device.topology.nodes]
     return {"resource": device.resource_name, "ids": list(device.device_ids), "numa": nodes}

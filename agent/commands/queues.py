@@ -19,7 +19,7 @@ from click.core import ParameterSource
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
 from agent.accountant.object_files import LineIndex, ObjectFileError, ObjectFiles, read_objects, read_text
-from agent.commands.output import output_option, show, structured
+from agent.commands.output import output_option, serialize_json_or_yaml, show
 from agent.errors import BadInputError
 from agent.formats.fields import FieldError
 from agent.formats.pods import encode_pod
@@ -145,7 +145,9 @@ def parse_server_options(values: Mapping[str, Any]) -> tuple[ServerAddress | Non
 
 
 def show_response(text: str, output: str) -> dict[str, Any]:
-    """Print a response requested with output=both as text or JSON, and return its JSON document.
+    """Print an accountant's response in the requested output format, and return its JSON document.
+
+    text: the response to a request with `output=both`, which contains both a text and a JSON result.
 
     Raises QueueServerError if the response is malformed.
     """
@@ -154,7 +156,7 @@ def show_response(text: str, output: str) -> dict[str, Any]:
         answer, shown = document["answer"], document["text"]
     except (ValueError, KeyError, TypeError) as error:
         raise QueueServerError("unexpected response: the server is not an accountant of this version") from error
-    click.echo(shown if output == "text" else structured(output, answer), nl=output != "text")
+    click.echo(shown if output == "text" else serialize_json_or_yaml(output, answer), nl=output != "text")
     return answer if isinstance(answer, dict) else {}
 
 
@@ -174,7 +176,7 @@ class QueueContext:
 
     def objects(self) -> QueueObjects:
         """Read all objects from the files and the cluster."""
-        parts = [part for name in self.files for part in _read(name)]
+        parts = [part for name in self.files for part in _read_queue_objects(name)]
         if self.kubeconfig is not None:
             parts.append(importlib.import_module("agent.accountant.cluster").read_cluster(self.kubeconfig))
         elif not self.files:
@@ -182,7 +184,7 @@ class QueueContext:
         objects = joined(parts)
         if self.usage is None:
             return objects
-        return replace(objects, usage={**objects.usage, **_read_usage(self.usage, objects)})
+        return replace(objects, usage={**objects.usage, **_read_usage_file(self.usage, objects)})
 
     def read(self, job: str = "") -> QueueFiles:
         """Read the objects, and return their snapshot with the effective options.
@@ -200,7 +202,7 @@ class QueueContext:
             others = "".join(f"; {each}" for each in (*objects.others, *objects.gaps))
             raise BadInputError(f"no Queue in {', '.join(self.files) or self.kubeconfig}{others}", hint=hint)
         objects = completed(objects, part_of(objects), self.options.profile, time.time())
-        part = part_of(objects, self.shard or (shard_of_job(objects, _with_namespace(job)) if job else ""))
+        part = part_of(objects, self.shard or (shard_of_job(objects, _add_default_namespace(job)) if job else ""))
         options = part.options(self.options, self.given)
         return QueueFiles(objects, take_snapshot(narrowed(objects, part), options, self.total, part), options)
 
@@ -238,19 +240,19 @@ class QueueFiles:
     options: QueueOptions
 
     def status(self, status: int) -> int:
-        """Return `status`, or 2 if part of the input was ignored."""
+        """Return the exit status: `status`, or 2 if part of the input was ignored."""
         return 2 if self.snapshot.problems or self.objects.unknown_keys or self.objects.gaps else status
 
 
-def warn(snapshot: Snapshot) -> None:
-    """Print the rejected objects and the notes about missing ones to standard error."""
+def print_snapshot_warnings(snapshot: Snapshot) -> None:
+    """Print a warning to standard error for each rejected or missing object."""
     for problem in snapshot.problems:
         click.echo(visible(f"rejected: {problem}"), err=True)
     for remark in snapshot.remarks:
         click.echo(visible(f"note: {remark}"), err=True)
 
 
-def context_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
+def shared_queue_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
     """Add the options that all queue commands share, and pass them to the command as `context`.
 
     reclaim: also add the options of the reclaim rules.
@@ -282,7 +284,7 @@ def context_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
         ) -> Any:
             address, values = parse_server_options(values)
             if address is not None:
-                _reject_with_server(local_only)
+                _reject_local_only_options(local_only)
             rules = Profile.parse(profile)
             options = QueueOptions(
                 k_value,
@@ -291,12 +293,12 @@ def context_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
                 rules,
                 forbid_take_back,
                 quota_by_priority=quota_by_priority,
-                k_value_given=_is_given("k_value"),
+                k_value_given=_is_set_on_command_line("k_value"),
             )
             client = None if address is None else QueueClient(address)
-            given = frozenset(_SETTABLE[name] for name in _SETTABLE if _is_given(name))
+            given = frozenset(_SETTABLE[name] for name in _SETTABLE if _is_set_on_command_line(name))
             context = QueueContext(
-                (*files, *more), _parse_total(total), options, output, client, given, shard, kubeconfig, usage
+                (*files, *more), _parse_total_capacity(total), options, output, client, given, shard, kubeconfig, usage
             )
             return function(*args, context=context, **values)
 
@@ -316,21 +318,21 @@ _SETTABLE = {  # parameter name -> QueueOptions field
 }
 
 
-def _is_given(name: str) -> bool:
+def _is_set_on_command_line(name: str) -> bool:
     return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
 
 
-def _reject_with_server(names: Iterable[str]) -> None:
+def _reject_local_only_options(names: Iterable[str]) -> None:
     context = click.get_current_context()
     for parameter in context.command.params:
-        if parameter.name in names and _is_given(str(parameter.name)):
+        if parameter.name in names and _is_set_on_command_line(str(parameter.name)):
             label = parameter.opts[0] if isinstance(parameter, click.Option) else "FILE"
             raise click.UsageError(
                 f"{label} cannot be used with --server: the accountant uses its own objects and settings"
             )
 
 
-def _parse_total(text: str | None) -> ResourceQuantities | None:
+def _parse_total_capacity(text: str | None) -> ResourceQuantities | None:
     """Parse a value such as `cpu=64,memory=512Gi,gpu=8` into the scheduler's units."""
     try:
         return None if text is None else parse_total(text)
@@ -338,24 +340,26 @@ def _parse_total(text: str | None) -> ResourceQuantities | None:
         raise click.BadParameter(str(error), param_hint="--total") from error
 
 
-def _read(name: str) -> Iterator[QueueObjects]:
-    """Yield the objects in a file, a directory tree or standard input, with the file and line of each error."""
+def _read_queue_objects(name: str) -> Iterator[QueueObjects]:
+    """Yield the objects in a file, a directory tree or standard input. Errors are annotated with their file and line."""
     if name == "-":
         text = read_text(sys.stdin.buffer, "standard input")
-        yield _with_locations(_decode(read_objects(text, "standard input")), "standard input", lambda: text)
+        yield _add_error_locations(
+            _decode_documents(read_objects(text, "standard input")), "standard input", lambda: text
+        )
         return
-    for path, objects in ObjectFiles([Path(name)], deep=True).read_each(_decode):
-        yield _with_locations(objects, str(path), partial(_text, path))
+    for path, objects in ObjectFiles([Path(name)], deep=True).read_each(_decode_documents):
+        yield _add_error_locations(objects, str(path), partial(_read_file_text, path))
 
 
-def _decode(documents: Iterable[object]) -> QueueObjects | None:
+def _decode_documents(documents: Iterable[object]) -> QueueObjects | None:
     """Decode the documents of one file; None if it is empty."""
     remaining = (each for each in documents if each is not None)
     first = next(remaining, None)
     return None if first is None else decode_objects(chain([first], remaining))
 
 
-def _read_usage(path: Path, objects: QueueObjects) -> dict[str, ResourceQuantities]:
+def _read_usage_file(path: Path, objects: QueueObjects) -> dict[str, ResourceQuantities]:
     """Read the file of `--usage`. Raises ObjectFileError if it is invalid, or names a queue that is not in `objects`."""
     documents = ObjectFiles([path]).read()
     if not documents:
@@ -372,12 +376,12 @@ def _read_usage(path: Path, objects: QueueObjects) -> dict[str, ResourceQuantiti
     return usage
 
 
-def _text(path: Path) -> str:
+def _read_file_text(path: Path) -> str:
     with path.open("rb") as stream:
         return read_text(stream, str(path))
 
 
-def _with_locations(objects: QueueObjects | None, name: str, read: Callable[[], str]) -> QueueObjects:
+def _add_error_locations(objects: QueueObjects | None, name: str, read: Callable[[], str]) -> QueueObjects:
     """Return the objects with the file and line added to each error.
 
     read: returns the text of the file; called only if there are errors.
@@ -403,7 +407,7 @@ def _with_locations(objects: QueueObjects | None, name: str, read: Callable[[], 
     return replace(objects, problems=tuple(problems), unknown_keys=tuple(keys))
 
 
-class _Group(click.Group):
+class _LazyCommandGroup(click.Group):
     """A command group that imports `serve` lazily, because it loads all the servers."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -416,7 +420,7 @@ class _Group(click.Group):
         return found
 
 
-@click.group(cls=_Group)
+@click.group(cls=_LazyCommandGroup)
 def command() -> None:
     """Show queue quotas and fair shares, check resizes, and predict reclaim.
 
@@ -432,7 +436,7 @@ def command() -> None:
 
 
 @command.command()
-@context_options(only_files=("files", "order", "in_quota_priority"))
+@shared_queue_options(only_files=("files", "order", "in_quota_priority"))
 @click.option("--queue", "name", help="Show how the fair share of this queue is derived.")
 @click.option("--order", is_flag=True, help="Show the order in which queues are scheduled, and why.")
 @_RECLAIM[0]
@@ -455,7 +459,7 @@ def status(context: QueueContext, name: str | None, order: bool) -> int:
     reading = context.read()
     snapshot = reading.snapshot
     if name is not None or order:
-        warn(snapshot)
+        print_snapshot_warnings(snapshot)
     if name is not None:
         if name not in snapshot.tree.queues:
             raise BadInputError(
@@ -478,7 +482,7 @@ def status(context: QueueContext, name: str | None, order: bool) -> int:
 
 
 @command.command("check-resize")
-@context_options(only_files=("strict", "scheduler_name"))
+@shared_queue_options(only_files=("strict", "scheduler_name"))
 @click.option("--pod", "name", required=True, metavar="[NAMESPACE/]NAME", help="Pod to resize.")
 @click.option(
     "--set",
@@ -507,8 +511,8 @@ def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], stric
       kubectl get pod web -n prod -o json | pinfold queues check-resize - --pod prod/web --set main.cpu=4 --server http://127.0.0.1:9558
     """
     if context.client is not None:
-        wanted = _parse_sizes(sizes)
-        question: dict[str, object] = {"pod": _with_namespace(name), "set": wanted}
+        wanted = _parse_resize_requests(sizes)
+        question: dict[str, object] = {"pod": _add_default_namespace(name), "set": wanted}
         if context.files:
             before = _find_pod(context.objects().pods, name)
             question = {"oldPod": encode_pod(before), "newPod": encode_pod(resized(before, wanted))}
@@ -524,22 +528,22 @@ def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], stric
     charges: Mapping[str, QueueCharge] | None = None
     if not alone:
         charges = {each: share_charge(share) for each, share in snapshot.shares.items()}
-    if not _is_given("scheduler_name"):
+    if not _is_set_on_command_line("scheduler_name"):
         scheduler_name = part.scheduler_name
-    if not _is_given("strict"):
+    if not _is_set_on_command_line("strict"):
         strict = objects.settings.get("blockUpsizeOnBoundedQueues") is True
     resize = ResizeOptions(scheduler_name, objects.settings.get("validateQuota") is not False, strict)
     preemptible = False if old.namespaced_name in snapshot.protected else None
     answer = decide_resize(
-        old, resized(old, _parse_sizes(sizes)), snapshot.directory, resize, charges, preemptible=preemptible
+        old, resized(old, _parse_resize_requests(sizes)), snapshot.directory, resize, charges, preemptible=preemptible
     )
-    warn(snapshot)
+    print_snapshot_warnings(snapshot)
     context.show(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer))
     return QueueFiles(objects, snapshot, options).status(0 if answer.allowed else 1)
 
 
 @command.command(short_help="Show whether a job is scheduled, and which pods it evicts.")
-@context_options(reclaim=True)
+@shared_queue_options(reclaim=True)
 @click.option(
     "--job",
     "name",
@@ -557,12 +561,12 @@ def reclaim(context: QueueContext, name: str) -> int:
       pinfold queues reclaim cluster.yaml --job research/train-7 --in-quota-priority
     """
     if context.client is not None:
-        asked = {"job": _with_namespace(name), **context.flags()}
+        asked = {"job": _add_default_namespace(name), **context.flags()}
         text = context.client.post("/v1/reclaim", asked, output="both")
         return 0 if context.show_response(text)["possible"] else 1
     reading = context.read(name)
     snapshot = reading.snapshot
-    warn(snapshot)
+    print_snapshot_warnings(snapshot)
     job = _find_job(reading, name)
     found = ask(
         job.name,
@@ -579,7 +583,7 @@ def reclaim(context: QueueContext, name: str) -> int:
 
 
 @command.command("simulate")
-@context_options(reclaim=True)
+@shared_queue_options(reclaim=True)
 @click.option("--rounds", type=click.IntRange(1, 10_000), default=100, help="Maximum number of scheduling cycles.")
 def simulate_command(context: QueueContext, rounds: int) -> int:
     """Simulate scheduling cycles until the allocations are stable.
@@ -595,7 +599,7 @@ def simulate_command(context: QueueContext, rounds: int) -> int:
         return 1 if context.show_response(text)["looped"] else 0
     reading = context.read()
     snapshot = reading.snapshot
-    warn(snapshot)
+    print_snapshot_warnings(snapshot)
     outcome = simulate(
         snapshot.tree, snapshot.jobs, snapshot.total, reading.options, rounds, snapshot.room, time.time()
     )
@@ -608,12 +612,12 @@ def simulate_command(context: QueueContext, rounds: int) -> int:
     return reading.status(1 if outcome.looped else 0)
 
 
-def _with_namespace(name: str) -> str:
+def _add_default_namespace(name: str) -> str:
     return name if "/" in name else f"default/{name}"
 
 
 def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
-    wanted = _with_namespace(name)
+    wanted = _add_default_namespace(name)
     found = next((pod for pod in pods if pod.namespaced_name == wanted), None)
     if found is None:
         raise BadInputError(
@@ -623,7 +627,7 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
 
 
 def _find_job(reading: QueueFiles, name: str) -> Job:
-    wanted, part = _with_namespace(name), reading.snapshot.part
+    wanted, part = _add_default_namespace(name), reading.snapshot.part
     found = job_named(reading.snapshot.jobs, wanted) or job_without_pods(reading.objects, wanted)
     if found is not None:
         return found
@@ -634,7 +638,7 @@ def _find_job(reading: QueueFiles, name: str) -> Job:
     )
 
 
-def _parse_sizes(texts: Sequence[str]) -> dict[str, str]:
+def _parse_resize_requests(texts: Sequence[str]) -> dict[str, str]:
     """Parse CONTAINER.RESOURCE=AMOUNT arguments into amounts by CONTAINER.RESOURCE."""
     pairs = [text.partition("=") for text in texts]
     for text, (target, equals, _) in zip(texts, pairs, strict=True):

@@ -33,8 +33,8 @@ from agent.serve.loop import ServingLoop
 
 _log = logging.getLogger("pinfold")
 
-# Scrapes and page renders compute for several milliseconds in another thread. With Python's default switch interval of
-# 5 ms, they could delay a review by that much at every switch.
+# Metric scrapes and page rendering use the CPU for several milliseconds in another thread. With Python's default thread
+# switch interval, each switch could delay an admission review by 5 ms.
 SWITCH_SECONDS = 0.0002
 
 
@@ -109,7 +109,7 @@ def _grpc_address(socket: str, service: QueueService) -> str:
 
 
 def lease(config: Config) -> LeaseCandidate | None:
-    """Return the election candidate for `queues.lease`, or None if it is not set. Raises ConfigError."""
+    """Return the leader election candidate, or None if `queues.lease` is not set. Raises ConfigError."""
     section = config.queues.lease
     if section is None:
         return None
@@ -117,12 +117,12 @@ def lease(config: Config) -> LeaseCandidate | None:
     # unique per process: a restarted container must wait like any other candidate
     identity = f"{os.uname().nodename}_{uuid4()}"
     if section.forward is not None:
-        identity = identity_of(identity, _own_address(section.forward.address, config.queues.api.port))
+        identity = identity_of(identity, _advertised_address(section.forward.address, config.queues.api.port))
     options = ElectionOptions(identity, section.durationSeconds, section.renewDeadlineSeconds, section.retrySeconds)
     return LeaseCandidate(apiserver_access(config), name, options)
 
 
-def _own_address(configured: str, port: int) -> str:
+def _advertised_address(configured: str, port: int) -> str:
     """Return the HOST:PORT at which other replicas reach this one. Raises ConfigError."""
     if not (host := configured or os.environ.get("POD_IP", "")):
         hint = "set it, or set the environment variable POD_IP from status.podIP"
@@ -131,7 +131,10 @@ def _own_address(configured: str, port: int) -> str:
 
 
 def forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwarder | None:
-    """Return the forwarder to the leader, or None unless `lease.forward` is set. Raises ConfigError for a missing file."""
+    """Return the client that forwards requests to the leader, or None if `queues.lease.forward` is not set.
+
+    Raises ConfigError if a configured file is missing.
+    """
     if section.lease is None or (forward := section.lease.forward) is None:
         return None
     values = forward.model_dump(exclude={"address", "drainSeconds"})

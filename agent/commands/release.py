@@ -41,12 +41,12 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
     try:
         result = ControlClient(socket).call("release", {"apply": mode == "apply"})
     except AgentNotRunningError:
-        result = _release_offline(config, flags, apply=mode == "apply")
+        result = _release_without_agent(config, flags, apply=mode == "apply")
     click.echo(json.dumps(result, indent=2) if output == "json" else "\n".join(render(result)))
     return 1 if result["failed"] else 0
 
 
-def _release_offline(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
+def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
     """Release the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
     # imported here because they are not needed if an agent is running
     from agent.commands.hand_back import release_node

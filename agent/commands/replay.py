@@ -20,11 +20,11 @@ from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answers
 
 
-def _lines(name: str) -> Iterator[str]:
+def _read_record_lines(name: str) -> Iterator[str]:
     """Yield the lines of a file. Invalid UTF-8 is decoded as surrogates, so that only the affected record fails."""
     path = Path(name)
     try:
-        with _open(path) as stream:
+        with _open_record_file(path) as stream:
             yield from io.TextIOWrapper(stream, encoding="utf-8", errors="surrogateescape")
     except (OSError, EOFError, zlib.error) as error:
         raise BadInputError(
@@ -32,7 +32,7 @@ def _lines(name: str) -> Iterator[str]:
         ) from error
 
 
-def _open(path: Path) -> BinaryIO:
+def _open_record_file(path: Path) -> BinaryIO:
     if str(path) == "-":
         return sys.stdin.buffer
     if is_support_archive(path):
@@ -69,7 +69,7 @@ def command(files: tuple[str, ...], compare: bool, profile: str) -> int:
     context = Context(profile=profile)
     tally = Tally()
     for name in files:
-        for record, line in answers(_lines(name), context):
+        for record, line in answers(_read_record_lines(name), context):
             if not compare:
                 click.echo(json.dumps(line, separators=(",", ":")))
                 continue

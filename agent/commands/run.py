@@ -56,9 +56,9 @@ def command(
         finally:
             gc.enable()
     else:
-        from agent.commands.run_directory import run_in
+        from agent.commands.run_directory import run_agent_in_directory
 
-        run_in(directory.resolve(), config, values)
+        run_agent_in_directory(directory.resolve(), config, values)
     gc.freeze()  # skip the interpreter's full collection at exit
     return 0
 
@@ -68,10 +68,14 @@ def _run(config: Path | None, values: dict[str, Any], fallback: Path | None) -> 
     from agent.daemon.run import run
 
     try:
-        run(load(config, values), config, values, started=_resume_collection)
+        run(load(config, values), config, values, started=_resume_garbage_collection)
     except AgentError as error:
         has_started = gc.isenabled()
-        if has_started or fallback is None or _content(fallback) in (b"", _content(config or DEFAULT_PATH)):
+        if (
+            has_started
+            or fallback is None
+            or _read_file_or_empty(fallback) in (b"", _read_file_or_empty(config or DEFAULT_PATH))
+        ):
             raise
         say(
             logging.getLogger("pinfold"),
@@ -81,16 +85,16 @@ def _run(config: Path | None, values: dict[str, Any], fallback: Path | None) -> 
             why=error,
             hint=error.hint,
         )
-        run(load(fallback, values), config, values, started=_resume_collection)
+        run(load(fallback, values), config, values, started=_resume_garbage_collection)
 
 
-def _content(path: Path) -> bytes:
+def _read_file_or_empty(path: Path) -> bytes:
     try:
         return path.read_bytes().strip()
     except OSError:
         return b""
 
 
-def _resume_collection() -> None:
+def _resume_garbage_collection() -> None:
     gc.freeze()
     gc.enable()

@@ -20,7 +20,7 @@ from agent.commands.found_agent import (
     PODRESOURCES_NAME,
     SOCKET_VARIABLE,
     find_socket,
-    register_directory,
+    register_agent_directory,
 )
 from agent.config.load import load
 from agent.config.schema import HTTPSection
@@ -119,7 +119,7 @@ def writable_hierarchy(probe: str) -> Hierarchy | None:
     return hierarchy
 
 
-def next_steps(directory: Path, page: str, *, enforces: bool) -> Iterator[str]:
+def format_startup_message(directory: Path, page: str, *, enforces: bool) -> Iterator[str]:
     """Yield the startup message, which suggests commands to try in another terminal."""
     example = shlex.quote(str(directory / "example.yaml"))
     yield ""
@@ -148,7 +148,7 @@ def write_settings(directory: Path, settings: Mapping[str, Any]) -> None:
         own = yaml.safe_load((directory / CONFIG_NAME).read_bytes())
     nested: dict[str, Any] = {}
     for key, value in settings.items():
-        if not _has_key(own, key):
+        if not _has_dotted_key(own, key):
             *sections, name = key.split(".")
             place = nested
             for section in sections:
@@ -162,7 +162,7 @@ def write_settings(directory: Path, settings: Mapping[str, Any]) -> None:
         raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
 
 
-def _has_key(document: object, key: str) -> bool:
+def _has_dotted_key(document: object, key: str) -> bool:
     """Return whether a configuration document sets this dotted key."""
     for name in key.split("."):
         if not isinstance(document, Mapping) or name not in document:
@@ -171,7 +171,7 @@ def _has_key(document: object, key: str) -> bool:
     return True
 
 
-def run_in(directory: Path, config: Path | None, values: dict[str, Any]) -> None:
+def run_agent_in_directory(directory: Path, config: Path | None, values: dict[str, Any]) -> None:
     """Run an agent in this directory. On exit, remove its cgroup unless processes are still running in it."""
     own = prepare_directory(directory, read_topology(Path("/")).lists.online)
     # stable across restarts, because processes may still be running in it
@@ -192,10 +192,10 @@ def run_in(directory: Path, config: Path | None, values: dict[str, Any]) -> None
     enforces = loaded.config.enforcement.traits.enforces
 
     def show_next_steps() -> None:
-        click.echo("\n".join(next_steps(directory, status_page_url(loaded.config), enforces=enforces)))
+        click.echo("\n".join(format_startup_message(directory, status_page_url(loaded.config), enforces=enforces)))
 
     try:
-        with register_directory(directory):
+        with register_agent_directory(directory):
             run(loaded, path, values, show_next_steps)
     finally:
         if hierarchy is not None:

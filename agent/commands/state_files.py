@@ -36,7 +36,7 @@ def read_state(path: Path) -> State:
 
 
 def lock_state(directory: Path, timeout_seconds: float) -> StateStore:
-    """Lock the state directory once a terminating agent has unlocked it. Raises StateLockedError after the timeout."""
+    """Lock the state directory, waiting for a terminating agent to unlock it. Raises StateLockedError on timeout."""
     deadline = time.monotonic() + timeout_seconds
     while True:
         try:

@@ -40,7 +40,7 @@ _COLUMNS = (
 )
 _OPTIONAL_COLUMNS = ("MEMORY", "KERNEL", "AGE", *_INTERFERENCE_COLUMNS)  # columns that are omitted if they are empty
 _WIDE_COLUMNS = ("UID", "LOST", "OTHERS", "STEAL")
-_KERNEL_MARKS = ("notApplied", "unverified")  # pod marks that the KERNEL column already shows per container
+_KERNEL_MARKS = ("notApplied", "unverified")  # pod-level problems that the KERNEL column already shows per container
 _OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
 _LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
 
@@ -91,19 +91,19 @@ def command(
     shown: Mapping[str, Any] | None = None
     while True:
         status = client.call("status", {})
-        if (current := _without_percentages(status)) != shown:
+        if (current := _strip_interference_percentages(status)) != shown:
             chosen = selected(status, names, namespace, exclusive=exclusive, refused=refused)
             if shown is not None:
                 click.echo()
             whole = not (names or namespace or exclusive or refused)
-            show(output, chosen, _lines(chosen, output, whole=whole))
+            show(output, chosen, _format_status_lines(chosen, output, whole=whole))
             shown = current
         if not watch:
             return 0 if status["ready"] else 1
         time.sleep(WATCH_SECONDS)
 
 
-def _without_percentages(status: Mapping[str, Any]) -> Mapping[str, Any]:
+def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, Any]:
     """Reduce each interference reading to its level, because the percentages change with every sample."""
     return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
 
@@ -119,9 +119,9 @@ def selected(
     """Return the status with only the pods that match the filters. Raises NoSuchPodError if a named pod is not found."""
     admitted, rejected = list(status["pods"]), list(status["refused"])
     if names:
-        known = {_name(pod) for pod in (*admitted, *rejected)}
-        wanted = {_resolve_name(name, namespace, known) for name in names}
-        admitted, rejected = ([pod for pod in pods if _name(pod) in wanted] for pods in (admitted, rejected))
+        known = {_namespaced_name(pod) for pod in (*admitted, *rejected)}
+        wanted = {_resolve_pod_name(name, namespace, known) for name in names}
+        admitted, rejected = ([pod for pod in pods if _namespaced_name(pod) in wanted] for pods in (admitted, rejected))
     elif namespace is not None:
         admitted, rejected = ([pod for pod in pods if pod["namespace"] == namespace] for pods in (admitted, rejected))
     if exclusive:
@@ -138,7 +138,7 @@ def selected(
     }
 
 
-def _resolve_name(name: str, namespace: str | None, known: set[str]) -> str:
+def _resolve_pod_name(name: str, namespace: str | None, known: set[str]) -> str:
     candidates = full_names(name, namespace)
     for each in candidates:
         if each in known:
@@ -160,7 +160,7 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
         f"topology policy {policy['topologyManagerPolicy']}, generation {status['generation']}"
     )
     if now is not None and "agent" in status:  # older agents do not send this field
-        yield _agent_line(status["agent"], now)
+        yield _format_agent_summary(status["agent"], now)
     cpus = status["cpus"]
     names = {key: cpu_names(CPUSet.parse(cpus[key])) for key in ("online", "reserved", "shared")}
     isolated = f", {cpu_names(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
@@ -177,36 +177,36 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
         containers = f"{count} running container{'s' * (count != 1)}"
         yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
     if isolation := status.get("hostIsolation"):
-        yield _host_isolation_line(isolation)
+        yield _format_host_isolation(isolation)
     for problem in status["problems"]:
         yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
     yield ""
-    yield from numa_table(status["numa"], wide=wide)
-    listed = set(map(_name, status["pods"]))
+    yield from format_numa_table(status["numa"], wide=wide)
+    listed = set(map(_namespaced_name, status["pods"]))
     for held in (held for node in status["numa"] for held in node["held"] if held["pod"] not in listed):
         yield f"{visible(held['pod'])} is allocated {cpu_names(CPUSet.parse(held['cpus']))}; no source has listed this pod yet"
     if status["pods"] or status["refused"]:
         yield ""
-        yield from pod_lines(status, now, wide=wide)
+        yield from format_pod_table(status, now, wide=wide)
 
 
-def _lines(status: Mapping[str, Any], output: str, *, whole: bool) -> Iterator[str]:
+def _format_status_lines(status: Mapping[str, Any], output: str, *, whole: bool) -> Iterator[str]:
     if output == "name":
-        yield from (_name(pod) for pod in (*status["pods"], *status["refused"]))
+        yield from (_namespaced_name(pod) for pod in (*status["pods"], *status["refused"]))
     elif whole:
         yield from render(status, time.time(), wide=output == "wide")
     elif status["pods"] or status["refused"]:
-        yield from pod_lines(status, time.time(), wide=output == "wide", all_reasons=True)
+        yield from format_pod_table(status, time.time(), wide=output == "wide", all_reasons=True)
     else:
         yield "no matching pods"
 
 
-def _agent_line(agent: Mapping[str, Any], now: float) -> str:
+def _format_agent_summary(agent: Mapping[str, Any], now: float) -> str:
     page = f", status page {agent['page']}" if agent["page"] else ""
     return f"agent  PID {agent['pid']}, up {format_age(now - agent['startedSeconds'])}{page}"
 
 
-def _host_isolation_line(isolation: Mapping[str, Any]) -> str:
+def _format_host_isolation(isolation: Mapping[str, Any]) -> str:
     parts = []
     for name, part in isolation["parts"].items():
         state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
@@ -217,7 +217,7 @@ def _host_isolation_line(isolation: Mapping[str, Any]) -> str:
     return f"host isolation ({cpus}): {'; '.join(parts)}"
 
 
-def numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
+def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
     """Yield a table of the free resources on each NUMA node.
 
     Memory is shown if the memory manager allocates it.
@@ -251,7 +251,7 @@ def _format_free_memory(table: Mapping[str, Any]) -> str:
     return f"{format_bytes(table['free'])} of {format_bytes(table['allocatable'])}"
 
 
-def pod_lines(
+def format_pod_table(
     status: Mapping[str, Any], now: float | None = None, *, wide: bool = False, all_reasons: bool = False
 ) -> Iterator[str]:
     """Yield a table row for each container, followed by notes about the pods.
@@ -260,9 +260,16 @@ def pod_lines(
     """
     status = with_readings(status)
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
-    rows: list[dict[str, str | Cell]] = [row for pod in status["pods"] for row in _pod_rows(pod, nodes, now)]
+    rows: list[dict[str, str | Cell]] = [
+        row for pod in status["pods"] for row in _build_pod_table_rows(pod, nodes, now)
+    ]
     rows += [
-        {"POD": _name(pod), "QOS": pod.get("qos", ""), "STATUS": Cell("rejected", Tone.BAD), "UID": pod["uid"]}
+        {
+            "POD": _namespaced_name(pod),
+            "QOS": pod.get("qos", ""),
+            "STATUS": Cell("rejected", Tone.BAD),
+            "UID": pod["uid"],
+        }
         for pod in status["refused"]
     ]
     heads = [head for head in _COLUMNS if any(row.get(head) for row in rows) or head not in _OPTIONAL_COLUMNS]
@@ -271,24 +278,24 @@ def pod_lines(
     for pod in status["pods"]:
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
-                yield f"{_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
+                yield f"{_namespaced_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
         if pod.get("resizeHint"):
             yield f"  hint: {visible(pod['resizeHint'])}"
-        for reason in _sharing_reasons(pod, every=wide or all_reasons):
-            yield f"{_name(pod)} shares CPUs: {visible(reason)}"
+        for reason in _shared_pool_reasons(pod, every=wide or all_reasons):
+            yield f"{_namespaced_name(pod)} shares CPUs: {visible(reason)}"
         if is_disturbed(pod):
-            name = visible(_name(pod))
+            name = visible(_namespaced_name(pod))
             yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        yield f"{visible(_name(pod))} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
+        yield f"{visible(_namespaced_name(pod))} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
         if pod["hint"]:
             yield f"  hint: {visible(pod['hint'])}"
     if status["refused"]:
         yield "rejected pods are retried automatically when resources are released"
 
 
-def _sharing_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
-    """Return the reasons why a pod uses shared CPUs, except those that are already shown as a pod mark.
+def _shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
+    """Return the reasons why a pod uses the shared pool, except those already shown in another note about the pod.
 
     every: include the reason of each container.
     """
@@ -296,29 +303,29 @@ def _sharing_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
     return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]
 
 
-def _table_entries(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+def _pod_and_container_entries(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """Return one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
     whole = {"name": "", "cpus": pod["cpus"] or "", "isolation": "", "memory": pod["memory"]}
     return [*([whole] if pod["cpus"] or pod["memory"] else []), *pod["containers"]]
 
 
-def _pod_rows(
+def _build_pod_table_rows(
     pod: Mapping[str, Any], nodes: Mapping[int, CPUSet], now: float | None
 ) -> Iterator[dict[str, str | Cell]]:
     """Yield the table rows of a pod, each as a mapping from column name to cell."""
     marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark) and mark not in _KERNEL_MARKS), "")
     since = pod.get("admittedSeconds")
-    for part in _table_entries(pod):
+    for part in _pod_and_container_entries(pod):
         cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")
         kind = Isolation(part["isolation"]).words if part["isolation"] else "pod-level"
         yield {
-            "POD": _name(pod),
+            "POD": _namespaced_name(pod),
             "CONTAINER": part["name"] or "(pod)",
             "QOS": pod["qos"],
             "CPUS": part["cpus"],
             "KIND": kind if cpus else "",
             "NUMA": ",".join(str(node) for node, own in nodes.items() if own & cpus),
-            "MEMORY": ", ".join(format_block(block) for block in part["memory"]),
+            "MEMORY": ", ".join(format_memory_block(block) for block in part["memory"]),
             "KERNEL": Cell(outcome, _OUTCOME_TONES.get(outcome, Tone.WARNING)) if outcome else "",
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],
             "AGE": format_age(now - since) if since and now is not None else "",
@@ -334,11 +341,11 @@ def _interference_cells(reading: Mapping[str, Any] | None) -> Mapping[str, str |
     return {"INTERFERENCE": level, **{name.upper(): percent(reading[name]) for name in MEASURES}}
 
 
-def format_block(block: Mapping[str, Any]) -> str:
+def format_memory_block(block: Mapping[str, Any]) -> str:
     """Format a memory block, such as "4 GiB on NUMA 0"."""
     kind = "" if block["type"] == "memory" else f"{block['type']} "
     return f"{kind}{format_bytes(block['size'])} on NUMA {','.join(map(str, block['numa']))}"
 
 
-def _name(pod: Mapping[str, Any]) -> str:
+def _namespaced_name(pod: Mapping[str, Any]) -> str:
     return f"{pod['namespace']}/{pod['name']}"

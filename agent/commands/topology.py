@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from agent.commands.output import structured
+from agent.commands.output import serialize_json_or_yaml
 from agent.formats.topology_json import render_json
 from agent.formats.topology_svg import render_svg
 from agent.formats.topology_text import render_text
@@ -18,7 +18,7 @@ from agent.node.machine.topology import read_topology
 
 
 def _render_yaml(topology: Topology) -> str:
-    return structured("yaml", json.loads(render_json(topology))) + "\n"
+    return serialize_json_or_yaml("yaml", json.loads(render_json(topology))) + "\n"
 
 
 _RENDER: Mapping[str, Callable[[Topology], str]] = {

@@ -69,8 +69,8 @@ def decode_admission_inputs(text: str) -> AdmissionInputs:
     try:
         machine = Machine(
             _decode_topology(compact(root["topology"].value)),
-            root["numaMemory"].decoded(_amounts_by_node),
-            root["distances"].decoded(lambda value, path: numbered(value, path, _row)),
+            root["numaMemory"].decoded(_decode_amounts_by_numa_node),
+            root["distances"].decoded(lambda value, path: numbered(value, path, _decode_distance_row)),
         )
         managers = start(machine, decode_config(root["config"].mapping(lambda value, _: value)))
     except FieldError:
@@ -83,7 +83,9 @@ def decode_admission_inputs(text: str) -> AdmissionInputs:
         decode_grants(root["free"]["cpu"].value, root["free"]["memory"].value),
         decode_resources(root["requested"]),
         root["pods"].count(),
-        FreeHugepages(FreeHugepagesRule.REFUSE, hugepages.decoded(_amounts_by_node)) if hugepages.present else None,
+        FreeHugepages(FreeHugepagesRule.REFUSE, hugepages.decoded(_decode_amounts_by_numa_node))
+        if hugepages.present
+        else None,
     )
 
 
@@ -112,9 +114,9 @@ def _decode_topology(text: str) -> CPUTopology:
     )
 
 
-def _amounts_by_node(value: object, path: str) -> Mapping[int, Mapping[str, int]]:
+def _decode_amounts_by_numa_node(value: object, path: str) -> Mapping[int, Mapping[str, int]]:
     return numbered(value, path, lambda amounts, where: mapping(amounts, where, integer))
 
 
-def _row(value: object, path: str) -> tuple[int, ...]:
+def _decode_distance_row(value: object, path: str) -> tuple[int, ...]:
     return tuple(each.count() for each in Field(value, path).elements())

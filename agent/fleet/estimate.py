@@ -23,8 +23,11 @@ from agent.policy.memorymanager.static import MemoryManager
 _NO_CPUS = Amounts(0, 0, 0, 0)
 
 
-def estimated_inputs(policies: NodePolicies, zones: Mapping[int, Mapping[str, Amounts]]) -> AdmissionInputs:
-    """Return admission inputs in which each NUMA node has the available resources of its zone. Raises BadInputError."""
+def estimate_admission_inputs(policies: NodePolicies, zones: Mapping[int, Mapping[str, Amounts]]) -> AdmissionInputs:
+    """Estimate a node's admission inputs from the available resources in its NodeResourceTopology zones.
+
+    Raises BadInputError if the zones are invalid.
+    """
     counts = {node: resources.get(CPU, _NO_CPUS) for node, resources in zones.items()}
     if not 0 < sum(abs(each.capacity) for each in counts.values()) <= MAX_CPUS:
         raise BadInputError("its zones report an implausible number of CPUs")
@@ -50,11 +53,11 @@ def estimated_inputs(policies: NodePolicies, zones: Mapping[int, Mapping[str, Am
     managers, tables = start(machine, config), {}
     if policies.memory == "Static":
         managers = replace(managers, memory=MemoryManager(machine, {}))
-        tables = {node: _memory_state(node, own) for node, own in memory.items()}
+        tables = {node: _build_numa_memory_state(node, own) for node, own in memory.items()}
     return AdmissionInputs(managers, Grants(CPUState(free | reserved), MemoryState(tables)), {}, 0)
 
 
-def _memory_state(node: int, memory: Mapping[str, Amounts]) -> NUMANodeState:
+def _build_numa_memory_state(node: int, memory: Mapping[str, Amounts]) -> NUMANodeState:
     tables = {
         name: MemoryTable(each.capacity, 0, each.allocatable, each.held, each.free) for name, each in memory.items()
     }

@@ -12,7 +12,7 @@ from itertools import count, islice
 
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
-from agent.fleet.estimate import estimated_inputs
+from agent.fleet.estimate import estimate_admission_inputs
 from agent.fleet.nodes import ENABLE_STATUS, FleetNode, Health
 from agent.fleet.status import AgentMode
 from agent.fleet.workloads import Workload
@@ -70,7 +70,7 @@ class WorkloadFit:
 
 
 def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNode]]) -> WorkloadFit:
-    """Check one pod on every node, then add more pods to the nodes that fit until all replicas are placed."""
+    """Return which nodes can pin one pod of a workload, and how many of its replicas fit in the cluster."""
     attempts = [_place_replicas(workload, node, agent) for node, agent in nodes]
     first = [next(each) for each in attempts]
     placed = sum(each.fits is FitVerdict.YES for each in first)
@@ -84,14 +84,14 @@ def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNod
 
 def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
     """Yield the result of adding one replica after another to a node, until one does not fit."""
-    if excluded := _why_excluded(workload.template, node):
+    if excluded := _why_node_is_ineligible(workload.template, node):
         yield NodeFit(node.name, FitVerdict.NO, excluded, eligible=False)
         return
-    if (unavailable := _result_if_unavailable(agent)) is not None:
+    if (unavailable := _result_if_agent_unavailable(agent)) is not None:
         yield unavailable
         return
     try:
-        inputs, estimate = _inputs(agent)
+        inputs, estimate = _get_admission_inputs(agent)
     except BadInputError as error:
         yield NodeFit(node.name, FitVerdict.UNKNOWN, f"its published data cannot be read: {error}")
         return
@@ -110,18 +110,26 @@ def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> 
         if not verdict.admitted:
             yield NodeFit(node.name, FitVerdict.NO, f"{verdict.reason}: {verdict.message}", estimate)
             return
-        if (lack := _insufficient_resource(node, inputs, pod)) is not None:
+        if (lack := _find_insufficient_resource(node, inputs, pod)) is not None:
             yield NodeFit(node.name, FitVerdict.NO, f"{lack.reason}: {lack}")
             return
-        yield _placement(
-            node.name, inputs, pod, verdict, (*estimate, *_caveats(workload, pod, agent)), has_ids=not estimate
+        yield _build_admitted_result(
+            node.name,
+            inputs,
+            pod,
+            verdict,
+            (*estimate, *_reasons_fit_is_uncertain(workload, pod, agent)),
+            has_ids=not estimate,
         )
         requested = add(inputs.requested, pod_requests(pod, SizingOptions()))
         inputs = replace(inputs, free=verdict.grants, requested=requested, pod_count=inputs.pod_count + 1)
 
 
-def _why_excluded(pod: Pod, node: ClusterNode) -> str:
-    """Return why the scheduler would not consider the node, or "". Cordons and node conditions are covered by their taints."""
+def _why_node_is_ineligible(pod: Pod, node: ClusterNode) -> str:
+    """Return why the scheduler would not consider the node for this pod, or "" if it would.
+
+    Cordoned and unhealthy nodes are detected by their taints.
+    """
     if pod.node_name and pod.node_name != node.name:
         return f"spec.nodeName is {pod.node_name}"
     taints = tuple(each for each in node.taints if not pod.node_name or each.effect == "NoExecute")
@@ -129,8 +137,8 @@ def _why_excluded(pod: Pod, node: ClusterNode) -> str:
     return why_not(tuple(pod.node_selector.items()), needs, NodeFacts(node.labels, taints), {})
 
 
-def _result_if_unavailable(agent: FleetNode) -> NodeFit | None:
-    """Return the result if the agent's health or mode already determines it, otherwise None."""
+def _result_if_agent_unavailable(agent: FleetNode) -> NodeFit | None:
+    """Return the fit result for a node whose agent is unhealthy or not enforcing, or None if the agent can pin pods."""
     status = agent.published.status
     if agent.health in (Health.NO_AGENT, Health.DOWN, Health.NOT_READY):
         return NodeFit(agent.name, FitVerdict.NO, f"{agent.health}: {agent.reason}")
@@ -141,8 +149,8 @@ def _result_if_unavailable(agent: FleetNode) -> NodeFit | None:
     return None
 
 
-def _inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str, ...]]:
-    """Return the admission inputs, and why they are approximate. Raises BadInputError."""
+def _get_admission_inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str, ...]]:
+    """Return a node's admission inputs and, if they are only estimated, the reasons. Raises BadInputError."""
     published = agent.published
     if published.admission:
         try:
@@ -151,11 +159,11 @@ def _inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str, ...]]:
             raise BadInputError(f"annotation {ADMISSION}: {error}") from error
     assert published.policies is not None
     why = f"the agent publishes only totals by NUMA node; {ENABLE_STATUS}"
-    return estimated_inputs(published.policies, published.zones), (why,)
+    return estimate_admission_inputs(published.policies, published.zones), (why,)
 
 
-def _insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:
-    """Return the error for an allocatable resource that is insufficient for the pod, or None.
+def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:
+    """Return an OutOfResource error if the pod exceeds the node's remaining allocatable resources, otherwise None.
 
     The requests of all other pods are treated as one pod.
     """
@@ -170,7 +178,7 @@ def _insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod)
     return None
 
 
-def _caveats(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
+def _reasons_fit_is_uncertain(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
     """Yield the reasons why a pod that would be admitted on this node might still not be pinned."""
     if workload.unevaluated:
         yield f"not evaluated: {', '.join(workload.unevaluated)}"
@@ -180,7 +188,7 @@ def _caveats(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
         yield f"the agent is {agent.health}: {agent.reason}"
 
 
-def _placement(
+def _build_admitted_result(
     name: str, inputs: AdmissionInputs, pod: Pod, verdict: AdmissionResult, estimate: tuple[str, ...], *, has_ids: bool
 ) -> NodeFit:
     cpus = verdict.grants.cpu.held_by(pod.uid)

@@ -96,7 +96,7 @@ def decode_published(document: JSONObject) -> PublishedTopology:
         if not all(name in attributes for name in _POLICY_ATTRIBUTES):
             return PublishedTopology(error="its NodeResourceTopology object was written by another exporter")
         policies = NodePolicies(*(attributes[name] for name in _POLICY_ATTRIBUTES))
-        zones = dict(sorted(map(_zone, root.get("zones").elements())))
+        zones = dict(sorted(map(_decode_numa_zone, root.get("zones").elements())))
         annotations = root["metadata"].get("annotations")
         if not annotations.get(STATUS_ANNOTATION).present:
             return PublishedTopology(policies, zones)
@@ -109,21 +109,21 @@ def decode_published(document: JSONObject) -> PublishedTopology:
         return PublishedTopology(error=f"its NodeResourceTopology object cannot be read: {place}{error}")
 
 
-def _zone(zone: Field) -> tuple[int, Mapping[str, Amounts]]:
+def _decode_numa_zone(zone: Field) -> tuple[int, Mapping[str, Amounts]]:
     number = zone["name"].text().removeprefix("node-")
     if not (number.isascii() and number.isdecimal() and len(number) <= 3):
         raise zone["name"].error("must be node-<id>")
     resources = {}
     for each in zone.get("resources").elements():
         capacity, allocatable, available = (
-            _amount(str(each[key].value)) for key in ("capacity", "allocatable", "available")
+            _parse_quantity_value(str(each[key].value)) for key in ("capacity", "allocatable", "available")
         )
         resources[each["name"].text()] = Amounts(capacity, allocatable, allocatable - available, available)
     return int(number), resources
 
 
 @lru_cache(maxsize=4096)
-def _amount(text: str) -> int:
+def _parse_quantity_value(text: str) -> int:
     return Quantity.parse(text).value()
 
 
@@ -137,12 +137,12 @@ def agent_pods(documents: Iterable[JSONObject]) -> Mapping[str, AgentPod]:
         root = Field(document)
         if root.get("status").get("phase").text() in ("Succeeded", "Failed"):
             continue
-        pod = _agent_pod(root)
+        pod = _decode_agent_pod(root)
         found[pod.node] = max(found.get(pod.node, pod), pod, key=lambda each: (not each.not_running, each.ready))
     return found
 
 
-def _agent_pod(root: Field) -> AgentPod:
+def _decode_agent_pod(root: Field) -> AgentPod:
     metadata, status = root["metadata"], root.get("status")
     states = [each.get("state") for each in status.get("containerStatuses").elements()]
     stopped = [
@@ -171,18 +171,18 @@ class Fleet:
     now_seconds: float  # Unix time
 
     def node(self, name: str) -> FleetNode:
-        """Return the view of one node, whether or not it has an agent."""
+        """Return a node with its agent's health and published data. The node does not need to have an agent."""
         published, pod = self.published.get(name), (self.pods or {}).get(name)
         node = FleetNode(name, Health.UNKNOWN, "", published or PublishedTopology(), pod)
-        health, reason = self._health(node, has_object=published is not None)
+        health, reason = self._evaluate_agent_health(node, has_object=published is not None)
         return replace(node, health=health, reason=reason)
 
-    def _health(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
+    def _evaluate_agent_health(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
         pod, status, heartbeat = node.pod, node.published.status, node.published.heartbeat
         if pod is not None and pod.not_running:
             return Health.DOWN, f"pod {pod.name} is {pod.not_running}"
         if status is None or heartbeat is None:
-            return self._without_status(node, has_object=has_object)
+            return self._infer_health_without_status(node, has_object=has_object)
         if status.in_pod and pod is None and self.pods is not None:
             return Health.DOWN, f"no pod with the label {self.selector} is on the node"
         age = self.now_seconds - heartbeat.unix_seconds
@@ -204,7 +204,7 @@ class Fleet:
             problems.append(f"the kernel does not enforce the allocation of {count} pod{'s' * (count > 1)}")
         return Health.DEGRADED if problems else Health.READY, "; ".join(filter(None, [status.not_enforced, *problems]))
 
-    def _without_status(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
+    def _infer_health_without_status(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
         if node.pod is not None and not node.pod.ready:
             return Health.NOT_READY, f"pod {node.pod.name} is not ready; see its log"
         if has_object:

@@ -22,7 +22,7 @@ _PROBLEM_STATES = (PodState.NOT_APPLIED, PodState.UNPLACED, PodState.NOT_PINNED,
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One result, in all output formats."""
+    """One item of a command's output, as a name, an object and a table row."""
 
     name: str  # KIND/NAME for `-o name`; "" omits the result from that format
     value: Mapping[str, Any]
@@ -34,12 +34,15 @@ POD_COLUMNS_WIDE = frozenset({"CONTAINERS"})
 
 
 def node_result(node: FleetNode, now_seconds: float) -> Result:
-    """Return the output for a node. Stale amounts are hidden in the table, but kept in the object with `current: false`."""
+    """Return the output for a node.
+
+    If the node's data is stale, the table hides its free resources; the JSON object keeps them, with `current: false`.
+    """
     policies, status, heartbeat = node.published.policies, node.published.status, node.published.heartbeat
-    free = _free(node)
+    free = _free_resources_by_numa_node(node)
     age = now_seconds - heartbeat.unix_seconds if heartbeat is not None else None
     value = {
-        **_header("NodeStatus", node.name),
+        **_build_object_header("NodeStatus", node.name),
         "health": str(node.health),
         "reason": node.reason,
         "current": node.is_current,
@@ -58,13 +61,16 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
         "pods": status and dict(status.pod_counts),
     }
 
-    def by_zone(resources: Iterable[str]) -> str:
+    def format_free_by_numa_node(resources: Iterable[str]) -> str:
         if not node.is_current:
             return UNKNOWN if policies is not None else NONE
         wanted = list(resources)
         return (
             ",".join(
-                f"{number}:{_amount(name, own[name])}" for number, own in free.items() for name in wanted if name in own
+                f"{number}:{_format_resource_amount(name, own[name])}"
+                for number, own in free.items()
+                for name in wanted
+                if name in own
             )
             or NONE
         )
@@ -78,9 +84,9 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
         "STATUS": node.summary,
         "POLICY": f"{policies.cpu}/{policies.memory}/{policies.topology}" if policies else NONE,
         "SCOPE": policies.scope if policies else NONE,
-        "FREE-CPUS": by_zone([CPU]),
-        "FREE-MEMORY": by_zone([MEMORY]),
-        "FREE-HUGEPAGES": by_zone(hugepages),
+        "FREE-CPUS": format_free_by_numa_node([CPU]),
+        "FREE-MEMORY": format_free_by_numa_node([MEMORY]),
+        "FREE-HUGEPAGES": format_free_by_numa_node(hugepages),
         "PINNED": pods(PodState.PINNED),
         "UNPINNED": pods(*_PROBLEM_STATES),
         "VERSION": status.version if status else UNKNOWN,
@@ -90,7 +96,7 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
     return Result(f"node/{node.name}", value, cells)
 
 
-def _free(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
+def _free_resources_by_numa_node(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
     """Return the resources that a new pod can be allocated exclusively, by NUMA node.
 
     Resources whose manager policy is none are omitted.
@@ -112,7 +118,7 @@ def _free(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
     }
 
 
-def _amount(resource: str, amount: int) -> str:
+def _format_resource_amount(resource: str, amount: int) -> str:
     if resource == CPU:
         return str(amount)
     size = format_bytes(amount).replace(" ", "").removesuffix("B")
@@ -131,14 +137,18 @@ def pod_result(pod: FleetPod, *, with_namespace: bool) -> Result:
         "CPUS": str(pinning.cpus) or absent,
         "NUMA": str(pinning.cpu_nodes) or absent,
         "MEMORY-NUMA": str(pinning.memory_nodes) or absent,
-        "CONTAINERS": ";".join(map(_container, pinning.containers)) or absent,
+        "CONTAINERS": ";".join(map(_format_container_cpus, pinning.containers)) or absent,
         "REASON": pinning.reason,
     }
-    value = {**_header("PodStatus", pod.name, namespace=pod.namespace), "node": pod.node, **encode_pinning(pinning)}
+    value = {
+        **_build_object_header("PodStatus", pod.name, namespace=pod.namespace),
+        "node": pod.node,
+        **encode_pinning(pinning),
+    }
     return Result(f"pod/{pod.name}", value, cells)
 
 
-def _container(container: ContainerPinning) -> str:
+def _format_container_cpus(container: ContainerPinning) -> str:
     return f"{container.name}={container.cpus or 'shared'}"
 
 
@@ -155,7 +165,7 @@ def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
         "REASON": "; ".join(filter(None, [fit.reason, *estimate])),
     }
     value = {
-        **_header("NodeFit", fit.node),
+        **_build_object_header("NodeFit", fit.node),
         "workload": workload,
         "fits": str(fit.fits),
         "exact": fit.fits is not FitVerdict.UNKNOWN and not fit.estimate,
@@ -179,7 +189,7 @@ def fit_summary(fit: WorkloadFit) -> str:
     )
 
 
-def _header(kind: str, name: str, **metadata: str) -> dict[str, Any]:
+def _build_object_header(kind: str, name: str, **metadata: str) -> dict[str, Any]:
     return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name, **metadata}}
 
 

@@ -37,13 +37,13 @@ def describe_pod(document: JSONObject, node_of: Callable[[str], FleetNode]) -> F
     root = Field(document)
     metadata, node = root["metadata"], root.get("spec").get("nodeName").text()
     try:
-        pinning = _pinning(root, node_of(node) if node else None)
+        pinning = _determine_pinning_status(root, node_of(node) if node else None)
     except BadInputError as error:
         pinning = PodPinning(PodState.UNKNOWN, f"the pod cannot be read: {error}")
     return FleetPod(metadata.get("namespace").text(), metadata["name"].text(), node, pinning)
 
 
-def _pinning(root: Field, node: FleetNode | None) -> PodPinning:
+def _determine_pinning_status(root: Field, node: FleetNode | None) -> PodPinning:
     status = root.get("status")
     if (phase := status.get("phase").text()) in ("Succeeded", "Failed"):
         details = (phase, status.get("reason").text(), status.get("message").text())
@@ -55,22 +55,26 @@ def _pinning(root: Field, node: FleetNode | None) -> PodPinning:
             if each.get("type").value == "PodScheduled"
         )
         return PodPinning(PodState.PENDING, ": ".join(filter(None, ("not scheduled", *why))))
-    reported, agent = _reported_pinning(root["metadata"], node), node.published.status
+    reported, agent = _read_pinning_annotation(root["metadata"], node), node.published.status
     if reported is not None and node.is_current and agent is not None:
         # the node's annotation is written before those of its pods
         if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
             return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
         return reported
-    if (reported is None or reported.state is PodState.SHARED) and (shared := _why_shared(_resources_key(root))):
+    if (reported is None or reported.state is PodState.SHARED) and (
+        shared := _why_pod_uses_shared_pool(_pod_resources_cache_key(root))
+    ):
         return PodPinning(PodState.SHARED, shared)
     if node.health is Health.NO_AGENT:
         return PodPinning(PodState.UNKNOWN, f"node {node.name} has no agent")
     if node.is_current and agent is not None:
         return PodPinning(PodState.UNKNOWN, "the agent has not reported this pod yet")
-    return PodPinning(PodState.UNKNOWN, f"the agent is {node.health} ({node.reason}){_last_report(root, reported)}")
+    return PodPinning(
+        PodState.UNKNOWN, f"the agent is {node.health} ({node.reason}){_format_last_reported_status(root, reported)}"
+    )
 
 
-def _reported_pinning(metadata: Field, node: FleetNode) -> PodPinning | None:
+def _read_pinning_annotation(metadata: Field, node: FleetNode) -> PodPinning | None:
     annotations, agent = metadata.get("annotations"), node.published.status
     if mirrored := annotations.get(MIRROR).text():
         return agent.static_pods.get(mirrored) if agent is not None else None
@@ -82,15 +86,15 @@ def _reported_pinning(metadata: Field, node: FleetNode) -> PodPinning | None:
         raise FieldError(f"annotation {STATUS_ANNOTATION}", str(error)) from error
 
 
-def _last_report(root: Field, reported: PodPinning | None) -> str:
+def _format_last_reported_status(root: Field, reported: PodPinning | None) -> str:
     if reported is not None:
         return f"; last report: {reported.state}" + (f" on CPUs {reported.cpus}" if reported.cpus else "")
     unplaced = root["metadata"].get("annotations").get(_NOT_PINNED).text()
     return f"; last report: {PodState.UNPLACED}: {unplaced}" if unplaced else ""
 
 
-def _resources_key(root: Field) -> str:
-    """Return the fields that determine whether a pod uses the shared pool, as a cache key. Many pods have the same key."""
+def _pod_resources_cache_key(root: Field) -> str:
+    """Return a cache key made of the pod's resources and QoS class, which determine whether it uses the shared pool."""
     spec = root["spec"]
     containers = {
         listed: [
@@ -109,7 +113,7 @@ def _resources_key(root: Field) -> str:
 
 
 @lru_cache(maxsize=4096)
-def _why_shared(sizes: str) -> str:
+def _why_pod_uses_shared_pool(sizes: str) -> str:
     """Return why a pod gets no exclusive resources on any node, or "" if that depends on the node."""
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned

@@ -117,18 +117,21 @@ class StatusBuilder:
 
 
 def _status_to_publish(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning | None:
-    """Return a pod's status, or None if it needs no annotation because its QoS class implies the shared pool."""
+    """Return the pinning status to publish for a pod, or None if it needs no annotation.
+
+    A pod needs none if its QoS class already implies that it uses the shared pool.
+    """
     if not admitted_by_kubelet(record.source) or record.phase is PodPhase.TERMINAL:
         return None
     pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
     guaranteed = pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
-    if not (guaranteed or holds(grants, pod.uid) or _reasons(verdicts, Outcome.NOT_APPLIED)):
+    if not (guaranteed or holds(grants, pod.uid) or _format_container_reasons(verdicts, Outcome.NOT_APPLIED)):
         return None
-    pinning = _pinning(record, grants, managers, node)
+    pinning = _build_pinning_status(record, grants, managers, node)
     return replace(pinning, reason=pinning.reason[:_MAX_TEXT])
 
 
-def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning:
+def _build_pinning_status(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning:
     pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
     scoped_requests = requests_in_scope(managers, pod)
     wants_cpus, has_allocation = bool(scoped_requests.cpus or scoped_requests.pod_cpus), holds(grants, pod.uid)
@@ -138,8 +141,8 @@ def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCo
         )
     if record.unplaced is not None:
         return PodPinning(PodState.UNPLACED, record.unplaced.message)
-    allocation = _allocation(pod, grants, managers, verdicts)
-    if not_applied := _reasons(verdicts, Outcome.NOT_APPLIED):
+    allocation = _describe_pod_allocation(pod, grants, managers, verdicts)
+    if not_applied := _format_container_reasons(verdicts, Outcome.NOT_APPLIED):
         return replace(allocation, state=PodState.NOT_APPLIED, reason=not_applied)
     degraded = record.degraded.message if record.degraded is not None else ""
     no_cpus = ""
@@ -149,7 +152,7 @@ def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCo
             return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus)
         if not has_allocation:
             return PodPinning(PodState.SHARED, no_cpus)
-    if unknown := _reasons(verdicts, Outcome.UNKNOWN):
+    if unknown := _format_container_reasons(verdicts, Outcome.UNKNOWN):
         return replace(allocation, state=PodState.UNVERIFIED, reason=unknown)
     if not any(each.enforcement and (each.cpus or each.memory_nodes) for each in allocation.containers):
         return replace(allocation, state=PodState.PENDING, reason="no container with an allocation is running")
@@ -166,7 +169,9 @@ def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCo
     )
 
 
-def _allocation(pod: Pod, grants: Grants, managers: Managers, verdicts: Mapping[str, Verdict]) -> PodPinning:
+def _describe_pod_allocation(
+    pod: Pod, grants: Grants, managers: Managers, verdicts: Mapping[str, Verdict]
+) -> PodPinning:
     containers = tuple(
         ContainerPinning(
             each.container,
@@ -184,5 +189,5 @@ def _allocation(pod: Pod, grants: Grants, managers: Managers, verdicts: Mapping[
     return PodPinning(PodState.UNKNOWN, "", cpus, CPUSet(cpu_nodes), memory_nodes, containers)
 
 
-def _reasons(verdicts: Mapping[str, Verdict], outcome: Outcome) -> str:
+def _format_container_reasons(verdicts: Mapping[str, Verdict], outcome: Outcome) -> str:
     return "; ".join(f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome)

@@ -77,7 +77,8 @@ class AgentStatus:
     problems: tuple[str, ...]
     in_pod: bool  # the agent is deployed as a pod, so a missing pod means that it is down
     pod_counts: Mapping[str, int]  # the number of pods with a status annotation, by PodState
-    # By the kubelet's UID, because a mirror pod has a different UID and can be recreated at any time.
+    # Keyed by the UID that the kubelet uses, because the mirror pod has a different UID and can be recreated at any
+    # time.
     static_pods: Mapping[str, PodPinning]
 
 

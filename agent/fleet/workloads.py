@@ -55,10 +55,10 @@ def decode_workloads(data: bytes, source: str, max_bytes: int = MAX_BYTES) -> tu
         raise WorkloadError(
             f"{source}: {describe_skipped(unsupported)}", hint="pass each pod template as a separate Pod"
         )
-    return tuple(_workload(each, source) for each in found.templates)
+    return tuple(_build_workload(each, source) for each in found.templates)
 
 
-def _workload(template: PodTemplate, source: str) -> Workload:
+def _build_workload(template: PodTemplate, source: str) -> Workload:
     name, spec = f"{template.kind.lower()}/{template.desired.pod.name}", Field(template.manifest.value).get("spec")
     metadata = {"name": template.desired.pod.name, "annotations": template.desired.pod.placement_annotations}
     document = {"metadata": metadata, "spec": spec.value}

@@ -83,7 +83,7 @@ class Session:
                 self.kubectl.list(PODS, labels=self.agent_selector, fields=node and f"spec.nodeName={node}")
             )
         except ForbiddenError:
-            _note(
+            _print_to_stderr(
                 "Warning: not allowed to list pods in all namespaces, "
                 "so a stopped agent is detected only when its heartbeat expires."
             )
@@ -92,18 +92,18 @@ class Session:
 
 
 def _global_options(function: _F) -> _F:
-    def for_kubectl(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:
+    def forward_flag_to_kubectl(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:
         def store(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> None:
             if values:
                 context.ensure_object(Session).flags.setdefault(name, []).extend(values)
 
         return store
 
-    def for_session(context: click.Context, parameter: click.Parameter, value: object) -> None:
+    def store_option_in_session(context: click.Context, parameter: click.Parameter, value: object) -> None:
         if value is not None:
             setattr(context.ensure_object(Session), parameter.name or "", value)
 
-    own: dict[str, Any] = {"expose_value": False, "callback": for_session}
+    own: dict[str, Any] = {"expose_value": False, "callback": store_option_in_session}
     options = [
         click.option(
             "-n",
@@ -118,14 +118,16 @@ def _global_options(function: _F) -> _F:
                 metavar="VALUE",
                 multiple=True,
                 expose_value=False,
-                callback=for_kubectl(name),
+                callback=forward_flag_to_kubectl(name),
                 help=text,
                 hidden=not text,
             )
             for name, (short, text) in _KUBECTL_FLAGS.items()
         ),
         *(
-            click.option(f"--{name}", multiple=True, expose_value=False, callback=for_kubectl(name), hidden=True)
+            click.option(
+                f"--{name}", multiple=True, expose_value=False, callback=forward_flag_to_kubectl(name), hidden=True
+            )
             for name in _KUBECTL_SWITCHES
         ),
         click.option(
@@ -187,17 +189,17 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
       kubectl pinfold nodes
       kubectl pinfold nodes -l pool=dpdk -o wide
     """
-    printer, names = Printer(output, no_headers, sort_by), _strip_kind(names, "node", "nodes", "no")
+    printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, "node", "nodes", "no")
     only = names[0] if len(names) == 1 else ""
     found = [
         name_of(each) for each in session.kubectl.list(NODES, labels=selector, fields=only and f"metadata.name={only}")
     ]
-    _require_found(names, found, "nodes")
+    _raise_if_not_found(names, found, "nodes")
     fleet = session.fleet(only)
     results = [node_result(fleet.node(name), fleet.now_seconds) for name in names or found]
     printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=bool(only))
     if not results and printer.is_table:
-        _note("No resources found")
+        _print_to_stderr("No resources found")
 
 
 @cli.command()
@@ -236,7 +238,7 @@ def pods(
       kubectl pinfold pods
       kubectl pinfold pods -A --status Unplaced --status NotApplied
     """
-    printer, names = Printer(output, no_headers, sort_by), _strip_kind(names, "pod", "pods", "po")
+    printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, "pod", "pods", "po")
     if names and all_namespaces:
         raise click.UsageError("a pod cannot be retrieved by name across all namespaces")
     namespace = "" if all_namespaces else session.namespace or session.kubectl.namespace
@@ -246,14 +248,14 @@ def pods(
         describe_pod(each, node_of)
         for each in session.kubectl.list(PODS, namespace=namespace, labels=selector, fields=fields)
     ]
-    _require_found(names, (each.name for each in found), "pods", f" in namespace {namespace}")
+    _raise_if_not_found(names, (each.name for each in found), "pods", f" in namespace {namespace}")
     shown = [
         each for each in found if (not names or each.name in names) and (not states or each.pinning.state in states)
     ]
     results = [pod_result(each, with_namespace=all_namespaces) for each in shown]
     printer.print(results, wide_columns=POD_COLUMNS_WIDE, single=len(names) == len(results) == 1)
     if not results and printer.is_table:
-        _note(f"No resources found in {namespace} namespace." if namespace else "No resources found")
+        _print_to_stderr(f"No resources found in {namespace} namespace." if namespace else "No resources found")
 
 
 @cli.command()
@@ -288,21 +290,21 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
         [fit_result(each.workload.name, node, with_workload=len(fits) > 1) for each in fits for node in each.nodes]
     )
     for each in fits:
-        _note(fit_summary(each))
+        _print_to_stderr(fit_summary(each))
     return 0 if all(each.fits for each in fits) else 1
 
 
-def _strip_kind(names: Sequence[str], *kinds: str) -> tuple[str, ...]:
+def _strip_kind_prefix(names: Sequence[str], *kinds: str) -> tuple[str, ...]:
     """Strip the KIND/ prefix that `-o name` prints from each name."""
     return tuple(name.partition("/")[2] if "/" in name and name.partition("/")[0] in kinds else name for name in names)
 
 
-def _require_found(names: Sequence[str], found: Iterable[str], kind: str, where: str = "") -> None:
+def _raise_if_not_found(names: Sequence[str], found: Iterable[str], kind: str, where: str = "") -> None:
     if missing := sorted(set(names) - set(found)):
         raise NotFoundError(f"{kind} {', '.join(missing)} not found{where}")
 
 
-def _note(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     click.echo(visible(text), err=True)
 
 

@@ -1,6 +1,7 @@
-"""Reads from the API server by running kubectl, so that every kubeconfig, flag and credential plugin works the same way.
+"""Reads from the API server by running kubectl, so that kubeconfigs, flags and credential plugins work as they do in kubectl.
 
-`kubectl get --raw` only copies the response. `kubectl get -o json` would decode and encode it, at many times the CPU time.
+It uses `kubectl get --raw`, which only copies the response. `kubectl get -o json` would decode and re-encode it, which takes
+many times more CPU time.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class ForbiddenError(KubectlError):
     """The user lacks a permission."""
 
 
-class MissingDefinitionError(KubectlError):
+class MissingCRDError(KubectlError):
     """The cluster does not serve NodeResourceTopology objects."""
 
     hint = "install the CRD with the Helm chart, and set reports.kubernetes.status: true; see `pinfold docs kubectl`"
@@ -74,7 +75,7 @@ class Kubectl:
     @cached_property
     def namespace(self) -> str:
         """The namespace of the kubeconfig's context."""
-        return str(self._context.get("namespace") or "default")
+        return str(self._kubeconfig_context.get("namespace") or "default")
 
     def list(
         self, resource: Resource, *, namespace: str = "", labels: str = "", fields: str = ""
@@ -84,15 +85,15 @@ class Kubectl:
         namespace: "" for all namespaces.
         """
         scope = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
-        path = f"{self._path_prefix}{resource.group_path}{scope}/{resource.plural}"
+        path = f"{self._server_path_prefix}{resource.group_path}{scope}/{resource.plural}"
         query = {"labelSelector": labels, "fieldSelector": fields, "limit": self._chunk_size, "continue": ""}
         while True:
             try:
-                page = _json(
+                page = _parse_json_object(
                     self._run("get", "--raw", f"{path}?{urlencode({key: each for key, each in query.items() if each})}")
                 )
             except KubectlError as error:
-                raise _list_error(error, resource, namespace) from error
+                raise _translate_list_error(error, resource, namespace) from error
             items = page.get("items")
             if not isinstance(items, list):
                 raise KubectlError(f"cannot list {resource.name}: the response is not a list")
@@ -103,35 +104,39 @@ class Kubectl:
 
     @cached_property
     def _kubeconfig(self) -> Mapping[str, Any]:
-        return _json(self._run("config", "view", "--output=json"))
+        return _parse_json_object(self._run("config", "view", "--output=json"))
 
     @cached_property
-    def _context(self) -> Mapping[str, Any]:
-        return self._entry("context", self._flag("context") or self._kubeconfig.get("current-context"))
+    def _kubeconfig_context(self) -> Mapping[str, Any]:
+        return self._find_kubeconfig_entry(
+            "context", self._get_flag_value("context") or self._kubeconfig.get("current-context")
+        )
 
     @cached_property
-    def _path_prefix(self) -> str:
-        """The path of the server URL, if this kubectl drops it in `get --raw` (kubernetes/kubernetes#131165).
+    def _server_path_prefix(self) -> str:
+        """The path of the API server URL, if it must be prepended to each request; otherwise "".
 
-        Such paths are used by proxies like Rancher.
+        Proxies such as Rancher use such a path, and `kubectl get --raw` drops it before 1.34 (kubernetes/kubernetes#131165).
         """
-        cluster = self._entry("cluster", self._flag("cluster") or self._context.get("cluster"))
-        server = self._flag("server") or cluster.get("server") or ""
+        cluster = self._find_kubeconfig_entry(
+            "cluster", self._get_flag_value("cluster") or self._kubeconfig_context.get("cluster")
+        )
+        server = self._get_flag_value("server") or cluster.get("server") or ""
         if not (path := urlsplit(server if "://" in server else f"//{server}").path.rstrip("/")):
             return ""
-        version = _json(self._run("version", "--client", "--output=json")).get("clientVersion") or {}
+        version = _parse_json_object(self._run("version", "--client", "--output=json")).get("clientVersion") or {}
         minor = re.match(r"\d+", version.get("minor") or "")
         return path if minor is not None and int(minor[0]) < _SERVER_PATH_FIXED_MINOR else ""
 
-    def _entry(self, kind: str, name: object) -> Mapping[str, Any]:
+    def _find_kubeconfig_entry(self, kind: str, name: object) -> Mapping[str, Any]:
         return next((each[kind] for each in self._kubeconfig.get(f"{kind}s") or () if each["name"] == name), {})
 
-    def _flag(self, name: str) -> str:
+    def _get_flag_value(self, name: str) -> str:
         return (self._flags.get(name) or [""])[-1]
 
     def _run(self, *arguments: str) -> bytes:
         flags = [f"--{name}={value}" for name, values in self._flags.items() for value in values]
-        return run_kubectl([*arguments, *flags], show_log=bool(self._flag("v")))
+        return run_kubectl([*arguments, *flags], show_log=bool(self._get_flag_value("v")))
 
 
 def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
@@ -149,14 +154,14 @@ def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
         subprocess.Popen([program, *arguments], stdout=output, stderr=subprocess.PIPE) as process,
     ):
         assert process.stderr is not None
-        message = _forward_notices(process.stderr.fileno(), show_log=show_log)
+        message = _forward_stderr(process.stderr.fileno(), show_log=show_log)
         if process.wait():
             raise KubectlError(message.removeprefix("error: ") or f"kubectl exited with status {process.returncode}")
         output.seek(0)
         return output.read()
 
 
-def _forward_notices(descriptor: int, *, show_log: bool) -> str:
+def _forward_stderr(descriptor: int, *, show_log: bool) -> str:
     """Forward kubectl's standard error as it arrives, including prompts without a newline.
 
     The error message is returned instead of being forwarded.
@@ -172,7 +177,7 @@ def _forward_notices(descriptor: int, *, show_log: bool) -> str:
     return message.strip()
 
 
-def _json(data: bytes) -> dict[str, Any]:
+def _parse_json_object(data: bytes) -> dict[str, Any]:
     try:
         value = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -182,7 +187,7 @@ def _json(data: bytes) -> dict[str, Any]:
     return value
 
 
-def _list_error(error: KubectlError, resource: Resource, namespace: str) -> AgentError:
+def _translate_list_error(error: KubectlError, resource: Resource, namespace: str) -> AgentError:
     status = _STATUS.match(str(error))
     reason, message = status.groups() if status else ("", str(error))
     text = f"cannot list {resource.name}: {message}"
@@ -193,9 +198,7 @@ def _list_error(error: KubectlError, resource: Resource, namespace: str) -> Agen
             hint=f"you need permission to list {resource.name} {where}; see `pinfold docs kubectl` for a ClusterRole",
         )
     if reason == "NotFound" and resource is TOPOLOGIES:
-        return MissingDefinitionError(
-            f"the cluster has no CustomResourceDefinition {resource.name} in version v1alpha2"
-        )
+        return MissingCRDError(f"the cluster has no CustomResourceDefinition {resource.name} in version v1alpha2")
     if reason == "BadRequest":
         return BadInputError(text, hint="check the selectors")
     return KubectlError(text, hint=error.hint)

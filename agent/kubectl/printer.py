@@ -58,12 +58,12 @@ class Printer:
         if self.sort_by:
             keys = [
                 (0, int(key), "") if _NUMBER.fullmatch(key) else (1, 0, key)
-                for (key,) in _select(results, [self.sort_by])
+                for (key,) in _evaluate_jsonpaths(results, [self.sort_by])
             ]
             results = [results[index] for index in sorted(range(len(results)), key=keys.__getitem__)]
-        value = results[0].value if single else _list(results)
+        value = results[0].value if single else _build_list_object(results)
         if self.is_table:
-            text = "".join(f"{line}\n" for line in table_lines(self._rows(results, wide_columns)))
+            text = "".join(f"{line}\n" for line in table_lines(self._build_table_rows(results, wide_columns)))
         elif self.output == "name":
             text = "".join(f"{visible(name)}\n" for name in dict.fromkeys(each.name for each in results) if name)
         elif self.output == "json":
@@ -73,45 +73,47 @@ class Printer:
 
             text = yaml.dump(value, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper), sort_keys=False)
         else:
-            text = _render(value, self.output)
+            text = _render_with_kubectl(value, self.output)
         click.echo(text, nl=False)
 
-    def _rows(self, results: Sequence[Result], wide_columns: Collection[str]) -> Sequence[Sequence[str]]:
+    def _build_table_rows(self, results: Sequence[Result], wide_columns: Collection[str]) -> Sequence[Sequence[str]]:
         if not results:
             return []
         if self.output.startswith(_COLUMNS):
             columns = [each.partition(":") for each in self.output.partition("=")[2].split(",")]
             headers = [header for header, _, _ in columns]
-            rows = [[cell or NONE for cell in row] for row in _select(results, [path for _, _, path in columns])]
+            rows = [
+                [cell or NONE for cell in row] for row in _evaluate_jsonpaths(results, [path for _, _, path in columns])
+            ]
         else:
             headers = [name for name in results[0].cells if self.output == "wide" or name not in wide_columns]
             rows = [[each.cells[name] for name in headers] for each in results]
         return rows if self.no_headers else [headers, *rows]
 
 
-def _list(results: Sequence[Result]) -> Mapping[str, Any]:
+def _build_list_object(results: Sequence[Result]) -> Mapping[str, Any]:
     return {"apiVersion": "v1", "kind": "List", "items": [each.value for each in results]}
 
 
-def _select(results: Sequence[Result], paths: Sequence[str]) -> list[list[str]]:
+def _evaluate_jsonpaths(results: Sequence[Result], paths: Sequence[str]) -> list[list[str]]:
     """Evaluate JSONPath expressions on each result. As in kubectl, their braces and the leading dot are optional."""
     cells = '{"\\t"}'.join("{." + path.removeprefix("{").removesuffix("}").removeprefix(".") + "}" for path in paths)
-    text = _render(_list(results), f'jsonpath={{range .items[*]}}{cells}{{"\\n"}}{{end}}')
+    text = _render_with_kubectl(_build_list_object(results), f'jsonpath={{range .items[*]}}{cells}{{"\\n"}}{{end}}')
     rows = [["" if cell in ("null", "<nil>") else cell for cell in line.split("\t")] for line in text.split("\n")[:-1]]
     if len(rows) != len(results) or any(len(row) != len(paths) for row in rows):
         raise OutputError(f"{', '.join(paths)}: expected one JSONPath expression for each column")
     return rows
 
 
-def _render(value: Mapping[str, Any], output: str) -> str:
-    """Format a value with kubectl, by patching it onto an empty local object.
+def _render_with_kubectl(value: Mapping[str, Any], output: str) -> str:
+    """Format a value with one of kubectl's template output formats.
 
-    Other kubectl commands would split a List into its items.
+    This uses `kubectl patch --local` on an empty object, because other kubectl commands would split a List into its items.
     """
     with tempfile.TemporaryDirectory() as directory:
         empty, patch = Path(directory, "empty.json"), Path(directory, "patch.json")
         empty.write_text(json.dumps({"apiVersion": API_VERSION, "kind": "Output"}), encoding="ascii")
-        patch.write_text(json.dumps(_escaped(value)), encoding="ascii")
+        patch.write_text(json.dumps(_escape_control_characters(value)), encoding="ascii")
         arguments = [
             "patch",
             "--local",
@@ -126,10 +128,10 @@ def _render(value: Mapping[str, Any], output: str) -> str:
             raise OutputError(f"-o {output.partition('=')[0]}: {str(error).splitlines()[0][:300]}") from error
 
 
-def _escaped(value: object) -> object:
+def _escape_control_characters(value: object) -> object:
     """Escape control characters in all strings, because a template would print them verbatim."""
     if isinstance(value, Mapping):
-        return {visible(key): _escaped(each) for key, each in value.items()}
+        return {visible(key): _escape_control_characters(each) for key, each in value.items()}
     if isinstance(value, list):
-        return [_escaped(each) for each in value]
+        return [_escape_control_characters(each) for each in value]
     return visible(value) if isinstance(value, str) else value

@@ -85,7 +85,7 @@ def test_empty_directory_and_missing_file_are_input_errors(tmp_path: Path, capsy
     assert run(capsys, "show", tmp_path / "absent")[0] == 2
 
 
-def stored(directory: Path, state: State) -> None:
+def write_state_file(directory: Path, state: State) -> None:
     directory.mkdir(exist_ok=True)
     (directory / "pinfold_state").write_bytes(encode(state))
 
@@ -143,7 +143,7 @@ def test_import_identifies_a_static_pod_by_its_mirror_pod(tmp_path: Path, capsys
         assert {key: record.pod.name for key, record in state.pods.items()} == {uid: name}
 
 
-def hand_over(tmp_path: Path) -> tuple[str | Path, ...]:
+def create_node_to_migrate(tmp_path: Path) -> tuple[str | Path, ...]:
     """Create a node whose kubelet has allocated CPUs 1-2, and a pinfold configuration without policies.
 
     Return the command-line options that select them.
@@ -167,7 +167,7 @@ def hand_over(tmp_path: Path) -> tuple[str | Path, ...]:
 
 
 def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_path, capsys):
-    plan = ("import", "--plan", *hand_over(tmp_path), "--set")
+    plan = ("import", "--plan", *create_node_to_migrate(tmp_path), "--set")
     out = run(capsys, *plan, "reservedSystemCPUs=0")[1]
     assert "reservedSystemCPUs is 0, but the kubelet has 0,16" in out
     assert "no pod source is configured for this kubelet" in out
@@ -176,7 +176,7 @@ def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_pa
 
 @pytest.mark.parametrize(("cpus", "ends"), [("1", True), ("1-8,17-24", True), ("1-7,17-23", False)])
 def test_export_omits_full_pcpus_only_if_kubelet_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
-    options, held = hand_over(tmp_path), CPUSet.parse(cpus)
+    options, held = create_node_to_migrate(tmp_path), CPUSet.parse(cpus)
     file = write_cpu_checkpoint("static", CPUState(CPUSet.parse("0-31") - held, {"db": {"app": held}}), CPUVersion.V2)
     (tmp_path / "node/var/lib/kubelet/cpu_manager_state").write_bytes(file)
     run(capsys, "import", "--apply", *options)
@@ -185,7 +185,7 @@ def test_export_omits_full_pcpus_only_if_kubelet_would_terminate_a_pod(tmp_path,
 
 
 def test_export_undoes_host_isolation(tmp_path, capsys):
-    options, host = hand_over(tmp_path), ScriptedHost(tmp_path / "host")
+    options, host = create_node_to_migrate(tmp_path), ScriptedHost(tmp_path / "host")
     run(capsys, "import", "--apply", *options)
     for name in ("proc/irq", "proc/sys", "sys/devices/virtual"):
         (tmp_path / "node" / name).parent.mkdir(parents=True, exist_ok=True)
@@ -199,8 +199,8 @@ def test_export_undoes_host_isolation(tmp_path, capsys):
     assert host.values() == before
 
 
-def test_second_import_updates_settings_and_keeps_those_of_the_first(tmp_path, capsys):
-    options = hand_over(tmp_path)
+def test_second_import_updates_changed_settings_and_keeps_the_others(tmp_path, capsys):
+    options = create_node_to_migrate(tmp_path)
     run(capsys, "import", "--apply", *options)
     run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)
     (tmp_path / "node/var/lib/kubelet/config.yaml").write_text(
@@ -215,7 +215,7 @@ def test_second_import_updates_settings_and_keeps_those_of_the_first(tmp_path, c
 def test_import_and_export_migrate_a_node_in_both_directions(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    options, kubelet = hand_over(tmp_path), tmp_path / "node/var/lib/kubelet"
+    options, kubelet = create_node_to_migrate(tmp_path), tmp_path / "node/var/lib/kubelet"
     before = {path: path.read_bytes() for path in kubelet.iterdir()}
     status, plan, _ = run(capsys, "import", "--plan", *options)
     assert status == 0
@@ -259,7 +259,7 @@ def test_import_and_export_migrate_a_node_in_both_directions(
 
 
 def test_interrupted_import_resumes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    options, kubelet = hand_over(tmp_path), tmp_path / "node/var/lib/kubelet"
+    options, kubelet = create_node_to_migrate(tmp_path), tmp_path / "node/var/lib/kubelet"
     memory = kubelet / "memory_manager_state"
     memory.write_bytes((CHECKPOINTS / "memory_manager/v1/memory_manager_state").read_bytes())
     settings = ("--set", "memoryManagerPolicy=None")
@@ -279,7 +279,7 @@ def test_interrupted_import_resumes(tmp_path: Path, capsys: pytest.CaptureFixtur
 
 
 def test_import_requires_a_stopped_kubelet(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    options = hand_over(tmp_path)
+    options = create_node_to_migrate(tmp_path)
     (tmp_path / "node/proc/7").mkdir(parents=True)
     (tmp_path / "node/proc/7/comm").write_text("kubelet\n")
     assert run(capsys, "import", "--plan", *options)[0] == 0
@@ -293,7 +293,7 @@ def test_import_requires_a_stopped_kubelet(tmp_path: Path, capsys: pytest.Captur
 def test_nothing_is_imported_from_a_kubelet_without_allocations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str | None
 ) -> None:
-    options, state = hand_over(tmp_path), tmp_path / "node/var/lib/kubelet/cpu_manager_state"
+    options, state = create_node_to_migrate(tmp_path), tmp_path / "node/var/lib/kubelet/cpu_manager_state"
     if text is None:
         state.unlink()
     else:
@@ -325,7 +325,9 @@ def test_export_does_not_overwrite_the_kubelets_allocated_pods_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     state, kubelet = small_state(), tmp_path / "kubelet"
-    stored(tmp_path / "state", replace(state, pods={u: replace(r, source="kubelet") for u, r in state.pods.items()}))
+    write_state_file(
+        tmp_path / "state", replace(state, pods={u: replace(r, source="kubelet") for u, r in state.pods.items()})
+    )
     kubelet.mkdir()
     (kubelet / "cpu_manager_state").write_text('{"policyName":"none","defaultCpuSet":"","checksum":0}')
     (kubelet / "allocated_pods_state").write_text("the kubelet's own")
@@ -368,7 +370,7 @@ def test_export_rejects_a_damaged_state(tmp_path: Path, capsys: pytest.CaptureFi
 def test_repair_lists_steps_and_performs_them_with_apply(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     state = small_state(pods=3)  # a state for 16 CPUs, in which pod uid-2 is allocated CPU 3
     pods = {uid: replace(record, first=FirstGrant.of(state.grants, uid)) for uid, record in state.pods.items()}
-    stored(tmp_path, replace(state, pods=pods))
+    write_state_file(tmp_path, replace(state, pods=pods))
     common = ("repair", *SETTINGS, "--set", f"state.directory={tmp_path}")
     status, out, _ = run(capsys, *common, "--plan")
     assert status == 0
@@ -386,7 +388,7 @@ def test_repair_lists_steps_and_performs_them_with_apply(tmp_path: Path, capsys:
 
 
 def test_repair_rejects_a_state_that_is_locked_by_an_agent(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    stored(tmp_path, small_state())
+    write_state_file(tmp_path, small_state())
     with StateStore(tmp_path):
         status, _, err = run(capsys, "repair", "--apply", *SETTINGS, "--set", f"state.directory={tmp_path}")
     assert status == 3

@@ -17,7 +17,7 @@ TOPOLOGY = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/n1"
 PLACEMENT = "kai.scheduler/numa-placement-observed"
 
 
-def named(name, *, manager="", **metadata):
+def make_object(name, *, manager="", **metadata):
     fields = [{"manager": manager, "fieldsV1": {"f:metadata": {"f:annotations": {f"f:{PLACEMENT}": {}}}}}]
     return {"metadata": {"namespace": "ns", "name": name, "managedFields": fields, **metadata}}
 
@@ -65,11 +65,11 @@ def cleanup(state, capsys):
 
 
 def test_cleanup_removes_state_mode_file_and_only_pinfolds_reports(cleanup, state):
-    pods = [named("theirs", manager="exporter"), named("ours", manager="pinfold")]
+    pods = [make_object("theirs", manager="exporter"), make_object("ours", manager="pinfold")]
     objects = {
-        DAEMONSETS: [named("old", deletionTimestamp="now")],
+        DAEMONSETS: [make_object("old", deletionTimestamp="now")],
         PODS: pods,
-        TOPOLOGY: named("n1", manager="pinfold"),
+        TOPOLOGY: make_object("n1", manager="pinfold"),
     }
     status, _, writes = cleanup(objects, "node")
     assert status == 0
@@ -94,15 +94,15 @@ def test_state_is_kept_until_host_isolation_is_undone(cleanup, state, tmp_path):
     assert (host.values(), (state / "host_isolation").exists()) == (before, False)
 
 
-@pytest.mark.parametrize("topology", [{}, {TOPOLOGY: named("n1", manager="exporter")}], ids=["no CRD", "foreign"])
-def test_topology_object_of_another_exporter_is_kept(cleanup, topology):
+@pytest.mark.parametrize("topology", [{}, {TOPOLOGY: make_object("n1", manager="exporter")}], ids=["no CRD", "foreign"])
+def test_noderesourcetopology_of_another_exporter_is_not_deleted(cleanup, topology):
     status, _, writes = cleanup({DAEMONSETS: [], PODS: [], **topology}, "node")
     assert (status, writes) == (0, [])
 
 
 @pytest.mark.parametrize(
     ("objects", "message"),
-    [({DAEMONSETS: [named("pinfold")]}, "still installed: DaemonSet ns/pinfold"), ({}, "HTTP 404")],
+    [({DAEMONSETS: [make_object("pinfold")]}, "still installed: DaemonSet ns/pinfold"), ({}, "HTTP 404")],
 )
 def test_nothing_changes_unless_pinfold_is_known_to_be_uninstalled(cleanup, state, objects, message):
     status, output, writes = cleanup(objects, "node")
@@ -123,8 +123,8 @@ def test_nothing_changes_unless_pinfold_is_known_to_be_uninstalled(cleanup, stat
 def test_wait_succeeds_only_when_every_node_is_released(cleanup, status, expected, message):
     waiting = {"phase": "Pending", "initContainerStatuses": [{"state": {"waiting": {"reason": "ErrImagePull"}}}]}
     objects = {
-        DAEMONSETS: [{**named("pinfold-cleanup", generation=1), "status": status}] if status else [],
-        "/api/v1/namespaces/ns/pods": [{**named("pod"), "spec": {"nodeName": "n2"}, "status": waiting}],
+        DAEMONSETS: [{**make_object("pinfold-cleanup", generation=1), "status": status}] if status else [],
+        "/api/v1/namespaces/ns/pods": [{**make_object("pod"), "spec": {"nodeName": "n2"}, "status": waiting}],
     }
     code, output, _ = cleanup(objects, "wait", "--namespace=ns", "--timeout=0")
     assert code == expected

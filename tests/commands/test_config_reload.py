@@ -23,7 +23,7 @@ def test_reload_returns_once_the_new_configuration_is_in_effect(tmp_path: Path) 
         assert agent.status()["policy"]["topologyManagerPolicy"] == "restricted"
 
 
-def test_invalid_configuration_fails_every_reload_and_the_previous_one_stays(tmp_path: Path) -> None:
+def test_reload_with_invalid_configuration_fails_and_keeps_the_previous_configuration(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["reservedSystemCPUs"] = "77"
         agent.write_config()

@@ -72,5 +72,5 @@ def test_check_reports_when_no_pod_can_be_pinned(
     assert ("no container gets" in out) == bool(why)
 
 
-def test_configurable_policies_match_those_of_the_managers() -> None:
+def test_policy_names_in_the_config_schema_match_the_managers() -> None:
     assert POLICIES["topologyManagerPolicy"] == tuple(TopologyPolicyName)

@@ -33,12 +33,12 @@ def output(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @real_as_root
-def test_each_step_has_a_one_line_introduction_and_a_result(output: str) -> None:
+def test_each_demo_step_has_a_one_line_introduction_and_a_result(output: str) -> None:
     assert re.findall(r"\n\n(\d)\. [A-Z].*\.\n   \S", output) == list("123456")
 
 
 @real_as_root
-def test_no_line_is_repeated_and_the_rejection_is_shown_once(output: str) -> None:
+def test_demo_output_has_no_duplicate_lines_and_shows_the_rejection_once(output: str) -> None:
     lines = Counter(line.strip() for line in output.splitlines() if line.strip())
     assert [line for line, count in lines.items() if count > 1] == []
     assert output.count("TopologyAffinityError") == 1
@@ -46,7 +46,7 @@ def test_no_line_is_repeated_and_the_rejection_is_shown_once(output: str) -> Non
 
 
 @real_as_root
-def test_shared_pool_shrinks_by_the_exclusive_cpu_and_grows_back(output: str) -> None:
+def test_shared_pool_shrinks_when_a_cpu_is_allocated_and_grows_when_it_is_released(output: str) -> None:
     before, during, after = map(CPUSet.parse, re.findall(r"^   the shared pool .*? CPUs? ([\d,-]+)", output, re.M))
     (exclusive,) = map(CPUSet.parse, re.findall(r"pinned: exclusive CPU (\d+)$", output, re.M))
     assert during == before - exclusive != before == after
@@ -57,7 +57,7 @@ def test_shared_pool_shrinks_by_the_exclusive_cpu_and_grows_back(output: str) ->
 
 
 @real_as_root
-def test_rejection_has_the_free_cpu_counts_of_the_table_and_a_suggestion(output: str) -> None:
+def test_demo_rejection_shows_free_cpu_counts_and_a_suggestion(output: str) -> None:
     expected = []
     for row in re.findall(r"^   \d  .*", output, re.M):
         node, cpus, reserved, _, free, _ = re.split(r"  +", row.strip())

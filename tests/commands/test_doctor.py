@@ -50,7 +50,7 @@ def test_failure_is_reported_with_a_hint_and_exit_status(tmp_path: Path) -> None
     assert "2 failures" in result.output
 
 
-def test_json_output(tmp_path: Path) -> None:
+def test_doctor_supports_json_output(tmp_path: Path) -> None:
     with served(lambda asked, to: to.json(pod_list())) as server:
         sources = {"kubelet": {"url": server.url}, "apiserver": {"url": server.url}}
         result = CliRunner().invoke(command, [*config(tmp_path, sources=sources), "-o", "json"], standalone_mode=False)
@@ -61,7 +61,7 @@ def test_json_output(tmp_path: Path) -> None:
     ]
 
 
-def test_pods_socket_is_probed(tmp_path: Path) -> None:
+def test_doctor_probes_the_socket_of_the_pods_source(tmp_path: Path) -> None:
     path, root = tmp_path / "pods.sock", tmp_path / "machine"
     shutil.copytree(TWO_SOCKETS, root)
     flags = config(tmp_path, sources={"pods": {"socket": str(path)}}, node={"root": str(root)})

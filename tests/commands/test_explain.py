@@ -54,7 +54,7 @@ def manifest(path: Path, *cpus: str, budget: str = "") -> str:
     return str(path)
 
 
-def test_a_pod_that_fits_is_shown_with_its_cpus_and_the_rule(
+def test_explain_shows_the_cpus_and_allocation_rule_of_a_pod_that_fits(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     status, out = run(capsys, *STATIC, manifest(tmp_path / "web.yaml", "4"))
@@ -77,7 +77,7 @@ def test_pods_in_one_file_are_admitted_in_order(capsys: pytest.CaptureFixture[st
     assert third["rule"].startswith("topologyManagerPolicy single-numa-node requires all resources on a single")
 
 
-def test_node_fit_counts_earlier_pods(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_earlier_pods_count_against_node_allocatable(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     status, out = run(capsys, *STATIC[:2], "-o", "json", manifest(tmp_path / "web.yaml", "20", "20"))
     assert status == 1
     assert [each["reason"] for each in json.loads(out)] == ["", "OutOfcpu"]
@@ -99,7 +99,9 @@ def test_state_file_may_exceed_the_manifest_size_limit(capsys: pytest.CaptureFix
     assert f"error: {state}: " in capsys.readouterr().err
 
 
-def test_lint_needs_no_machine_and_gives_advice(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_lint_gives_advice_without_reading_the_machine_topology(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     status, out = run(capsys, "--lint", manifest(tmp_path / "web.yaml", "2", budget="2"))
     assert status == 1
     assert "[empty-shared-pool]" in out
@@ -116,7 +118,7 @@ def test_lint_finds_no_problems_in_a_valid_file(capsys: pytest.CaptureFixture[st
 def test_lint_and_explain_use_the_same_settings(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, policy: str, status: int
 ) -> None:
-    """The scope has an effect only if a topology policy is set."""
+    """The topology manager scope has an effect only if a topology policy is set."""
     file = manifest(tmp_path / "web.yaml", "2", budget="2")
     settings = [
         "topologyManagerScope=pod",

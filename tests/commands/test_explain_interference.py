@@ -22,44 +22,46 @@ KTHREAD = 0x00200000
 
 
 class Host:
-    """A machine with exclusive CPU 2. The threads and counters passed to `search` advance between the snapshots."""
+    """A synthetic /proc and /sys for a machine on which CPU 2 is allocated exclusively."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.isolated = root, []
-        self.put("cgroup/cgroup.controllers", "cpuset cpu memory")
-        self.put("cgroup/db/cgroup.procs", "")
-        self.put("cgroup/db/inner/cgroup.procs", str(OWN))
-        self.put("cgroup/db/memory.numa_stat", "anon N0=8388608 N1=0\nfile N0=0 N1=99999999")
-        self.put("cgroup/web/cgroup.procs", str(OTHER))
-        self.put("sys/devices/system/cpu/possible", "0-3")
+        self.write_file("cgroup/cgroup.controllers", "cpuset cpu memory")
+        self.write_file("cgroup/db/cgroup.procs", "")
+        self.write_file("cgroup/db/inner/cgroup.procs", str(OWN))
+        self.write_file("cgroup/db/memory.numa_stat", "anon N0=8388608 N1=0\nfile N0=0 N1=99999999")
+        self.write_file("cgroup/web/cgroup.procs", str(OTHER))
+        self.write_file("sys/devices/system/cpu/possible", "0-3")
         self.thread(2, "kthreadd", 0, flags=KTHREAD)
-        self.idle(dict.fromkeys(range(4), 0))
+        self.set_idle_ticks(dict.fromkeys(range(4), 0))
         self.irq(1, "i8042", 0, chip="IO-APIC")
 
-    def put(self, name, text):
+    def write_file(self, name, text):
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(f"{text}\n")
 
     def thread(self, pid, name, cpu, ticks=0, *, tid=None, flags=0, state="R", cgroup="0::/"):
         fields = [state, *["0"] * 49]
         fields[6], fields[11], fields[36] = str(flags), str(ticks), str(cpu)
-        self.put(f"proc/{pid}/task/{tid or pid}/stat", f"{tid or pid} ({name}) {' '.join(fields)}")
-        self.put(f"proc/{pid}/cgroup", cgroup)
+        self.write_file(f"proc/{pid}/task/{tid or pid}/stat", f"{tid or pid} ({name}) {' '.join(fields)}")
+        self.write_file(f"proc/{pid}/cgroup", cgroup)
 
-    def idle(self, ticks, steal=0):
-        self.put("proc/stat", "\n".join(f"cpu{cpu} 0 0 0 {each} 0 0 0 {steal} 0 0" for cpu, each in ticks.items()))
+    def set_idle_ticks(self, ticks, steal=0):
+        self.write_file(
+            "proc/stat", "\n".join(f"cpu{cpu} 0 0 0 {each} 0 0 0 {steal} 0 0" for cpu, each in ticks.items())
+        )
 
     def irq(self, number, devices, count, *, chip="PCI-MSIX", mode=0o644):
         for name, text in (("per_cpu_count", f"7,0,{count},0"), ("actions", devices), ("chip_name", chip)):
-            self.put(f"sys/kernel/irq/{number}/{name}", text)
+            self.write_file(f"sys/kernel/irq/{number}/{name}", text)
         if not (affinity := self.root / f"proc/irq/{number}/smp_affinity_list").exists():
-            self.put(affinity, "0-3")
+            self.write_file(affinity, "0-3")
             affinity.chmod(mode)
 
-    def search(self, change=lambda: None):
+    def diagnose(self, change=lambda: None):
         def wait(seconds):
             time.sleep(0.01)
-            self.idle(dict.fromkeys(range(4), 10_000))
+            self.set_idle_ticks(dict.fromkeys(range(4), 10_000))
             change()
 
         owner = {"cgroup": "db", "siblings": "3", "nodes": "0"}
@@ -74,7 +76,7 @@ class Host:
         return finding
 
     def causes(self, change=lambda: None):
-        return {(each["kind"], each["name"]): each for each in self.search(change)["causes"]}
+        return {(each["kind"], each["name"]): each for each in self.diagnose(change)["causes"]}
 
 
 @pytest.fixture
@@ -85,7 +87,7 @@ def host(tmp_path):
 def test_idle_machine_has_no_interference_causes(host):
     allowed = os.sched_getaffinity(0)
     host.thread(HOST, "sleeper", 2, 500, state="S")
-    assert list(finding_lines(host.search(lambda: host.thread(OTHER, "elsewhere", 0, 100)))) == [
+    assert list(finding_lines(host.diagnose(lambda: host.thread(OTHER, "elsewhere", 0, 100)))) == [
         "  interference for container main on CPU 2: unknown: why",
         "    no cause found in a one-second sample",
     ]
@@ -117,25 +119,25 @@ def test_idle_machine_has_no_interference_causes(host):
         (HOST, "kswapd0", {"flags": KTHREAD}, ("kernel thread", "kswapd0"), "does not move"),
     ],
 )
-def test_reports_tasks_that_ran_on_the_cpu(host, pid, name, thread, cause, remedy):
+def test_reports_other_tasks_that_ran_on_the_exclusive_cpu(host, pid, name, thread, cause, remedy):
     host.thread(pid, name, 2, 10, **thread)
     found = host.causes(lambda: host.thread(pid, name, 2, 60, **thread))
     assert list(found) == [cause]
     assert remedy in found[cause]["remedy"]
 
 
-def test_does_not_advise_to_enable_host_isolation_twice(host):
+def test_does_not_suggest_host_isolation_when_it_is_already_enabled(host):
     host.isolated = ["services"]
     (cause,) = host.causes(lambda: host.thread(HOST, "tar", 2, 60, cgroup="0::/backup.service")).values()
     assert cause["remedy"].startswith("enforcement.hostIsolation is enabled")
 
 
 def test_control_characters_in_thread_names_are_escaped(host):
-    lines = finding_lines(host.search(lambda: host.thread(HOST, "\x1b[2J\nx", 2, 60)))
+    lines = finding_lines(host.diagnose(lambda: host.thread(HOST, "\x1b[2J\nx", 2, 60)))
     assert "cause: process \\u001b[2J\\nx " in "".join(lines)
 
 
-def test_own_threads_in_a_child_cgroup_are_counted_but_not_reported_as_a_cause(host):
+def test_container_threads_in_a_child_cgroup_are_not_reported_as_interference(host):
     def run(ticks):
         for tid in (OWN, OWN + 10):
             host.thread(OWN, "db", 2, ticks, tid=tid)
@@ -161,9 +163,9 @@ def test_reports_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, m
     assert cause["message"].endswith(f"on CPU 2; {movable}")
 
 
-def test_reports_a_busy_smt_sibling_and_its_user(host):
+def test_reports_a_busy_smt_sibling_and_what_runs_on_it(host):
     def change():
-        host.idle({2: 10_000, 3: 0})
+        host.set_idle_ticks({2: 10_000, 3: 0})
         host.thread(OTHER, "nginx", 3, 100)
 
     message = host.causes(change)["sibling", "3"]["message"]
@@ -171,27 +173,27 @@ def test_reports_a_busy_smt_sibling_and_its_user(host):
 
 
 def test_reports_steal_time(host):
-    assert list(host.causes(lambda: host.idle({2: 10_000}, steal=50))) == [("steal", "")]
+    assert list(host.causes(lambda: host.set_idle_ticks({2: 10_000}, steal=50))) == [("steal", "")]
 
 
 def test_reports_remote_memory(host):
-    host.put("cgroup/db/memory.numa_stat", f"anon N0={10 << 20} N1={30 << 20}")
+    host.write_file("cgroup/db/memory.numa_stat", f"anon N0={10 << 20} N1={30 << 20}")
     message = host.causes()["remote memory", "1"]["message"]
     assert message == "75% of its anonymous memory (30 MiB) is on NUMA node 1, but its CPUs are on node 0"
 
 
-def test_reports_what_could_not_be_read(host):
+def test_reports_checks_skipped_because_of_unreadable_files(host):
     for name in ("proc/2", "sys/kernel"):
         shutil.rmtree(host.root / name)
     (host.root / "cgroup/db/memory.numa_stat").unlink()
-    gaps = host.search((host.root / "proc/stat").unlink)["notChecked"]
+    gaps = host.diagnose((host.root / "proc/stat").unlink)["notChecked"]
     wanted = ["other processes", "SMT siblings and steal time", "interrupts", "remote memory"]
     assert [each.partition(",")[0] for each in gaps] == wanted
 
 
 def test_unreadable_cgroups_are_reported_as_not_checked(host):
     shutil.rmtree(host.root / "cgroup/db")
-    finding = host.search()
+    finding = host.diagnose()
     assert finding["causes"] is None
     assert "the cgroups cannot be read" in finding["notChecked"][0]
 
@@ -199,9 +201,9 @@ def test_unreadable_cgroups_are_reported_as_not_checked(host):
 @pytest.mark.parametrize(
     ("flags", "ticks", "steal"), [("sse", 0, 0.0), ("hypervisor", 0, None), ("hypervisor", 100, 1.0)]
 )
-def test_steal_is_unknown_if_a_hypervisor_has_never_reported_any(host, flags, ticks, steal):
-    host.put("proc/cpuinfo", f"processor\t: 0\nflags\t\t: fpu {flags} lm")
-    host.idle({0: 5}, steal=ticks)
+def test_steal_time_is_unknown_if_the_hypervisor_never_reported_any(host, flags, ticks, steal):
+    host.write_file("proc/cpuinfo", f"processor\t: 0\nflags\t\t: fpu {flags} lm")
+    host.set_idle_ticks({0: 5}, steal=ticks)
     assert read_cpu_times(host.root, virtual=is_virtual(host.root))[0].steal == steal
 
 

@@ -22,7 +22,7 @@ SERVICE = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}}
 WITH_INIT = {**SPEC, "initContainers": [{"name": "load"}]}
 
 
-def sized(**limits: object) -> dict[str, Any]:
+def pod_spec_with_limits(**limits: object) -> dict[str, Any]:
     return {"containers": [{"name": "main", "resources": {"limits": {"memory": "1Gi", **limits}}}]}
 
 
@@ -71,9 +71,9 @@ def test_chart_is_checked_and_skipped_kinds_are_listed_in_one_line(run: Run) -> 
     assert "warning: spec.template.spec.initContainers[0]" in run("explain", "--lint", "-", stdin=text)[1]
 
 
-def test_hooks_and_idle_workloads_do_not_consume_resources(run: Run) -> None:
+def test_helm_hooks_and_workloads_with_zero_replicas_do_not_consume_resources(run: Run) -> None:
     hook = {"name": "migrate", "annotations": {"helm.sh/hook": "pre-install"}}
-    large = sized(cpu=16)
+    large = pod_spec_with_limits(cpu=16)
     documents = (workload("Job", hook, large), workload("Deployment", pod=large, replicas=0))
     text = chart(*documents, *[workload("DaemonSet", pod=large)] * 2)
     status, out, _ = run("explain", *STATIC, "-o", "json", "-", stdin=text)
@@ -81,7 +81,7 @@ def test_hooks_and_idle_workloads_do_not_consume_resources(run: Run) -> None:
     assert json.loads(out)[3]["podsInTheWay"] == ["default/daemonset/web"]
 
 
-def test_directory_may_contain_files_without_pods_but_no_empty_file(run: Run, tmp_path: Path) -> None:
+def test_directory_may_contain_manifests_without_pods_but_not_empty_files(run: Run, tmp_path: Path) -> None:
     (tmp_path / "service.yaml").write_text(chart(SERVICE))
     status, _, err = run("explain", "--lint", tmp_path)
     assert (status, "service.yaml: no pod found: skipped 1 Service" in err) == (2, True)
@@ -92,7 +92,7 @@ def test_directory_may_contain_files_without_pods_but_no_empty_file(run: Run, tm
     assert (status, "export.yaml: no pod found: the input is empty" in err) == (2, True)
 
 
-def test_other_commands_report_an_empty_file(run: Run, agent: Agent, tmp_path: Path) -> None:
+def test_status_and_queues_commands_report_an_empty_file(run: Run, agent: Agent, tmp_path: Path) -> None:
     (empty := tmp_path / "export.yaml").write_text("")
     assert f"{empty}: no pod found" in run("status", *socket(agent), "-f", empty)[2]
     queues = Path(__file__).resolve().parents[2] / "examples/queues/cluster.yaml"
@@ -101,16 +101,26 @@ def test_other_commands_report_an_empty_file(run: Run, agent: Agent, tmp_path: P
 
 @pytest.mark.parametrize("kind", ["Pod", "Deployment"])
 @pytest.mark.parametrize(("cpus", "status"), [(2, 0), (99, 1)])
-def test_device_gets_a_note_and_the_cpus_are_checked(run: Run, kind: str, cpus: int, status: int) -> None:
+def test_explain_checks_cpus_and_notes_that_devices_are_not_checked(
+    run: Run, kind: str, cpus: int, status: int
+) -> None:
     found, out, _ = run(
-        "explain", *STATIC, "-", stdin=chart(workload(kind, pod=sized(cpu=cpus, **{"nvidia.com/gpu": 1})))
+        "explain",
+        *STATIC,
+        "-",
+        stdin=chart(workload(kind, pod=pod_spec_with_limits(cpu=cpus, **{"nvidia.com/gpu": 1}))),
     )
     assert found == status
     assert "note: nvidia.com/gpu is not checked" in out
 
 
-def test_agent_without_a_kubelet_rejects_only_a_pod_for_its_device(run: Run, agent: Agent) -> None:
-    text = chart(*(workload(kind, {"name": "a"}, sized(cpu=2, **{"nvidia.com/gpu": 1})) for kind in ("Pod", "Job")))
+def test_standalone_agent_rejects_a_device_request_in_a_pod_but_not_in_a_job(run: Run, agent: Agent) -> None:
+    text = chart(
+        *(
+            workload(kind, {"name": "a"}, pod_spec_with_limits(cpu=2, **{"nvidia.com/gpu": 1}))
+            for kind in ("Pod", "Job")
+        )
+    )
     out = run("explain", *socket(agent), "-o", "json", "-", stdin=text)[1]
     assert [each["reason"] for each in json.loads(out)] == ["OutOfnvidia.com/gpu", ""]
 
@@ -123,7 +133,7 @@ def test_agent_checks_a_large_chart_without_confusing_workloads_with_running_pod
     assert found["containers"][0]["cpus"] not in ("", agent.cpus()["web"])
 
 
-def test_explain_predicts_the_agents_decision_for_an_edit(run: Run, agent: Agent) -> None:
+def test_explain_predicts_the_agents_decision_for_an_edited_manifest(run: Run, agent: Agent) -> None:
     agent.manifest("db", pod_text("db", "2"))
     agent.until_pod("db")
     status, out, _ = run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))
@@ -136,7 +146,7 @@ def test_explain_predicts_the_agents_decision_for_an_edit(run: Run, agent: Agent
     assert run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))[0] == 1
 
 
-def test_status_shows_all_sharing_reasons_only_for_a_named_pod(run: Run, agent: Agent) -> None:
+def test_status_shows_all_shared_pool_reasons_only_when_a_pod_name_is_given(run: Run, agent: Agent) -> None:
     agent.manifest("shared", pod_text("idle") + "---\n" + pod_text("almost", "1500m"))
     agent.until_pod("almost")
     out = run("status", *socket(agent))[1]

@@ -60,31 +60,31 @@ def pinfold(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def gathered(agent: Agent, path: Path, *options: str) -> subprocess.CompletedProcess[str]:
+def run_gather(agent: Agent, path: Path, *options: str) -> subprocess.CompletedProcess[str]:
     config, socket = agent.directory / "config.yaml", agent.directory / "control.sock"
     return pinfold("gather", "-o", path, "--config", config, "--socket", socket, *options)
 
 
-def members(path: Path) -> dict[str, bytes]:
+def read_archive_files(path: Path) -> dict[str, bytes]:
     with tarfile.open(path) as tar:
         files = {member.name.removeprefix("pinfold/"): tar.extractfile(member) for member in tar if member.isfile()}
         return {name: file.read() for name, file in files.items() if file is not None}
 
 
-def contents(path: Path) -> Any:
-    return json.loads(members(path)["contents.json"])
+def read_archive_index(path: Path) -> Any:
+    return json.loads(read_archive_files(path)["contents.json"])
 
 
 @pytest.fixture(scope="module")
 def archive(agent: Agent, tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("archive") / "support.tar.gz"
-    done = gathered(agent, path)
+    done = run_gather(agent, path)
     assert done.returncode == 0, done.stderr
     return path
 
 
 def test_bundle_contains_and_lists_all_files(archive: Path) -> None:
-    about = contents(archive)
+    about = read_archive_index(archive)
     assert (about["layout"], about["redacted"], about["leftOut"]) == (1, True, {})
     wanted = {"versions.json", "config.json", "pinfold_state", "status.json", "topology.json", "decisions.jsonl"}
     assert wanted <= set(about["files"])
@@ -92,15 +92,15 @@ def test_bundle_contains_and_lists_all_files(archive: Path) -> None:
 
 
 def test_bundle_contains_no_workload_names(archive: Path) -> None:
-    for name, content in members(archive).items():
+    for name, content in read_archive_files(archive).items():
         for secret in SECRETS:
             assert secret.encode() not in content, f"{name} contains {secret}"
 
 
-def test_decisions_replay_elsewhere_with_the_same_outcome(agent: Agent, archive: Path, tmp_path: Path) -> None:
+def test_decisions_in_the_bundle_replay_with_the_same_outcome(agent: Agent, archive: Path, tmp_path: Path) -> None:
     done = pinfold("replay", "--check", archive)
     assert done.returncode == 0, done.stdout
-    records = [json.loads(line) for line in members(archive)["decisions.jsonl"].splitlines()]
+    records = [json.loads(line) for line in read_archive_files(archive)["decisions.jsonl"].splitlines()]
     decided = [
         (op["op"], outcome.get("admitted")) for r in records if r["kind"] == "admission"
         for op, outcome in zip(r["input"]["ops"], r["want"]["ops"], strict=True)
@@ -112,7 +112,11 @@ def test_decisions_replay_elsewhere_with_the_same_outcome(agent: Agent, archive:
 
 
 def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None:
-    lines = members(archive)["decisions.jsonl"].decode().replace('"assigned_cpus":"1-2,17-18"', '"assigned_cpus":"1-4"')
+    lines = (
+        read_archive_files(archive)["decisions.jsonl"]
+        .decode()
+        .replace('"assigned_cpus":"1-2,17-18"', '"assigned_cpus":"1-4"')
+    )
     path = tmp_path / "changed.jsonl"
     path.write_text(lines)
     done = pinfold("replay", "--check", path)
@@ -121,34 +125,37 @@ def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None
 
 
 def test_redacted_state_and_machine_capture_are_still_readable(agent: Agent, archive: Path) -> None:
-    state = decode(members(archive)["pinfold_state"])
+    state = decode(read_archive_files(archive)["pinfold_state"])
     held = [str(sets) for entries in state.grants.cpu.entries.values() for sets in entries.values()]
     assert sorted(held) == sorted(agent.cpus().values())
     with open_sysroot(archive) as root:
         assert read_topology(root) == read_topology(TWO_SOCKETS)
 
 
-def test_names_are_kept_on_request(agent: Agent, tmp_path: Path) -> None:
+def test_names_are_kept_when_redaction_is_disabled(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "open.tar.gz"
-    gathered(agent, path, "--no-redact")
-    assert b"payroll-0" in members(path)["status.json"]
-    assert contents(path)["redacted"] is False
+    run_gather(agent, path, "--no-redact")
+    assert b"payroll-0" in read_archive_files(path)["status.json"]
+    assert read_archive_index(path)["redacted"] is False
     assert pinfold("replay", "--check", path).returncode == 0
 
 
 def test_pseudonyms_differ_between_bundles(agent: Agent, archive: Path, tmp_path: Path) -> None:
     other = tmp_path / "other.tar.gz"
-    gathered(agent, other)
-    names = [{pod["name"] for pod in json.loads(members(path)["status.json"])["pods"]} for path in (archive, other)]
+    run_gather(agent, other)
+    names = [
+        {pod["name"] for pod in json.loads(read_archive_files(path)["status.json"])["pods"]}
+        for path in (archive, other)
+    ]
     assert not names[0] & names[1]
 
 
 def test_size_is_limited_and_skipped_files_are_listed(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "small.tar.gz"
-    done = gathered(agent, path, "--max-bytes", "65536")
+    done = run_gather(agent, path, "--max-bytes", "65536")
     assert done.returncode == 0
-    assert sum(len(content) for name, content in members(path).items() if name != "contents.json") <= 65536
-    for name in contents(path)["leftOut"]:
+    assert sum(len(content) for name, content in read_archive_files(path).items() if name != "contents.json") <= 65536
+    for name in read_archive_index(path)["leftOut"]:
         assert f"left out {name}" in done.stdout
 
 
@@ -158,14 +165,14 @@ def test_bundle_is_collected_without_an_agent_and_with_a_damaged_state(tmp_path:
     agent.state.mkdir()
     (agent.state / "pinfold_state").write_bytes(b"damaged")
     path = tmp_path / "support.tar.gz"
-    assert gathered(agent, path).returncode == 0
-    left_out = contents(path)["leftOut"]
+    assert run_gather(agent, path).returncode == 0
+    left_out = read_archive_index(path)["leftOut"]
     assert {"pinfold_state", "status.json"} <= set(left_out)
-    assert "topology.json" in contents(path)["files"]
+    assert "topology.json" in read_archive_index(path)["files"]
 
 
 def test_a_file_is_never_overwritten(agent: Agent, archive: Path) -> None:
-    done = gathered(agent, archive)
+    done = run_gather(agent, archive)
     assert done.returncode == 2
     assert "already exists" in done.stderr
 

@@ -1,4 +1,4 @@
-"""Hand-back to the kubelet: QoS and pod cgroups are reset to all CPUs, while containers keep their cpusets."""
+"""Migration back to the kubelet: QoS and pod cgroups are reset to all CPUs, while containers keep their cpusets."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.hand_back import restricted_cgroups, widen
+from agent.commands.hand_back import find_restricted_cgroups, widen_cpusets
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect
@@ -26,7 +26,7 @@ def hierarchy(tmp_path: Path) -> Hierarchy:
 
 
 @pytest.mark.parametrize("driver", Driver)
-def test_restricted_parent_cgroups_are_widened_top_down_and_no_container_moves(
+def test_parent_cpusets_are_reset_top_down_without_changing_container_cpusets(
     hierarchy: Hierarchy, driver: Driver
 ) -> None:
     burstable, shared = qos_cgroup(driver, QOSClass.BURSTABLE), pod_cgroup(driver, QOSClass.BURSTABLE, "u-1")
@@ -39,14 +39,14 @@ def test_restricted_parent_cgroups_are_widened_top_down_and_no_container_moves(
     for leaf, pod in leaves.items():
         hierarchy.write(leaf, Settings(cpus=OWN if pod == exclusive else SHARED))
     before = {leaf: hierarchy.observe(leaf).effective for leaf in leaves}
-    narrow = restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy))
+    narrow = find_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy))
     assert narrow[0] == burstable
     assert set(narrow) == {burstable, shared, exclusive}  # the third pod inherits its parent's cpuset
-    widen(hierarchy, narrow, ALL)
+    widen_cpusets(hierarchy, narrow, ALL)
     assert {hierarchy.observe(group).effective for group in (burstable, shared, exclusive, untouched)} == {ALL}
     assert {leaf: hierarchy.observe(leaf).effective for leaf in leaves} == before
-    assert restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
+    assert find_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
 
 
-def test_nothing_is_widened_without_kubelet_cgroups(hierarchy: Hierarchy) -> None:
-    assert restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
+def test_no_cpuset_is_reset_when_there_are_no_kubelet_cgroups(hierarchy: Hierarchy) -> None:
+    assert find_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []

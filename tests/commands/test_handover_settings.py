@@ -6,7 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.handover_settings import adopted_settings, kubelet_settings, needs_pod_level_managers, settings_text
+from agent.commands.handover_settings import (
+    format_settings_yaml,
+    kubelet_settings,
+    needs_pod_level_managers,
+    select_settings_to_import,
+)
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import load
 from agent.config.schema import Config
@@ -29,7 +34,7 @@ def test_kubelet_settings_are_imported_unless_pinfold_sets_them(tmp_path: Path) 
     own.write_text(f"node: {{root: {tmp_path}}}\nreservedSystemCPUs: '0'\n")
     table = MemoryTable(total=1000, system_reserved=100, allocatable=900, reserved=0, free=900)
     memory = MemoryState({0: NUMANodeState(0, 1, {"memory": table})})
-    found = adopted_settings(
+    found = select_settings_to_import(
         load(own),
         locate_kubelet(load(own).config),
         Imported(Grants(memory=memory), "static", "Static"),
@@ -45,7 +50,7 @@ def test_kubelet_settings_are_imported_unless_pinfold_sets_them(tmp_path: Path) 
         "enforcement.runtimeEndpoint": "unix:///run/containerd/containerd.sock",
     }
     (tmp_path / "config.d").mkdir()
-    (tmp_path / "config.d/kubelet.yaml").write_text(settings_text(found))
+    (tmp_path / "config.d/kubelet.yaml").write_text(format_settings_yaml(found))
     after = load(own)
     assert after.config.enforcement.runtimeEndpoint == "unix:///run/containerd/containerd.sock"
     assert kubelet_settings(after.config, {}, 36, pod_level_managers=False).values == {
@@ -55,7 +60,7 @@ def test_kubelet_settings_are_imported_unless_pinfold_sets_them(tmp_path: Path) 
         "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100"}}],
     }
     assert (
-        adopted_settings(
+        select_settings_to_import(
             after,
             locate_kubelet(after.config),
             Imported(Grants(memory=memory), "static", "Static"),
@@ -104,7 +109,7 @@ def test_option_that_the_kubelet_does_not_know_is_omitted_with_a_warning():
     )
 
 
-def test_kubelet_gets_the_reservations_that_its_static_policies_check():
+def test_exported_settings_include_the_reservations_that_static_policies_require():
     ours = {
         "cpuManagerPolicy": "static",
         "memoryManagerPolicy": "Static",

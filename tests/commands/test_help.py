@@ -21,7 +21,7 @@ def commands(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
 
 
 @pytest.mark.parametrize("words", list(commands(cli)), ids=" ".join)
-def test_help_has_an_example_of_the_command_itself(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_of_every_command_includes_an_example(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     cli.main([*words, "--help"], prog_name="pinfold", standalone_mode=False)
     captured = capsys.readouterr().out
     assert f"pinfold {' '.join(words)}" in captured.partition("Example")[2]

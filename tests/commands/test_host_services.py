@@ -39,7 +39,7 @@ V1 = {
 
 
 class Host:
-    """A two-socket machine with a cgroup version and an /etc/systemd directory."""
+    """A simulated two-socket host with cgroup v1 or v2 and an /etc/systemd directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -97,7 +97,7 @@ def test_apply_writes_the_plan_idempotently_and_remove_deletes_all_files(
     assert "nothing to change" in host.run("--remove").output
 
 
-def test_remove_prints_commands_to_widen_units_that_stay_restricted(host: Host) -> None:
+def test_remove_prints_commands_to_reset_the_cpusets_of_running_units(host: Host) -> None:
     group = host.directory / "cgroup" / "system.slice"
     group.mkdir()
     (group / "cpuset.cpus").write_text("0,16\n")
@@ -157,7 +157,7 @@ def test_nothing_is_written_without_reserved_cpus(host: Host) -> None:
     assert not host.files()
 
 
-def test_cpus_reserved_by_amount_are_used_with_a_warning(host: Host) -> None:
+def test_warns_when_cpus_are_reserved_by_count_instead_of_by_id(host: Host) -> None:
     host.values |= {"reservedSystemCPUs": "", "systemReserved": {"cpu": "2"}}
     result = host.run("--apply", "-o", "json")
     (warning,) = json.loads(result.output)["warnings"]

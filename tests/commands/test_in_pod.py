@@ -33,7 +33,7 @@ def agent(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", [{"reservedSystemCPUs": "4000"}, {"unknownKey": 1}])
-def test_the_fallback_is_used_if_the_configuration_is_invalid(agent, tmp_path, wrong):
+def test_fallback_config_is_used_if_the_main_config_is_invalid(agent, tmp_path, wrong):
     fallback = agent.write_config().rename(tmp_path / "fallback.yaml")
     agent.config |= wrong
     command = [sys.executable, "-m", "agent", "run", "--config", agent.write_config(), "--fallback-config", fallback]
@@ -88,7 +88,7 @@ def test_gather_in_the_pod_prints_how_to_download_the_archive(agent, tmp_path):
     assert f"kubectl -n ns exec pinfold-x -c pinfold -- cat {tmp_path}/a.tar.gz > a.tar.gz" in output
 
 
-def test_host_services_in_the_pod_does_not_advise_or_attempt_to_write(agent):
+def test_host_services_command_in_a_pod_neither_writes_files_nor_suggests_apply(agent):
     agent.config["enforcement"] = {"cgroupRoot": str(ScriptedV2(agent.directory / "cgroup").root)}
     config = ("--config", agent.write_config())
     assert "--apply" not in pinfold("host-services", *config, "--directory", agent.directory / "systemd")[1]

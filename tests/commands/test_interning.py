@@ -12,13 +12,13 @@ from click.testing import CliRunner
 from agent.commands import run, run_directory
 
 
-def test_run_interns_no_path_components(monkeypatch, tmp_path):
+def test_run_command_does_not_intern_path_components(monkeypatch, tmp_path):
     name, components, intern = f"pod{uuid.uuid4()}", [], sys.intern
 
     def parse_paths(*_):
         components.extend(PurePosixPath(f"{parent}/{name}").name for parent in ("burstable", "besteffort"))
 
-    monkeypatch.setattr(run_directory, "run_in", parse_paths)
+    monkeypatch.setattr(run_directory, "run_agent_in_directory", parse_paths)
     monkeypatch.setattr(run, "set_up", lambda verbose: None)
     monkeypatch.setattr(gc, "freeze", lambda: None)
     assert CliRunner().invoke(run.command, ["--directory", str(tmp_path)]).exit_code == 0

@@ -16,6 +16,6 @@ print(most)
 """
 
 
-def test_cycles_that_were_frozen_while_in_use_are_freed_eventually():
+def test_frozen_reference_cycles_are_eventually_garbage_collected():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=120)
     assert 50_000 < int(done.stdout) < 700_000

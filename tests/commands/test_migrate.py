@@ -1,4 +1,4 @@
-"""`pinfold checkpoint migrate` on a directory tree with a kubelet's process, unit and files."""
+"""`pinfold checkpoint migrate` on a simulated node with a kubelet's process, systemd unit and files."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ STATIC = {"cpuManagerPolicy": "static", "kubeReserved": {"cpu": "1"}}
 
 
 class Node(Host):
-    """A kubelet without a systemd unit, as seen from a container, that has allocated CPUs 2-3 to a pod."""
+    """A simulated node, seen from a container. Its kubelet has no systemd unit and has allocated CPUs 2-3 to a pod."""
 
     def __init__(self, folder, kubelet=STATIC, *, pod_level_pods=False, **own):
         super().__init__(folder)
@@ -43,7 +43,7 @@ class Node(Host):
         return self.facts
 
     def restart(self, settings):
-        """Stop the kubelet, change its file, and start it once the migration has run."""
+        """Stop the kubelet, change its config, run the migration, and start the kubelet again."""
         self.migration.poll()
         self.stop()
         self.put(CONFIG, document(settings))
@@ -76,7 +76,7 @@ def logged(caplog):
         ("", "cpu", Step.UNSUPPORTED),
     ],
 )
-def test_only_a_change_to_none_or_to_pinfolds_policies_is_migrated(written, configured, step):
+def test_migration_runs_only_when_kubelet_policies_become_none_or_match_pinfold(written, configured, step):
     def policies(text):
         return Policies("cpu" in text, "memory" in text)
 
@@ -94,7 +94,7 @@ def test_allocations_survive_an_import_and_an_export_while_the_api_server_is_dow
     assert "to roll back, restart the kubelet with {cpuManagerPolicy: static, kubeReserved: {cpu: '1'}}" in logged()
 
 
-def test_rollback_keeps_a_fractional_cpu_reservation_that_rounds_up_to_pinfolds(tmp_path, logged):
+def test_rollback_keeps_the_kubelets_fractional_cpu_reservation(tmp_path, logged):
     half = {"kubeReserved": {"cpu": "500m"}}
     node = Node(tmp_path, STATIC | half)
     node.restart(half)
@@ -109,7 +109,7 @@ def test_a_restart_with_the_same_policy_changes_nothing(tmp_path):
     assert not (tmp_path / "state").exists()
 
 
-def test_nothing_is_converted_while_the_kubelet_runs_with_an_edited_file(tmp_path, logged):
+def test_state_is_not_converted_until_the_kubelet_is_stopped(tmp_path, logged):
     node = Node(tmp_path)
     node.put(CONFIG, document({}))
     node.migration.poll()
@@ -117,7 +117,7 @@ def test_nothing_is_converted_while_the_kubelet_runs_with_an_edited_file(tmp_pat
     assert "waiting for the restart" in logged()
 
 
-def test_changed_unit_overrides_the_flags_of_the_last_kubelet_process(tmp_path):
+def test_edited_systemd_unit_overrides_the_flags_of_the_previous_kubelet_process(tmp_path):
     node = Node(tmp_path, {"kubeReserved": {"cpu": "1"}})
     node.put("/proc/700/cmdline", "\0".join(["kubelet", "--config", CONFIG, "--cpu-manager-policy=static"]))
     host = Host(tmp_path / "outside")  # a container reaches the unit only through /proc
@@ -143,7 +143,7 @@ def test_unreadable_kubelet_config_is_not_treated_as_policy_none(tmp_path, logge
     assert "the kubelet's settings were not found" in logged()
 
 
-def test_the_agent_is_stopped_and_its_state_replaced(tmp_path):
+def test_import_stops_the_agent_and_replaces_its_state(tmp_path):
     node = Node(tmp_path)
     with launched(Agent(tmp_path, {"node": node.config["node"]})) as agent:
         agent.manifest("other", pod_text("other", "1"))
@@ -170,7 +170,7 @@ def test_node_is_not_ready_while_pinfolds_settings_differ_from_the_kubelets(
     assert missing in logged()
 
 
-def test_reserved_cpus_that_pinfold_would_choose_anyway_are_not_required(tmp_path):
+def test_reserved_system_cpus_may_be_unset_if_pinfold_picks_the_same_cpus(tmp_path):
     assert Node(tmp_path, STATIC | {"reservedSystemCPUs": "0"}).migration.poll()
 
 

@@ -1,4 +1,4 @@
-"""`pinfold pin` and `unpin` with the real loop and control socket, on a scripted systemd and cgroup v2 kernel."""
+"""`pinfold pin` and `unpin` with a real agent loop and control socket, and simulated systemd and cgroup v2."""
 
 from __future__ import annotations
 
@@ -60,13 +60,13 @@ class Node:
     def __init__(self, folder):
         self.folder, self.kernel = folder, ScriptedV2(folder / "cgroup")
         self.hierarchy = detect(self.kernel.root, self.kernel)
-        self.manager, self.bus = ScriptedManager(folder, act=self.act), SystemdBus(folder)
+        self.manager, self.bus = ScriptedManager(folder, act=self.handle_dbus_call), SystemdBus(folder)
         self.saved, self.manifests = folder / "system.control", folder / "manifests"
         self.manifests.mkdir()
         self.host = Host(ControlClient(folder / "control.sock"), self.bus, folder / "system")
         self.db, self.overriding_slice, self.active = dict(SERVICE), "", set()
 
-    def act(self, member, body):
+    def handle_dbus_call(self, member, body):
         match member:
             case "Get":
                 value = self.property(re.sub("_(..)", lambda m: chr(int(m[1], 16)), self.manager.path), body[1])
@@ -79,9 +79,9 @@ class Node:
                 if not body[1] and (cpus := dict(body[2]).get("AllowedCPUs")):
                     (self.saved / f"{body[0]}.d").mkdir(parents=True, exist_ok=True)
                     (self.saved / f"{body[0]}.d/cpus").write_text(str(CPUSet(int.from_bytes(cpus[1], "little"))))
-                self.realize(body[0])  # even if the slice is not active
+                self.create_unit_cgroup(body[0])  # even if the slice is not active
             case "StartUnit":
-                self.realize(body[0])
+                self.create_unit_cgroup(body[0])
                 self.active.add(body[0])
             case "StopUnit" if body[0] in self.active:
                 self.active.remove(body[0])
@@ -98,7 +98,7 @@ class Node:
             return ["db.service"] if self.db["Slice"] == unit else []
         return {"Id": unit, **(self.db if unit == "db.service" else {"LoadState": "not-found"})}[name]
 
-    def realize(self, unit):
+    def create_unit_cgroup(self, unit):
         self.hierarchy.create(ROOT / unit)
         if (saved := self.saved / f"{unit}.d/cpus").exists():
             self.kernel.write(self.kernel.root / ROOT / unit / "cpuset.cpus", saved.read_text())
@@ -107,7 +107,7 @@ class Node:
         self.stop()
         group = PurePosixPath(self.db["Slice"], "db.service")
         if self.db["Slice"] == SLICE:
-            self.act("StartUnit", (SLICE,))
+            self.handle_dbus_call("StartUnit", (SLICE,))
             group = ROOT / group
         self.hierarchy.create(group)
         self.kernel.run(group, pid)
@@ -194,7 +194,7 @@ def test_stopped_service_has_no_enforcement_status(pinned):
     assert pinned.pods()["db"]["enforcement"] is None
 
 
-def test_a_container_gets_a_slice_and_no_drop_in(node):
+def test_pinning_a_container_creates_a_slice_but_no_drop_in(node):
     lines = node.pin("shop", container=True, cpu="1", memory="1Gi")
     assert lines[1] == "Start it with --cgroup-parent=pinfold-pin.shop.slice"
     assert str(node.hierarchy.observe(ROOT / "pinfold-pin.shop.slice").effective) == "1"
@@ -255,7 +255,7 @@ def test_a_unit_with_conflicting_settings_is_rejected(node, settings, message):
     assert (node.pods(), node.files()) == ({}, {})
 
 
-def test_overriding_drop_in_causes_a_rollback(node):
+def test_pin_is_rolled_back_if_another_drop_in_overrides_the_slice(node):
     node.overriding_slice = "system.slice"
     with pytest.raises(AgentError, match=r"a drop-in after zz-pinfold\.conf sets Slice=system\.slice"):
         node.pin(cpu="1", memory="1Gi")
@@ -331,7 +331,7 @@ def test_pinning_again_cancels_the_unpin(pinned):
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
 
 
-def test_a_slice_that_a_service_requires_is_not_stopped_and_loses_its_exclusive_cpus(pinned):
+def test_deleting_the_manifest_releases_cpus_without_stopping_the_services_slice(pinned):
     pinned.stop()
     (pinned.manifests / "pin-db.yaml").unlink()
     pinned.host.agent.call("look", {})
@@ -340,7 +340,7 @@ def test_a_slice_that_a_service_requires_is_not_stopped_and_loses_its_exclusive_
     assert (pinned.pods(), pinned.cpus()) == ({}, "0-7")
 
 
-def test_a_service_boots_on_its_cpus_and_keeps_them_although_the_state_is_lost(machine):
+def test_pinned_service_keeps_its_cpus_after_a_reboot_even_if_the_state_is_lost(machine):
     with machine.agent():
         machine.pin("shop", container=True, cpu="1", memory="1Gi")
         machine.pin(cpu="2", memory="1Gi")
@@ -352,7 +352,7 @@ def test_a_service_boots_on_its_cpus_and_keeps_them_although_the_state_is_lost(m
         assert (machine.cpus(), machine.pods()["db"]["enforcement"]) == ("2-3", "applied")
 
 
-def test_saved_cpus_are_removed_if_the_machine_reboots_after_an_unpin(machine):
+def test_persisted_cpuset_is_removed_after_unpin_and_reboot(machine):
     with machine.agent():
         machine.pin(cpu="2", memory="1Gi")
         machine.restart()
@@ -362,7 +362,7 @@ def test_saved_cpus_are_removed_if_the_machine_reboots_after_an_unpin(machine):
         assert (machine.pods(), machine.files()) == ({}, {})
 
 
-def test_saved_cpus_are_cleared_once_the_cpu_policy_is_none(machine):
+def test_persisted_cpuset_is_cleared_when_the_cpu_policy_becomes_none(machine):
     with machine.agent():
         machine.pin(cpu="2", memory="1Gi")
     machine.reboot()

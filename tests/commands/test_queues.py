@@ -24,7 +24,7 @@ def run_json(*args: str) -> tuple[int, Any]:
     return result.return_value, json.loads(result.stdout)
 
 
-def test_status_shows_the_tree_with_bars() -> None:
+def test_status_shows_the_queue_tree_with_usage_bars() -> None:
     result = run("status", str(EXAMPLE))
     assert result.return_value == 0
     assert "  vision    200       cpu" in result.output

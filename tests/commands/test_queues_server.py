@@ -73,9 +73,7 @@ def test_pod_from_a_file_is_checked_by_the_server(server: str) -> None:
         (["check-resize", "--pod", "a/b", "--scheduler-name", "x"], "--scheduler-name cannot be used"),
     ],
 )
-def test_options_that_the_accountant_configures_itself_are_rejected(
-    server: str, command: list[str], message: str
-) -> None:
+def test_local_only_options_are_rejected_with_the_server_option(server: str, command: list[str], message: str) -> None:
     error = run(*command, "--server", server).exception
     assert isinstance(error, click.UsageError)
     assert message in str(error)

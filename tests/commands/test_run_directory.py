@@ -15,10 +15,10 @@ from agent.cli import main
 from agent.commands.found_agent import (
     CONTROL_SOCKET,
     PODRESOURCES_SOCKET,
+    find_agent_directory,
     find_podresources_socket,
     find_socket,
-    register_directory,
-    registered_directory,
+    register_agent_directory,
 )
 from agent.commands.run_directory import write_settings
 from agent.config.load import load
@@ -72,13 +72,13 @@ def test_restart_keeps_user_edits(directory: Path, steps: list[str]) -> None:
     assert prepare_directory(directory, CPUSet.parse("0-3")).read_text() == "cpuManagerPolicy: none\n"
 
 
-def test_directory_is_found_while_its_agent_is_running(directory: Path) -> None:
+def test_agent_directory_is_discovered_while_the_agent_is_running(directory: Path) -> None:
     directory.mkdir()
-    with register_directory(directory):
-        assert registered_directory() is None, "no socket: a crash left the note"
+    with register_agent_directory(directory):
+        assert find_agent_directory() is None, "no socket: a crash left the note"
         (directory / "control.sock").touch()
-        assert registered_directory() == directory
-    assert registered_directory() is None
+        assert find_agent_directory() == directory
+    assert find_agent_directory() is None
 
 
 def test_most_recently_started_agent_is_found(directory: Path) -> None:
@@ -86,16 +86,16 @@ def test_most_recently_started_agent_is_found(directory: Path) -> None:
     for each in others:
         each.mkdir(parents=True)
         (each / "control.sock").touch()
-    with register_directory(others[0]), register_directory(others[1]):
-        assert registered_directory() == others[1]
-    assert registered_directory() is None
+    with register_agent_directory(others[0]), register_agent_directory(others[1]):
+        assert find_agent_directory() == others[1]
+    assert find_agent_directory() is None
 
 
 def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(monkeypatch: pytest.MonkeyPatch) -> None:
-    def closed(path: Path) -> bool:
+    def raise_permission_error(path: Path) -> bool:
         raise PermissionError(13, "Permission denied", path)
 
-    monkeypatch.setattr(Path, "exists", closed)  # simulated, because root can enter every directory
+    monkeypatch.setattr(Path, "exists", raise_permission_error)  # simulated, because root can enter every directory
     assert (find_socket(), find_podresources_socket()) == (CONTROL_SOCKET, PODRESOURCES_SOCKET)
 
 

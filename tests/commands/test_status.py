@@ -80,7 +80,7 @@ def test_pods_can_be_selected_by_manifest_file(invoke, tmp_path: Path) -> None:
     assert invoke("status", "-o", "name", "-f", str(file))[1] == "default/web\n"
 
 
-def test_allocation_of_a_pod_that_no_source_has_listed_is_shown(invoke) -> None:
+def test_status_shows_allocation_of_a_pod_not_yet_reported_by_any_source(invoke) -> None:
     status = json.loads(invoke("status", "-o", "json")[1])
     assert "no source" not in "".join(render(status))
     status["numa"][0]["held"].append({"pod": "unknown/uid-a", "cpus": "6-7"})
@@ -111,7 +111,7 @@ def test_file_paths_are_distinguished_from_pod_names(text: str, file: bool) -> N
 
 
 def test_file_above_the_agents_size_limit_is_evaluated_locally(invoke, tmp_path: Path, monkeypatch) -> None:
-    """The file is the size of kubectl's output for a whole node. It is evaluated with the agent's configuration."""
+    """A file as large as kubectl's output for a whole node is evaluated locally, with the agent's configuration."""
     monkeypatch.setattr(
         "agent.commands.explain.find_config", lambda named: next(tmp_path.parent.glob("status*/config.yaml"))
     )

@@ -32,7 +32,7 @@ def test_text_output_matches_the_golden_file(capsys: pytest.CaptureFixture[str])
     assert run(capsys, "--sysroot", str(machine)) == (0, (machine / "topology.golden").read_text(encoding="utf-8"), "")
 
 
-def test_json_of_a_directory_and_of_its_archive_are_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+def test_capture_directory_and_its_archive_give_the_same_json(capsys: pytest.CaptureFixture[str]) -> None:
     from_directory = run(capsys, "--sysroot", str(FIXTURES / "two-socket-smt"), "-o", "json")
     from_archive = run(capsys, "--sysroot", str(EXAMPLE_ARCHIVE), "-o", "json")
     assert from_directory == from_archive

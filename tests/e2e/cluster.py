@@ -1,4 +1,4 @@
-"""The test cluster (node.sh): commands on its node, its objects, and what its kernel says about containers."""
+"""Helpers for the test cluster (node.sh): run commands on its node, manage objects, and read containers' CPU affinity."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ AGENT = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold")
 
 
 def allowed_cpus(text: str) -> CPUSet:
-    """The first `Cpus_allowed_list` in a process's status or a container's log."""
+    """Return the first `Cpus_allowed_list` value in a /proc/PID/status file or a container's log."""
     match = re.search(r"Cpus_allowed_list:\s*(\S+)", text)
     assert match, f"no CPU list in {text!r}"
     return CPUSet.parse(match[1])
@@ -62,7 +62,7 @@ class Cluster:
         images.busybox_archive(directory / "images/busybox.tar", "busybox:1", ["sh"])
 
     def node(self, *arguments, stdin="", check=True, cwd=None, timeout=600) -> str:
-        """Call node.sh and return its output. With `check=False` a failure is no error, and stderr is included."""
+        """Run node.sh and return its output. With `check=False`, failures are ignored and stderr is included."""
         command = [str(Path(__file__).with_name("node.sh")), *map(str, arguments)]
         done = subprocess.run(
             command,
@@ -90,7 +90,7 @@ class Cluster:
         return self.run("helm", "--namespace=kube-system", *arguments, timeout=TIMEOUT_SECONDS, **options)
 
     def upgrade(self, values, *flags, **options) -> str:
-        """Install or upgrade the release with these values and no earlier ones."""
+        """Install or upgrade the Helm release with these values, discarding earlier values."""
         command = ("upgrade", "--install", "pinfold", CHART, "--reset-values", "--force-conflicts", "--values=-")
         quick = {"rollout": {"minReadySeconds": 0}}
         return self.helm(*command, *flags, stdin=json.dumps(quick | values), **options)
@@ -125,16 +125,16 @@ class Cluster:
         return self.kubectl("patch", "pod", pod, "--subresource=resize", "-p", json.dumps(patch), *flags, **options)
 
     def first_cpus(self, pod: str, container: str = "main") -> CPUSet:
-        """The CPUs that the container printed as its first action."""
+        """Return the CPU affinity that the pod's container printed when it started."""
         return allowed_cpus(wait_until(lambda: self.kubectl("logs", pod, "-c", container), f"log of {pod}", **POLLING))
 
     def pid(self, pod: str) -> int:
-        """The process of the pod's first container, as the node sees it."""
+        """Return the host PID of the pod's first container."""
         container = self.get("pod", pod)["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
         return int(self.run("cat", f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{container}/init.pid"))
 
     def affinity(self, pid: int) -> CPUSet:
-        """The CPUs on which the kernel lets this process run. Fails if the process has exited."""
+        """Return the CPU affinity of a process. Fails if the process has exited."""
         return allowed_cpus(self.run("cat", f"/proc/{pid}/status"))
 
     def wait_for_affinity(self, pid: int, expected: CPUSet) -> None:
@@ -147,13 +147,13 @@ class Cluster:
         return self.in_agent("pinfold", "doctor", "--config", "/etc/pinfold/config.yaml", check=False)
 
     def metric(self, name: str) -> float | None:
-        """The agent's value of a series, such as `up{a="b"}`; None if it does not respond."""
+        """Return the value of one of the agent's metric series, such as `up{a="b"}`, or None if the agent does not respond."""
         page = self.run("curl", "--silent", "--noproxy", "*", "http://127.0.0.1:9557/metrics", check=False)
         found = re.search(rf"^{re.escape(name)} (\S+)$", page, re.M)
         return float(found[1]) if found else None
 
     def events(self, pod: str) -> dict[str, str]:
-        """The pod's warnings, by reason."""
+        """Return the pod's warning events, by reason."""
         selector = f"involvedObject.uid={self.get('pod', pod)['metadata']['uid']},type=Warning"
         return {each["reason"]: each["message"] for each in self.get("events", f"--field-selector={selector}")["items"]}
 
@@ -177,7 +177,7 @@ class Cluster:
 
     @contextmanager
     def configured(self, **enforcement) -> Iterator[None]:
-        """Run the agent with these keys of `enforcement`."""
+        """Temporarily run the agent with these `enforcement` settings."""
 
         try:
             self.upgrade({"config": {"enforcement": enforcement}})
@@ -189,7 +189,7 @@ class Cluster:
 
     @contextmanager
     def with_lines(self, program: str, path: Path, lines: str) -> Iterator[None]:
-        """Run a program of the node with these lines added to its configuration."""
+        """Temporarily run a node component with these lines added to its configuration."""
 
         def restart_with(text):
             self.node("stop", program)
@@ -206,7 +206,7 @@ class Cluster:
             restart_with(before)
 
     def diagnostics(self) -> dict[str, str]:
-        """Logs by title. They are read from disk, so they are there when the API server or the kubelet is not."""
+        """Return the cluster's logs by title. They are read from disk, so they are available even if the API server is down."""
         files = [
             *sorted(self.directory.glob("var/log/pods/kube-system_pinfold*/*/*.log")),
             *(self.directory / f"log/{name}.log" for name in ("kubelet", "containerd", "init")),

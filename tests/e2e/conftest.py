@@ -1,4 +1,4 @@
-"""One cluster for all tests here, with pinfold deployed by the guide."""
+"""Fixtures for the cluster that all end-to-end tests share. pinfold is deployed as the Kubernetes guide describes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ RUNNING = pytest.StashKey[Cluster]()
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
-    """Attach the logs of the agent and the kubelet to a failure, also to one during set-up."""
+    """Attach the agent and kubelet logs to the report of a failed test or fixture."""
     report = yield
     if report.failed and RUNNING in item.config.stash:
         report.sections.extend(item.config.stash[RUNNING].diagnostics().items())
@@ -23,7 +23,7 @@ def pytest_runtest_makereport(item):
 
 @pytest.fixture(scope="package")
 def machine(pytestconfig):
-    """The cluster before its start. A separate fixture, so that logs outlive a failed start."""
+    """The cluster object before it is started. It is a separate fixture so that logs are available if startup fails."""
     with memory_directory() as directory:
         cluster = pytestconfig.stash[RUNNING] = Cluster(directory)
         yield cluster
@@ -33,7 +33,7 @@ def machine(pytestconfig):
 
 @pytest.fixture(scope="package")
 def guide(machine):
-    """The deployment guide, followed until the agent runs."""
+    """Deploy pinfold by running the commands of the Kubernetes guide."""
     machine.node("up")
     guide = Guide(machine)
     for heading in INSTALLATION:
@@ -50,7 +50,7 @@ def cluster(machine, guide):
 
 @pytest.fixture
 def neighbour(cluster):
-    """The pid of a container in the shared pool, once no CPU is exclusive."""
+    """The PID of a container in the shared pool, returned once no CPU is allocated exclusively."""
     cluster.start(pod("neighbour"))
     pid = cluster.pid("neighbour")
     cluster.wait_for_affinity(pid, cluster.cpus)

@@ -37,9 +37,9 @@ def busybox_archive(path: Path, name: str, command: Sequence[str]) -> Path:
 
 
 def base_archive() -> Path:
-    """A stand-in for the Containerfile's base image: its name and Python version, on Debian.
+    """Build a Debian stand-in for the Containerfile's base image, with the same name and Python version.
 
-    Its pip finds the locked wheels in the image, so a build needs no network.
+    The locked wheels are included in the image, so that a build needs no network.
     """
     python, requirements = packages.python().parent, list(locked("runtime", "build").values())
 

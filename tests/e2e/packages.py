@@ -1,4 +1,4 @@
-"""The pinned programs of the test cluster. `python -m tests.e2e.packages` unpacks them into the test cache.
+"""The version-pinned programs of the test cluster. `python -m tests.e2e.packages` unpacks them into the test cache.
 
 Calling a package returns the directory of its programs, or skips the test if it is not installed.
 """
@@ -24,8 +24,9 @@ BASE_IMAGE, IMAGE_PYTHON = re.search(r"^ARG BASE=(python:([\d.]+).*)$", CONTAINE
 
 @dataclass(frozen=True)
 class Package:
-    """source: `conda-forge`, or a Debian suite.
+    """A set of version-pinned packages that the test cluster needs.
 
+    source: `conda-forge`, or a Debian suite.
     pins: NAME=VERSION. For Debian this is the upstream version, because its mirrors drop superseded revisions.
     """
 
@@ -49,7 +50,10 @@ class Package:
         run(["micromamba", "create", "--yes", "--quiet", "--prefix", str(directory), *channel, *self.pins])
 
     def _from_debian(self, directory: Path) -> None:
-        """Unpack without installing, with a private source list: the suite may be newer than the host's."""
+        """Download and unpack Debian packages without installing them.
+
+        A separate apt source list is used, because the suite may be newer than the host's.
+        """
         with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
             Path("lists/partial").mkdir(parents=True)
             Path("sources.list").write_text(f"deb {_debian_mirror()} {self.source} main\n")

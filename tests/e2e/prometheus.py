@@ -14,7 +14,7 @@ CURL = ("curl", "--silent", "--noproxy", "*")
 
 
 def definition(kind):
-    """A schemaless stand-in for a CRD of the Prometheus Operator."""
+    """Return a schemaless stand-in for a CRD of the Prometheus Operator."""
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
     names = {"kind": kind, "plural": f"{kind.lower()}s"}
@@ -28,7 +28,7 @@ def definition(kind):
 
 @contextmanager
 def operator_crds(cluster):
-    """Install the CRDs; afterwards, reset the release and delete them."""
+    """Install the Prometheus Operator CRDs. On exit, reset the Helm release and delete them."""
     definitions = [definition("PodMonitor"), definition("PrometheusRule")]
     names = [f"crd/{each['metadata']['name']}" for each in definitions]
     cluster.apply(*definitions)
@@ -42,7 +42,7 @@ def operator_crds(cluster):
 
 
 def scrape_config(cluster, monitor):
-    """What the operator generates from the fields of a PodMonitor that the chart uses."""
+    """Return the scrape config that the Prometheus Operator would generate from the chart's PodMonitor."""
     spec = monitor["spec"]
     (endpoint,) = spec["podMetricsEndpoints"]
 
@@ -69,7 +69,7 @@ def scrape_config(cluster, monitor):
 
 @contextmanager
 def prometheus(cluster, job, rules):
-    """Run Prometheus on the node; yields a function that returns the labels and values of a query."""
+    """Run Prometheus on the node, and yield a function that returns the labels and values of a query."""
     program = packages.prometheus() / "prometheus"
     directory = cluster.directory / f"prometheus-{job['job_name']}"
     directory.mkdir()

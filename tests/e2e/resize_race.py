@@ -1,7 +1,9 @@
-"""Runs on the node: resizes all pods of a namespace between 1 and 3 cores, until a file exists.
+"""Runs on the node, and keeps resizing all pods of a namespace between 1 and 3 cores until a stop file exists.
 
-Arguments: the namespace and that file. It creates FILE.started whenever growth exceeds the limit, and finally prints
-JSON: the most cores that the pods requested at any moment, by the order of the API server's events, and how the requests ended.
+Usage: resize_race.py NAMESPACE FILE
+
+It creates FILE.started whenever a resize is rejected for exceeding the limit. On exit it prints JSON with the peak number of
+requested cores, computed from the API server's watch events, and the outcomes of the requests.
 """
 
 from __future__ import annotations

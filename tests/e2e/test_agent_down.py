@@ -1,4 +1,4 @@
-"""Containers that the kubelet starts while the DaemonSet's agent does not run."""
+"""Containers that the kubelet starts while the agent pod is down."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_pod_keeps_its_cpu_across_reboot_and_an_unpinned_start_is_reported(clust
     cluster.wait_for_affinity(cluster.pid("pinned"), cpus)
 
 
-def test_restart_unpinned_restarts_once_gracefully_and_only_with_restart_policy_always(cluster):
+def test_unpinned_container_is_restarted_once_and_only_with_restart_policy_always(cluster):
     script = "trap 'sleep 1; echo stopped >> /data/runs; exit 0' TERM; sleep 3600 & wait"
     main = container("main", ONE_CPU, script, volumeMounts=[{"name": "data", "mountPath": "/data"}])
     with cluster.configured(restartUnpinned=True):
@@ -77,7 +77,7 @@ def test_restart_unpinned_restarts_once_gracefully_and_only_with_restart_policy_
 
 @pytest.mark.exhaustive
 @pytest.mark.skipif("CONTAINERD_BIN" not in os.environ, reason="needs containerd 2.2 or later in CONTAINERD_BIN")
-def test_runtime_that_requires_pinfold_starts_no_container_without_it(cluster):
+def test_runtime_starts_no_container_while_the_required_pinfold_plugin_is_down(cluster):
     lines = snippet(REPOSITORY / "docs/concepts/guarantees.md", "toml")
     with (
         cluster.configured(nri={"required": True}),

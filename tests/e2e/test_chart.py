@@ -24,7 +24,7 @@ NO_SUCH_CPU = "0,4000"
 
 @pytest.fixture(autouse=True)
 def default_release(cluster):
-    """Leave the release as the other tests expect it."""
+    """Restore the default Helm release after the test."""
     yield
     cluster.kubectl("delete", "-f", EXAMPLES / "cleanup.yaml", "--ignore-not-found")
     cluster.upgrade({}, "--take-ownership")
@@ -33,7 +33,7 @@ def default_release(cluster):
 
 @pytest.fixture
 def db(cluster, neighbour):
-    """The CPU of the pinned pod `db`, which samples its affinity."""
+    """Start the pinned pod `db`, which logs its affinity periodically, and return its CPU."""
     cluster.start(pod("db", ONE_CPU, WATCH))
     return assert_pinned(cluster.first_cpus("db"))
 
@@ -128,7 +128,7 @@ def test_restarted_agent_uses_fallback_config_when_configmap_is_invalid(cluster,
         cluster.kubectl("delete", "pod", *AGENT)
 
 
-def test_node_that_joins_a_pool_gets_its_settings_and_stays_pinned(cluster, db):
+def test_node_added_to_a_pool_gets_the_pool_settings_and_keeps_its_pods_pinned(cluster, db):
     cluster.upgrade({"pools": {"large": {"config": {"topologyManagerPolicy": "single-numa-node"}}}})
     cluster.kubectl("label", "node", NODE, "pinfold/pool=large")
     try:
@@ -156,7 +156,7 @@ def test_uninstall_releases_the_node_and_a_later_install_pins_again(cluster, gui
     assert_pins_again(cluster, neighbour)
 
 
-def test_uninstall_names_a_node_that_is_down_and_releases_the_others(cluster, neighbour, db):
+def test_uninstall_reports_an_unreachable_node_and_releases_the_others(cluster, neighbour, db):
     labels = {"pinfold/enabled": "true", "kubernetes.io/os": "linux"}
     cluster.upgrade({"cleanup": {"timeoutSeconds": 15}})
     wait_for_reports(cluster)
@@ -201,7 +201,7 @@ def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, ne
 
 @pytest.fixture(scope="module")
 def released(machine, guide):
-    """The directory with the manifests of 0.1.0; its image is imported."""
+    """Build and import the image of release 0.1.0, and return the directory of its manifests."""
     archive = subprocess.run(
         ["git", "-C", REPOSITORY, "archive", RELEASED, "agent", "examples/kubernetes"], capture_output=True, check=False
     )
@@ -223,7 +223,7 @@ def released(machine, guide):
 
 @pytest.fixture
 def old_db(cluster, released, neighbour):
-    """The CPU of the pod `db`, which the agent of 0.1.0 has pinned."""
+    """Install release 0.1.0, start the pinned pod `db`, and yield its CPU."""
     remove_agent(cluster)
     cluster.run("sh", "-c", "rm -r /var/lib/pinfold")
     cluster.kubectl("apply", "-k", released)
@@ -247,7 +247,7 @@ def assert_upgraded(cluster, neighbour, cpus):
     assert_never_moved(cluster, "db", cpus, since=1)
 
 
-def test_helm_adopts_the_released_manifests_without_moving_a_container(cluster, guide, neighbour, old_db):
+def test_helm_adopts_a_manifest_installation_without_moving_containers(cluster, guide, neighbour, old_db):
     guide.follow("Move from the manifests to Helm")
     assert_upgraded(cluster, neighbour, old_db)
     guide.follow("Change a setting")

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test bui
 
 @pytest.fixture
 def worker(cluster):
-    """A pod with 200m in a queue that is limited to 500m."""
+    """A pod that requests 200m CPU in a queue that is limited to 500m."""
     crds = [f"crd/{each}.{GROUP}" for each in ("queues", "podgroups")]
     cluster.apply(definition("Queue", "v2", "Cluster"), definition("PodGroup", "v2alpha2", "Namespaced"))
     cluster.wait("condition=Established", *crds)

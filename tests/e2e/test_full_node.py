@@ -16,7 +16,10 @@ ONE_MORE = {"limits": {"cpu": "1", "memory": "32Mi"}}
 
 @pytest.fixture
 def shared(cluster):
-    """The shared pool once `holder` has every other CPU. It is resized, so that the scheduler sees room for one more."""
+    """Allocate all exclusive CPUs to the pod `holder`, and return the remaining shared pool.
+
+    The pod's request is then reduced, so that the scheduler sees room for another pod.
+    """
     count = len(cluster.cpus) - 1
     cluster.start(pod("holder", {"limits": {**ONE_CPU["limits"], "cpu": str(count)}}))
     patch = '{"spec": {"containers": [{"name": "main", "resources": {"requests": {"cpu": "100m"}, "limits": {"cpu": "100m"}}}]}}'
@@ -43,7 +46,7 @@ def wait_until_held(cluster, name):
     cluster.wait("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", f"pod/{name}")
 
 
-def test_unplaced_pod_annotated_share_runs_in_shared_pool_and_stays_marked_after_completion(cluster, shared):
+def test_unplaced_pod_with_share_annotation_runs_in_the_shared_pool_and_is_reported(cluster, shared):
     cluster.apply(annotated(pod("extra", ONE_MORE, "sleep 1", restartPolicy="Never"), "share"))
     cluster.wait("jsonpath={.status.phase}=Succeeded", "pod/extra")
     assert cluster.first_cpus("extra") == shared

@@ -17,7 +17,7 @@ from tests.systemd.document import GUIDES
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 
-def test_example_pod_is_pinned_from_its_first_instruction(cluster, guide, neighbour):
+def test_example_pod_is_already_pinned_when_its_process_starts(cluster, guide, neighbour):
     assert 'daemon set "pinfold" successfully rolled out' in guide.output("rollout status daemonset/pinfold")
     assert "\nok       nri" in guide.output("pinfold doctor")
     guide.follow("4. Run a pinned pod")

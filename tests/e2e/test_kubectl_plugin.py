@@ -1,4 +1,4 @@
-"""`kubectl pinfold` agrees with the CPUs that containers really run on, also when the agent is paused, released or gone."""
+"""`kubectl pinfold` reports the CPUs that containers actually run on, even if the agent is paused, released or stopped."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def fit(cluster, manifest):
     return result
 
 
-def test_fit_predicts_the_cpus_and_pods_shows_them(cluster, neighbour):
+def test_pods_command_shows_the_cpus_that_fit_command_predicted(cluster, neighbour):
     wait_for_node(cluster, "Ready")
     wait_for_value(lambda: free_cpus(cluster), len(cluster.cpus) - 1, **POLLING)
     predicted = fit(cluster, pod("pinned", ONE_CPU))
@@ -88,7 +88,7 @@ def test_reports_paused_and_released_nodes_as_the_reason_a_pod_is_not_pinned(clu
         cluster.in_agent("pinfold", "pause", "--off")
 
 
-def test_container_outside_its_cpuset_is_not_applied(cluster, neighbour):
+def test_container_outside_its_cpuset_is_reported_as_not_applied(cluster, neighbour):
     cluster.start(pod("pinned", ONE_CPU))
     pod_with_status(cluster, "pinned", "Pinned")
     pid = cluster.pid("pinned")

@@ -1,4 +1,4 @@
-"""pinfold follows a kubelet that is not configured as kubeadm's, and a real kubelet starts after a hand-back."""
+"""pinfold works with non-default kubelet settings, and a real kubelet starts from the exported checkpoints."""
 
 from __future__ import annotations
 

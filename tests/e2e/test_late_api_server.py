@@ -1,4 +1,4 @@
-"""A reboot after which the API server is late, with the agent as a host service that starts before the kubelet."""
+"""A reboot after which the API server starts late. The agent runs as a host service and starts before the kubelet."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ enforcement: {nri: {}, periodSeconds: 1}
 """
 
 
-def test_allocations_survive_a_reboot_with_a_late_api_server(cluster):
+def test_allocations_survive_a_reboot_when_the_api_server_starts_late(cluster):
     config, log = cluster.directory / "service.yaml", cluster.directory / "log/pinfold.log"
     config.write_text(CONFIG)
     command = shlex.join([sys.executable, "-m", "agent", "run", "--config", str(config)])

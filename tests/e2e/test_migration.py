@@ -1,4 +1,4 @@
-"""docs/guides/migration.md moves a node from the kubelet's static policy to pinfold and back."""
+"""Follows docs/guides/migration.md to migrate a node from the kubelet's static policy to pinfold and back."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STATIC = "cpuManagerPolicy: static\n"
 
 
 def start_kubelet(cluster):
-    """Start the kubelet until it stays up, as systemd's Restart=always does."""
+    """Start the kubelet, and restart it until it stays up, as systemd's Restart=always does."""
 
     def is_up():
         if "up" not in cluster.run("sh", "-c", "kill -0 $(cat /run/kubelet.pid) && echo up", check=False).split():
@@ -57,7 +57,7 @@ def static_kubelet(cluster):
 
 
 def follow(cluster, guide, heading):
-    """Run a section's commands. The node has no systemd, so the caller restarts the kubelet."""
+    """Run the commands in a section of the migration guide. The node has no systemd, so the caller restarts the kubelet."""
     for command in commands(SECTIONS[heading]):
         cluster.run("bash", "-ec", command.replace(" && systemctl restart kubelet", ""), cwd=guide.clone)
 

@@ -27,7 +27,7 @@ def report(cluster):
 
 
 def assert_cpu(cluster, name, *, requested, actual, effective, pending=None):
-    """Wait until the pod's status, its cgroup and the report all have these millicores."""
+    """Wait until the pod's status, its cgroup and the occupancy report all show this CPU amount, in millicores."""
 
     def of_kubelet():
         found = cluster.get("pod", name)
@@ -54,7 +54,7 @@ def resize_state(reported):
     return reported["resize"]["state"]
 
 
-def test_the_report_follows_a_deferred_resize_and_the_shrink_that_makes_room(cluster):
+def test_occupancy_report_tracks_a_deferred_resize_until_it_is_applied(cluster):
     large = len(cluster.cpus) * 1000 - 900
     cluster.start(pod("large", {"requests": {"cpu": f"{large}m"}}), pod("growing", {"requests": {"cpu": "200m"}}))
     assert_cpu(cluster, "growing", requested=200, actual=200, effective=200)

@@ -1,4 +1,4 @@
-"""The shipped accountant, called by the API server through its Service, enforces a queue's limit, also during failovers."""
+"""The queue accountant, deployed as an admission webhook, enforces a queue's limit even during failovers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ UNLIMITED = {"quota": -1, "limit": -1, "overQuotaWeight": 1}
 
 
 def definition(kind, version, scope):
-    """A schemaless stand-in for one of KAI-Scheduler's CRDs."""
+    """Return a schemaless stand-in for one of KAI-Scheduler's CRDs."""
     plural = f"{kind.lower()}s"
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     versions = [{"name": version, "served": True, "storage": True, "schema": schema}]
@@ -60,7 +60,7 @@ def pod_group(name, queue_name, namespace="default"):
 
 @pytest.fixture(scope="module")
 def installed(machine, guide):
-    """The accountant, installed by its script. A pod group `job` is in a queue that is limited to 500m."""
+    """Install the accountant with its script, and create the pod group `job` in a queue that is limited to 500m CPU."""
     machine.apply(definition("Queue", "v2", "Cluster"), definition("PodGroup", "v2alpha2", "Namespaced"))
     crds = [f"crd/{each}.{GROUP}" for each in ("queues", "podgroups")]
     machine.wait("condition=Established", *crds)
@@ -78,7 +78,7 @@ def installed(machine, guide):
 
 @pytest.fixture
 def worker(cluster, installed):
-    """A pod with 200m in that pod group, once the webhook checks it."""
+    """Start a pod that requests 200m CPU in the pod group `job`, and wait until the webhook checks its resizes."""
     cluster.start(member("worker", "job", "200m"))
     dry_run = ("worker", {"cpu": "600m"}, "--dry-run=server")
     wait_until(lambda: "exceeds limit" in cluster.resize(*dry_run, check=False), "the webhook answers", **POLLING)
@@ -89,7 +89,7 @@ def service_address(cluster):
 
 
 def call(cluster, path, token="", body=None, port=9558):
-    """The status and text of a request to the Service."""
+    """Send a request to the accountant's Service, and return the HTTP status and body."""
     options = [
         *(("-H", f"Authorization: Bearer {token}") if token else ()),
         *(("-d", json.dumps(body)) if body else ()),
@@ -101,7 +101,7 @@ def call(cluster, path, token="", body=None, port=9558):
     return int(text[-3:]), text[:-3]
 
 
-def test_a_resize_beyond_the_limit_is_rejected_and_one_up_to_it_is_applied(cluster, worker):
+def test_resize_is_rejected_above_the_queue_limit_and_applied_within_it(cluster, worker):
     def shares():
         return int(cluster.kubectl("exec", "worker", "--", "cat", "/sys/fs/cgroup/cpu/cpu.shares"))
 
@@ -114,7 +114,7 @@ def test_a_resize_beyond_the_limit_is_rejected_and_one_up_to_it_is_applied(clust
     wait_for_value(shares, 512, **POLLING)
 
 
-def test_a_forged_review_reserves_nothing(cluster, worker):
+def test_forged_admission_review_reserves_no_quota(cluster, worker):
     old, new = ({**member("worker", "job", cpu), "status": {"phase": "Running"}} for cpu in ("1m", "300m"))
     pods = {"group": "", "version": "v1", "resource": "pods"}
     request = {
@@ -165,7 +165,7 @@ def test_agents_report_with_their_tokens_and_only_for_their_node(cluster, worker
 
 @pytest.fixture(scope="module")
 def racers(installed):
-    """60 pods of one core in the namespace `race`, on a Node that has no kubelet."""
+    """Create 60 pods that request one core each, in the namespace `race`, on a Node that has no kubelet."""
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "race"}}
     installed.apply(namespace, resource("v1", "Node", "simulated", unschedulable=True))
     installed.wait("create", "-n", "race", "serviceaccount/default")
@@ -179,7 +179,7 @@ def racers(installed):
 
 
 def holder(cluster):
-    """The name of the pod that holds the Lease, and the holder's identity."""
+    """Return the name of the pod that holds the Lease, and the Lease's holder identity."""
     identity = cluster.get(*SYSTEM, "lease", "pinfold-queues")["spec"].get("holderIdentity", "")
     return identity.partition("_")[0], identity
 
@@ -208,7 +208,7 @@ def kill(cluster):
 
 
 @pytest.mark.parametrize("event", [drain, upgrade, kill], ids=lambda event: event.__name__)
-def test_racing_resizes_never_exceed_the_limit_and_shrinks_pass(racers, event):
+def test_concurrent_resizes_never_exceed_the_queue_limit_and_downsizes_are_allowed(racers, event):
     cluster, stop = racers, racers.directory / event.__name__
 
     def is_settled():
@@ -246,7 +246,7 @@ def without_replicas(cluster):
         cluster.kubectl(*SYSTEM, "rollout", "status", "deployment/pinfold-queues")
 
 
-def test_only_growth_fails_while_no_replica_is_running(cluster, racers):
+def test_only_upsizes_fail_while_no_accountant_replica_is_running(cluster, racers):
     def containers(**cpu):
         return [{"name": name, "resources": {"requests": {"cpu": amount}}} for name, amount in cpu.items()]
 

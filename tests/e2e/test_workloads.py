@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test bui
 
 
 def run_job(cluster, count):
-    """Run pods with one exclusive CPU, as many at once as are scheduled, and check what each printed."""
+    """Run a Job whose pods each request one exclusive CPU, and check the CPU affinity that each pod printed."""
     template = {"spec": pod("", ONE_CPU, "true", restartPolicy="Never")["spec"]}
     spec = {"completions": count, "parallelism": 3, "backoffLimit": 0, "template": template}
     cluster.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "batch"}, "spec": spec})
@@ -22,7 +22,7 @@ def run_job(cluster, count):
         assert_pinned(cluster.first_cpus(name))
 
 
-def test_every_pod_of_a_job_starts_pinned_and_returns_its_cpu(cluster, neighbour):
+def test_every_pod_of_a_job_starts_pinned_and_releases_its_cpu(cluster, neighbour):
     run_job(cluster, 5)
     cluster.wait_for_affinity(neighbour, cluster.cpus)
     assert cluster.metric("pinfold_containers_started_unpinned") == 0
@@ -30,7 +30,7 @@ def test_every_pod_of_a_job_starts_pinned_and_returns_its_cpu(cluster, neighbour
 
 @pytest.fixture
 def light_node(cluster):
-    """Give the node the weight of a few host processes, or its busy pods would starve the tests themselves."""
+    """Lower the CPU weight of the test node, so that its busy pods do not starve the test process."""
     path = "/sys/fs/cgroup/cpu/cpu.shares"
     before = cluster.run("cat", path).strip()
     cluster.run("sh", "-c", f"echo 2048 > {path}")
@@ -57,7 +57,7 @@ def test_agent_starts_and_pins_while_the_shared_pool_is_overloaded(cluster, ligh
     assert int(cluster.run("cat", shares_file(agent))) >= 512
 
 
-def test_shared_containers_of_a_pinned_pod_start_outside_its_cpu_with_their_quota(cluster):
+def test_shared_containers_of_a_pinned_pod_avoid_its_exclusive_cpu_and_keep_their_quota(cluster):
     small, quota = {"limits": {"cpu": "100m", "memory": "32Mi"}}, "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us"
     init = [container("proxy", small, f"{quota}; {IDLE}", restartPolicy="Always"), container("setup", small, quota)]
     apps = [container("main", ONE_CPU, f"{quota}; {IDLE}"), container("logs", small, f"{quota}; {IDLE}")]

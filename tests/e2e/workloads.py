@@ -21,7 +21,7 @@ def pod(name, resources=None, then=IDLE, **spec):
 
 
 def assert_never_moved(cluster, name: str, cpus: CPUSet, since: int = 0) -> None:
-    """Check a pod that runs WATCH: it was not restarted, and has had these CPUs at every sample from number `since` on."""
+    """Assert that a pod running the WATCH script never restarted, and ran on these CPUs from sample number `since` on."""
     assert (cluster.affinity(cluster.pid(name)), cluster.restarts(name)) == (cpus, 0)
     samples = cluster.kubectl("logs", "--timestamps", name).splitlines()[since:]
     moved = [line for line in samples if CPUSet.parse(line.split()[-1]) != cpus]
@@ -30,7 +30,7 @@ def assert_never_moved(cluster, name: str, cpus: CPUSet, since: int = 0) -> None
 
 
 def assert_pinned(cpus: CPUSet) -> CPUSet:
-    """Check that `cpus` is what a container with ONE_CPU must get, and return it."""
+    """Assert that `cpus` is a valid exclusive allocation for a container that requests one CPU, and return it."""
     assert len(cpus) == 1, f"not pinned: CPUs {cpus}"
     assert RESERVED_CPU not in cpus, "runs on the reserved CPU"
     return cpus

@@ -59,7 +59,7 @@ class Worker:
         self.show()
 
     def show(self, **view: Any) -> None:
-        """Publish the state, overriding these fields of the view."""
+        """Publish the agent's state, with these fields of its status overridden."""
         applied = {pod.uid: {each.name: APPLIED for each in pod.containers} for pod in self.pods.values()}
         stamp = self.state.epoch, 10 * self.state.generation + list(Pinning).index(view.get("pinning", Pinning.ON))
         view = {"verification": Verification(applied), "report_stamp": stamp, **view}

@@ -54,7 +54,7 @@ def fit(document: dict[str, Any], *workers: Worker) -> WorkloadFit:
     return fit_workload(workload(document), [(decode_node(each.node()), each.node_view()) for each in workers])
 
 
-def on(worker: Worker, pod_spec: dict[str, Any], agent: FleetNode | None = None, **node: Any) -> NodeFit:
+def fit_on_node(worker: Worker, pod_spec: dict[str, Any], agent: FleetNode | None = None, **node: Any) -> NodeFit:
     nodes = [(decode_node(worker.node(**node)), agent or worker.node_view())]
     return fit_workload(workload(manifest("Pod", pod_spec)), nodes).nodes[0]
 
@@ -110,7 +110,7 @@ def test_replicas_consume_node_resources() -> None:
     assert (result.fits, result.placed) == (False, 4)
 
 
-def test_daemon_set_needs_every_eligible_node() -> None:
+def test_daemonset_must_fit_on_every_eligible_node() -> None:
     free, full = Worker(name="n1"), Worker(small(), named("db", guaranteed("4")), name="n2")
     assert not fit(manifest("DaemonSet", spec("4")), free, full).fits
     assert fit(manifest("DaemonSet", spec("4", nodeName="n1")), free, full).fits
@@ -141,20 +141,20 @@ ZONE_A = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "zone", "operator"
     ],
 )
 def test_node_that_cannot_pin_reports_a_reason(pod_spec: dict[str, Any], node: dict[str, Any], reason: str) -> None:
-    result = on(Worker(small(), named("busy", app("cpu=500m"))), pod_spec, **node)
+    result = fit_on_node(Worker(small(), named("busy", app("cpu=500m"))), pod_spec, **node)
     assert (result.fits, result.estimate) == ("No" if reason else "Yes", ())
     assert reason in result.reason
 
 
 def test_no_fit_without_a_working_agent_or_cpu_policy() -> None:
     worker = Worker()
-    assert on(worker, spec(), node_view(None, [])).fits == "No"
-    assert on(worker, spec(), node_view(worker.topology(), [])).fits == "No"
-    assert on(worker, spec(), worker.node_view(worker.topology(Heartbeat(NOW - 999, 60)))).fits == "Unknown"
-    assert on(worker, spec(), node_view(worker.topology(status=False), [])).fits == "Unknown"
+    assert fit_on_node(worker, spec(), node_view(None, [])).fits == "No"
+    assert fit_on_node(worker, spec(), node_view(worker.topology(), [])).fits == "No"
+    assert fit_on_node(worker, spec(), worker.node_view(worker.topology(Heartbeat(NOW - 999, 60)))).fits == "Unknown"
+    assert fit_on_node(worker, spec(), node_view(worker.topology(status=False), [])).fits == "Unknown"
     worker.show(paused=True, pinning=Pinning.PAUSED)
-    assert on(worker, spec()).reason.startswith("Paused")
-    assert on(Worker(small(cpu_policy="none")), spec()).reason.startswith(
+    assert fit_on_node(worker, spec()).reason.startswith("Paused")
+    assert fit_on_node(Worker(small(cpu_policy="none")), spec()).reason.startswith(
         "it would not be pinned: cpuManagerPolicy is none"
     )
 
@@ -167,7 +167,7 @@ def test_damaged_inputs_affect_only_their_node(change: dict[str, Any]) -> None:
     topology = worker.topology()
     annotations = topology["metadata"]["annotations"]
     annotations[ADMISSION] = json.dumps(json.loads(annotations[ADMISSION]) | change)
-    result = on(worker, spec(), worker.node_view(topology))
+    result = fit_on_node(worker, spec(), worker.node_view(topology))
     assert result.fits == "Unknown"
     assert ADMISSION in result.reason
 
@@ -181,9 +181,9 @@ def test_damaged_inputs_affect_only_their_node(change: dict[str, Any]) -> None:
         (spec("1", {"memory": "65Gi"}), "No", "None"),
     ],
 )
-def test_zones_alone_give_an_estimate(pod_spec: dict[str, Any], fits: str, numa: str) -> None:
+def test_fit_is_an_estimate_when_the_agent_publishes_only_zones(pod_spec: dict[str, Any], fits: str, numa: str) -> None:
     worker = Worker(small(), named("db", guaranteed("2")))
-    result = on(worker, pod_spec, worker.node_view(worker.topology(status=False)))
+    result = fit_on_node(worker, pod_spec, worker.node_view(worker.topology(status=False)))
     assert (result.fits, result.cpus, str(result.numa_nodes)) == (fits, None, numa)
     assert "reports.kubernetes.status" in result.estimate[0]
 
@@ -198,7 +198,7 @@ def test_zones_alone_give_an_estimate(pod_spec: dict[str, Any], fits: str, numa:
     ],
 )
 def test_unevaluated_constraints_make_the_result_an_estimate(pod_spec: dict[str, Any], why: str) -> None:
-    result = on(Worker(), pod_spec, allocatable={"example.com/nic": "2"})
+    result = fit_on_node(Worker(), pod_spec, allocatable={"example.com/nic": "2"})
     assert result.fits == "Yes"
     assert why in result.estimate[0]
 
@@ -217,11 +217,11 @@ def test_unevaluated_constraints_make_the_result_an_estimate(pod_spec: dict[str,
         ("Rollout", {"replicas": 2}, 2),
     ],
 )
-def test_workload_kinds(kind: str, fields: dict[str, int], replicas: int | None) -> None:
+def test_supported_workload_kinds_are_decoded(kind: str, fields: dict[str, int], replicas: int | None) -> None:
     found = workload(manifest(kind, spec(), **fields))
     assert (found.name, found.replicas) == (f"{kind.lower()}/web", replicas)
     assert (
-        on(Worker(), spec()).cpus
+        fit_on_node(Worker(), spec()).cpus
         == fit(manifest(kind, spec(), **fields), Worker()).nodes[0].cpus
         == CPUSet.parse("1-2")
     )
@@ -230,13 +230,13 @@ def test_workload_kinds(kind: str, fields: dict[str, int], replicas: int | None)
 def test_pod_level_resources_fit_only_a_node_with_pod_scope() -> None:
     pod = {"containers": [{"name": "app"}], "resources": {"limits": {"cpu": "2", "memory": "1Gi"}}}
     gates = {"PodLevelResourceManagers": True}
-    found = on(Worker(small(feature_gates=gates)), pod)
+    found = fit_on_node(Worker(small(feature_gates=gates)), pod)
     assert found.fits == "No"
     assert "set topologyManagerScope: pod" in found.reason
-    assert on(Worker(small(feature_gates=gates, topology_scope="pod")), pod).fits == "Yes"
+    assert fit_on_node(Worker(small(feature_gates=gates, topology_scope="pod")), pod).fits == "Yes"
 
 
-def test_lists_are_read_and_other_objects_skipped() -> None:
+def test_list_items_are_decoded_and_non_workload_objects_are_skipped() -> None:
     running = manifest("Pod", spec(nodeName="n9")) | {"metadata": {"name": "old", "uid": "u"}}
     documents = [
         {"kind": "Service", "spec": {"ports": []}},
@@ -268,7 +268,10 @@ def test_invalid_manifest_is_reported(text: str, message: str) -> None:
 @pytest.mark.parametrize("memory", ["None", "Static"])
 def test_estimate_spans_numa_nodes_where_the_policy_allows_it(policy: str, memory: str) -> None:
     worker = Worker(small(topology_policy=policy, memory_policy=memory))
-    estimated, exact = on(worker, spec("6"), worker.node_view(worker.topology(status=False))), on(worker, spec("6"))
+    estimated, exact = (
+        fit_on_node(worker, spec("6"), worker.node_view(worker.topology(status=False))),
+        fit_on_node(worker, spec("6")),
+    )
     assert (estimated.fits, estimated.numa_nodes) == (exact.fits, exact.numa_nodes)
 
 

@@ -72,7 +72,7 @@ def test_mode_and_problems_are_shown(view: dict[str, Any], status: str, free: st
         (Heartbeat(NOW, 60), [agent_pod("n2"), agent_pod(phase="Succeeded")], "Down", "no pod with the label"),
     ],
 )
-def test_object_of_a_dead_agent_does_not_look_healthy(
+def test_node_with_a_dead_agent_is_not_shown_as_healthy(
     heartbeat: Heartbeat, pods: Any, health: str, reason: str
 ) -> None:
     result = node_result(node_view(Worker().topology(heartbeat), pods), NOW)
@@ -90,7 +90,7 @@ def test_running_agent_pod_is_preferred_during_a_rolling_update() -> None:
     assert {node_view(Worker().topology(), each).health for each in (pods, pods[::-1])} == {"Ready"}
 
 
-def test_missing_data_is_never_healthy() -> None:
+def test_node_with_missing_data_is_never_shown_as_healthy() -> None:
     plain = Worker().topology(status=False)
     assert node_view(None, []).health == "NoAgent"
     assert node_view(None, [agent_pod(ready=False)]).health == "NotReady"

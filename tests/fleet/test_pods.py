@@ -26,28 +26,28 @@ def row(document: dict[str, Any], node: FleetNode) -> dict[str, str]:
     return dict(pod_result(describe_pod(document, lambda _: node), with_namespace=False).cells)
 
 
-def shown(worker: Worker, name: str) -> dict[str, str]:
+def pod_table_row(worker: Worker, name: str) -> dict[str, str]:
     return row(worker.pod(name), worker.node_view())
 
 
 def test_pinned_pod_has_its_cpus_and_numa_nodes() -> None:
-    found = shown(Worker(small(), named("db", guaranteed("4"), guaranteed("100m", name="log"))), "db")
+    found = pod_table_row(Worker(small(), named("db", guaranteed("4"), guaranteed("100m", name="log"))), "db")
     assert found == {
         "NAME": "db", "NODE": "n1", "STATUS": "Pinned", "CPUS": "4-7", "NUMA": "1", "MEMORY-NUMA": "0-1",
         "CONTAINERS": "app=4-7;log=shared", "REASON": "",
     }  # fmt: skip
 
 
-def test_pod_level_resources_in_container_scope_are_shared_and_name_the_scope() -> None:
+def test_pod_level_resources_in_container_scope_are_reported_as_shared() -> None:
     pod = named("db", app(), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
-    found = shown(Worker(small(feature_gates=PODS_ON), pod), "db")
+    found = pod_table_row(Worker(small(feature_gates=PODS_ON), pod), "db")
     assert found["STATUS"] == "Shared"
     assert "set topologyManagerScope: pod" in found["REASON"]
 
 
 def test_pod_level_allocation_is_pinned() -> None:
     pod = named("db", guaranteed("1"), app(name="log"), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
-    found = shown(Worker(small(feature_gates=PODS_ON, topology_scope="pod"), pod), "db")
+    found = pod_table_row(Worker(small(feature_gates=PODS_ON, topology_scope="pod"), pod), "db")
     assert (found["STATUS"], found["CPUS"], found["CONTAINERS"]) == ("Pinned", "4-7", "app=4;log=5-7")
 
 
@@ -66,29 +66,27 @@ def test_pod_level_allocation_is_pinned() -> None:
         ({"late_starts": {"db": ("app",)}}, "Pinned", "started before its cpuset was applied"),
     ],
 )
-def test_status_follows_the_kernel_without_a_new_report_generation(
-    view: dict[str, Any], status: str, reason: str
-) -> None:
+def test_pod_status_is_updated_when_cgroup_verification_changes(view: dict[str, Any], status: str, reason: str) -> None:
     worker = Worker(small(), DB)
     worker.show(**view)
-    assert shown(worker, "db")["STATUS"] == status
-    assert reason in shown(worker, "db")["REASON"]
+    assert pod_table_row(worker, "db")["STATUS"] == status
+    assert reason in pod_table_row(worker, "db")["REASON"]
     worker.show()
-    assert shown(worker, "db")["STATUS"] == "Pinned"
+    assert pod_table_row(worker, "db")["STATUS"] == "Pinned"
 
 
-def test_unchanged_status_is_not_delivered_again() -> None:
+def test_unchanged_status_is_not_published_again() -> None:
     worker = Worker(small(), DB)
     worker.show()
     worker.show(drift=("a repair",))
     assert len(worker.reports) == 1
 
 
-def test_shared_init_container_does_not_confirm_the_pod() -> None:
+def test_pod_is_pending_while_only_its_shared_pool_init_container_runs() -> None:
     sizes = "cpu=100m memory=1Gi"
     worker = Worker(small(memory_policy="None"), named("db", init(sizes, sizes), guaranteed("2")))
     worker.show(verification=Verification({"db": {"init": APPLIED}}))
-    assert shown(worker, "db")["STATUS"] == "Pending"
+    assert pod_table_row(worker, "db")["STATUS"] == "Pending"
 
 
 @pytest.mark.parametrize(
@@ -110,19 +108,19 @@ def test_shared_init_container_does_not_confirm_the_pod() -> None:
 def test_pod_without_exclusive_cpus_reports_a_reason(
     config: dict[str, str], containers: Any, status: str, reason: str
 ) -> None:
-    found = shown(Worker(small(**config), DB, named("web", *containers)), "web")
+    found = pod_table_row(Worker(small(**config), DB, named("web", *containers)), "web")
     assert (found["STATUS"], found["CPUS"]) == (status, "<none>")
     assert reason in found["REASON"]
 
 
-def test_shared_pod_is_annotated_only_while_its_cgroup_differs() -> None:
+def test_shared_pool_pod_is_annotated_only_while_its_cgroup_has_drifted() -> None:
     worker = Worker(small(), named("web", app()))
     assert "annotations" not in worker.pod("web")["metadata"]
     worker.show(verification=Verification({"web": {"app": Verdict(Outcome.NOT_APPLIED, "the CPUs are 0-7")}}))
-    assert shown(worker, "web")["STATUS"] == "NotApplied"
+    assert pod_table_row(worker, "web")["STATUS"] == "NotApplied"
 
 
-def test_annotation_of_a_dead_agent_is_shown_only_as_the_last_report() -> None:
+def test_pod_annotation_is_shown_as_last_report_when_the_agent_is_down() -> None:
     worker = Worker(small(), DB)
     for node in (worker.node_view(worker.topology(Heartbeat(NOW - 999, 60))), node_view(worker.topology(), [])):
         found = row(worker.pod("db"), node)
@@ -131,14 +129,14 @@ def test_annotation_of_a_dead_agent_is_shown_only_as_the_last_report() -> None:
     assert row(worker.pod("db"), node_view(None, []))["REASON"] == "node n1 has no agent"
 
 
-def test_node_release_takes_precedence_over_an_outdated_pod_annotation() -> None:
+def test_pod_on_a_released_node_is_not_pinned_despite_an_outdated_annotation() -> None:
     worker = Worker(small(), DB)
     before = worker.pod("db")
     worker.show(**RELEASED)
     assert row(before, worker.node_view())["STATUS"] == "NotPinned"
 
 
-def test_missing_copied_or_damaged_annotation_is_unknown() -> None:
+def test_status_is_unknown_if_the_annotation_is_missing_copied_or_damaged() -> None:
     worker = Worker(small(), DB)
     pod = worker.pod("db")
     for change, reason in (

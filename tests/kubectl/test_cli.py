@@ -53,7 +53,7 @@ def output(user: User, *arguments: str) -> str:
     return done.stdout
 
 
-def test_nodes_table(user: User) -> None:
+def test_nodes_command_prints_a_table(user: User) -> None:
     assert output(user, "nodes").splitlines() == [
         "NAME   STATUS     POLICY                           FREE-CPUS   FREE-MEMORY     REASON",
         "n1     Ready      static/Static/single-numa-node   0:3,1:0     0:63Gi,1:63Gi",
@@ -94,11 +94,11 @@ def test_nodes_table(user: User) -> None:
         ("pods --all-namespaces=false -o name --request-timeout=30s --disable-compression", "pod/db"),
     ],
 )
-def test_flags_and_formats(user: User, arguments: str, expected: str) -> None:
+def test_kubectl_flags_and_output_formats_are_supported(user: User, arguments: str, expected: str) -> None:
     assert output(user, *arguments.split(" ")).split() == expected.split()
 
 
-def test_json_and_yaml_are_the_same_list(user: User) -> None:
+def test_json_and_yaml_output_contain_the_same_list(user: User) -> None:
     listed = json.loads(output(user, "pods", "-A", "-o", "json"))
     assert yaml.safe_load(output(user, "pods", "-A", "-o", "yaml")) == listed
     assert (listed["kind"], listed["items"][0]["containers"][0]["enforcement"]) == ("List", "applied")
@@ -132,8 +132,8 @@ def test_prompt_of_a_credential_plugin_is_shown(user: User, server: APIServer) -
     assert (process.returncode, {each.token for each in server.requests}) == (0, {"1234"})
 
 
-def test_server_url_with_a_path(server: APIServer, tmp_path: Path) -> None:
-    """kubectl before 1.34 drops the path, so the machine's own kubectl is tested too."""
+def test_server_url_with_a_path_prefix_is_supported(server: APIServer, tmp_path: Path) -> None:
+    """kubectl before 1.34 drops the path of the server URL, so the host's own kubectl is tested too."""
     server.prefix = "/k8s/clusters/c-1"
     for program in filter(None, (packages.kubernetes() / "kubectl", shutil.which("kubectl"))):
         with user_of(server, tmp_path, Path(program).parent) as user:

@@ -39,5 +39,5 @@ def pinfold_job(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(autouse=True)
 def _print_logs(everything: Seen) -> None:
-    """pytest shows this output if the test fails."""
+    """Print the guest's logs, which pytest shows if the test fails."""
     print(everything["logs"])

@@ -19,7 +19,7 @@ PROGRAM_MOUNTS = {"/usr": "/usr", "/lib": "/usr/lib", "/lib64": "/usr/lib64", "/
 
 
 def write_static_pod(path: Path) -> Path:
-    """Write the pod, with the unit's configuration and host isolation, to `path`."""
+    """Write the agent's static pod manifest to `path`. It uses the systemd unit's configuration, with host isolation enabled."""
     config = yaml.safe_load(CONFIG) | {"reports": None, "kubeReserved": None, "metrics": {"address": "127.0.0.1"}}
     config["sources"]["apiserver"] = None
     config["sources"]["kubelet"] |= {"insecureSkipTLSVerify": None, "tokenFile": None}

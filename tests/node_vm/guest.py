@@ -33,7 +33,10 @@ def sh(*command: str, seconds: float = TIMEOUT_SECONDS) -> dict[str, Any]:
 
 
 def until(done: Callable[[], Any], what: str, interval: float = 0.2) -> Any:
-    """Wait for a true result. Exceptions count as false, since files and sockets appear late; a timeout shows the last one."""
+    """Poll until the result is true.
+
+    Exceptions count as false, because files and sockets may not exist yet. On timeout, the last exception is shown.
+    """
     last: object = None
 
     def attempt() -> Any:

@@ -58,7 +58,7 @@ _SETUP = (
 
 
 def base_image() -> Path:
-    """A directory with disk.qcow2, vmlinuz and initrd; it must not change."""
+    """Return the cached directory with disk.qcow2, vmlinuz and initrd. Callers must not modify it."""
     recipe = (*OPTIONS, f"--include={','.join(PACKAGES)}", *_SETUP, SUITE)
 
     def build(directory: Path) -> None:

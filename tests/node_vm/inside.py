@@ -58,7 +58,7 @@ def manifest(name: str, resources: dict[str, Any], containers: dict[str, dict[st
 
 
 def scope_of(name: str, container: str) -> Path:
-    """The cgroup of a container of `pinfold exec`."""
+    """Return the cgroup of a container that was started with `pinfold exec`."""
     from agent.policy.cgroups.systemd_units import container_scope
 
     return CGROUP / container_scope(PurePosixPath("pinfold.slice"), str(pod(name)["uid"]), container)
@@ -73,16 +73,17 @@ def start_in(name: str, container: str) -> Path:
 
 
 def repairs() -> list[str]:
-    """Return the agent's log lines about drift."""
+    """Return the agent's log lines about cgroup drift."""
     sh("journalctl", "--sync")
     lines = sh("journalctl", "--no-pager", "-u", "pinfold", "-o", "cat")["said"].splitlines()
     return [line for line in lines if "drift repaired" in line or "not kept" in line]
 
 
 def reload_systemd(groups: dict[str, Path]) -> Any:
-    """Run `systemctl daemon-reload`, and record the cgroups immediately, a few periods later, and the agent's repairs.
+    """Run `systemctl daemon-reload`, and record the cgroup settings before and after it, and any repairs by the agent.
 
-    control: an empty slice that is written directly. The kernel refuses to take the set from one that holds processes.
+    As a control, the cpuset of an empty slice is written directly, without systemd. The slice is empty because the kernel does
+    not allow clearing the cpuset of a cgroup that has processes.
     """
     control = CGROUP / "control.slice"
     sh("systemctl", "start", control.name)
@@ -163,7 +164,7 @@ def drift() -> Any:
 
 
 def partition() -> Any:
-    """Another program takes a CPU of the shared pool into a cpuset partition."""
+    """Move a CPU of the shared pool into a cpuset partition, as another program might."""
     from agent.serve.control_client import ControlClient
 
     group, known = CGROUP / "realtime", repairs()

@@ -1,4 +1,6 @@
-"""Guest steps for `test_interference.py`: own threads, then a service, a sibling, an IRQ and remote memory beside a pod."""
+"""Guest steps for `test_interference.py`: disturb a pod with its own threads, a service, an SMT sibling, an IRQ and
+remote memory.
+"""
 
 from __future__ import annotations
 
@@ -56,9 +58,9 @@ AS_A_USER = (
 
 
 def install_spinner() -> None:
-    """Write a program that loops over the instruction PAUSE, at which the emulator switches to the next CPU.
+    """Write a busy-loop program that executes PAUSE, so that the emulator switches to the next virtual CPU.
 
-    Any other busy loop would hold the emulator's only thread, and delay each wake-up on another CPU by 100 ms.
+    Any other busy loop would occupy the emulator's only thread, and delay each wake-up on another CPU by 100 ms.
     """
     base, code = 0x400000, bytes.fromhex("f390 ebfc")
     header = struct.pack("<16sHHIQQQIHHHHHH", b"\x7fELF\2\1\1", 2, 62, 1, base + 120, 64, 0, 0, 64, 56, 1, 0, 0, 0)
@@ -95,7 +97,7 @@ def full_seconds() -> float:
 
 @contextmanager
 def service(name: str, cpu: int) -> Iterator[None]:
-    """Run a busy service that weighs about as much as all pods together."""
+    """Run a busy service whose CPU weight is about that of all pods together."""
     sh("systemd-run", f"--unit={name}", "--slice=-.slice", "-pCPUWeight=250", f"-pCPUAffinity={cpu}", SPIN)
     try:
         yield

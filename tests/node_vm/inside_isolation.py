@@ -22,7 +22,7 @@ MEASURE_SECONDS = 5.0
 
 
 def host() -> dict[str, str]:
-    """Every value of the host that isolation may change, as a CPU list."""
+    """Return every host setting that host isolation may change, each as a CPU list."""
     from agent.node.machine.sysfs import parse_mask
 
     groups = [CGROUP / name for name in ("init.scope", "system.slice", "admin.slice", "pinfold.slice")]
@@ -65,7 +65,7 @@ def set_affinity(irq: str, cpus: str) -> None:
 
 
 def owner() -> dict[str, float]:
-    """The busy owner's share of its CPU and its PSI `full`, in per cent."""
+    """Return the CPU usage and the PSI `full` stall time of the pinned container, in percent."""
     group = scope_of("db", "main")
 
     def counters() -> tuple[float, int, int]:
@@ -109,7 +109,7 @@ def busy_service() -> Any:
 
 
 def first_instruction() -> Any:
-    """The request follows the admission at once, as a start through NRI does."""
+    """Start a container immediately after its pod is admitted, as NRI does, and record the host's CPU settings."""
     from agent.node.machine.processes import Process
     from agent.serve.control_client import PREPARE, ExecRequest
 
@@ -142,7 +142,7 @@ def key_removed() -> Any:
 
 
 def moved_irq() -> Any:
-    """A driver may ignore the default affinity."""
+    """Move an IRQ onto the exclusive CPUs, as a driver might, and record how long the agent takes to move it off."""
     set_key(on=True)
     time.sleep(3.0)  # past the second check that follows a change, so that only the periodic one can notice it
     irq, began = irq_of("virtio2"), time.monotonic()
@@ -178,7 +178,10 @@ def banned() -> str:
 
 
 def irqbalance() -> Any:
-    """Its first process has a short interval, to save time. The second has the default of 10 s."""
+    """Record the CPUs that irqbalance is banned from using, before and after it restarts.
+
+    It first runs with a short interval, to save time, and after the restart with the default of 10 s.
+    """
     options = Path("/etc/default/irqbalance")
     options.write_text("IRQBALANCE_BANNED_CPULIST=7\nIRQBALANCE_ARGS=--interval=2\n")
     sh("systemctl", "start", "irqbalance")
@@ -198,7 +201,7 @@ def irqbalance() -> Any:
 
 
 def isolate_until(writes: int) -> int:
-    """Isolate twice in a child process, which is killed right after so many writes to the kernel; return its exit status."""
+    """Apply host isolation in a child process that is killed after `writes` kernel writes, and return its exit status."""
     from agent.model.cpuset import CPUSet
     from agent.node.host.isolator import Isolator
     from agent.node.host.settings import HostFiles, HostSettings
@@ -227,7 +230,10 @@ def isolate_until(writes: int) -> int:
 
 
 def killed_at_writes() -> Any:
-    """The command runs in this process, because starting Python is slow here."""
+    """Kill host isolation at various points, and record the host's settings after `pinfold release --apply`.
+
+    The command runs in this process, because Python starts slowly under emulation.
+    """
     from agent.commands.release import command
 
     sh("systemctl", "stop", "pinfold")

@@ -1,4 +1,4 @@
-"""Guest steps for `test_isolcpus.py`: a node that is booted with `isolcpus=4-7`, first ignoring them, then not."""
+"""Guest steps for `test_isolcpus.py`: a node booted with `isolcpus=4-7`, first without and then with `node.isolatedCPUs`."""
 
 from __future__ import annotations
 

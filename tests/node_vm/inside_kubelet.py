@@ -121,7 +121,7 @@ def guaranteed(cpu: str, memory: str = "64Mi") -> dict[str, Any]:
 
 
 def create_pod(name: str, pod_level: dict[str, Any] | None = None, /, **resources: dict[str, Any]) -> None:
-    """Create a pod with one container for each keyword, and wait until they all run."""
+    """Create a pod with one container for each keyword argument, and wait until all containers are running."""
     containers = [
         {
             "name": container,
@@ -141,7 +141,7 @@ def create_pod(name: str, pod_level: dict[str, Any] | None = None, /, **resource
 
 
 def printed() -> dict[str, dict[str, str]]:
-    """What each container printed when it started in this boot."""
+    """Return what each container printed when it started, since the last boot."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return {
         name: dict(field.split("=") for field in fields.split())
@@ -151,7 +151,7 @@ def printed() -> dict[str, dict[str, str]]:
 
 
 def running() -> dict[str, dict[str, str]]:
-    """What the kernel allows the process of each container now."""
+    """Return the PID, allowed CPUs, memory nodes and CPU quota of each running container."""
     found = {}
     scopes = list((CGROUP / "kubepods.slice").rglob("cri-containerd-*.scope"))
     for scope in (*scopes, *(each / "container" for each in scopes if (each / "container").exists())):
@@ -177,9 +177,9 @@ def log_count(text: str) -> int:
 
 
 def raise_timeouts() -> None:
-    """Emulated CPUs can miss three fixed timeouts. Only these constants differ from the wheel.
+    """Raise three fixed timeouts in the installed code that are too short for emulated CPUs. Nothing else is patched.
 
-    containerd 1.7 does not report its plugin_request_timeout, so pinfold assumes 2 s and holds a container for 1 s at most;
+    containerd 1.7 does not report its plugin_request_timeout, so pinfold assumes 2 s and delays a container for 1 s at most;
     tests/e2e covers that deadline. While a pod starts, a call to systemd can take longer than 5 s, and host isolation
     longer than 2 s.
     """
@@ -250,7 +250,7 @@ def pod_pool() -> Any:
 
 
 def change_mode(method: str, params: dict[str, bool]) -> Any:
-    """Pause, resume or release. While the guest's disk is slow the agent responds that the change is pending, so retry."""
+    """Pause, resume or release the node. Retry while the agent reports the change as pending, as it does on a slow disk."""
     from agent.serve.control_client import ControlClient
 
     control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
@@ -306,7 +306,7 @@ def in_agent_pod(*command: str) -> dict[str, Any]:
 
 
 def host_cpus() -> dict[str, Any]:
-    """Where the kernel lets a service, the serial port's interrupt and unbound workqueues run."""
+    """Return the CPU affinity of a host service, of the serial port's interrupt and of unbound workqueues."""
     return {
         "services": (CGROUP / "system.slice/cpuset.cpus.effective").read_text().strip(),
         "interrupt": Path("/proc/irq/4/smp_affinity_list").read_text().strip(),
@@ -315,7 +315,7 @@ def host_cpus() -> dict[str, Any]:
 
 
 def daemonset() -> Any:
-    """Replace the unit by the chart's pod, start a pod under it, release the node from that pod, and restore the unit."""
+    """Replace the systemd unit with the chart's agent pod, start a workload, release the node, and restore the unit."""
     seen = {"before": running(), "host before": host_cpus()}
     run("systemctl", "stop", "pinfold")
     shutil.copy(JOB / "pinfold.json", MANIFESTS)
@@ -351,7 +351,7 @@ def daemonset() -> Any:
 
 
 def crun() -> Any:
-    """Run new pods with crun, then free CPUs for the shared one, and release the node."""
+    """Run new pods with the crun runtime, then enlarge the shared pool, and release the node."""
     config, connected = Path("/etc/containerd/config.toml"), log_count("NRI is connected")
     config.write_text(
         config.read_text().replace("SystemdCgroup = true", f'SystemdCgroup = true, BinaryName = "{CRUN}"')
@@ -370,7 +370,7 @@ def crun() -> Any:
 
 
 def broken_agent() -> Any:
-    """Start a unit that is ordered after pinfold's, together with an agent that fails and with one that hangs."""
+    """Start a unit that is ordered after pinfold.service, once with an agent that fails and once with one that hangs."""
     units = Path("/run/systemd/system")
     (units / "k3s.service").write_text("[Service]\nExecStart=/bin/sleep infinity\n")
     (units / "pinfold.service.d").mkdir()

@@ -33,7 +33,7 @@ WantedBy=multi-user.target
 
 
 def guide(heading: str) -> dict[str, Any]:
-    """Run the commands of a section as an administrator pastes them."""
+    """Run the commands in a section of the standalone guide, as an administrator would paste them."""
     blocks = json.loads((JOB / "guide.json").read_text())[heading]
     return sh("bash", "-euo", "pipefail", "-c", "\n".join(("cd /root", *blocks)))
 
@@ -57,7 +57,7 @@ def pods() -> dict[str, Any]:
 
 
 def files() -> dict[str, str]:
-    """Return everything that pinning writes."""
+    """Return the files that `pinfold pin` has written."""
     found = [*Path("/etc/pinfold/manifests").iterdir(), *UNITS.glob("*/zz-pinfold.conf")]
     found += Path("/etc/systemd/system.control").glob("pinfold-*/*")
     return {str(path): path.read_text() for path in found}
@@ -123,7 +123,7 @@ def template() -> Any:
 
 
 def own_affinity() -> Any:
-    """Confine the service further, first by its threads' affinity and then by its own cpuset."""
+    """Restrict the pinned service to fewer CPUs, first with CPUAffinity= and then with AllowedCPUs=."""
     pids = [int(pid) for pid in sleepers("7777")]
     cpus = os.sched_getaffinity(pids[0])
     for pid in pids:

@@ -1,4 +1,4 @@
-"""Boots the virtual node under qemu, software emulation: 2 sockets x 2 cores x 2 threads, 2 NUMA nodes, cgroup v2, systemd."""
+"""Boots the virtual node in qemu with software emulation: 2 sockets x 2 cores x 2 threads, 2 NUMA nodes, cgroup v2, systemd."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ class Machine:
         run(["mke2fs", "-q", "-t", "ext4", "-L", "job", "-d", str(job), str(self._job), JOB_DISK])
 
     def boot(self, arguments: str = "") -> None:
-        """Run it until it powers off, with these additional kernel arguments.
+        """Run the virtual machine with these additional kernel arguments until it powers off.
 
-        One of ten boots dies in qemu's MSI-X code, hence no vectors.
+        MSI-X is disabled (`vectors=0`), because it crashes qemu in one of ten boots.
 
         Raises EmulatorCrashError.
         """

@@ -20,7 +20,9 @@ Seen = Mapping[str, Any]
 def run_scenario(
     script: str, pinfold_job: Path, directory: Path, files: Iterable[Path] = (), boots: Sequence[str] = ("", "")
 ) -> Seen:
-    """Return each step's result under its name, the guest's output under `logs`, and a failed step's traceback under `error`.
+    """Run a guest script on a new virtual node, and return the result of each step by name.
+
+    The guest's output is under the key `logs`, and the traceback of a failed step under `error`.
 
     script: a module of this package that calls `guest.run_steps`.
     files: copied to /job.

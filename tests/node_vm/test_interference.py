@@ -1,6 +1,6 @@
-"""Interference on cgroup v2 with PSI: what the agent measures, and what `pinfold explain` names.
+"""Interference on cgroup v2 with PSI: the agent's measurements, and the causes that `pinfold explain` reports.
 
-The emulator's times mean nothing, but its kernel accounts for them as on any machine.
+Timings under emulation are unrealistic, but the guest kernel accounts for CPU time as on a real machine.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
 
 
 def causes(everything: Seen) -> dict[tuple[str, str], Seen]:
-    """Return what `pinfold explain` found with the privileges of the DaemonSet's pod, by kind and name."""
+    """Return the interference causes that `pinfold explain` found with the agent pod's privileges, by kind and name."""
     explained = step(everything, "busy_service")["explain"]
     assert explained["code"] == 0, explained["said"]
     (finding,) = json.loads(explained["said"])[0]["interference"]
@@ -40,20 +40,20 @@ def test_container_that_is_not_running_has_no_measurement(everything: Seen) -> N
     assert step(everything, "start")["before"] == []
 
 
-def test_two_own_threads_on_one_cpu_are_not_interference(everything: Seen) -> None:
+def test_contention_between_threads_of_the_same_container_is_not_interference(everything: Seen) -> None:
     seen = step(everything, "own_threads")
     assert seen["db"]["level"] == "quiet"
     assert seen["db"]["lost"] < 0.05
     assert metric(seen, "disturbed") == 0
 
 
-def test_a_pod_level_allocation_and_its_slice_are_measured(everything: Seen) -> None:
+def test_interference_is_measured_for_a_pod_level_allocation_and_its_exclusive_container(everything: Seen) -> None:
     team = [each for each in step(everything, "own_threads")["all"] if each["name"] == "team"]
     found = [(each["container"], len(CPUSet.parse(each["cpus"])), each["level"]) for each in team]
     assert found == [("", 4, "quiet"), ("own", 2, "quiet")]
 
 
-def test_steal_is_unknown_under_a_hypervisor_that_does_not_report_it(everything: Seen) -> None:
+def test_steal_time_is_unknown_if_the_hypervisor_does_not_report_it(everything: Seen) -> None:
     seen = step(everything, "own_threads")
     assert seen["db"]["steal"] is None
     assert not [line for line in seen["metrics"] if "steal" in line]
@@ -66,40 +66,40 @@ def test_busy_service_is_detected_within_a_minute(everything: Seen) -> None:
     assert metric(seen, "disturbed") == 1
 
 
-def test_the_lost_time_agrees_with_the_kernel(everything: Seen) -> None:
+def test_lost_cpu_time_metrics_match_kernel_counters(everything: Seen) -> None:
     before, after = step(everything, "own_threads"), step(everything, "busy_service")
     for name in ("lost_seconds_total", "others_seconds_total"):
         assert metric(after, name) - metric(before, name) == pytest.approx(after["kernel"] - before["kernel"], rel=0.25)
 
 
-def test_a_disturbed_pod_changes_neither_readiness_nor_the_state(everything: Seen) -> None:
+def test_interference_changes_neither_agent_readiness_nor_state(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert (seen["ready"], len(set(seen["generations"]))) == (True, 1)
 
 
-def test_explain_names_the_service_and_no_other_task(everything: Seen) -> None:
+def test_explain_reports_only_the_noisy_service_as_the_interfering_task(everything: Seen) -> None:
     found = causes(everything)
     assert [key for key in found if key[0] in ("unit", "container", "process")] == [("unit", "noisy.service")]
     assert found["unit", "noisy.service"]["remedy"].startswith("enable enforcement.hostIsolation")
 
 
-def test_explain_counts_own_threads(everything: Seen) -> None:
+def test_explain_counts_the_containers_own_threads(everything: Seen) -> None:
     assert causes(everything)["own threads", ""]["message"].startswith("2 of its own threads compete for 1 CPU")
 
 
-def test_explain_names_a_busy_sibling(everything: Seen) -> None:
+def test_explain_reports_a_busy_smt_sibling(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     sibling = CPUSet.parse(seen["siblings"]) - CPUSet.of([seen["cpu"]])
     assert "unit neighbour.service" in causes(everything)["sibling", str(sibling)]["message"]
 
 
-def test_explain_names_an_interrupt_and_its_device(everything: Seen) -> None:
+def test_explain_reports_an_interrupt_and_its_device(everything: Seen) -> None:
     (found,) = (each for (kind, _), each in causes(everything).items() if kind == "interrupt")
     assert found["name"].startswith(f"IRQ {step(everything, 'busy_service')['irq']} (virtio")
     assert found["message"].endswith("it is movable")
 
 
-def test_explain_names_remote_memory(everything: Seen) -> None:
+def test_explain_reports_remote_numa_memory(everything: Seen) -> None:
     assert ("remote memory", "1") in causes(everything)
 
 

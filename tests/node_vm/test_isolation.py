@@ -23,13 +23,13 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
 
 @pytest.fixture
 def exclusive(everything: Seen) -> CPUSet:
-    """The CPUs of both pods."""
+    """The exclusive CPUs of both test pods."""
     return CPUSet.parse(step(everything, "start")["cpu"]) | CPUSet.parse(step(everything, "first_instruction")["cpus"])
 
 
 @pytest.fixture
 def original(everything: Seen) -> Seen:
-    """The host before isolation, and the IRQ that appeared later, with the original default."""
+    """The host's CPU settings before isolation. The IRQ that was added later has the original default affinity."""
     before = step(everything, "start")["host"]
     return {**before, step(everything, "new_irq")["irq"]: before["default"]}
 
@@ -47,7 +47,7 @@ def test_busy_service_takes_no_time_from_an_exclusive_cpu(everything: Seen) -> N
     assert int(step(everything, "start")["cpu"]) not in seen["noise"]
 
 
-def test_the_host_loses_only_the_exclusive_cpu_and_pods_lose_nothing(everything: Seen) -> None:
+def test_host_isolation_removes_only_the_exclusive_cpu_from_host_cpusets(everything: Seen) -> None:
     start, host = step(everything, "start"), step(everything, "busy_service")["host"]
     cpu = CPUSet.parse(start["cpu"])
     assert using(host, cpu) == set()
@@ -63,7 +63,7 @@ def test_irq_bound_to_the_exclusive_cpu_moves_within_its_numa_node(everything: S
     assert step(everything, "busy_service")["host"][start["disk"]] == str(node - cpu)
 
 
-def test_status_lists_isolated_parts_and_unmovable_irqs(everything: Seen) -> None:
+def test_status_lists_isolated_host_components_and_unmovable_irqs(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert seen["status"]["problems"] == []
     assert "services isolated; interrupts isolated except IRQ 0, IRQ 2; workqueues isolated" in seen["text"]
@@ -89,13 +89,13 @@ def test_a_new_irq_avoids_exclusive_cpus_even_if_its_driver_moves_it(everything:
     assert moved["seconds"] < 60
 
 
-def test_removing_the_key_restores_every_value(everything: Seen, original: Seen) -> None:
+def test_disabling_host_isolation_restores_all_host_settings(everything: Seen, original: Seen) -> None:
     seen = step(everything, "key_removed")
     assert seen["host"] == original
     assert "hostIsolation" not in seen["status"]
 
 
-def test_release_restores_every_value_and_resuming_isolates_again(
+def test_release_restores_host_settings_and_resume_reapplies_isolation(
     everything: Seen, original: Seen, exclusive: CPUSet
 ) -> None:
     seen = step(everything, "release")
@@ -104,7 +104,7 @@ def test_release_restores_every_value_and_resuming_isolates_again(
     assert using(seen["resumed"], exclusive) == set()
 
 
-def test_agent_without_host_isolation_restores_values_left_by_a_killed_agent(
+def test_agent_without_host_isolation_restores_settings_left_by_a_killed_agent(
     everything: Seen, original: Seen, exclusive: CPUSet
 ) -> None:
     seen = step(everything, "key_removed_after_kill")
@@ -112,7 +112,7 @@ def test_agent_without_host_isolation_restores_values_left_by_a_killed_agent(
     assert seen["host"] == original
 
 
-def test_irqbalance_ban_is_merged_and_reapplied_after_its_restart(everything: Seen, exclusive: CPUSet) -> None:
+def test_irqbalance_banned_cpus_are_merged_and_reapplied_after_it_restarts(everything: Seen, exclusive: CPUSet) -> None:
     seen = step(everything, "irqbalance")
     assert seen["first"] == seen["second"] == str(exclusive | CPUSet.parse("7"))
     assert seen["restored"] == "7"
@@ -120,7 +120,7 @@ def test_irqbalance_ban_is_merged_and_reapplied_after_its_restart(everything: Se
     assert (using(seen["host"], exclusive), seen["problems"]) == (set(), [])
 
 
-def test_release_without_an_agent_restores_every_value_after_sigkill_at_a_write(everything: Seen) -> None:
+def test_offline_release_restores_host_settings_after_sigkill_during_isolation(everything: Seen) -> None:
     seen = step(everything, "killed_at_writes")
     for run in seen["runs"]:
         assert run["killed"] == -signal.SIGKILL

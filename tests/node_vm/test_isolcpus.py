@@ -16,7 +16,7 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
     return run_scenario("inside_isolcpus", pinfold_job, tmp_path_factory.mktemp("isolcpus"), boots=["isolcpus=4-7"])
 
 
-def test_isolated_cpus_are_shared_by_default_and_status_names_the_key(everything: Seen) -> None:
+def test_isolated_cpus_are_shared_by_default_and_status_suggests_the_setting(everything: Seen) -> None:
     seen = step(everything, "ignored")
     assert seen["affinities"] == {"web": list(range(8))}
     assert seen["status"]["ready"]
@@ -30,7 +30,7 @@ def test_isolated_cpus_go_to_exclusive_containers_only(everything: Seen) -> None
     assert [pod["name"] for pod in seen["status"]["pods"] if pod["unbalanced"]] == ["three"]
 
 
-def test_slice_has_the_weight_of_the_allocatable_cpus(everything: Seen) -> None:
+def test_slice_cpu_weight_is_proportional_to_allocatable_cpus(everything: Seen) -> None:
     assert step(everything, "ignored")["weight"] == 235  # 6 CPUs
     assert step(everything, "offline")["weight"] == 196
     assert step(everything, "daemon_reload") == {"weight": 196, "CPUWeight": "196"}

@@ -62,7 +62,7 @@ def test_unit_starts_together_with_the_kubelet_and_containerd(everything: Seen) 
 
 
 @pytest.mark.parametrize("name", EXCLUSIVE)
-def test_exclusive_container_is_pinned_to_one_numa_node_from_its_first_instruction(everything: Seen, name: str) -> None:
+def test_exclusive_container_starts_pinned_to_one_numa_node(everything: Seen, name: str) -> None:
     seen = step(everything, "pods")
     assert seen["printed"][name] == EXCLUSIVE[name]
     assert placement(seen["running"][name]) == EXCLUSIVE[name]
@@ -79,7 +79,7 @@ def test_new_shared_pod_starts_outside_exclusive_cpus(everything: Seen) -> None:
     assert step(everything, "pods")["printed"]["batch"] == {"cpus": SHARED_POOL, "mems": "0-1", "quota": "max"}
 
 
-def test_container_with_only_numa_memory_starts_outside_the_exclusive_cpus_of_its_pod(everything: Seen) -> None:
+def test_memory_pinned_container_starts_outside_the_exclusive_cpus_of_its_pod(everything: Seen) -> None:
     proxy = step(everything, "pods")["printed"]["proxy"]
     assert proxy["cpus"] == SHARED_POOL
     assert proxy["mems"] in ("0", "1")
@@ -108,14 +108,14 @@ def test_unit_starts_between_the_runtime_and_the_kubelet(everything: Seen) -> No
     assert step(everything, "after_reboot")["order"] == ["containerd", "pinfold", "kubelet"]
 
 
-def test_after_a_reboot_every_container_starts_on_the_cpus_that_it_had(everything: Seen) -> None:
+def test_containers_start_on_their_previous_cpus_after_a_reboot(everything: Seen) -> None:
     seen, before = step(everything, "after_reboot"), step(everything, "delete")
     assert seen["printed"] == {name: placement(container) for name, container in before.items()}
     assert placement(seen["running"]["cache"]) == EXCLUSIVE["cache"]
     assert (seen["released"], seen["unpinned"]) == (0, 0)
 
 
-def test_unprivileged_pod_of_the_chart_takes_over_from_the_unit_and_pins(everything: Seen) -> None:
+def test_unprivileged_agent_pod_replaces_the_systemd_unit_and_pins_containers(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     assert "\nCapEff:\t0000000000000002\n" in seen["agent"]
     assert seen["taken over"] == seen["before"]
@@ -125,18 +125,18 @@ def test_unprivileged_pod_of_the_chart_takes_over_from_the_unit_and_pins(everyth
     assert seen["problems"] == []
 
 
-def test_cpusets_and_quotas_of_the_charts_pod_survive_a_daemon_reload(everything: Seen) -> None:
+def test_cpusets_and_quotas_set_by_the_agent_pod_survive_a_daemon_reload(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     assert seen["daemon-reload"] == seen["running"]
 
 
-def test_the_charts_pod_releases_the_node(everything: Seen) -> None:
+def test_agent_pod_can_release_the_node(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     assert seen["release"]["code"] == 0
     assert {(each["cpus"], each["mems"]) for each in seen["released"].values()} == {("0-7", "0-1")}
 
 
-def test_the_charts_pod_isolates_the_host_and_restores_it(everything: Seen) -> None:
+def test_agent_pod_applies_and_reverts_host_isolation(everything: Seen) -> None:
     seen = step(everything, "daemonset")
     interrupt = CPUSet.parse(seen["host before"]["interrupt"]) & CPUSet.parse(SHARED_POOL)
     assert seen["isolated host"] == {"services": SHARED_POOL, "interrupt": str(interrupt), "workqueues": "c3"}
@@ -144,7 +144,7 @@ def test_the_charts_pod_isolates_the_host_and_restores_it(everything: Seen) -> N
     assert seen["released host"] == seen["host before"]
 
 
-def test_the_charts_pod_measures_interference(everything: Seen) -> None:
+def test_agent_pod_measures_interference(everything: Seen) -> None:
     reading = step(everything, "daemonset")["interference"][0]
     assert reading["cpus"] == "2-3"
     assert None not in (reading["lost"], reading["others"])
@@ -160,7 +160,7 @@ def test_pod_shared_pool_container_starts_outside_exclusive_cpus_and_keeps_its_q
     assert seen["member"] == {"cpus": "3", "mems": "0", "quota": "200000"}
 
 
-def test_neither_systemd_nor_the_loop_waits_while_pages_migrate(everything: Seen) -> None:
+def test_memory_page_migration_blocks_neither_systemd_nor_the_agent_loop(everything: Seen) -> None:
     seen = step(everything, "migration")
     assert min(seen["on node 1 before"], seen["on node 0 after"]) > 50_000
     assert (seen["AllowedMemoryNodes"], seen["AllowedCPUs"]) == ("0", "2-3")
@@ -168,7 +168,7 @@ def test_neither_systemd_nor_the_loop_waits_while_pages_migrate(everything: Seen
     assert waiting["worker"] > 1 >= max(waiting["systemd"], waiting["loop"])
 
 
-def test_tasks_in_the_inner_cgroup_of_crun_are_pinned_widened_and_released(everything: Seen) -> None:
+def test_pinning_updates_and_release_reach_the_nested_cgroup_of_crun(everything: Seen) -> None:
     seen = step(everything, "crun")
     assert seen["cgroup"].endswith(".scope/container")
     assert seen["printed"]["pinned"] == {"cpus": "2", "mems": "0", "quota": "max"}

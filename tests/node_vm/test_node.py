@@ -69,7 +69,7 @@ def test_cgroup_drift_is_repaired(everything: Seen) -> None:
     assert seen["after"] == seen["before"]
 
 
-def test_partition_of_another_program_is_neither_drift_nor_an_error(everything: Seen) -> None:
+def test_cpuset_partition_of_another_program_is_not_reported_as_drift_or_error(everything: Seen) -> None:
     seen = step(everything, "partition")
     assert (seen["partition"], seen["web"]["cpuset.cpus"], seen["web"]["affinity"]) == ("root", "0-1,6-7", "0,1,6")
     assert seen["status"] == {"ready": True, "enforcement": {"applied": 4, "unknown": 0, "not applied": 0}}

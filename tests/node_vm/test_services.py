@@ -75,13 +75,13 @@ def test_a_rejected_request_changes_nothing(everything: Seen) -> None:
     assert (seen["after"], seen["redis"]) == (seen["before"], step(everything, "resize")["redis"])
 
 
-def test_a_service_is_not_applied_until_it_is_restarted(everything: Seen) -> None:
+def test_pinning_of_a_service_is_not_applied_until_it_restarts(everything: Seen) -> None:
     before = step(everything, "template")["before"]
     assert (before["kernel"][CPUS], before["pod"]["enforcement"]) == ("0-7", "not applied")
     assert r"systemctl restart 'worker@a\x2db.service'" in before["pod"]["enforcementReason"]
 
 
-def test_a_forking_instance_is_pinned_by_its_alias(everything: Seen) -> None:
+def test_forking_template_service_can_be_pinned_by_its_alias(everything: Seen) -> None:
     seen = step(everything, "template")
     assert (seen["kernel"][CPUS], seen["pod"]["enforcement"]) == (seen["pod"]["cpus"], "applied")
     assert (len(CPUSet.parse(seen["pod"]["cpus"])), len(seen["sleepers"])) == (2, 2)
@@ -89,13 +89,13 @@ def test_a_forking_instance_is_pinned_by_its_alias(everything: Seen) -> None:
 
 
 @pytest.mark.parametrize(("how", "setting"), [("affinity", "CPUAffinity="), ("cpuset", "AllowedCPUs=")])
-def test_a_service_that_restricts_itself_is_not_applied(everything: Seen, how: str, setting: str) -> None:
+def test_service_with_a_narrower_affinity_is_reported_as_not_applied(everything: Seen, how: str, setting: str) -> None:
     pod = step(everything, "own_affinity")[how]
     assert pod["enforcement"] == "not applied"
     assert setting in pod["enforcementReason"]
 
 
-def test_services_boot_on_their_latest_cpus_without_the_agent(everything: Seen) -> None:
+def test_services_start_on_their_last_allocated_cpus_after_a_reboot_without_the_agent(everything: Seen) -> None:
     allocated, seen = step(everything, "shrink_while_stopped")["pods"], step(everything, "boot_without_agent")
     assert (seen["agent"], seen["redis"][CPUS]) == ("failed", "1-3")
     assert len(CPUSet.parse(allocated["worker"]["cpus"])) == 1

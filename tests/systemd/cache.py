@@ -1,7 +1,7 @@
 """Builds the root file system and wheels for tests that boot a system, and caches them outside the repository.
 
-Each lives in a directory named after the content of its recipe, so that another recipe makes another one and nothing grows
-stale by being edited. Everything can be built from nothing; deleting the cache costs time only.
+Each cache directory is named after its build recipe, so a changed recipe causes a new build. The cache can be deleted at any
+time; it is then rebuilt.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def cache_directory() -> Path:
 
 
 def root_file_system() -> Path:
-    """A Debian of SUITE with PACKAGES, as a directory; it must not change."""
+    """Return a cached Debian root file system of SUITE with PACKAGES installed. Callers must not modify it."""
     recipe = (*OPTIONS, f"--include={','.join(PACKAGES)}", SUITE)
 
     def build(directory: Path) -> None:
@@ -50,7 +50,7 @@ def root_file_system() -> Path:
 
 
 def dependency_wheels() -> Path:
-    """The wheels that pinfold needs on SUITE, as a directory for `pip --find-links`."""
+    """Return a directory with the wheels of pinfold's dependencies on SUITE, for `pip --find-links`."""
     wanted, machine = requirements(), platform.machine()
     recipe = (PYTHON, machine, *PLATFORMS, *wanted)
 
@@ -62,7 +62,7 @@ def dependency_wheels() -> Path:
 
 
 def cached_path(kind: str, recipe: tuple[str, ...]) -> Path:
-    """The directory for this kind and recipe; it exists only after a complete build."""
+    """Return the cache path for this kind of artifact and build recipe. It exists only after a complete build."""
     key = hashlib.sha256("\n".join(recipe).encode()).hexdigest()[:16]
     return cache_directory() / f"{kind}-{key}"
 
@@ -82,7 +82,10 @@ def kept(kind: str, recipe: tuple[str, ...], build: Callable[[Path], None]) -> P
 
 @contextlib.contextmanager
 def memory_directory() -> Iterator[Path]:
-    """A temporary tmpfs, for images: on some disks, deleting their files takes minutes. Skips the test without root."""
+    """Mount a temporary tmpfs for images, because deleting their files from some disks takes minutes.
+
+    Skips the test if it is not run as root.
+    """
     if os.geteuid() != 0:
         pytest.skip("needs root")
     with tempfile.TemporaryDirectory(prefix="pinfold-test-") as name:

@@ -1,7 +1,7 @@
 """Boots a root file system with systemd as PID 1, runs one program in it and powers it off (systemd-nspawn(1)).
 
-The root is an overlay in memory: what happens inside is forgotten, except for what the program writes to /out. cgroup v1
-controllers are the host's own, so a test that uses them names a group to be removed afterwards.
+The root is an in-memory overlay, so only what the program writes to /out persists. The cgroup v1 controllers are shared
+with the host, so a test that uses them must name a cgroup to remove afterwards.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ StandardError=append:/out/log
 
 
 def boot(root: Path, job: Path, out: Path, binds: Mapping[str, Path], group: str) -> None:
-    """Boot `root` with `job` at /job, run /job/inside.py there until it ends, and power off.
+    """Boot `root` with `job` mounted at /job, run /job/inside.py until it exits, and power off.
 
-    binds: path inside -> directory, read-only. group: cgroups of this name are removed afterwards wherever they are, with
-    what runs in them.
+    binds: host directories to mount read-only, by their path in the container.
+    group: all cgroups with this name are removed afterwards, and their processes are killed.
     """
     (job / "checks.service").write_text(_UNIT)
     wanted = job / "multi-user.target.d"
@@ -59,7 +59,10 @@ def boot(root: Path, job: Path, out: Path, binds: Mapping[str, Path], group: str
 
 
 def run_in(root: Path, script: str, binds: Mapping[str, Path], group: str) -> subprocess.CompletedProcess[str]:
-    """Run a shell script in `root` without booting it; what it wrote, both streams together. No network, nothing is kept."""
+    """Run a shell script in `root` without booting it, and return the result with stdout and stderr combined.
+
+    The script has no network, and its changes are discarded.
+    """
     command = [
         *("systemd-nspawn", "--quiet", f"--directory={root}", "--volatile=overlay", "--private-network"),
         *(
@@ -99,10 +102,10 @@ def _run(command: list[str]) -> None:
 
 @contextlib.contextmanager
 def _own_cgroup(name: str) -> Iterator[tuple[list[str], list[str]]]:
-    """A cgroup for nspawn to make `payload` and `supervisor` in, where this machine's PID 1 is not systemd.
+    """Create a separate cgroup for systemd-nspawn if the host does not run systemd.
 
-    Without one they would be made at the root, and two containers at the same time would share them. Gives the words in
-    front of the command that enter it, and the option behind it.
+    Yield the command prefix that enters the cgroup, and the extra nspawn options. Without this cgroup, concurrent containers
+    would share nspawn's `payload` and `supervisor` cgroups at the root.
     """
     if Path("/run/systemd/system").is_dir():
         yield [], []  # nspawn asks systemd for a scope
@@ -115,7 +118,7 @@ def _own_cgroup(name: str) -> Iterator[tuple[list[str], list[str]]]:
 
 
 def _remove_groups(name: str) -> None:
-    """Kill what is left in cgroups of this name and remove them; a killed task leaves its group a moment later."""
+    """Kill all processes in the cgroups with this name, and remove the cgroups, retrying until the processes have exited."""
     end = time.monotonic() + 30.0
     while left := [Path(path) for path, _, _ in os.walk(CGROUPS, topdown=False) if name in Path(path).parts]:
         assert time.monotonic() < end, f"cgroups that cannot be removed: {left}"

@@ -69,7 +69,7 @@ def main_pid() -> int:
 
 
 def until(what: str, done: Callable[[], Any], pause: float = 0.05) -> Any:
-    """Wait for `done`; a timeout shows the state of the unit."""
+    """Wait until `done` returns true. On timeout, show the state of the unit."""
     state = ("ActiveState", "SubState", "StatusText")
     return wait_until(done, lambda: f"{what}; {unit(*state)}", timeout=SECONDS, interval=pause)
 
@@ -100,7 +100,7 @@ def follow(sections: dict[str, list[str]], heading: str, between: Callable[[], A
 
 
 def provide_wheel(which: str) -> None:
-    """Make the wheel in /dist/WHICH the only one in the admin's directory."""
+    """Replace the wheel in the administrator's directory with the one in /dist/WHICH."""
     for wheel in HOME.glob("*.whl"):
         wheel.unlink()
     for wheel in Path("/dist", which).iterdir():
@@ -432,7 +432,7 @@ ORDER = (
 
 
 def make_cgroups_writable() -> None:
-    """nspawn shows the host's v1 controllers read-only; a machine that runs the agent has them writable."""
+    """Remount the cgroup v1 controllers writable, as on a real node. systemd-nspawn mounts them read-only."""
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, where, kind, options = line.split()[:4]
         if kind == "cgroup" and options.split(",")[0] == "ro":

@@ -89,7 +89,7 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
 
 
 def _source_with_version(directory: Path, version: str) -> Path:
-    """Copy the source tree and change the version in the one place that defines it."""
+    """Copy the source tree, and change its version number."""
     shutil.copytree(REPOSITORY, directory, ignore=shutil.ignore_patterns(".*", "__pycache__", "tests", "fixtures"))
     definition = directory / "agent/__init__.py"
     definition.write_text(definition.read_text().replace(f'"{__version__}"', f'"{version}"'))
@@ -144,7 +144,7 @@ def test_systemd_analyze_verify_passes(everything: Seen) -> None:
     assert step(everything, "verify")["code"] == 0
 
 
-def test_exposure_level_is_below_the_limit(everything: Seen) -> None:
+def test_systemd_security_exposure_score_is_below_the_limit(everything: Seen) -> None:
     seen = step(everything, "security")
     found = re.search(r"Overall exposure level for pinfold\.service: ([\d.]+)", seen["verdict"])
     assert found is not None
@@ -152,7 +152,7 @@ def test_exposure_level_is_below_the_limit(everything: Seen) -> None:
     assert seen["code"] == 0
 
 
-def test_missing_sandbox_options_are_exactly_the_justified_ones(everything: Seen) -> None:
+def test_only_documented_sandbox_options_are_disabled(everything: Seen) -> None:
     assert sorted(step(everything, "security")["open"]) == sorted(OPEN)
 
 

@@ -287,7 +287,8 @@ def format_pod_table(
             name = visible(_namespaced_name(pod))
             yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        yield f"{visible(_namespaced_name(pod))} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
+        name = visible(_namespaced_name(pod))
+        yield f"{name} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
         if pod["hint"]:
             yield f"  hint: {visible(pod['hint'])}"
     if status["refused"]:

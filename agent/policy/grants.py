@@ -60,7 +60,7 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
 
 
 def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: str) -> Grants:
-    """Release what only the init containers needed, once container `name` is running.
+    """Release the CPUs and memory that only the pod's init containers needed, once container `name` is running.
 
     Schedulers count the larger of the init containers' and the other containers' requests for the pod's whole lifetime
     (KEP-753). The pod's allocation exceeds that if later containers did not reuse all CPUs or memory of the init
@@ -92,7 +92,7 @@ def _release_unused_init_cpus(managers: Managers, cpu: CPUState, pod: Pod, init:
 def _release_cpus_above_peak_request(
     manager: CPUManager, cpu: CPUState, pod: Pod, init: Set[str], entries: Mapping[str, CPUSet]
 ) -> CPUState:
-    """Release the CPUs that these containers have beyond their peak need. All their CPUs must be of one kind."""
+    """Release the CPUs that these containers have above their peak request. The CPUs must be all ordinary or all isolated."""
     held = union(entries.values())
     others = union(cpus for name, cpus in entries.items() if name not in init)
     counted = most_at_once((each.kind, len(entries.get(each.name, ()))) for each in pod.containers)
@@ -108,7 +108,7 @@ def _release_cpus_above_peak_request(
 
 
 def _remap_to_retained_cpus(cpus: CPUSet, kept: CPUSet) -> CPUSet:
-    """Return as many CPUs from `kept` as `cpus` has, preferring the same ones."""
+    """Return a cpuset of the same size as `cpus` that lies within `kept`, changing as few CPUs as possible."""
     same = cpus & kept
     return same | CPUSet.of(cpu for cpu, _ in zip(kept - same, range(len(cpus) - len(same)), strict=False))
 
@@ -156,9 +156,9 @@ def container_started(grants: Grants, pod: Pod, name: str) -> Grants:
 
 
 def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
-    """Return the grants with memory that scaled-down pods may still use marked as reserved (KEP-1287).
+    """Return the grants with extra memory reserved for scaled-down pods that may still be using it (KEP-1287).
 
-    The location of multi-node memory is unknown, so it is reserved on each of its nodes. `free_again` undoes this.
+    If the memory spans NUMA nodes, its location is unknown, so it is reserved on each of them. `free_again` undoes this.
     """
     stuck: dict[int, int] = {}
     for record in pods:
@@ -186,7 +186,7 @@ def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
 
 
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
-    """Undo `hold_back` after a decision about this pod, so that the memory tables match the allocations again.
+    """Remove the temporary memory reservation of `hold_back` after an admission or resize decision about this pod.
 
     before: the original grants.
     held_back: the result of `hold_back`.

@@ -106,7 +106,10 @@ class Write:
 def plan_writes(
     record: Record, settings: Sequence[Setting], goal: Goal, unknown: Collection[Key] = ()
 ) -> tuple[Record, tuple[Write, ...]]:
-    """Return the record to save first, and the writes. After any subset of the writes, that record restores the host.
+    """Plan the affinity writes that keep host activity off the exclusive CPUs.
+
+    Returns the record of original values, which must be saved first, and the writes. That record can restore the host even
+    if only some of the writes succeed.
 
     unknown: saved settings that could not be read. Their entries are kept; other missing settings no longer exist.
     """
@@ -166,7 +169,7 @@ def _without_exclusive_cpus(setting: Setting, original: CPUSet, goal: Goal) -> C
 
 
 def workload_cgroups(parent: PurePosixPath, kubelet_roots: Iterable[str] = ()) -> frozenset[PurePosixPath]:
-    """Return the cgroups that hold pinfold's own containers and a kubelet's pods, with either driver, existing or not."""
+    """Return the possible parent cgroups of pinfold's and the kubelet's pods, for both cgroup drivers. They need not exist."""
     found = {parent}
     with suppress(CgroupNameError):  # a name that a driver cannot use has no cgroup of that driver
         found.add(exec_slice(parent))
@@ -182,5 +185,5 @@ def is_workload(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> b
 
 
 def contains_any(group: PurePosixPath, workloads: Iterable[PurePosixPath]) -> bool:
-    """Return whether restricting this cgroup would restrict one of `workloads`."""
+    """Return whether this cgroup is one of the `workloads` cgroups, or an ancestor of one."""
     return any(each.is_relative_to(group) for each in workloads)

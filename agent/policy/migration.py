@@ -31,7 +31,7 @@ class Step(Enum):
 
 
 def decide_migration(written: Policies, configured: Policies, own: Policies) -> Step:
-    """Return the step that lets the kubelet start without moving a container.
+    """Decide whether to import or export the allocations, so that the kubelet can start without moving any container.
 
     written: the policies in its state files.
     configured: the policies of its next start.

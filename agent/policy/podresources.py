@@ -57,7 +57,7 @@ def podresources_view(
 
 
 class PodResourcesViews:
-    """Computes `podresources_view` for successive states, reusing the views of unchanged pods."""
+    """An incremental builder of the PodResources API view, which reuses the entries of unchanged pods."""
 
     def __init__(self, shape: Shape = Shape.V1_37) -> None:
         self._shape = shape

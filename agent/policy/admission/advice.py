@@ -36,9 +36,9 @@ def advised(
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
 ) -> AdmissionResult:
-    """Return the rejection with a verified hint: how many CPUs would fit now, and whether waiting can help.
+    """Return the rejection with advice on how to get the pod admitted, such as a CPU count that fits now.
 
-    This costs at most seven trial admissions, or nine with isolated CPUs.
+    Each suggestion is verified. This costs at most seven trial admissions, or nine with isolated CPUs.
 
     amounts: a cache to reuse when checking many pods.
     """

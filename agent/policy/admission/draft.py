@@ -48,8 +48,8 @@ class AdmissionDraft:
         """The remaining shared pool."""
         return self.shared - self.managers.isolated
 
-    def of_kind(self, cpus: CPUSet, container: str) -> CPUSet:
-        """Return the subset of `cpus` that the container may be allocated.
+    def eligible_cpus(self, cpus: CPUSet, container: str) -> CPUSet:
+        """Return the subset of `cpus` that the container can be allocated: the ordinary or the isolated ones.
 
         container: its name, or "" for the whole pod.
         """
@@ -68,7 +68,7 @@ class AdmissionDraft:
             parts = [
                 (kind, self._peak_cpus_requested_from(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
             ]
-        free, reusable = self.shared - manager.reserved, self.of_kind(self.cpu_reuse, container)
+        free, reusable = self.shared - manager.reserved, self.eligible_cpus(self.cpu_reuse, container)
         by_socket = manager.options.align_by_socket
         return {"cpu": cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)}
 
@@ -98,7 +98,7 @@ class AdmissionDraft:
         self.merges.append(MergeStep(container, tuple(providers), merged))
         if not merged.admit:
             reserved = managers.cpu.reserved if managers.cpu is not None else CPUSet()
-            free, reusable = self.shared - reserved, self.of_kind(self.cpu_reuse, container)
+            free, reusable = self.shared - reserved, self.eligible_cpus(self.cpu_reuse, container)
             if self.kinds:
                 free &= self.kinds.get(container) or union(self.kinds.values())
             now = Situation(asked, free, reusable, self.machine, anchors(self.pod.containers, self.cpus, reusable))
@@ -113,7 +113,7 @@ class AdmissionDraft:
         Raises AllocationError or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
-        free, reusable = self.of_kind(self.shared, container), self.of_kind(self.cpu_reuse, container)
+        free, reusable = self.eligible_cpus(self.shared, container), self.eligible_cpus(self.cpu_reuse, container)
         cpu_static.check_physical_cpus(self.managers.cpu, free, count)
         forced = affinity.affinity.bit_count() if affinity.affinity and devices else 0
         try:

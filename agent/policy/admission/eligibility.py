@@ -48,9 +48,9 @@ def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
 
 
 def requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveRequests:
-    """Return the part of `exclusive_requests` that the node's topology scope allocates.
+    """Return the pod's requests for exclusive CPUs and pinned memory under the node's topologyManagerScope.
 
-    Scope container makes no pod-level allocation. In scope pod, containers get CPUs only out of the pod's.
+    Scope container makes no pod-level allocation. In scope pod, containers get CPUs only from their pod's allocation.
     """
     asked = exclusive_requests(pod, managers.gates)
     if managers.effective_scope is not TopologyScope.POD:

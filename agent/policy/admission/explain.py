@@ -134,7 +134,7 @@ def derive(
 
 
 def _numa_nodes_of_exclusive_cpus(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
-    """Return the NUMA nodes of the exclusive CPUs for each hint merge. They can differ from the merged hint's."""
+    """Return the NUMA nodes of the allocated exclusive CPUs, by container. They can differ from the merged hint's nodes."""
     entries = verdict.grants.cpu.entries.get(pod.uid, {})
     found = {}
     for name in {step.container for step in verdict.merges} if verdict.admitted else ():
@@ -204,7 +204,7 @@ def _memory_usage_by_numa_node(
 ) -> Iterator[NUMAReport]:
     """Yield the usage of one memory resource on each NUMA node.
 
-    A multi-node block is shown in full on each of its nodes, because the policy does not use its per-node split.
+    An allocation that spans nodes is shown in full on each of them, because the policy ignores its per-node amounts.
     """
     memory = grants.memory
     for node, state in sorted(memory.machine.items()):

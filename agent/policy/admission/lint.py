@@ -252,7 +252,10 @@ def _lint_empty_pod_level_resources(pod: Pod) -> Iterator[LintFinding]:
 
 
 def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSClass) -> Iterator[LintFinding]:
-    """Yield the reasons why the pod-level resources are not Guaranteed, if a container would otherwise get exclusive CPUs."""
+    """Yield the reasons why the pod-level resources are not Guaranteed.
+
+    Unequal requests and limits are reported only if a container appears intended for exclusive CPUs.
+    """
     if qos is QOSClass.BEST_EFFORT:
         message = "sets only hugepages, which makes the pod BestEffort"
         yield LintFinding("hugepages-alone", LintSeverity.WARNING, "spec.resources", message, "set cpu and memory too")
@@ -285,7 +288,7 @@ def _lint_disabled_managers_gate(asked: ExclusiveRequests) -> Iterator[LintFindi
 
 
 def _lint_container_eligibility(pod: Pod) -> Iterator[LintFinding]:
-    """Yield findings for containers that qualify for only one of exclusive CPUs and pinned memory, and for shared sidecars."""
+    """Yield a finding for each container that narrowly misses exclusive CPUs, and for each sidecar in a shared pool."""
     for path, container in pod.spec_paths():
         if container_equivalent_guaranteed(container):
             request = container.resources.requests[CPU]

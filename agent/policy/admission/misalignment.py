@@ -41,7 +41,7 @@ class Situation:
 
 
 def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalignment:
-    """Explain a merged hint that the topology policy rejects."""
+    """Explain why the topology policy rejected the merged hint."""
     decided = deciding(merged, managers.machine.numa_mask, managers.topology)
     names = [item.resource or f"provider {item.provider}" for item in decided]
     numbers = [
@@ -54,7 +54,7 @@ def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalign
 
 
 def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusable: CPUSet) -> tuple[str, ...]:
-    """Return the names of the init containers that own the reusable CPUs."""
+    """Return the names of the init containers whose CPUs the next container must reuse."""
     return tuple(
         container.name
         for container in containers
@@ -128,7 +128,10 @@ def _suggest_fix(managers: Managers, decided: Sequence[Considered], names: Seque
 
 
 def _describe_largest_fit(item: Considered) -> str:
-    """Describe the largest amount of a resource that is free on one NUMA node, if a single node is required; else ""."""
+    """Describe the largest request that would fit on a single NUMA node.
+
+    Returns "" unless the request needs a single node and does not fit on any.
+    """
     hints = item.hints
     if not isinstance(hints, CapacityHints) or hints.preferred_size != 1 or len(hints.needs) != 1:
         return ""

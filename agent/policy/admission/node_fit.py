@@ -105,9 +105,10 @@ def check_node_fit(
 
 
 def held_by_resizes(resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]) -> str:
-    """Return a rejection message suffix that lists the resizes reserving this resource, largest first; "" if none.
+    """Return a suffix for the rejection message that lists the unfinished resizes reserving this resource; "" if none do.
 
-    A resize reserves what its pod is charged beyond the smaller of its allocated and its deferred size.
+    The largest reservation comes first. A resize reserves the amount that its pod is charged above the smaller of its
+    allocated and its desired size.
     """
     holders = []
     for record in records:

@@ -21,7 +21,12 @@ from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, PodAmou
 from agent.policy.admission.pod_level import admit_pod_level
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.cpumanager import static as cpu_static
-from agent.policy.cpumanager.isolated import POD, cpu_kind_choices, describe_kinds, uniform_choices
+from agent.policy.cpumanager.isolated import (
+    POD,
+    describe_free_ordinary_and_isolated_cpus,
+    ordinary_or_isolated_choices,
+    single_cpu_kind_choices,
+)
 from agent.policy.grants import free_again, hold_back, holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
@@ -131,19 +136,24 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
             AdmissionDraft(managers, pod, grants.cpu.default, grants.memory.machine), grants, asked, devices
         )
     free, results = manager.free(grants.cpu), []
-    preferred = list(islice(cpu_kind_choices(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES))
-    for kinds in (*preferred, *(each for each in uniform_choices(manager, pod, counts) if each not in preferred)):
+    preferred = list(
+        islice(ordinary_or_isolated_choices(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES)
+    )
+    for kinds in (
+        *preferred,
+        *(each for each in single_cpu_kind_choices(manager, pod, counts) if each not in preferred),
+    ):
         draft = AdmissionDraft(managers, pod, free, grants.memory.machine, kinds=kinds)
         results.append(_try_admit(draft, grants, asked, devices))
         if results[-1].admitted:
             return results[-1]
-    return replace(results[0], message=results[0].message + describe_kinds(manager, free))
+    return replace(results[0], message=results[0].message + describe_free_ordinary_and_isolated_cpus(manager, free))
 
 
 def _try_admit(
     draft: AdmissionDraft, grants: Grants, asked: ExclusiveRequests, devices: DeviceHints
 ) -> AdmissionResult:
-    """Try to admit the pod with the kinds of CPUs (ordinary or isolated) that the draft specifies."""
+    """Try to admit the pod with one choice of ordinary or isolated CPUs per container, given in `draft.kinds`."""
     managers, pod = draft.managers, draft.pod
     try:
         if asked.pod_level and managers.effective_scope is TopologyScope.POD:
@@ -159,7 +169,7 @@ def _try_admit(
 
 
 def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
-    """Admit each container in turn, computing its hints after the previous allocation (scope container, or policy none)."""
+    """Align and allocate the pod's containers one at a time (topology scope container, or topology policy none)."""
     message = NO_LOCALITY
     if asked.pod_level:
         message = "Pod Scope pod with pod-level resources failed admission with a container-level topology manager"

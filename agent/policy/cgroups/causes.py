@@ -120,7 +120,7 @@ class Cause:
 
 
 def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tuple[int, ...], float]]:
-    """Yield each thread that ran between the snapshots, the CPUs on which they found it, and its CPU seconds."""
+    """Yield (thread, CPUs on which it was seen, CPU seconds used) for each thread that ran between two snapshots."""
     for tid, thread in after.threads.items():
         earlier = before.threads.get(tid)
         if (used := thread.cpu_seconds - (earlier.cpu_seconds if earlier else 0.0)) > 0:
@@ -129,7 +129,7 @@ def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tu
 
 
 def find_causes(scene: MachineSamples, victim: Victim) -> tuple[Cause, ...]:
-    """Return the sources of interference, starting with those that take CPU time from the victim."""
+    """Return the sources of interference on a container's or pod's exclusive CPUs, starting with those that take CPU time."""
     return (
         *_find_competing_tasks(scene, victim),
         *_find_frequent_interrupts(scene, victim),

@@ -1,4 +1,4 @@
-"""Measures enforcement: the isolation gap of one change, and cgroup settings that another program has changed."""
+"""Detects enforcement problems: how long exclusive CPUs stayed shared, and settings that another program changed."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
 
 
 def _without_offline_cpus_and_nodes(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
-    """Return the intent without offline CPUs and NUMA nodes. A cgroup with no online CPU falls back to the shared pool."""
+    """Remove offline CPUs and NUMA nodes from the desired settings. If no CPU remains, use the shared pool."""
     cpus, mems, own = wanted.settings.cpus, wanted.settings.mems, wanted.own
     if rules.online is not None and cpus is not None:
         cpus, own = cpus & rules.online or shared & rules.online or None, own & rules.online
@@ -121,7 +121,7 @@ class Intents:
         return found
 
     def overridden(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
-        """Return a copy in which `changes` replace the computed intents."""
+        """Return a copy in which `changes` override the desired settings of some cgroups."""
         if not changes:
             return self
         result = copy(self)
@@ -218,13 +218,14 @@ def _pod_shared_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
 
 
 def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
-    """Return the CFS quota that the allocation implies for a container; None if it implies none."""
+    """Return the CFS quota that a container needs because of its pod's CPU allocation; None if the allocation has no effect."""
     own = cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
     if has_slice(cpu, pod, container) and rules.lift_quotas:
         # a kubelet may have resized the container below the CPUs that it keeps
         limit = container.resources.limits.get("cpu")
         return quota_of(limit.milli_value()) if limit and limit.milli_value() < 1000 * len(own) else NO_LIMIT
-    if own or pod.uid in rules.unpinned:  # `own`: a member of the pod's shared pool, or a slice that keeps its quota
+    # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
+    if own or pod.uid in rules.unpinned:
         return _quota_set_by_kubelet(pod, container)
     if not _is_pod_quota_disabled(cpu, pod, rules):
         return None
@@ -239,10 +240,10 @@ def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: Cgrou
 
 
 def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
-    """Return a shared container's portion of the pod's CPU limit after the exclusive slices, in millicores.
+    """Return the CPU limit, in millicores, of a container without exclusive CPUs in a pod with a pod-level limit.
 
-    Each shared container gets its request, plus an equal part of the remainder up to its own limit. Together they stay
-    within the pod's limit, so they cannot cause an exclusive slice to be throttled.
+    The shared containers divide what the exclusive containers leave of the pod's limit. Each gets its request, plus an
+    equal part of the remainder up to its own limit. So they cannot cause an exclusive container to be throttled.
     """
     kinds = (
         (ContainerKind.SIDECAR, ContainerKind.APP)
@@ -268,7 +269,10 @@ def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Conta
 
 
 def _exclusive_cpus_in_use_alongside(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
-    """Return the exclusive CPUs in use while `container` runs: sidecars', plus app containers' unless it is an init container."""
+    """Return the pod's exclusive CPUs that are in use while `container` runs.
+
+    An init container runs only alongside sidecars. Other containers also run alongside the app containers.
+    """
     kinds = (
         {ContainerKind.SIDECAR, ContainerKind.APP}
         if container.kind is not ContainerKind.INIT
@@ -284,7 +288,7 @@ def _quota_from_cpu_limit(container: Container) -> int:
 
 
 def _quota_set_by_kubelet(pod: Pod, container: Container) -> int:
-    """Return the quota of the container's limit, or else of the pod-level limit (kubelet getCPULimit)."""
+    """Return the CFS quota that the kubelet sets: from the container's CPU limit, or else the pod's (getCPULimit)."""
     limit = container.resources.limits.get("cpu") or (pod.resources.limits.get("cpu") if pod.resources else None)
     return quota_of(limit.milli_value()) if limit else NO_LIMIT
 
@@ -294,9 +298,9 @@ def _round_down_to_pages(limit_bytes: int | None, page_bytes: int) -> int:
 
 
 def released(grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions, online: CPUSet, nodes: NodeMask) -> Intents:
-    """Return the desired settings of a released node, on which nothing is pinned. The grants stay in the state.
+    """Return the desired cgroup settings with all pinning removed from the node. The allocations stay in the state.
 
-    Pods with an allocation get the quotas of their limits back. Other settings of a kubelet's pods are not changed.
+    Pods with an allocation get the CFS quotas of their limits back. Other settings of a kubelet's pods are not changed.
     """
     everywhere = (MemoryBlock("memory", 0, nodes),)
     memory = MemoryState(

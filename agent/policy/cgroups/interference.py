@@ -29,7 +29,7 @@ WHOLE_POD = ""  # in place of a container's name: all CPUs of a pod-level alloca
 
 # Waking up from idle counts as both `lost` and `others`, so shares below these thresholds are noise.
 _LOST_SHARE, _OTHERS_SHARE, _STEAL_SHARE = 0.05, 0.10, 0.05
-# `full` is a mean over the owner's busy CPUs, which would hide one contended CPU among many.
+# The kernel averages `full` pressure over the busy CPUs, which would hide one contended CPU among many.
 _LOST_CPUS, _MIN_LOST_SHARE = 0.25, 0.01
 _MAX_LAG_SECONDS = 1.0  # with nohz_full, the usage of a running task is updated once a second
 
@@ -53,7 +53,10 @@ class Level(StrEnum):
 
 
 class Amounts(NamedTuple):
-    """The three interference measures, in seconds or as fractions. In seconds, `others` and `steal` are sums over the CPUs."""
+    """The three interference measures (lost, others, steal), in seconds or as fractions.
+
+    In seconds, `others` and `steal` are summed over the CPUs.
+    """
 
     lost: float | None = None
     others: float | None = None
@@ -112,7 +115,10 @@ class Reading:
 
     @property
     def level(self) -> Level:
-        """The overall level. Lost time implies that other tasks ran, so a low `others` is enough to report quiet."""
+        """The overall interference level.
+
+        A low `others` value is enough to report quiet, because time is lost only when other tasks run.
+        """
         if self.excess:
             return Level.DISTURBED
         return Level.UNKNOWN if self.shares.others is None else Level.QUIET
@@ -129,7 +135,7 @@ class MeasurementHistory(NamedTuple):
     reason: str = NOT_MEASURED
 
     def reading(self) -> Reading:
-        """Summarize the window. A measure that is unknown in the newest interval is unknown."""
+        """Summarize the recent measurements. A measure that is missing from the newest interval is reported as None."""
         cpus = self.subject.cpus
         if not self.intervals:
             return Reading(cpus, reason=self.reason)
@@ -148,7 +154,7 @@ class MeasurementHistory(NamedTuple):
 
 
 def sum_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
-    """Return the sum over these CPUs; None if one is missing, as offline CPUs are."""
+    """Return the total idle and steal time of these CPUs; None if a CPU is not listed, for example because it is offline."""
     idle, steal, has_steal = 0.0, 0.0, True
     for cpu in cpus:
         if (each := times.get(cpu)) is None:
@@ -158,7 +164,7 @@ def sum_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
 
 
 def advance(track: MeasurementHistory, sample: Sample) -> MeasurementHistory:
-    """Add the interval that ends with `sample`. After a reset of the counters, the history starts again."""
+    """Add a new sample to the measurement history. If the kernel's counters were reset, start a new history."""
     last = track.last
     if last is None:
         return MeasurementHistory(track.subject, sample)
@@ -198,7 +204,7 @@ def _counter_delta(before: float | None, after: float | None) -> float | None:
 
 
 def exclusive_cpus(cpu: CPUState, pod: Pod) -> Iterator[tuple[str, CPUSet]]:
-    """Yield the owners of a pod's exclusive CPUs by name: the pod if it has a pod-level allocation, and its containers."""
+    """Yield (container name, exclusive CPUs) for a pod's containers, and (WHOLE_POD, CPUs) for a pod-level allocation."""
     if pod_cpus := cpu.pod_entries.get(pod.uid):
         yield WHOLE_POD, pod_cpus
     if entries := cpu.entries.get(pod.uid):
@@ -213,7 +219,9 @@ def find_subjects(
     tasks: Mapping[ContainerCgroup, Tasks],
     verdicts: Mapping[ContainerCgroup, Verdict],
 ) -> Mapping[Owner, MeasurementTarget | str]:
-    """Return what to measure for each running owner of exclusive CPUs, or why it cannot be measured.
+    """Return the CPUs and cgroup to measure for each running container or pod with exclusive CPUs.
+
+    If one cannot be measured, its value is a string with the reason.
 
     observed: the cgroups before the last writes.
     """
@@ -258,7 +266,7 @@ class Interference:
     tracks: Mapping[Owner, MeasurementHistory | str] = field(default_factory=dict)
 
     def readings(self, state: State, verification: Verification) -> Iterator[tuple[Pod, str, Reading]]:
-        """Yield the pod, the name and the reading of every running owner of exclusive CPUs."""
+        """Yield (pod, container name, interference reading) for every running container or pod with exclusive CPUs."""
         for pod in (record.pod for record in state.pods.values()):
             running = verification.of_pod(pod)
             for name, cpus in exclusive_cpus(state.grants.cpu, pod) if running else ():

@@ -38,7 +38,7 @@ class LateStarts:
 
 
 def without_restarts(state: State) -> LateStarts:
-    """Return the fallback for a lost record, which assumes that every container has already been restarted once."""
+    """Return a record that treats every container as already restarted once. It is used if the saved record is lost."""
     keys = (ContainerCgroup(uid, each.name) for uid, record in state.pods.items() for each in record.pod.containers)
     return LateStarts(restarted=frozenset(keys))
 
@@ -46,10 +46,10 @@ def without_restarts(state: State) -> LateStarts:
 def was_never_pinned(
     key: ContainerCgroup, own: CPUSet, observed: Mapping[CgroupKey, Observed], reserved: CPUSet
 ) -> bool:
-    """Return whether a container that should have the exclusive CPUs `own` still has its inherited cpuset.
+    """Return whether a container still has its inherited cpuset instead of its exclusive CPUs (`own`).
 
-    A container that was pinned and then resized or moved also has other CPUs, but neither its pod's whole cpuset nor
-    reserved CPUs.
+    A container that was pinned and then resized or moved can also have the wrong CPUs. But it never has its pod's whole
+    cpuset, or reserved CPUs.
     """
     cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
     return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))

@@ -102,7 +102,7 @@ def checked_container_name(name: str) -> str:
 
 
 def exec_cgroup(parent: PurePosixPath, uid: str, container: str | None = None) -> PurePosixPath:
-    """Return the cgroup in which `pinfold exec` runs a container, <parent>/<uid>/<container>, or the pod's if it is None."""
+    """Return the cgroup path that `pinfold exec` uses: <parent>/<uid>/<container>, or <parent>/<uid> for the pod."""
     pod = parent / checked_uid(uid)
     return pod if container is None else pod / checked_container_name(container)
 
@@ -167,12 +167,12 @@ class Kubepods:
 
 
 def qos_cgroup(driver: Driver, qos: QOSClass, cgroup_root: str = "/") -> PurePosixPath:
-    """Return `Kubepods.qos` for a kubelet with this driver and `cgroupRoot`."""
+    """Return the cgroup path of a QoS class, for a kubelet with this cgroup driver and `cgroupRoot`."""
     return Kubepods.below(driver, cgroup_root).qos(qos)
 
 
 def pod_cgroup(driver: Driver, qos: QOSClass, uid: str, cgroup_root: str = "/") -> PurePosixPath:
-    """Return `Kubepods.pod` for a kubelet with this driver and `cgroupRoot`."""
+    """Return the cgroup path of a pod, for a kubelet with this cgroup driver and `cgroupRoot`."""
     return Kubepods.below(driver, cgroup_root).pod(qos, uid)
 
 

@@ -69,7 +69,7 @@ def pins(
 
 
 def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
-    """Return the writes like `pins`, from cached intents. This is all the work of an iteration without changes."""
+    """Plan the cgroup writes like `pins`, but from cached desired settings. An idle iteration does no other work."""
     planned: list[Pin] = []
     starved: list[CgroupKey] = []
     for key, seen in observed.items():
@@ -105,10 +105,11 @@ def _plan_cgroup_writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in
 
 
 def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tuple[PinStep, CPUSet]]:
-    """Return the cpusets to write in order: the retained CPUs, then those plus the exclusive CPUs, then the final set.
+    """Return the sequence of cpusets that takes a cgroup from its current CPUs to the desired ones.
 
-    A cpuset that retains no CPU cannot be empty in between. A shared one moves immediately, preferably to CPUs that its
-    pod already has. An exclusive one waits for the GRANT step, and until then drops only the CPUs that its pod drops.
+    The sequence is: the CPUs that it keeps, then those plus its exclusive CPUs, then the final set.
+    A cpuset cannot be empty in between. So a shared cgroup that keeps no CPU moves immediately, preferably to CPUs that its
+    pod already has. An exclusive one waits for the GRANT step, and until then loses only the CPUs that its pod loses.
     """
     final = wanted.settings.cpus
     if final is None or seen.has_cpus(final):
@@ -130,7 +131,7 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
 
 
 def _changed_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
-    """Return the non-cpuset settings that differ: those to write in the SHRINK step, and those for the GRANT step."""
+    """Return the changed settings other than the CPUs, as (lowered limits to write first, all remaining settings)."""
     quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
     memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None
     less_cpu, less_memory = _is_lower_limit(seen.quota_us, quota), _is_lower_limit(seen.memory_bytes, memory)
@@ -185,7 +186,10 @@ def limits_to_check(plan: PinPlan, resizing: Collection[str]) -> dict[PodCgroup 
 def hold_back(
     plan: PinPlan, limits: Mapping[PodCgroup | ContainerCgroup, int], usage_bytes: Mapping[CgroupKey, int]
 ) -> tuple[PinPlan, tuple[HeldBack, ...]]:
-    """Postpone the size changes of pods with a memory limit below current usage. Return the plan and those limits."""
+    """Postpone the resize of each pod whose new memory limit is below its current usage.
+
+    Returns the reduced write plan and the postponed limits.
+    """
     held = tuple(
         HeldBack(key, limit, usage_bytes[key]) for key, limit in limits.items() if usage_bytes.get(key, 0) > limit
     )

@@ -85,7 +85,7 @@ class Observed:
     withheld: CPUSet = field(default_factory=CPUSet)  # configured CPUs that another cgroup's cpuset partition has taken
 
     def has_cpus(self, cpus: CPUSet) -> bool:
-        """Return whether these CPUs are configured, and effective except for those in other cgroups' partitions."""
+        """Return whether the cgroup is set to these CPUs and can use them. CPUs in other cgroups' partitions are ignored."""
         return self.cpus == cpus and (self.effective == cpus or self.effective == cpus - self.withheld)
 
 

@@ -56,16 +56,16 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
 
 
 def cleared_cpuset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
-    """Return the properties that clear each cpuset (CPUs, memory nodes) that `settings` leaves unset.
+    """Return the systemd properties that reset AllowedCPUs and AllowedMemoryNodes if `settings` does not set them.
 
-    keep_cpus: never clear the CPUs.
+    keep_cpus: never reset AllowedCPUs.
     """
     lacks = {"AllowedMemoryNodes": settings.mems is None, "AllowedCPUs": settings.cpus is None and not keep_cpus}
     return tuple(each for each in NO_SETS if lacks[each[0]])
 
 
 def whole_percents(settings: Settings) -> Settings:
-    """Return the settings that unit properties can represent exactly: all except a quota that is not a whole percent."""
+    """Return the settings without a CFS quota that systemd cannot store exactly, because it is not a whole percent."""
     exact = settings.quota_us in (None, NO_LIMIT) or (settings.quota_us or 0) % _PERCENT_US == 0
     return settings if exact else replace(settings, quota_us=None)
 

@@ -48,7 +48,7 @@ class Tasks:
 def adjust_intents(
     intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
 ) -> Intents:
-    """Return the intents, adjusted so that they are safe to write to these cgroups.
+    """Adjust the desired cgroup settings for sandboxed pods and cpuset partitions, so that they are safe to write.
 
     tasks: the task location of every running container.
     """
@@ -80,7 +80,10 @@ def _can_remove_quota(tasks: Collection[Tasks], own: CPUSet) -> bool:
 def _exclude_sibling_partition_cpus(
     uid: str, withheld: CPUSet, intents: Intents, observed: Mapping[CgroupKey, Observed]
 ) -> Iterator[tuple[CgroupKey, Intent]]:
-    """Keep the CPUs of one container's partition out of its siblings' cpusets; on Linux 6.12 an overlap invalidates it."""
+    """Remove the CPUs of one container's cpuset partition from the other containers of its pod.
+
+    On Linux 6.12, an overlap would invalidate the partition.
+    """
     containers = [key for key in observed if isinstance(key, ContainerCgroup) and key.pod == uid]
     partitioned = withheld & union(observed[key].effective for key in containers)
     for key in containers:

@@ -63,7 +63,10 @@ class Verification:
         return cls(by_pod)
 
     def of_pod(self, pod: Pod) -> Mapping[str, Verdict]:
-        """Return the verdicts of a pod's running containers by name. Without cgroups any of them may be running."""
+        """Return the verification results of a pod's running containers, by name.
+
+        If cgroup access is disabled, every container is listed as `unknown`.
+        """
         if self.disabled:
             return dict.fromkeys((each.name for each in pod.containers), Verdict(Outcome.UNKNOWN, self.disabled))
         return self.by_pod.get(pod.uid, {})
@@ -80,7 +83,7 @@ class Verification:
         return (*([f"not enforced: {node}"] if node else []), *own)
 
     def not_enforced(self, *, paused: bool, released: bool) -> str:
-        """Return what the node as a whole does not enforce; "" if it enforces everything."""
+        """Return why allocations are not enforced on this node (disabled, released or paused); "" if they are."""
         if self.disabled:
             return f"{self.disabled}: the agent neither pins nor verifies containers"
         if released:
@@ -154,9 +157,10 @@ def _describe_child_cgroup_restrictions(container: Observed, child: Observed) ->
 
 
 def restricted_in_slice(unit: str, own: Observed, child: Observed | None, affinity: CPUSet) -> str:
-    """Describe why a unit in a slice of `pinfold pin` does not get the slice's allocation; "" if it does.
+    """Describe why a systemd unit cannot use all CPUs or memory nodes of its `pinfold pin` slice; "" if it can.
 
-    own, child: the cgroups of the slice and of the unit; None if the unit has no cpuset.
+    own: the slice's cgroup.
+    child: the unit's cgroup; None if the unit has no cpuset.
     affinity: the CPUs that any of the unit's threads may use; empty if they have exited.
     """
     if child is not None and (narrower := _describe_child_cgroup_restrictions(own, replace(child, quota_us=None))):
@@ -217,7 +221,10 @@ def _verify_unmanaged_cgroup(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> 
 
 
 def _describe_setting_mismatches(wanted: Intent, seen: Observed) -> Iterator[str]:
-    """Describe each effective value that differs from the desired one. Other partitions may shrink only a shared cpuset."""
+    """Describe each cgroup setting whose effective value differs from the desired one.
+
+    CPUs lost to another cgroup's partition count as a difference only if they are exclusive.
+    """
     cpus, mems = wanted.settings.cpus, wanted.settings.mems
     if cpus is not None and seen.effective != cpus and seen.effective != cpus - (seen.withheld - wanted.own):
         taken = cpus & seen.withheld
@@ -261,7 +268,9 @@ def apply_grace_period(
     grace_seconds: float,
     outdated: Collection[str] = (),
 ) -> tuple[Mapping[ContainerCgroup, Verdict], Mapping[ContainerCgroup, float]]:
-    """Return the verdicts, with `unknown` for containers that may have exited, and the next `missing_since`.
+    """Report containers whose tasks are missing as `unknown` during a grace period, because they may have just exited.
+
+    Returns the updated verdicts and the next `missing_since`.
 
     outdated: UIDs of pods whose source is unreachable, so that their status may never catch up.
     """

@@ -64,7 +64,10 @@ def take_cpus(
 
 
 def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptions) -> int:
-    """Select `need` CPUs from `free`, which must have enough: whole elements from large to small, then single CPUs."""
+    """Select `need` CPUs as close together as possible: whole sockets, NUMA nodes and cores first, then single CPUs.
+
+    `free` must have enough CPUs.
+    """
     stages = [_take_full_first_topology_level, _take_full_second_topology_level]
     stages += [_take_cpus_by_uncore_cache] if options.prefer_uncore and not options.distribute_across_numa else []
     spread = _take_threads_across_cores if options.spread_by_topology else _take_threads_socket_by_socket
@@ -138,7 +141,7 @@ def _take_threads_across_cores(topology: CPUTopology, free: int, need: int) -> i
 
 
 def _take_fully_free_groups(elements: Iterable[int], free: int, need: int) -> int:
-    """Select the elements that are entirely free and fit the remaining need, in order. Larger ones are skipped."""
+    """Select the CPU groups (sockets, NUMA nodes, caches or cores) that are entirely free and fit the remaining need."""
     taken = 0
     for element in elements:
         if element & ~free:
@@ -154,7 +157,7 @@ def _take_fully_free_groups(elements: Iterable[int], free: int, need: int) -> in
 
 
 def _take_individual_cpus(elements: Iterable[int], free: int, need: int) -> int:
-    """Select single free CPUs from each element in turn, by ascending id."""
+    """Select individual free CPUs from each CPU group in turn, by ascending id."""
     taken = 0
     for element in elements:
         loose = element & free & ~taken
@@ -177,7 +180,7 @@ def _lowest_numbered_cpus(mask: int, count: int) -> int:
 
 
 def _take_cpus_from_one_uncore_cache(cores: Iterable[int], free: int, need: int) -> int:
-    """Select the free CPUs of a cache's first cores that would cover the need; nothing unless the count matches exactly.
+    """Select exactly `need` CPUs from the first cores of one uncore cache; return 0 if their free CPUs do not add up to that.
 
     For an odd need, one surplus CPU is dropped, so that an odd request also stays within one cache
     (kubernetes/kubernetes#131850).
@@ -196,13 +199,15 @@ def _take_cpus_from_one_uncore_cache(cores: Iterable[int], free: int, need: int)
     return part if count == need else 0
 
 
-# Element order: fewest free CPUs first, so that large free elements are not fragmented.
+# CPU groups are ordered by fewest free CPUs first, so that large free groups are not fragmented.
 
 
 def _best_fit(masks: Iterable[int], free: int, within: int = -1) -> list[int]:
-    """Return the elements that have free CPUs, fewest first; ties keep their order (ascending id).
+    """Sort CPU groups (sockets, NUMA nodes, caches or cores) by their number of free CPUs, fewest first.
 
-    within: the enclosing element; elements without a free CPU inside it are omitted.
+    Ties keep their order (ascending id).
+
+    within: the enclosing group; groups without a free CPU inside it are omitted.
     """
     return sorted((mask for mask in masks if mask & free & within), key=lambda mask: (mask & free).bit_count())
 
@@ -274,9 +279,10 @@ def _pick_distributed(topology: CPUTopology, free: int, need: int, options: Pick
 def _numa_node_counts_to_try(
     topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int
 ) -> Iterable[int]:
-    """Return the numbers of NUMA nodes to try, from the minimum for average empty nodes up to one group per node.
+    """Return how many NUMA nodes to try distributing the CPUs over, in order of preference.
 
-    If `min_numa_nodes` is above that minimum, start there, and try the smaller numbers last, in descending order.
+    The counts start at the fewest average-sized nodes that could fit the request, and go up to one CPU group per node.
+    If `min_numa_nodes` is above that minimum, they start there, and the smaller counts come last, in descending order.
     """
     groups_per_node = ceil(ceil(topology.num_cpus / group_size) / len(topology.numa_masks))
     least = ceil(groups / groups_per_node)
@@ -288,7 +294,7 @@ def _numa_node_counts_to_try(
 def _take_share_from_each_numa_node(
     topology: CPUTopology, free: int, split: Iterable[tuple[int, int]], share: int, options: PickOptions
 ) -> int:
-    """Select each node's even share in one step, then its additional groups one by one.
+    """Select CPUs from each NUMA node: first its even share, then any additional CPU groups one by one.
 
     split: pairs of (node mask, number of groups).
     """

@@ -5,8 +5,8 @@ Each member contributes an even share of whole groups. The remainder is assigned
 every subset of the members that have a spare group: large subsets first, and in lexicographic order within a size.
 The split with the lowest standard deviation of the remaining free CPUs wins; on a tie, the first one found.
 
-This module finds the same result by branch and bound. `_NUMACombinationSearch` visits the combinations in the same order and prunes
-those that cannot win, and `_Remainder` does the same for the remainder. Adjacent nodes with equal counts are
+This module finds the same result by branch and bound. `_NUMACombinationSearch` visits the combinations in the same order
+and prunes those that cannot win, and `_Remainder` does the same for the remainder. Adjacent nodes with equal counts are
 interchangeable, so only the first is tried. The result is exact within MAX_WORK, which machines of up to 12 nodes
 never reach, and larger ones only with very irregular free counts. Beyond that limit, the result is the best split so
 far, which is at least as good as that of the `width` nodes with the most free CPUs.
@@ -56,10 +56,11 @@ def best_split(counts: Sequence[int], width: int, groups: int, group_size: int) 
 
 @dataclass(frozen=True)
 class _BalanceScoreConverter:
-    """Converts costs to the kubelet's score: the standard deviation in thousandths, rounded half away from zero.
+    """A converter between a distribution's cost and the kubelet's balance score.
 
-    A cost is the change in the sum of squares of the nodes' free counts, divided by the group size. It orders splits as
-    the score does, but the score is coarser: rounding creates ties, and the first split found wins a tie.
+    The score is the standard deviation of the NUMA nodes' free CPUs, in thousandths, rounded half away from zero.
+    The cost is the change in the sum of squares of the free counts, divided by the group size. Both order distributions
+    the same way, but the score is coarser: rounding creates ties, and the first distribution found wins a tie.
     """
 
     nodes: int
@@ -104,7 +105,7 @@ class _NUMACombinationSearch:
         self._work = 0
 
     def run(self) -> Mapping[int, int]:
-        """Run the search, and return each chosen node's number of groups beyond the even share."""
+        """Run the search, and return how many CPU groups each chosen NUMA node provides on top of the even share."""
         by_count = sorted(range(len(self._counts)), key=lambda index: -self._counts[index])
         self._best = sorted(by_count[: self._width])
         self._best_cost = self._cost(self._best)
@@ -135,22 +136,22 @@ class _NUMACombinationSearch:
                 self._search_combinations(index + 1, [*chosen, index])
 
     def _even_share_cost(self, counts: Sequence[int]) -> int:
-        """Return the cost of taking the even share from nodes with these free counts."""
+        """Return the balance cost of taking an equal number of CPUs from NUMA nodes with these free CPU counts."""
         return self._share * (self._width * self._size * self._share - 2 * sum(counts))
 
     def _cost_lower_bound(self, counts: Sequence[int]) -> int:
-        """Return a lower bound for the cost of any split over nodes with these free counts."""
+        """Return a lower bound for the balance cost of any distribution over NUMA nodes with these free CPU counts."""
         taken = self._share * self._size
         return self._even_share_cost(counts) + _one_by_one([count - taken for count in counts], self._left, self._size)
 
     def _create_remainder_search(self, chosen: Sequence[int]) -> tuple[list[int], _Remainder]:
-        """Return the chosen nodes that have a spare group after the even share, and the remainder search over them."""
+        """Return the NUMA nodes that can provide more than the even share, and a search that assigns the remainder to them."""
         taken = self._share * self._size
         able = [index for index in chosen if self._counts[index] - taken >= self._size]
         return able, _Remainder([self._counts[index] - taken for index in able], self._left, self._size)
 
     def _cost(self, chosen: Sequence[int]) -> int:
-        """Return the cost of the chosen nodes with the best assignment of the remainder, or a cost with the same score."""
+        """Return the lowest balance cost of distributing the CPUs over these NUMA nodes, up to the kubelet's rounding."""
         counts = [self._counts[index] for index in chosen]
         if not self._left:
             return self._even_share_cost(counts)
@@ -160,7 +161,10 @@ class _NUMACombinationSearch:
         return base + remainder.lowest_cost(self._scale.max_tied_cost(self._cost_lower_bound(counts)) - base)
 
     def _assign_remaining_cpu_groups(self, chosen: Sequence[int], cost: int) -> Mapping[int, int]:
-        """Return each node's groups beyond the even share, for the first assignment with the same score as `cost`."""
+        """Assign the CPU groups that remain after the even share, and return their number by NUMA node.
+
+        The first assignment that has the same balance score as `cost` is used.
+        """
         if not self._left:
             return {}
         able, remainder = self._create_remainder_search(chosen)
@@ -185,9 +189,10 @@ def _one_by_one(spare: Sequence[int], left: int, group_size: int) -> int:
 
 
 class _Remainder:
-    """A search for the best way to take the `left` remaining groups (at least one) from nodes that have enough in total.
+    """A search for the most balanced way to assign the CPU groups that remain after each NUMA node's even share.
 
     spare: the free CPUs of every node that has at least one whole group, in selection order.
+    left: the number of remaining groups; at least one, and no more than the nodes have in total.
     """
 
     def __init__(self, spare: Sequence[int], left: int, group_size: int) -> None:
@@ -204,7 +209,7 @@ class _Remainder:
         return len(self._spare) * self._left * len(self._possible_round_counts)
 
     def lowest_cost(self, enough: int) -> int:
-        """Return the lowest cost of any subset of nodes, or the first cost found that is at most `enough`."""
+        """Return the lowest balance cost of any subset of NUMA nodes. Stop early at a cost of `enough` or less."""
         cost = _NEVER
         if len(self._spare) >= self._left:
             cost = self._left * self._size - 2 * sum(sorted(self._spare)[-self._left :])
@@ -215,7 +220,7 @@ class _Remainder:
         return cost
 
     def first(self, limit: int) -> Sequence[int]:
-        """Return the groups per node for the first subset whose cost is within `limit`. Such a subset must exist."""
+        """Return the CPU groups per NUMA node of the first assignment that costs at most `limit`. One must exist."""
         givers = self._find_subset_with_one_group_per_node(limit)
         if givers is not None:
             return givers
@@ -230,10 +235,10 @@ class _Remainder:
         return range(1, min(self._left, max(self._groups)) + 1)
 
     def _find_subset_with_one_group_per_node(self, limit: int) -> Sequence[int] | None:
-        """Return the groups per node for the first subset of at least `left` nodes within `limit`, or None.
+        """Find the first assignment that takes at most one CPU group per NUMA node and costs at most `limit`.
 
-        The first `left` nodes of such a subset contribute one group each. The larger the subset, the fewer nodes at the end
-        of the order can contribute.
+        Returns the groups per node, or None. In a subset of at least `left` nodes, the first `left` provide one group each. So
+        the larger the subset, the fewer nodes at the end of the order can provide one.
         """
         left = self._left
         wanted = -((limit - left * self._size) // 2)  # the total spare CPUs that the contributing nodes need
@@ -255,7 +260,10 @@ class _Remainder:
         return given
 
     def _possible_node_contributions(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
-        """Return a chosen node's possible contributions, as (groups, whether the partial round continues after it)."""
+        """Return the numbers of CPU groups that a NUMA node can provide in the round-robin assignment.
+
+        Each is paired with whether the last, partial round continues after this node.
+        """
         groups = self._groups[place]
         if groups <= rounds:
             return [(groups, more)]
@@ -265,10 +273,10 @@ class _Remainder:
         return groups * (self._size * groups - 2 * self._spare[place])
 
     def _lowest_cost_for_rounds(self, rounds: int) -> int:
-        """Return the lowest cost of any subset whose nodes take part in `rounds` full rounds and a partial one.
+        """Return the lowest balance cost of a round-robin assignment with `rounds` full rounds and one partial round.
 
-        This is dynamic programming from the last node to the first, with costs by number of groups, both during the partial
-        round and after it.
+        This uses dynamic programming from the last NUMA node to the first. Costs are tracked by number of CPU groups, both
+        during the partial round and after it.
         """
         going_on = ended = [0] + [_NEVER] * self._left
         for place in reversed(range(len(self._spare))):
@@ -301,7 +309,10 @@ class _Remainder:
         return cost
 
     def _find_subset_of_size(self, members: int, limit: int) -> Sequence[int] | None:
-        """Return the groups per node for the first subset of `members` nodes (fewer than `left`) within `limit`, or None."""
+        """Find the first assignment that uses exactly `members` NUMA nodes and costs at most `limit`.
+
+        Returns the CPU groups per node, or None. `members` must be less than the number of remaining groups.
+        """
         alive = [
             _PartialNodeSubset(members, self._left, rounds, True, limit, ())
             for rounds in self._possible_round_counts

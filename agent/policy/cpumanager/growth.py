@@ -52,9 +52,9 @@ def _choose_enlarged_cpuset(
 
 
 def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
-    """Return `total` of the CPUs in `held`, including the initial allocation.
+    """Shrink the cpuset `held` to `total` CPUs, keeping its initial allocation.
 
-    The result is the set that `first` would grow to if only `held` were free, preferring its own NUMA nodes.
+    The other CPUs are chosen as if the initial allocation grew again, preferring its own NUMA nodes.
 
     first: the initial allocation; CPUs that are no longer in `held` (they went offline) are ignored.
     """
@@ -75,7 +75,7 @@ def _cpus_if_newly_admitted(
 
 
 def _grow_on_each_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
-    """Grow `held` to the per-node counts of `ideal` (distribute-cpus-across-numa); None if a node would lose CPUs."""
+    """Grow `held` until it has as many CPUs on each NUMA node as `ideal`; return None if a node already has more."""
     result = held
     for mask in manager.topology.numa_masks.values():
         node = CPUSet(mask)
@@ -100,7 +100,7 @@ def _take_nearest_cpus(
 def _candidate_cpusets_nearest_first(
     manager: CPUManager, usable: CPUSet, held: CPUSet, affinity: NodeMask | None
 ) -> Iterator[CPUSet]:
-    """Yield the regions to take CPUs from, in widening circles around `held`."""
+    """Yield the CPU sets to take additional CPUs from, starting with those closest to the container's current CPUs."""
     topology = manager.topology
     within = affine_cpus(manager, affinity) if affinity is not None else usable
     own_cores = _cpus_of_overlapping_groups(topology.core_masks.values(), held)
@@ -119,7 +119,7 @@ def _candidate_cpusets_nearest_first(
 
 
 def _cpus_of_overlapping_groups(masks: Iterable[int], held: CPUSet) -> CPUSet:
-    """Return all CPUs of the topology elements that overlap `held`."""
+    """Return all CPUs of the cores, caches, NUMA nodes or sockets in `masks` that overlap `held`."""
     result = 0
     for mask in masks:
         if mask & held.mask:

@@ -42,7 +42,7 @@ def requests_isolated_cpus(pod: Pod, container: str) -> bool | None:
     return True if balancing == "disable" else None
 
 
-def cpu_kind_choices(
+def ordinary_or_isolated_choices(
     manager: CPUManager, pod: Pod, counts: Mapping[str, int], free: CPUSet, min_shared: int
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield the possible choices of ordinary or isolated CPUs per container, preferred first. Yields at least one.
@@ -77,17 +77,17 @@ def cpu_kind_choices(
         yield {each.name: max(each.kinds, key=room.__getitem__) for each in requests}
 
 
-def uniform_choices(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> Iterator[dict[str, CPUSet]]:
-    """Yield the choices that use one kind of CPUs for every container that accepts it, ordinary CPUs first."""
+def single_cpu_kind_choices(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> Iterator[dict[str, CPUSet]]:
+    """Yield two fallback choices: ordinary CPUs for all containers, then isolated CPUs for all that accept them."""
     requests = _exclusive_cpu_requests(manager, pod, counts)
     for kind in manager.kinds:
         yield {each.name: kind if kind in each.kinds else each.kinds[0] for each in requests}
 
 
 def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[_ExclusiveCPURequest]:
-    """Return the pod's requests in the order of allocation.
+    """Return the pod's requests for exclusive CPUs, in allocation order.
 
-    An init container with one CPU prefers an isolated one only if a later container does, which can then reuse it.
+    An init container that requests one CPU prefers an isolated CPU only if a later container also does and can reuse it.
     """
     ordinary, isolated = manager.kinds
 
@@ -109,7 +109,7 @@ def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, 
     return requests
 
 
-def needs_by_kind(
+def ordinary_and_isolated_cpu_needs(
     manager: CPUManager, sets: Iterable[tuple[ContainerKind, CPUSet, int]]
 ) -> Sequence[tuple[CPUSet, int]]:
     """Return the peak number of CPUs of each kind (ordinary, isolated) that a pod needs after a resize.
@@ -126,7 +126,7 @@ def needs_by_kind(
     ]
 
 
-def describe_kinds(manager: CPUManager, free: CPUSet) -> str:
+def describe_free_ordinary_and_isolated_cpus(manager: CPUManager, free: CPUSet) -> str:
     """Return a rejection message suffix with the number of free ordinary and isolated CPUs."""
     ordinary, isolated = (len((free - manager.reserved) & kind) for kind in manager.kinds)
     return (

@@ -43,9 +43,9 @@ class CPUManager:
 
     @property
     def kinds(self) -> tuple[CPUSet, ...]:
-        """The CPU sets that one container's allocation must not span: all CPUs, or the ordinary and the isolated ones.
+        """The CPU sets that a container can be allocated from: (ordinary, isolated), or (all,) without isolated CPUs.
 
-        With full-pcpus-only, a core with both ordinary and isolated threads is in neither set.
+        An allocation never mixes the two. With full-pcpus-only, a core with both ordinary and isolated threads is in neither.
         """
         online = self.topology.all
         if not self.isolated:
@@ -53,7 +53,9 @@ class CPUManager:
         return self.usable(online - self.isolated), self.usable(online & self.isolated)
 
     def kind_of(self, held: CPUSet) -> CPUSet:
-        """Return the set within which an allocation grows: the ordinary CPUs, unless all of `held` are isolated."""
+        """Return the CPUs that an allocation can grow into: the isolated CPUs if all of `held` are isolated, else the
+        ordinary ones.
+        """
         return self.kinds[-1 if held and held <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
@@ -151,9 +153,9 @@ def exclusive_cpus(container: Container) -> int:
 
 
 def check_physical_cpus(manager: CPUManager, shared: CPUSet, cpus: int) -> None:
-    """With full-pcpus-only, check that the count is a multiple of the SMT width and is free outside the reserved cores.
+    """Check that a request can be satisfied with whole free cores, if full-pcpus-only is set.
 
-    Raises SMTAlignmentError otherwise.
+    Raises SMTAlignmentError if the count is not a multiple of the SMT width, or exceeds the free CPUs outside reserved cores.
     """
     if not manager.options.full_pcpus_only or cpus == 0:
         return

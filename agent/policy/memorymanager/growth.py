@@ -75,9 +75,10 @@ def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> Pro
 
 
 def staying_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
-    """Return the hint for memory that is unchanged while CPUs increase: its current nodes, preferred if minimal.
+    """Return the topology hint for a container's unchanged memory during a CPU increase: its current NUMA nodes.
 
-    Returns None if the container has no pinned memory, because it was admitted with the memory manager disabled.
+    The hint is preferred if no fewer nodes would suffice. Returns None if the container has no pinned memory, because it was
+    admitted with the memory manager disabled.
     """
     if not held:
         return None

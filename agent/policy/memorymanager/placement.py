@@ -92,7 +92,10 @@ def best_memory_hint(
 
 
 def has_free(machine: Mapping[int, NUMANodeState], request: Mapping[str, int], mask: NodeMask) -> bool:
-    """Return whether these NUMA nodes together have the request free, ignoring reusable memory (isAffinitySatisfyRequest)."""
+    """Return whether these NUMA nodes together have enough free memory for the request.
+
+    Reusable init container memory is not counted, as in the kubelet's isAffinitySatisfyRequest.
+    """
     states = [machine[node] for node in bits(mask) if node in machine]
     return all(
         sum(state.memory[resource].free for state in states if resource in state.memory) >= size

@@ -108,7 +108,10 @@ def pod_request(pod: Pod) -> dict[str, int]:
 
 
 def charge(state: MachineState, nodes: NodeMask, resource: str, size: int) -> dict[int, NUMANodeState]:
-    """Charge one block to the memory tables. Each node counts an assignment and joins the group; bytes fill nodes by id."""
+    """Charge one memory block to the tables of its NUMA nodes, filling them in id order.
+
+    Each node's assignment count increases by one, and the nodes form a group.
+    """
     result = dict(state)
     for node in node_ids(nodes):
         old = result[node]
@@ -164,7 +167,10 @@ def place(
 
 
 def reusable_after(kind: ContainerKind, reusable: Reusable, blocks: Blocks) -> dict[NodeMask, dict[str, int]]:
-    """Return the memory that later containers may reuse: init containers add their largest block, and others consume it."""
+    """Return the memory that later containers can reuse after this container is allocated.
+
+    An init container makes its blocks reusable, and any other container uses them up.
+    """
     result = {nodes: dict(amounts) for nodes, amounts in reusable.items()}
     for block in blocks:
         spare = result.setdefault(block.nodes, {})

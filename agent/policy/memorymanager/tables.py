@@ -20,12 +20,12 @@ Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
 
 
 def charged_blocks(memory: MemoryState, uid: str) -> Blocks:
-    """Return a pod's blocks that are charged to the memory tables: the pod-level ones if any, otherwise its containers'."""
+    """Return the memory blocks that a pod occupies: its pod-level blocks if it has any, otherwise its containers' blocks."""
     return tuple(block for blocks in _memory_blocks_by_container(memory, uid).values() for block in blocks)
 
 
 def _memory_blocks_by_container(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
-    """Return a pod's charged blocks by container. The key of a pod-level allocation is ""."""
+    """Return the memory blocks that a pod occupies, by container. The key of a pod-level allocation is ""."""
     return {"": memory.pod_entries[uid]} if uid in memory.pod_entries else memory.entries.get(uid, {})
 
 
@@ -138,9 +138,9 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
 
 
 class PodSplits:
-    """Computes `pod_splits` for successive states. An unchanged split is the same object as before.
+    """An incremental calculator of each pod's memory per NUMA node (`pod_splits`). Unchanged results keep their identity.
 
-    One pod's split depends on other pods only on NUMA nodes that a multi-node allocation spans.
+    One pod's result depends on other pods only on NUMA nodes that a multi-node allocation spans.
     """
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ _WITHOUT_OVERHEAD = SizingOptions(exclude_overhead=True)
 
 
 def charged(record: PodRecord) -> Pod:
-    """Return the pod with the sizes that count against new pods. A deferred resize reserves its desired size."""
+    """Return the pod with the requests that count when new pods are admitted. A deferred resize counts at its desired size."""
     return effective(record) if record.resize.state is ResizeState.DEFERRED else occupied(record)
 
 
@@ -24,7 +24,7 @@ def effective(record: PodRecord) -> Pod:
 
 
 def occupied(record: PodRecord) -> Pod:
-    """Return the pod with the sizes that count against other resizes: allocated, plus memory not yet released.
+    """Return the pod with the requests that count when other pods are resized: allocated, plus memory not yet released.
 
     Desired sizes do not count, or two deferred resizes would block each other. CPU is compressible, so it is released
     immediately.

@@ -13,7 +13,7 @@ _PAGE_BYTES = (1, 4 << 10, 16 << 10, 64 << 10)  # unrounded, and the base page s
 
 
 def request_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
-    """Return whether the request `written` can read back as `reported` after conversion to `cpu.shares` or `cpu.weight`."""
+    """Return whether `reported` equals the request `written`, allowing for rounding through `cpu.shares` or `cpu.weight`."""
     if resource != CPU or written == reported:
         return written.value() == reported.value()
     shares = shares_of(written.milli_value())
@@ -22,7 +22,7 @@ def request_reads_as(resource: str, written: Quantity, reported: Quantity) -> bo
 
 
 def limit_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
-    """Return whether the limit `written` can read back as `reported`, given the minimum CFS quota and page rounding."""
+    """Return whether `reported` equals the limit `written`, allowing for the minimum CFS quota and page rounding."""
     if resource == CPU:
         return quota_of(written.milli_value()) == quota_of(reported.milli_value())
     if resource == MEMORY:

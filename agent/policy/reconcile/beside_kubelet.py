@@ -92,7 +92,7 @@ def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> P
 
 
 def _with_last_confirmed_resources(wanted: DesiredPod, known: Pod) -> DesiredPod:
-    """Return the listed pod with its unconfirmed sizes replaced by the previously known ones."""
+    """Return the desired pod with any sizes that the kubelet has not confirmed replaced by the last known ones."""
     if not wanted.unconfirmed:
         return wanted
     kept = {each.name: each for each in known.containers if each.name in wanted.unconfirmed}
@@ -141,11 +141,11 @@ def pins_wait(record: PodRecord) -> PodRecord:
 
 
 def resized() -> PodProblem:
-    """Return the unplaced reason for a shared pod that became eligible for an allocation through a resize."""
+    """Return the problem to report for a shared pod that qualifies for exclusive resources after a resize, but has none yet."""
     return PodProblem("Resized", "the kubelet resized the pod, and it has no exclusive CPUs or pinned memory yet")
 
 
 def pins_follow(record: PodRecord) -> PodRecord:
-    """Clear the degraded mark of a pod whose allocation had not followed a resize."""
+    """Clear a pod's degraded status if it was caused by a resize that could not be applied."""
     ours = record.degraded is not None and record.degraded.reason in (RESIZE_SHORT, PINS_KEPT)
     return replace(record, degraded=None) if ours else record

@@ -75,7 +75,7 @@ class UnconfirmedPods:
 
 
 def _list_proves_pod_is_gone(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
-    """Return whether a kubelet that lists these pods would list `pod` too if it still existed."""
+    """Return whether the kubelet's pod list is complete enough to prove that `pod` no longer exists."""
     from_api = [each for each in listed if not is_static(each)]
     if is_static(pod):  # the kubelet reads static pods before it contacts the API server
         replaced = any(each.namespaced_name == pod.namespaced_name for each in listed)

@@ -49,7 +49,9 @@ def with_uids(
     fresh_uids: Sequence[str] = (),
     waiting: Mapping[str, Pod] = _NO_PODS,
 ) -> list[DesiredPod]:
-    """Return the desired pods, each with a UID: its own, the one saved for its manifest, or a fresh one ("" if none is left).
+    """Return the desired pods with a UID filled in for each.
+
+    A pod keeps its own UID, or gets the one saved for its manifest, or else a fresh one ("" if none is left).
 
     waiting: rejected pods by "namespace/name"; they keep the UID under which they were rejected.
     """

@@ -75,7 +75,10 @@ def _device_resources(container: Container) -> Iterator[str]:
 
 
 def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mapping[str, PodProblem]:
-    """Return, by pod UID, the devices that share no NUMA node with their container's CPUs (or its memory, without CPUs)."""
+    """Return, by pod UID, the devices that are on different NUMA nodes than their container's exclusive CPUs.
+
+    A container without exclusive CPUs is compared by its pinned memory.
+    """
     if not managers.aligned:
         return {}
     found: dict[str, PodProblem] = {}

@@ -1,4 +1,7 @@
-"""Decides what a container's start waits for: its cpuset and, with `enforcement.unplaced: wait`, its pod's allocation."""
+"""Decides whether a container must wait before it starts.
+
+It waits for its cpuset to be written and, with `enforcement.unplaced: wait`, for its pod's allocation.
+"""
 
 from __future__ import annotations
 

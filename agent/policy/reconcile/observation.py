@@ -67,7 +67,7 @@ class Refused:
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
 
     def after(self, last: Refused | None) -> Refused:
-        """Return this rejection with the reason history of `last`, if that was a rejection of the same pod."""
+        """Return this rejection with the earlier rejection reasons of the same pod added from `last`."""
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
         return replace(self, earlier_reasons=last.earlier_reasons | {last.reason})

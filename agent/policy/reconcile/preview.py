@@ -41,7 +41,7 @@ class ResizePreview:
 
 
 def is_resize(record: PodRecord, wanted: DesiredPod) -> bool:
-    """Return whether a manifest keeps the running pod of its name, rather than replacing it."""
+    """Return whether an edited manifest resizes the running pod in place, rather than replacing it."""
     if admitted_by_kubelet(record.source):  # there is no manifest to compare with
         return _container_names_and_kinds(record.pod) == _container_names_and_kinds(wanted.pod)
     return goes_on(record, wanted)

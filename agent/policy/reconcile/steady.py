@@ -22,13 +22,13 @@ _ANY_NODE = NodeCapacity({}, {})  # `follow_known` admits nothing
 
 
 class SteadyPods:
-    """Finds the steady pods of successive states, checking only those whose record, grants or listing changed."""
+    """A tracker of the pods that a reconciliation can skip. It rechecks only pods whose record, allocation or spec changed."""
 
     def __init__(self) -> None:
         self._names: Derived[str, str] = Derived()  # UID -> "namespace/name" of a steady pod, else ""
 
     def scope(self, managers: Managers, state: State, wanted: Sequence[DesiredPod]) -> Scope:
-        """Return the scope of the next reconciliation: all pods except the steady ones."""
+        """Return the pods that the next reconciliation must process: those that have changed or are waiting for something."""
         listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in wanted}
 
         def steady_name(uid: str) -> str:

@@ -95,7 +95,7 @@ class Reconciliation:
         self.released = True
 
     def free_for(self, record: PodRecord) -> Grants:
-        """Return the grants for resizing this pod, with memory that other pods have not released yet marked as reserved."""
+        """Return the node's allocations as a resize of this pod sees them: memory that other pods still use is reserved."""
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:

@@ -120,7 +120,10 @@ def recover(
 def _match_desired_pods(
     state: State, wanted: Iterable[DesiredPod], unknown: Iterable[str], names: Mapping[str, str]
 ) -> dict[str, DesiredPod]:
-    """Match desired pods to unknown running pods by UID: the source's UID, or that of the cgroup with the pod's name."""
+    """Match the desired pods to running pods that are missing from the state, and return them by UID.
+
+    A pod whose manifest has no UID is matched by the name recorded on its cgroup.
+    """
     uids = {name: uid for uid, name in names.items() if uid in unknown}
     found: dict[str, DesiredPod] = {}
     for each in wanted:
@@ -133,10 +136,10 @@ def _match_desired_pods(
 def _reserve_cpus_of_unlisted_pods(
     managers: Managers, grants: Grants, unlisted: Mapping[str, Mapping[str, EffectiveCpuset]]
 ) -> tuple[Grants, list[Decision]]:
-    """Withhold the CPUs of running pods that no source lists and that appear to have exclusive CPUs.
+    """Keep the exclusive CPUs of running pods that no source lists out of the shared pool.
 
-    Such a cpuset is smaller than the shared pool, has no reserved CPUs, and is not used by another pod. It is released
-    when the pod's last task exits.
+    A cpuset counts as exclusive if it is smaller than the shared pool, has no reserved CPUs, and is not used by another pod.
+    It is released when the pod's last task exits.
     """
     decisions: list[Decision] = []
     if managers.cpu is None:

@@ -70,7 +70,10 @@ def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
 def _update_degraded_reasons(
     records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]
 ) -> Mapping[str, PodRecord]:
-    """Return the records with their pending-repair marks replaced by `marks`. Unchanged records keep their identity."""
+    """Return the pod records with the degraded reasons of pending repairs replaced by `marks`.
+
+    Unchanged records keep their identity.
+    """
     changed = dict(records)
     for uid, record in records.items():
         old = record.degraded

@@ -215,7 +215,10 @@ def _replace_lost_cpus(
 def _map_lost_cpus_to_replacements(
     manager: CPUManager, state: CPUState, held: CPUSet, lost: CPUSet, min_shared_cpus: int
 ) -> dict[int, int | None]:
-    """Return a CPU of the same kind for each lost one, or None. A pod that loses all its CPUs of a kind may get the other."""
+    """Map each lost CPU to a replacement, or to None if no CPU is free.
+
+    Isolated CPUs replace isolated ones, and ordinary CPUs ordinary ones. A pod that loses all of one kind may get the other.
+    """
     swap: dict[int, int | None] = {}
     free, nodes = manager.free(state), numa_nodes_of(manager.topology, held)
     for part in filter(None, (lost - manager.isolated, lost & manager.isolated)):

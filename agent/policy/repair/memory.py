@@ -201,7 +201,7 @@ def _reduce_pod_memory_on_node(
 
 
 def _transform_memory_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
-    """Apply a function to each listed pod's charged blocks: the pod-level ones if any, otherwise its containers'."""
+    """Apply a function to each listed pod's memory blocks: its pod-level blocks if it has any, otherwise its containers'."""
     entries, pod_entries = dict(memory.entries), dict(memory.pod_entries)
     for uid, change in changes.items():
         if uid in pod_entries:

@@ -77,7 +77,7 @@ class RepairPlan:
         return now
 
     def applied(self) -> RepairPlan:
-        """Return the plan as reported after it was applied: each step that replaced CPUs names the pod's new CPUs."""
+        """Return the plan for display after it was applied, with each pod's new CPUs in the step's text."""
         return replace(self, steps=tuple(map(self._reword_step_as_applied, self.steps)))
 
     def _reword_step_as_applied(self, step: RepairStep) -> RepairStep:

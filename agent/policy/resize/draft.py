@@ -12,7 +12,7 @@ from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_o
 from agent.policy.admission.eligibility import ExclusiveRequests
 from agent.policy.admission.pod import NO_LOCALITY, UNALIGNED
 from agent.policy.cpumanager.growth import grow, shrink
-from agent.policy.cpumanager.isolated import needs_by_kind
+from agent.policy.cpumanager.isolated import ordinary_and_isolated_cpu_needs
 from agent.policy.cpumanager.static import check_physical_cpus
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
@@ -131,7 +131,9 @@ class ResizeDraft:
         parts = []
         if manager.isolated:
             sets = self._current_and_desired_cpus() if of_containers else [(ContainerKind.APP, held, total)]
-            parts = [(kind, max(count, len(held & kind))) for kind, count in needs_by_kind(manager, sets)]
+            parts = [
+                (kind, max(count, len(held & kind))) for kind, count in ordinary_and_isolated_cpu_needs(manager, sets)
+            ]
             if any(count > len(held & kind) for kind, count in parts):
                 free = (self.shared | self.idle) - manager.reserved - held
         by_socket = manager.options.align_by_socket

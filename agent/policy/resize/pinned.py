@@ -17,7 +17,7 @@ from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requ
 from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.pod import check_minimum_shared_pool
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
-from agent.policy.cpumanager.isolated import describe_kinds
+from agent.policy.cpumanager.isolated import describe_free_ordinary_and_isolated_cpus
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
@@ -72,7 +72,7 @@ def resize_pinned(
     except (Refusal, NotEnoughCPUs) as refusal:
         note = ""
         if managers.cpu is not None and managers.cpu.isolated and (asked.cpus or asked.pod_cpus):
-            note = describe_kinds(managers.cpu, managers.cpu.free(grants.cpu))
+            note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.free(grants.cpu))
         try:
             _try_resize(managers, alone(managers, grants, new.uid), floor, asked, new)
         except (Refusal, NotEnoughCPUs) as never:
@@ -89,7 +89,7 @@ def _rejection_reason(refusal: Refusal | NotEnoughCPUs) -> str:
 
 
 def _floor_of(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
-    """Return the minimum that the pod keeps: its initial allocation or, if that is unknown, its current allocation."""
+    """Return the minimum allocation that a resize must keep: the initial one or, if that is unknown, the current one."""
     return FirstGrant(
         {**grants.cpu.entries.get(uid, {}), **first.cpus},
         {**grants.memory.entries.get(uid, {}), **first.memory},
@@ -99,7 +99,7 @@ def _floor_of(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
 
 
 def _lower_minimum_to_new_request(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
-    """Return the floor without the allocations that exceed the new request."""
+    """Return the minimum allocation without any part that exceeds the new request, so that the pod can shrink below it."""
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
         {name: _drop_blocks_if_above_request(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
@@ -130,7 +130,7 @@ def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
 
 
 def _resizable(pod: Pod) -> list[Container]:
-    """Return the containers that keep their initial allocation: all except regular init containers."""
+    """Return the pod's app containers and sidecars, which keep their initial allocation in a resize."""
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
 

@@ -1,4 +1,4 @@
-"""Resizes a pod-level allocation (KEP-5526): first the whole, by the rules for containers, then the containers in it."""
+"""Resizes a pod-level allocation (KEP-5526): first the pod's CPUs and memory, then each container's part of them."""
 
 from __future__ import annotations
 
@@ -57,7 +57,10 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
 
 
 def _cpus_to_keep(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
-    """Return the CPUs that a shrinking pod keeps: its initial allocation and, if they fit, the slices that do not shrink."""
+    """Return the CPUs that a shrinking pod must keep.
+
+    These are its initial allocation and, if they fit, the exclusive CPUs of the containers that do not shrink.
+    """
     first = pod_cpus if draft.floor.pod_cpus is None else draft.floor.pod_cpus & pod_cpus
     slices = union(
         draft.cpus[each.name]

@@ -68,9 +68,9 @@ def _shortfalls_in_cpu_pool(
 def _current_and_desired_cpus(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, kind: CPUSet
 ) -> list[tuple[CPUSet, int]]:
-    """Return (current CPUs, desired count) for each unit of alignment: the pod-level allocation, the pod, or a container.
+    """Return (current CPUs, desired count) for each separately aligned part of the pod: the whole pod, or each container.
 
-    kind: only allocations that grow within this kind of CPUs are included.
+    kind: the ordinary or the isolated CPUs; only allocations that grow within them are included.
     """
     assert managers.cpu is not None
     kind_of = managers.cpu.kind_of
@@ -88,7 +88,10 @@ def _current_and_desired_cpus(
 
 
 def _required_numa_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
-    """Return the NUMA nodes to which a strict policy limits the set: its current ones, plus the emptiest as needed."""
+    """Return the NUMA nodes that a strict topology policy allows a cpuset to grow on; 0 if there is no restriction.
+
+    These are its current nodes, plus as many of the nodes with the most free CPUs as the new size needs.
+    """
     topology = manager.topology
     own = node_mask(node for node, mask in topology.numa_masks.items() if mask & held.mask)
     if not managers.aligned or managers.topology.name not in _STRICT_POLICIES:

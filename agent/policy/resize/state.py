@@ -174,7 +174,7 @@ class Actuation:
 
 
 def settled(record: PodRecord, done: Actuation) -> PodRecord:
-    """Return the record after its sizes were written, or failed to be; the same object if no resize is in progress."""
+    """Update the resize status with the result of the cgroup writes. Return the same record if no resize is in progress."""
     resize, uid = record.resize, record.pod.uid
     if resize.actual is None:
         return record

@@ -62,10 +62,11 @@ def nearest(pair: Sequence[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
 
 
 def fittest(masks: Iterable[NodeMask], target: int, distances: NUMADistances | None) -> NodeMask | None:
-    """Return the best mask: one of size `target`, else of the next smaller size, else of the next larger; None if empty.
+    """Return the best NUMA node mask, or None if there are no masks.
 
-    Among masks of one size, the closest nodes win if distances are given, and then the lowest value. This order is
-    equivalent to the kubelet's pairwise comparison of non-preferred hints or, with target 1, of preferred hints.
+    Masks with `target` nodes are best, then the next smaller ones, then the next larger ones. Among masks of one size, the
+    closest nodes win if distances are given, and then the lowest value. This order is equivalent to the kubelet's pairwise
+    comparison of non-preferred hints or, with target 1, of preferred hints.
     """
     by_size: dict[int, list[NodeMask]] = {}
     for mask in masks:

@@ -51,11 +51,11 @@ class CapacityHints:
     exact: bool = True  # False if the search budget ran out, so that `preferred_size` is only a lower bound
 
     def is_open(self) -> bool:
-        """Return whether any mask satisfies the rule. It is enough to test the mask of all `nodes`."""
+        """Return whether any set of NUMA nodes has enough capacity. It is enough to test the set of all `nodes`."""
         return self.nodes != 0 and self.admits_within(self.nodes)
 
     def admits_within(self, mask: NodeMask) -> bool:
-        """Return whether a non-empty mask satisfies the rule, ignoring `others`."""
+        """Return whether a non-empty mask has the required NUMA nodes and enough capacity. `others` is ignored."""
         return not mask & ~self.nodes and not self.required & ~mask and all(need.met_by(mask) for need in self.needs)
 
     def admits(self, mask: NodeMask) -> bool:
@@ -71,7 +71,7 @@ class CapacityHints:
 
 @dataclass(frozen=True, slots=True)
 class MergeHints:
-    """The hints of one resource, normalized for the merge. The search code calls this an offer."""
+    """The topology hints of one resource, normalized for merging."""
 
     hints: CapacityHints | tuple[Hint, ...] = ()  # the hints that have a mask
     anywhere: bool = False  # whether there is also a hint without a mask, which accepts any node

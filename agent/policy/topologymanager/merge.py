@@ -120,7 +120,7 @@ def _best_hint(
 
 
 def _best_single_node_hint(offers: Sequence[MergeHints], numa_nodes: NodeMask) -> Hint:
-    """Return the best hint for single-numa-node: the lowest node that every resource prefers or has no preference about."""
+    """Return the best hint for the single-numa-node policy: the lowest NUMA node that is acceptable to every resource."""
     for node in bits(numa_nodes):
         having = [_prefers_node(offer, 1 << node) for offer in offers]
         if any(having) and all(has or offer.anywhere_preferred for has, offer in zip(having, offers, strict=True)):

@@ -56,7 +56,7 @@ class BudgetExhaustedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Rooms:
-    """The possible remaining slacks after some NUMA nodes have been excluded."""
+    """The surplus capacities that the resources can have left after some NUMA nodes have been excluded."""
 
     each: list[Room]
     complete: bool = True  # False if `each` was truncated to the beam width
@@ -65,7 +65,7 @@ class Rooms:
 def best_of_size(
     packing: Packing, size: int, distances: NUMADistances | None, beat: NodeMask | None = None
 ) -> SearchResult:
-    """Return the best intersection of `size` nodes: the closest if distances are given, otherwise the lowest mask value."""
+    """Return the best hint intersection with `size` NUMA nodes: the closest if distances are given, else the lowest mask."""
     return packing.lowest(size) if distances is None else closest(packing, size, distances, beat)
 
 
@@ -94,7 +94,10 @@ class Packing:
         self._beam, self.doubtful = beam, False
 
     def _costs_of_excluding_node(self, node: int) -> list[Room]:
-        """Return the slack used by each family that can exclude the node; only one entry if a family can do so for free."""
+        """Return the surplus capacity that each resource would use up by excluding this NUMA node.
+
+        If a resource can exclude it at no cost, that is the only entry.
+        """
         ways = []
         for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
             if node in slack.costs:
@@ -120,7 +123,7 @@ class Packing:
         return SearchResult(best, False)
 
     def _search_lowest_mask(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
-        """Search the nodes below `index` from highest to lowest, excluding each if possible to minimize the mask value."""
+        """Search recursively for the lowest mask, by trying to exclude the highest-numbered NUMA nodes below `index` first."""
         if self._can_one_resource_exclude_nodes(index, drops, rooms):
             return kept | sum(1 << node for node in self.ids[: index - drops])
         rooms = self.promising(index, drops, kept, rooms)
@@ -132,7 +135,7 @@ class Packing:
         return self._search_lowest_mask(index - 1, drops, kept | 1 << self.ids[index - 1], rooms)
 
     def allows(self, mask: NodeMask) -> bool:
-        """Return whether the mask is a possible intersection. A narrow beam can cause a false negative."""
+        """Return whether the mask is an intersection of one hint per resource. A narrow beam can cause a false negative."""
         if any(_has_enough_slack(self.room, load) for load in self._costs_of_excluding_other_nodes(mask)):
             return True
         rooms = Rooms([self.room])
@@ -142,7 +145,7 @@ class Packing:
         return bool(rooms.each)
 
     def _costs_of_excluding_other_nodes(self, mask: NodeMask) -> Iterator[Room]:
-        """Yield the slack that each family would need to exclude all nodes outside the mask by itself."""
+        """Yield the surplus capacity that each resource would need to exclude all NUMA nodes outside the mask by itself."""
         outside = [rank for rank, node in enumerate(self.ids) if not mask >> node & 1]
         for sums, stuck in self._exclusion_cost_prefix_sums:
             if all(stuck[rank + 1] == stuck[rank] for rank in outside):
@@ -150,7 +153,7 @@ class Packing:
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
 
     def charge(self, index: int, rooms: Rooms) -> Rooms:
-        """Exclude the node at `index`, and return the possible remaining slacks; none if it cannot be excluded."""
+        """Exclude the NUMA node at `index`, and return the possible remaining capacities; empty if it cannot be excluded."""
         ways = self._charges[index]
         self.budget.spend(len(rooms.each) * len(ways) + 1)
         left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
@@ -164,7 +167,7 @@ class Packing:
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
     def _normalize_remaining_slack(self, room: Room) -> Room:
-        """Normalize a room by sorting the slacks of identical families, which are interchangeable."""
+        """Sort the remaining capacities of resources with identical hints, so that equivalent search states compare equal."""
         if not self._identical_families:
             return room
         result = list(room)
@@ -174,7 +177,7 @@ class Packing:
         return tuple(result)
 
     def _can_one_resource_exclude_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
-        """Return whether a single family can exclude all of the highest `drops` nodes below `index`."""
+        """Return whether a single resource has enough surplus to exclude the `drops` highest NUMA nodes below `index`."""
         if drops > index or not rooms.each:
             return False
         if drops == 0:
@@ -189,7 +192,7 @@ class Packing:
 
     @cached_property
     def _exclusion_cost_prefix_sums(self) -> list[tuple[list[Room], list[int]]]:
-        """For each family, prefix sums over the nodes: the slack used, and the number of nodes that it cannot exclude."""
+        """Prefix sums over the NUMA nodes for each resource: the cost of excluding them, and how many cannot be excluded."""
         result = []
         for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
             total = [0] * len(self.room)
@@ -204,9 +207,9 @@ class Packing:
         return result
 
     def promising(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> Rooms:
-        """Prune the rooms (remaining slacks) from which `drops` more nodes below `index` cannot be excluded.
+        """Keep only the search states that have enough surplus capacity to exclude `drops` more NUMA nodes below `index`.
 
-        If none remains and the beam had dropped some, the search is marked `doubtful`, unless no room could have sufficed.
+        If none remains and the beam had dropped some, the search is marked `doubtful`, unless no state could have sufficed.
 
         kept: the nodes at `index` or above that stay in the intersection.
         """
@@ -222,7 +225,7 @@ class Packing:
         return Rooms(each, rooms.complete)
 
     def _exclusions_exceed_total_slack(self, index: int, drops: int, kept: NodeMask) -> bool:
-        """Return whether the nodes excluded so far, plus `drops` more, exceed the slacks under any assignment."""
+        """Return whether excluding `drops` more NUMA nodes would need more surplus capacity than all resources have together."""
         out = [rank for rank in range(index, len(self.ids)) if not kept >> self.ids[rank] & 1]
         self.budget.spend(len(out))
         return any(
@@ -232,11 +235,13 @@ class Packing:
 
     @cached_property
     def _pruning_bounds(self) -> list[tuple[Room, list[int], list[list[int]]]]:
-        """Lower bounds for pruning, as (requirement weights, each node's minimum weighted charge, cheapest sums).
+        """The lower bounds used to prune the search. Each is a tuple (weights, costs, cheapest).
 
-        The cheapest sums are, for the nodes below each index, the minimum total charge of 0, 1, 2, ... of them. For any
-        weights, the charges cannot exceed the room. Each bound uses one requirement per family, and weights all
-        slacks equally.
+        weights: one per requirement. A bound uses one requirement per resource, and weights all slacks equally.
+        costs: the minimum weighted cost of excluding each NUMA node.
+        cheapest: for the nodes below each index, the minimum total cost of excluding 0, 1, 2, ... of them.
+
+        For any weights, the total cost cannot exceed the remaining slack.
         """
         result = []
         for chosen in list(
@@ -259,7 +264,7 @@ class Packing:
 
 
 def _requirement_index_ranges(slacks: Sequence[Slack]) -> list[slice]:
-    """Return the slice of a `Room` that belongs to each family's requirements."""
+    """Return the index range of each resource's requirements within a `Room` tuple."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
 
@@ -269,7 +274,10 @@ def _has_enough_slack(room: Room, load: Room) -> bool:
 
 
 def _keep_pareto_optimal(rooms: list[Room], budget: Budget) -> list[Room]:
-    """Return the Pareto-optimal rooms: those that no other room covers. `rooms` must be sorted, largest first."""
+    """Return the Pareto-optimal capacity tuples: those for which no other has at least as much of everything.
+
+    `rooms` must be sorted, largest first.
+    """
     best: list[Room] = []
     for room in rooms:
         budget.spend(len(best) // 4 + 1)
@@ -333,7 +341,7 @@ class _ClosestNodesSearch:
             self.best, self._bound = mask, found
 
     def _branch_on_next_node(self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms) -> None:
-        """Branch on the nodes below `index`.
+        """Search recursively, first excluding and then including the next NUMA node below `index`.
 
         inside: the total distance within `kept`.
         cross: each node's total distance to `kept`.
@@ -392,9 +400,9 @@ class _ClosestNodesSearch:
 
 @dataclass
 class _EquidistantNodeGroups:
-    """NUMA nodes grouped into kinds with equal distances to all other nodes, so that only the count per kind matters.
+    """NUMA nodes grouped so that the members of a group (a kind) have equal distances to all other nodes.
 
-    All distances are doubled.
+    Only the number of nodes from each group affects the total distance. All distances are doubled.
     """
 
     size: int  # the number of nodes in the mask to find
@@ -409,7 +417,10 @@ class _EquidistantNodeGroups:
     def of(
         cls, ids: Sequence[int], own: Sequence[int], pair: Sequence[Sequence[int]], size: int
     ) -> _EquidistantNodeGroups | None:
-        """Group the nodes into kinds; None if there are too many kinds, or nodes are closer to other kinds than to their own."""
+        """Group the NUMA nodes by their distances.
+
+        Returns None if there are too many groups, or if nodes are closer to another group than to their own.
+        """
         groups: list[list[int]] = []
         for rank in range(len(ids)):
             for group in groups:

@@ -105,14 +105,14 @@ def memory_family(
     """Return the hints whose NUMA nodes have all requested memory resources free; None if there is no such hint."""
     table = _MemoryHintCalculator(machine, request, reusable)
     loose = node_mask(node for node, state in machine.items() if state.assignments == 0)
-    needs = table.needs(loose)
+    requirements = table.requirements(loose)
     others = {state.cells for state in machine.values() if state.assignments > 0} | set(reusable) - {0}
     if any(machine[node].cells.bit_count() > 1 for node in node_ids(loose)):
         # a node that is unused but still in a group can only be used in groups, so single nodes are checked separately
-        needs += (Requirement(dict.fromkeys(node_ids(loose), 1), 2),)
+        requirements += (Requirement(dict.fromkeys(node_ids(loose), 1), 2),)
         others |= {1 << node for node in node_ids(loose)}
     smallest, exact = table.fewest_nodes()
-    by_rule = CapacityHints(loose, needs, smallest, exact=exact)
+    by_rule = CapacityHints(loose, requirements, smallest, exact=exact)
     members = tuple(mask for mask in sorted(others) if table.fits(mask) and not by_rule.admits(mask))
     return replace(by_rule, others=members) if members or by_rule.is_open() else None
 
@@ -138,23 +138,23 @@ class _MemoryHintCalculator:
             for resource in request
         }
 
-    def needs(self, nodes: NodeMask) -> tuple[Requirement, ...]:
-        needs = []
+    def requirements(self, nodes: NodeMask) -> tuple[Requirement, ...]:
+        requirements = []
         for resource, size in self._request.items():
             free, allocatable = self._free[resource], self._allocatable[resource]
-            needs.append(Requirement(free, size))
+            requirements.append(Requirement(free, size))
             if any(free.get(node, 0) > allocatable.get(node, 0) for node in node_ids(nodes)):
-                needs.append(Requirement(allocatable, size))
-        return tuple(needs)
+                requirements.append(Requirement(allocatable, size))
+        return tuple(requirements)
 
     def fewest_nodes(self) -> tuple[int, bool]:
         """Return the fewest NUMA nodes with enough allocatable memory, and whether that number is exact."""
-        needs = tuple(Requirement(self._allocatable[resource], size) for resource, size in self._request.items())
-        if len(needs) == 1:
+        requirements = tuple(Requirement(self._allocatable[resource], size) for resource, size in self._request.items())
+        if len(requirements) == 1:
             return _min_numa_node_count(
-                {node: needs[0].amounts.get(node, 0) for node in self._machine}, needs[0].at_least
+                {node: requirements[0].amounts.get(node, 0) for node in self._machine}, requirements[0].at_least
             ), True
-        family = CapacityHints(node_mask(self._machine), needs, 0)
+        family = CapacityHints(node_mask(self._machine), requirements, 0)
         size, exact = narrowest_size(family)
         # with a lower bound, no hint is wrongly marked as preferred
         return (size, True) if exact else (least_size(family), False)

@@ -129,7 +129,7 @@ def _search_narrowest_size(hints: CapacityHints, budget: Budget) -> tuple[int, b
 
 
 def _greedy_narrow_mask(hints: CapacityHints, containing: NodeMask) -> NodeMask:
-    """Return a narrow mask, chosen greedily by each node's share of the requirements. The rule must be satisfiable."""
+    """Greedily choose a small set of NUMA nodes with enough capacity, largest contribution first. Such a set must exist."""
     staying = hints.required | containing
 
     def share(node: int) -> float:
@@ -146,7 +146,7 @@ def _greedy_narrow_mask(hints: CapacityHints, containing: NodeMask) -> NodeMask:
 
 
 def least_size(hints: CapacityHints) -> int:
-    """Return a lower bound for the number of nodes in any mask of the rule, checking each requirement separately."""
+    """Return a lower bound for the number of NUMA nodes needed to satisfy the request, checking each requirement separately."""
     least = 0
     for need in hints.needs:
         total = count = 0
@@ -159,7 +159,7 @@ def least_size(hints: CapacityHints) -> int:
 
 
 def _slack_of(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeMask = 0) -> Slack | None:
-    """Return the slack of masks within `nodes` that satisfy all these rules; None if no mask satisfies them."""
+    """Return how much capacity `nodes` have beyond the requirements of all these hints; None if they have too little."""
     needs: list[Requirement] = []
     for family in families:
         if family.required & ~nodes:
@@ -173,7 +173,7 @@ def _slack_of(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeM
     return Slack(limits, costs)
 
 
-# (the intersection of the listed masks, the rules of the other offers)
+# (the intersection of the explicitly listed masks, the indices of the other resources' capacity-based hints)
 _Combination: TypeAlias = tuple[NodeMask, tuple[int, ...]]
 
 
@@ -205,10 +205,10 @@ class _SearchSubspace:
 
 
 class _IntersectionSearch:
-    """A search for the best intersection of hints.
+    """A search for the best intersection of one topology hint per resource.
 
-    Each resource contributes either a listed mask or one from its rule. Combinations that leave the same nodes are
-    searched once.
+    A resource's hint is either listed explicitly or derived from its capacity. Combinations that leave the same NUMA nodes
+    are searched once.
     """
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
@@ -234,7 +234,10 @@ class _IntersectionSearch:
         return size
 
     def _split_search_space(self) -> list[_SearchSubspace]:
-        """Split the search space by the choice of listed masks; offers that contribute no listed mask contribute their rule."""
+        """Split the search space into one part for each combination of the resources' explicitly listed hints.
+
+        In each part, the remaining resources use their capacity-based hints.
+        """
         ways: dict[_Combination, None] = {(self._default, ()): None}
         rules: list[CapacityHints] = []
         for offer in self._offers:
@@ -275,7 +278,9 @@ class _IntersectionSearch:
         return best
 
     def _find_fallback_mask(self, parts: Sequence[_SearchSubspace], size: int) -> NodeMask | None:
-        """Return a mask of this size after the budget is exhausted, if a single family can exclude all other nodes."""
+        """Find a mask of this size cheaply, once the search budget is exhausted, by letting one resource exclude all
+        other nodes.
+        """
         for part in parts:
             for slack in part.slacks if part.size >= size else ():
                 found = Packing(part.nodes, (slack,), Budget(LAST_STEPS)).lowest(size)
@@ -307,7 +312,7 @@ def best_preferred(offers: Sequence[MergeHints], default: NodeMask, distances: N
 
 
 class _PreferredHintSearch:
-    """A search for the best mask that every resource prefers. Listed masks are checked one by one, and rules are searched."""
+    """A search for the best NUMA node mask that is a preferred hint of every resource."""
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
         self._offers, self._default, self._distances = offers, default, distances
@@ -318,7 +323,7 @@ class _PreferredHintSearch:
     def run(self) -> SearchResult:
         listed = {mask for offer in self._offers for mask in offer.listed if self._is_preferred_by_all_resources(mask)}
         best = self._best_mask([mask & self._default for mask in listed if mask & self._default])
-        # an offer that also accepts any node does not restrict the others
+        # a resource that also accepts any node does not restrict the others
         strict = [offer.hints for offer in self._offers if not offer.anywhere_preferred]
         families = [hints for hints in strict if isinstance(hints, CapacityHints)]
         if families and len(families) == len(strict):
@@ -380,7 +385,10 @@ def _preferred_masks(hints: CapacityHints | tuple[Hint, ...]) -> frozenset[NodeM
 def _socket_combinations(
     aligned: list[CapacityHints], nodes: NodeMask
 ) -> Iterable[tuple[NodeMask, list[CapacityHints]]]:
-    """Yield each choice of the required number of sockets: its NUMA nodes, and a rule that requires a node on each socket."""
+    """Yield each combination of the required number of sockets, for align-by-socket.
+
+    Each item is the sockets' NUMA nodes, and hints that require at least one node from every socket.
+    """
     if not aligned:
         yield nodes, []
         return

@@ -79,7 +79,7 @@ def hint_table(hints: CapacityHints | Sequence[Hint], universe: Universe) -> Tab
 
 
 def preferred_sizes(hints: CapacityHints, universe: Universe) -> Table:
-    """Build the table of all node sets that would be preferred if they were hints."""
+    """Build the table of the NUMA node sets that count as preferred, whether or not they have enough capacity."""
     preferred = of_size(hints.preferred_size, len(universe.nodes))
     if hints.sockets:
         spans = [0]

@@ -6,8 +6,9 @@ from agent.model.machine import CPUTopology, RawCPU, discover
 
 
 def drawn(drawing: str) -> CPUTopology:
-    """A machine from a drawing: cores are CPU ids joined by "+", "|" begins a NUMA node, ";" a socket, "/" an uncore cache.
+    """Build a CPU topology from a text drawing.
 
+    CPU ids joined by "+" form a core. "|" begins a NUMA node, ";" a socket, and "/" an uncore cache.
     "0+2 1+3 |; 4+6 5+7" is two sockets, each a NUMA node with two cores of two threads. Without a "/" the machine
     reports no caches.
     """

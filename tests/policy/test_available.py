@@ -54,7 +54,7 @@ def test_nothing_is_available_while_paused() -> None:
     assert available(managers, fresh(managers), paused=True) == {node: {"cpu": 0, "memory": 0} for node in (0, 1)}
 
 
-def test_numa_group_memory_is_unavailable_to_single_node_pod() -> None:
+def test_memory_of_multi_node_group_is_unavailable_to_single_node_pod() -> None:
     managers = node(TWO, memory_policy="Static", memory_gib=8)
     assert [each["memory"] // GIB for each in available(managers, fresh(managers)).values()] == [7, 8]
     grants = admitted(managers, named("wide", guaranteed("1", "10Gi")))

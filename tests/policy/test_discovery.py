@@ -20,19 +20,19 @@ GIB = 1 << 30
 
 @pytest.fixture
 def topology(tmp_path: Path) -> Topology:
-    """2 packages, 1 node each, 2 L3 caches per node, 2 cores per cache, 2 CPUs per core: 16 CPUs, neighbours are siblings."""
+    """Return a machine with 16 CPUs: 2 packages with 1 NUMA node each, 2 L3 caches per node, and 2 two-thread cores per cache."""
     return read_topology(write_tree(tmp_path, regular(2, 1, 2, 2, 2, hugepages={2048: (512, 500), 1048576: (0, 0)})))
 
 
 def with_llc(topology: Topology, *caches: tuple[str, int | None, int | None]) -> Topology:
-    """The machine with these last-level caches: CPUs, level, id."""
+    """Return the topology with these last-level caches, each given as (CPUs, level, id)."""
     llc = tuple(
         Cache(min(CPUSet.parse(cpus)), CPUSet.parse(cpus), level, id=cache_id) for cpus, level, cache_id in caches
     )
     return replace(topology, llc=llc)
 
 
-def test_a_regular_machine_keeps_the_kernels_ids(topology: Topology) -> None:
+def test_uniform_machine_keeps_kernel_ids(topology: Topology) -> None:
     cpus = cpu_topology(topology)
     assert {socket: str(CPUSet(mask)) for socket, mask in cpus.socket_masks.items()} == {0: "0-7", 1: "8-15"}
     assert {core: str(CPUSet(mask)) for core, mask in cpus.core_masks.items()} == {
@@ -127,7 +127,7 @@ def test_cores_come_from_sibling_lists_when_ids_repeat() -> None:
     assert machine.distances[2] == (80, 80, 10)
 
 
-def test_l3_covering_numa_node_is_uncore_group_without_cache_ids() -> None:
+def test_l3_cache_without_id_that_covers_numa_node_is_uncore_cache() -> None:
     machine = policy_machine(read_topology(FIXTURES / "arm64-l3-per-node"))
     assert sorted(machine.topology.uncore_masks.values()) == sorted(machine.topology.numa_masks.values())
     assert list(machine.topology.socket_masks) == [36, 8442]
@@ -176,7 +176,7 @@ def test_huge_page_sizes_are_canonical_quantities(size_kib: int, name: str) -> N
 
 
 @pytest.mark.parametrize("machine", sorted(path.name for path in FIXTURES.iterdir()))
-def test_cores_never_span_topology_elements_on_any_machine(machine: str) -> None:
+def test_core_never_spans_sockets_numa_nodes_or_caches(machine: str) -> None:
     cpus = policy_machine(read_topology(FIXTURES / machine)).topology
     for core in cpus.core_masks.values():
         for groups in (cpus.socket_masks, cpus.numa_masks, cpus.uncore_masks):

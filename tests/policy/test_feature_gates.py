@@ -12,8 +12,8 @@ from agent.policy.feature_gates import FeatureGateError, FeatureGates, known_gat
 DEFAULTS = FeatureGates()
 
 
-def changed(gates: Mapping[str, bool], version: str = "1.36") -> set[str]:
-    """The fields that differ from the defaults of 1.36."""
+def non_default_gates(gates: Mapping[str, bool], version: str = "1.36") -> set[str]:
+    """Return the feature gate fields that differ from the defaults of 1.36."""
     found = FeatureGates.of(gates, kubelet_version=version)
     return {each.name for each in fields(found) if getattr(found, each.name) != getattr(DEFAULTS, each.name)}
 
@@ -53,10 +53,10 @@ def changed(gates: Mapping[str, bool], version: str = "1.36") -> set[str]:
         ),
     ],
 )
-def test_explicit_gate_overrides_stage_which_overrides_default(
+def test_explicit_gate_overrides_all_alpha_and_all_beta(
     gates: Mapping[str, bool], version: str, differs: set[str]
 ) -> None:
-    assert changed(gates, version) == differs
+    assert non_default_gates(gates, version) == differs
 
 
 def test_pod_level_managers_gate_requires_pod_level_resources() -> None:

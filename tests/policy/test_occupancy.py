@@ -39,7 +39,7 @@ def report_of(node: Node) -> Occupancy:
     return OccupancyMaker(ORIGIN).report(node.state, node.managers, node.node, 1.5)
 
 
-def held(report: Occupancy, uid: str) -> str:
+def format_allocation(report: Occupancy, uid: str) -> str:
     """Format one pod's allocation like "node-0: cpus 1-2 memory 1Gi"."""
     return " ".join(
         f"{zone}:{each.cpus}" + "".join(f"+{size / GIB:g}Gi" for size in each.memory.values())
@@ -70,7 +70,7 @@ def test_effective_request_in_each_resize_state(
     assert spelt(effective_requests(record)) == f"cpu={expected}"
 
 
-def test_a_report_names_its_pods() -> None:
+def test_occupancy_report_lists_its_pods() -> None:
     """Every report names its pods, so that a reader that missed one converges."""
     node_ = Node(node(regular(9)), capacity("cpu=8 memory=64Gi"))
     y, x = named("y", guaranteed("2")), named("x", guaranteed("4"))
@@ -82,7 +82,7 @@ def test_a_report_names_its_pods() -> None:
     assert (list(first.pods), list(last.pods)) == (["y"], ["x"])
     assert first.stamp < last.stamp
     assert (spelt(first.totals), spelt(last.totals)) == ("cpu=2 memory=1Gi", "cpu=4 memory=1Gi")
-    assert held(last, "x") == "0:1-4"
+    assert format_allocation(last, "x") == "0:1-4"
 
 
 def test_node_without_pinning_reports_policies_as_none() -> None:
@@ -99,7 +99,7 @@ def test_node_without_pinning_reports_policies_as_none() -> None:
     }
 
 
-def test_a_pod_level_allocation_counts_once() -> None:
+def test_pod_level_allocation_is_counted_once() -> None:
     """KEP-5526: the pod counts as four CPUs, however its containers share them."""
     managers = node(
         regular(8),
@@ -111,7 +111,7 @@ def test_a_pod_level_allocation_counts_once() -> None:
     whole = "cpu=4 memory=4Gi"
     node_.want(named("b", guaranteed("2", name="main"), app(name="s1"), app(name="s2"), resources=sized(whole, whole)))
     report = report_of(node_)
-    assert held(report, "b") == "0:1-4"
+    assert format_allocation(report, "b") == "0:1-4"
     assert [(each.name, dict(each.held)) for each in report.pods["b"].containers if each.held] == [
         ("main", report.pods["b"].containers[0].held)
     ]
@@ -143,8 +143,8 @@ def test_memory_split_per_numa_node_matches_tables() -> None:
     node_ = Node(managers, capacity("cpu=7 memory=64Gi"))
     node_.want(named("p1", guaranteed("1", "24Gi")), named("p2", guaranteed("1", "2Gi")))
     report = report_of(node_)
-    assert held(report, "p1") == "0:1+22Gi 1:+2Gi"
-    assert held(report, "p2") == "0:2 1:+2Gi"
+    assert format_allocation(report, "p1") == "0:1+22Gi 1:+2Gi"
+    assert format_allocation(report, "p2") == "0:2 1:+2Gi"
     assert [zone.resources["memory"].held // GIB for zone in report.zones] == [22, 4]
 
 
@@ -217,7 +217,7 @@ def test_unchanged_pod_entry_is_reused() -> None:
     assert third.pods["y"] is second.pods["y"]
 
 
-def model_of(record: PodRecord) -> dict[str, Fraction]:
+def expected_effective_requests(record: PodRecord) -> dict[str, Fraction]:
     """An independent model of effective requests: max(desired, allocated, actual) per container, then the pod's peak."""
     resize = record.resize
     terms = [record.pod, resize.actual or record.pod]
@@ -258,7 +258,7 @@ def test_every_report_matches_state_of_its_generation(history: list[tuple[Node, 
         assert (report.epoch, report.generation) == state.stamp
         assert list(report.pods) == list(state.pods)
         for resource in ("cpu", "memory"):
-            parts = [model_of(record)[resource] for record in state.pods.values()]
+            parts = [expected_effective_requests(record)[resource] for record in state.pods.values()]
             total = report.totals.get(resource)
             assert (total.number if total is not None else 0) == sum(parts)
         for uid, record in state.pods.items():
@@ -268,7 +268,7 @@ def test_every_report_matches_state_of_its_generation(history: list[tuple[Node, 
 
 
 @given(histories())
-def test_zones_are_the_sum_of_their_pods_and_nothing_is_counted_twice(history: list[tuple[Node, Occupancy]]) -> None:
+def test_zone_totals_equal_sum_of_pod_allocations(history: list[tuple[Node, Occupancy]]) -> None:
     for _, report in history:
         for zone in report.zones:
             here = [pod.held[zone.node] for pod in report.pods.values() if zone.node in pod.held]
@@ -300,7 +300,7 @@ def test_totals_do_not_drop_before_scale_down_is_applied(history: list[tuple[Nod
 
 
 @given(histories())
-def test_memory_splits_add_up_to_tables(history: list[tuple[Node, Occupancy]]) -> None:
+def test_per_node_memory_of_pods_adds_up_to_memory_tables(history: list[tuple[Node, Occupancy]]) -> None:
     for node_, _ in history:
         memory = node_.state.grants.memory
         summed: dict[tuple[int, str], int] = {}

@@ -14,13 +14,13 @@ from tests.policy.cpu_machines import regular
 BUDGET = sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi")
 
 
-def placed(managers: Managers, pod: Pod, gates: FeatureGates | None = None) -> dict[str, Placement]:
+def placements_by_container(managers: Managers, pod: Pod, gates: FeatureGates | None = None) -> dict[str, Placement]:
     grants = admitted(managers, pod)
     return {each.container: each for each in placements(grants, pod, gates or managers.gates)}
 
 
 def test_only_exclusive_container_has_quota_disabled() -> None:
-    found = placed(
+    found = placements_by_container(
         node(regular(8)), named("p", guaranteed("2"), app("cpu=500m memory=1Gi", "cpu=500m memory=1Gi", "b"))
     )
     own, shared = found["app"], found["b"]
@@ -31,13 +31,15 @@ def test_only_exclusive_container_has_quota_disabled() -> None:
 
 def test_disabled_feature_gate_keeps_quota_on_exclusive_cpus() -> None:
     gates = FeatureGates.of({"DisableCPUQuotaWithExclusiveCPUs": False})
-    assert not placed(node(regular(8)), named("p", guaranteed("2")), gates)["app"].quota_disabled
+    assert not placements_by_container(node(regular(8)), named("p", guaranteed("2")), gates)["app"].quota_disabled
 
 
 def test_containers_in_pod_shared_pool_keep_their_quota() -> None:
     """Kubelet 1.36 removes the quota, although these containers share their CPUs with each other."""
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod", feature_gates=PODS_ON)
-    found = placed(managers, named("p", guaranteed("2", name="main"), app(name="side"), resources=BUDGET))
+    found = placements_by_container(
+        managers, named("p", guaranteed("2", name="main"), app(name="side"), resources=BUDGET)
+    )
     assert (found["main"].isolation, found["main"].quota_disabled) == (Isolation.CONTAINER, True)
     side = found["side"]
     assert (str(side.assigned), side.isolation, side.quota_disabled) == ("3-4", Isolation.POD, False)
@@ -45,13 +47,15 @@ def test_containers_in_pod_shared_pool_keep_their_quota() -> None:
 
 def test_container_scope_runs_shared_containers_in_node_shared_pool() -> None:
     managers = node(regular(8), topology_policy="restricted", feature_gates=PODS_ON)
-    found = placed(managers, named("p", guaranteed("2", name="main"), app(name="side"), resources=BUDGET))
+    found = placements_by_container(
+        managers, named("p", guaranteed("2", name="main"), app(name="side"), resources=BUDGET)
+    )
     assert (found["side"].isolation, str(found["side"].cpus)) == (Isolation.HOST, "0,3-7")
 
 
 def test_memory_nodes_are_union_of_all_blocks() -> None:
     managers = node(regular(8, numa=2), memory_policy="Static", memory_gib=4)
-    found = placed(managers, named("p", guaranteed("1", "6Gi")))
+    found = placements_by_container(managers, named("p", guaranteed("1", "6Gi")))
     assert found["app"].mems == 0b11
     assert [block.size for block in found["app"].memory] == [6 * GIB]
-    assert placed(node(regular(8)), named("p", guaranteed("1")))["app"].mems is None
+    assert placements_by_container(node(regular(8)), named("p", guaranteed("1")))["app"].mems is None

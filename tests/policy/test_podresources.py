@@ -106,12 +106,12 @@ def test_containers_in_pod_shared_pool_report_no_cpus_in_1_37_format() -> None:
     assert reported_cpus(one, grants({"a": "2-5", "b": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "a": "", "b": ""}
 
 
-def test_container_with_whole_pod_level_allocation_reports_it_too() -> None:
+def test_container_that_uses_whole_pod_level_allocation_reports_its_cpus() -> None:
     one = pod(guaranteed("4", "4Gi"), resources=WHOLE)
     assert reported_cpus(one, grants({"app": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "app": "2-5"}
 
 
-def test_in_container_scope_the_pod_level_stays_empty_and_containers_list_their_slices() -> None:
+def test_container_scope_reports_cpus_per_container_only() -> None:
     one = pod(guaranteed("2", name="own"), app(name="shared"), resources=WHOLE)
     assert reported_cpus(one, grants({"own": "2-3"})) == {"": "", "own": "2-3", "shared": ""}
 
@@ -133,7 +133,7 @@ def test_container_with_fractional_cpu_reports_its_pinned_memory() -> None:
 
 
 @pytest.mark.parametrize("shape", Shape)
-def test_a_zero_sized_block_of_a_reused_init_container_is_listed(shape: Shape) -> None:
+def test_zero_sized_memory_block_is_listed_in_response(shape: Shape) -> None:
     one = pod(init(name="seed"), guaranteed("2"))
     assert reported_memory(one, grants({}, {"seed": "1@0", "app": "0@0"}), shape) == {"": (), "app": blocks("0@0")}
 

@@ -26,14 +26,14 @@ SYSFS = Path(__file__).parents[2] / "fixtures/sysfs"
 SIZES = {"cpu": "2", "memory": "100Mi"}
 
 
-def configured(tmp_path, **values):
+def load_config_with(tmp_path, **values):
     (tmp_path / "config.yaml").write_text(
         json.dumps({"cpuManagerPolicy": "static", "reservedSystemCPUs": "0", **values})
     )
     return load(tmp_path / "config.yaml")
 
 
-def decoded(spec, version="1.36", **container):
+def decode_pod_spec(spec, version="1.36", **container):
     containers = [{"name": "main", "resources": {"limits": SIZES}, **container}]
     manifest = {
         "apiVersion": "v1",
@@ -53,8 +53,8 @@ def decoded(spec, version="1.36", **container):
         ({"resources": {"requests": SIZES}, "initContainers": [{"name": "unlimited"}]}, "Burstable", "Burstable"),
     ],
 )
-def test_pod_level_defaulting_of_1_37(spec, before, since):
-    pods = [decoded(spec, version).pods[0].pod for version in ("1.36", "1.37")]
+def test_pod_level_resources_are_defaulted_as_in_kubernetes_1_37(spec, before, since):
+    pods = [decode_pod_spec(spec, version).pods[0].pod for version in ("1.36", "1.37")]
     assert [qos_class(pod, pod_level_resources=True) for pod in pods] == [before, since]
 
 
@@ -68,18 +68,18 @@ def test_pod_level_defaulting_of_1_37(spec, before, since):
         ({"resourceClaims": [{"name": "cpus"}]}, {}, "note"),
     ],
 )
-def test_newer_version_field_warns_and_resource_claims_are_noted(spec, container, severity):
-    assert [each.severity for each in decoded(spec, **container).pods[0].findings] == [severity]
+def test_field_from_newer_kubernetes_warns_and_resource_claims_add_note(spec, container, severity):
+    assert [each.severity for each in decode_pod_spec(spec, **container).pods[0].findings] == [severity]
 
 
 @pytest.mark.parametrize(("gates", "expected"), [({}, False), ({"AllBeta": True}, True), ({"AllAlpha": True}, False)])
 def test_pod_level_managers_are_off_in_a_kubelet_of_1_37(tmp_path, gates, expected):
     (tmp_path / "kubelet.yaml").write_text(json.dumps({"kind": "KubeletConfiguration", "featureGates": gates}))
-    config = configured(tmp_path, kubeletVersion="1.37", kubeletConfig=str(tmp_path / "kubelet.yaml")).config
+    config = load_config_with(tmp_path, kubeletVersion="1.37", kubeletConfig=str(tmp_path / "kubelet.yaml")).config
     assert feature_gates(config)["PodLevelResourceManagers"] is expected, "named, because replay has another default"
 
 
-def test_release_0_1_decisions_replay_with_its_default_gates():
+def test_decisions_of_release_0_1_replay_with_its_default_feature_gates():
     assert decode_config({"cpu_policy": "static", "kubelet_version": "1.37"}).feature_gates["PodLevelResourceManagers"]
 
 
@@ -92,23 +92,28 @@ def test_release_0_1_decisions_replay_with_its_default_gates():
         ({"topologyManagerPolicy": "restricted", "topologyManagerPolicyOptions": {"numa-allocation-strategy": "x"}}, 1),
     ],
 )
-def test_newer_versions_and_their_options_are_warnings(tmp_path, values, warnings):
-    loaded, machine = configured(tmp_path, **values), policy_machine(read_topology(write_tree(tmp_path, regular())))
+def test_newer_kubelet_versions_and_options_cause_warnings(tmp_path, values, warnings):
+    loaded, machine = (
+        load_config_with(tmp_path, **values),
+        policy_machine(read_topology(write_tree(tmp_path, regular()))),
+    )
     assert start(machine, manager_config(machine, loaded.config)).cpu is not None
     assert len(list(config_warnings(loaded))) == warnings
 
 
 @pytest.mark.parametrize("version", ["1.35", "2.0", "latest"])
-def test_other_versions_are_rejected(tmp_path, version):
+def test_unsupported_kubelet_versions_are_rejected(tmp_path, version):
     with pytest.raises(ConfigError, match="or a later version"):
-        configured(tmp_path, kubeletVersion=version)
+        load_config_with(tmp_path, kubeletVersion=version)
 
 
 @pytest.mark.parametrize(("version", "expected"), [("1.37", "2-5"), ("1.38", "2,4,6,8")])
 def test_cpus_are_spread_by_topology_since_1_38(tmp_path, version, expected):
     options = {"distribute-cpus-across-cores": "true"}
     gates = {"CPUManagerPolicyAlphaOptions": True}
-    config = configured(tmp_path, kubeletVersion=version, cpuManagerPolicyOptions=options, featureGates=gates).config
+    config = load_config_with(
+        tmp_path, kubeletVersion=version, cpuManagerPolicyOptions=options, featureGates=gates
+    ).config
     machine = policy_machine(read_topology(SYSFS / "q-numa-splits-l3"))
     cpu, topology = start(machine, manager_config(machine, config)).cpu, machine.topology
     picked = take_cpus(topology, topology.all - CPUSet.parse("0-1"), 4, pick_options(topology, cpu.options))
@@ -117,4 +122,7 @@ def test_cpus_are_spread_by_topology_since_1_38(tmp_path, version, expected):
 
 def test_pods_per_core_limits_the_capacity(tmp_path):
     machine = policy_machine(read_topology(write_tree(tmp_path, regular(nodes=2))))
-    assert node_capacity(machine, configured(tmp_path, node={"podsPerCore": 2}).config).capacity["pods"].value() == 16
+    assert (
+        node_capacity(machine, load_config_with(tmp_path, node={"podsPerCore": 2}).config).capacity["pods"].value()
+        == 16
+    )

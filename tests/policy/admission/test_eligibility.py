@@ -58,7 +58,7 @@ def test_qos_class_in_status_overrides_spec() -> None:
     assert (asked.qos, asked.cpus) == (QOSClass.BURSTABLE, {})
 
 
-def test_pod_level_request_sizes_the_allocation_and_fractional_cpu_gets_none() -> None:
+def test_pod_level_cpu_request_sets_allocation_size_only_if_integer() -> None:
     asked = exclusive_requests(pod(guaranteed("2"), resources=BUDGET), ON)
     assert (asked.pod_level, asked.pod_cpus, asked.pod_memory) == (True, 4, {"memory": 4 * GIB})
     assert asked.qos is QOSClass.GUARANTEED
@@ -66,7 +66,7 @@ def test_pod_level_request_sizes_the_allocation_and_fractional_cpu_gets_none() -
     assert (half.pod_cpus, half.pod_memory) == (0, {"memory": 4 * GIB})
 
 
-def test_pod_level_resources_without_managed_resources_are_ignored() -> None:
+def test_pod_level_resources_without_cpu_memory_or_hugepages_are_ignored() -> None:
     devices = sized("example.com/device=1", "example.com/device=1")
     asked = exclusive_requests(pod(guaranteed("2"), resources=devices, status=PodStatus(qos_class="Guaranteed")), ON)
     assert (asked.pod_level, asked.pod_cpus, asked.pod_memory) == (False, 0, None)

@@ -24,7 +24,7 @@ from tests.policy.cpu_machines import regular
 TWO = regular(16, numa=2)
 
 
-def derived(managers: Managers, running: Sequence[Pod], pod: Pod) -> Derivation:
+def explain_admission(managers: Managers, running: Sequence[Pod], pod: Pod) -> Derivation:
     grants = admitted(managers, *running)
     owners = {each.uid: f"default/{each.name}" for each in running}
 
@@ -34,14 +34,14 @@ def derived(managers: Managers, running: Sequence[Pod], pod: Pod) -> Derivation:
     return derive(managers, grants, pod, admit(managers, grants, pod), owners, judge)
 
 
-def ones(count: int, cpus: str = "1") -> list[Pod]:
+def small_pods(count: int, cpus: str = "1") -> list[Pod]:
     return [named(f"p{number}", guaranteed(cpus, "1Mi")) for number in range(count)]
 
 
 def test_shows_capacity_free_amount_and_owners_of_each_numa_node() -> None:
     managers = node(TWO, memory_policy="Static", topology_policy="single-numa-node", memory_gib=8)
     held = [named("a", guaranteed("3", "2Gi")), named("b", guaranteed("6", "1Gi"))]
-    cpu, memory = derived(managers, held, named("p", guaranteed("4", "3Gi"))).resources
+    cpu, memory = explain_admission(managers, held, named("p", guaranteed("4", "3Gi"))).resources
     assert [(n.node, n.capacity, n.free, n.held) for n in cpu.nodes] == [
         (0, 7, 4, {"default/a": 3}),
         (1, 8, 2, {"default/b": 6}),
@@ -56,8 +56,8 @@ def test_shows_capacity_free_amount_and_owners_of_each_numa_node() -> None:
 @pytest.mark.parametrize(
     ("policy", "running", "ask", "nearest"),
     [
-        pytest.param("single-numa-node", ones(12), "5", Nearest("app", "cpu", 5, 3), id="the largest that fits"),
-        pytest.param("none", ones(15), "2", None, id="nothing is left"),
+        pytest.param("single-numa-node", small_pods(12), "5", Nearest("app", "cpu", 5, 3), id="the largest that fits"),
+        pytest.param("none", small_pods(15), "2", None, id="nothing is left"),
         pytest.param("none", [], "40", Nearest("app", "cpu", 40, 15), id="the whole node"),
     ],
 )
@@ -65,40 +65,40 @@ def test_suggests_largest_request_that_would_fit(
     policy: str, running: list[Pod], ask: str, nearest: Nearest | None
 ) -> None:
     managers = node(TWO, topology_policy=policy)
-    found = derived(managers, running, named("p", guaranteed(ask)))
+    found = explain_admission(managers, running, named("p", guaranteed(ask)))
     assert not found.admitted
     assert found.nearest == nearest
 
 
 def test_suggested_cpu_count_is_allocatable() -> None:
     managers = node(regular(16, smt=2), "0-1,8-9", cpu_options={"full-pcpus-only": "true"})
-    assert derived(managers, [], named("p", guaranteed("14"))).nearest == Nearest("app", "cpu", 14, 12)
+    assert explain_admission(managers, [], named("p", guaranteed("14"))).nearest == Nearest("app", "cpu", 14, 12)
 
 
 def test_suggested_hugepages_amount_is_whole_pages() -> None:
     pages = "cpu=1 memory=1Gi hugepages-1Gi"
     managers = node(regular(8), memory_policy="Static", memory_gib=8, hugepages={"1Gi": 4})
-    nearest = derived(managers, [], named("p", app(f"{pages}=6Gi", f"{pages}=6Gi"))).nearest
+    nearest = explain_admission(managers, [], named("p", app(f"{pages}=6Gi", f"{pages}=6Gi"))).nearest
     assert nearest == Nearest("app", "hugepages-1Gi", 6 * GIB, 4 * GIB)
 
 
 def test_suggests_smaller_memory_request_when_cpus_fit() -> None:
     managers = node(regular(8), memory_policy="Static", memory_gib=8)
-    nearest = derived(managers, [], named("p", guaranteed("1", "9Gi"))).nearest
+    nearest = explain_admission(managers, [], named("p", guaranteed("1", "9Gi"))).nearest
     assert nearest == Nearest("app", "memory", 9 * GIB, 7 * GIB)
 
 
-def test_lists_pods_whose_single_deletion_would_make_room() -> None:
+def test_lists_pods_whose_deletion_alone_would_admit_pod() -> None:
     managers = node(regular(8))
     running = [named("small", guaranteed("1")), named("large", guaranteed("4")), named("also", guaranteed("2"))]
-    found = derived(managers, running, named("p", guaranteed("2")))
+    found = explain_admission(managers, running, named("p", guaranteed("2")))
     assert found.pods_in_the_way == ("default/large", "default/also")
     assert found.all_in_the_way == ()
 
 
 def test_lists_newest_pods_to_delete_together_when_one_is_not_enough() -> None:
     managers = node(regular(8))
-    found = derived(managers, ones(7), named("p", guaranteed("3")))
+    found = explain_admission(managers, small_pods(7), named("p", guaranteed("3")))
     assert found.pods_in_the_way == ()
     assert found.all_in_the_way == ("default/p6", "default/p5", "default/p4")
 
@@ -107,12 +107,12 @@ def test_list_of_pods_to_delete_is_minimal() -> None:
     """Only deleting pods from the same NUMA node makes room."""
     managers = node(TWO, topology_policy="single-numa-node")
     running = [named(f"p{n}", guaranteed("3", "1Mi")) for n in range(4)]  # two on each node
-    found = derived(managers, running, named("p", guaranteed("7")))
+    found = explain_admission(managers, running, named("p", guaranteed("7")))
     assert found.all_in_the_way == ("default/p3", "default/p2")
 
 
 def test_lists_no_pods_to_delete_for_pod_larger_than_node() -> None:
-    found = derived(node(regular(8)), ones(3), named("p", guaranteed("8")))
+    found = explain_admission(node(regular(8)), small_pods(3), named("p", guaranteed("8")))
     assert (found.pods_in_the_way, found.all_in_the_way) == ((), ())
     assert found.nearest == Nearest("app", "cpu", 8, 4)
 
@@ -138,18 +138,18 @@ def test_lists_no_pods_to_delete_for_pod_larger_than_node() -> None:
 def test_describes_the_deciding_rule(policy: str, pod: Pod, rule: str) -> None:
     managers = node(TWO, topology_policy=policy)
     running = [named("a", guaranteed("4")), named("b", guaranteed("4"))]
-    assert derived(managers, running, pod).rule.startswith(rule)
+    assert explain_admission(managers, running, pod).rule.startswith(rule)
 
 
 def test_shared_pool_pod_is_explained_as_admitted() -> None:
-    found = derived(node(TWO), [], named("p", app("cpu=1", "cpu=2")))
+    found = explain_admission(node(TWO), [], named("p", app("cpu=1", "cpu=2")))
     assert found.admitted
     assert [report.asked for report in found.resources] == [0]
 
 
 def test_number_of_trial_admissions_is_bounded() -> None:
     managers = node(regular(512))
-    running = ones(MAX_CANDIDATES + 50, "2")
+    running = small_pods(MAX_CANDIDATES + 50, "2")
     tried = 0
     grants = admitted(managers, *running)
     pod = named("p", guaranteed("511"))
@@ -168,11 +168,13 @@ def test_number_of_trial_admissions_is_bounded() -> None:
     [
         pytest.param([], "alignment of app: NUMA 0\n", id="CPUs match the hint"),
         pytest.param(
-            ones(5), "alignment of app: NUMA 0, not preferred; its CPUs are on NUMA 0,1\n", id="CPUs outside the hint"
+            small_pods(5),
+            "alignment of app: NUMA 0, not preferred; its CPUs are on NUMA 0,1\n",
+            id="CPUs outside the hint",
         ),
     ],
 )
-def test_names_numa_nodes_of_cpus_when_they_differ_from_hint(running: list[Pod], said: str) -> None:
+def test_reports_actual_numa_nodes_of_cpus_when_they_differ_from_hint(running: list[Pod], said: str) -> None:
     """Only node 0 has memory; node 1 and the empty node 2 have none."""
     managers = node(TWO, topology_policy="best-effort", memory_policy="Static")
     memory = {0: {"memory": 64 * GIB}, 1: {"memory": 0}, 2: {"memory": 0}}
@@ -193,7 +195,7 @@ def explanation_text(managers: Managers, running: Sequence[Pod], holding: Sequen
     return explain(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records), pod).text
 
 
-def test_pod_admitted_before_static_policy_is_shown_with_its_current_cpus() -> None:
+def test_pod_admitted_before_static_policy_was_enabled_shows_current_cpus() -> None:
     pod = named("db", guaranteed("2"))
     text = explanation_text(node(regular(8)), [pod], [], pod)
     assert "  app  CPUs 0-7 (shared)" in text

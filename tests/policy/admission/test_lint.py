@@ -18,7 +18,9 @@ POD = TopologyScope.POD
 CONTAINER = TopologyScope.CONTAINER
 
 
-def found(each: Pod, gates: FeatureGates = MANAGERS, scope: TopologyScope | None = POD) -> list[tuple[str, str]]:
+def finding_rules_and_paths(
+    each: Pod, gates: FeatureGates = MANAGERS, scope: TopologyScope | None = POD
+) -> list[tuple[str, str]]:
     return [(at.rule, at.path) for at in lint(each, gates, scope)]
 
 
@@ -26,7 +28,7 @@ def lint(each: Pod, gates: FeatureGates = MANAGERS, scope: TopologyScope | None 
     return lint_pod(apply_defaults(each, pod_level_resources=gates.pod_level_resources), gates, scope)
 
 
-def budget(cpus: str, memory: str = "8Gi", more: str = "") -> ResourceRequirements:
+def pod_level_resources_of(cpus: str, memory: str = "8Gi", more: str = "") -> ResourceRequirements:
     both = f"cpu={cpus} memory={memory} {more}"
     return sized(both, both)
 
@@ -39,21 +41,21 @@ def budget(cpus: str, memory: str = "8Gi", more: str = "") -> ResourceRequiremen
         pytest.param(pod(guaranteed("2")), id="exclusive CPUs"),
         pytest.param(pod(init("", "cpu=1 memory=1Gi"), guaranteed("2")), id="requests default to limits"),
         pytest.param(
-            pod(guaranteed("2"), app(name="side"), resources=budget("3")),
+            pod(guaranteed("2"), app(name="side"), resources=pod_level_resources_of("3")),
             id="a pod-level allocation with a shared pool",
         ),
         pytest.param(
-            pod(guaranteed("2"), guaranteed("1", name="b"), resources=budget("3")),
+            pod(guaranteed("2"), guaranteed("1", name="b"), resources=pod_level_resources_of("3")),
             id="a pod-level allocation of slices",
         ),
-        pytest.param(pod(app(), resources=budget("2")), id="a pod-level allocation that all share"),
+        pytest.param(pod(app(), resources=pod_level_resources_of("2")), id="a pod-level allocation that all share"),
         pytest.param(
             pod(app("cpu=1"), resources=sized("cpu=2 memory=1Gi", "cpu=4")), id="Burstable pod-level resources"
         ),
     ],
 )
 def test_valid_pod_has_no_findings(good: Pod) -> None:
-    assert found(good) == []
+    assert finding_rules_and_paths(good) == []
 
 
 @pytest.mark.parametrize(
@@ -76,7 +78,7 @@ def test_valid_pod_has_no_findings(good: Pod) -> None:
     ],
 )
 def test_container_resource_mistakes_are_reported(container: Container, rule: str, field: str) -> None:
-    assert found(pod(container)) == [(rule, f"spec.containers[0].resources.{field}")]
+    assert finding_rules_and_paths(pod(container)) == [(rule, f"spec.containers[0].resources.{field}")]
 
 
 def test_names_container_that_makes_the_pod_burstable() -> None:
@@ -92,7 +94,7 @@ def test_names_container_that_makes_the_pod_burstable() -> None:
 
 
 def test_every_container_without_limits_is_named() -> None:
-    assert found(pod(init(), guaranteed("4"), app("cpu=1", name="b"))) == [
+    assert finding_rules_and_paths(pod(init(), guaranteed("4"), app("cpu=1", name="b"))) == [
         ("not-guaranteed", "spec.initContainers[0].resources.limits[cpu]"),
         ("not-guaranteed", "spec.initContainers[0].resources.limits[memory]"),
         ("not-guaranteed", "spec.containers[1].resources.limits[cpu]"),
@@ -101,17 +103,17 @@ def test_every_container_without_limits_is_named() -> None:
 
 
 def test_burstable_pod_without_integer_cpu_request_has_no_findings() -> None:
-    assert found(pod(app("cpu=500m memory=1Gi", "cpu=500m memory=1Gi"), app(name="b"))) == []
+    assert finding_rules_and_paths(pod(app("cpu=500m memory=1Gi", "cpu=500m memory=1Gi"), app(name="b"))) == []
 
 
-def test_request_below_one_cpu_is_only_a_note() -> None:
+def test_cpu_request_below_one_is_reported_as_note_not_warning() -> None:
     assert [finding.severity for finding in lint(pod(guaranteed("500m")))] == [LintSeverity.NOTE]
     assert [finding.severity for finding in lint(pod(guaranteed("2500m")))] == [LintSeverity.WARNING]
 
 
-def test_warns_when_pod_is_guaranteed_only_by_equal_sums() -> None:
+def test_warns_when_pod_is_guaranteed_only_because_totals_are_equal() -> None:
     web = pod(app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi"), app("cpu=2 memory=1Gi", "cpu=1 memory=1Gi", "b"))
-    assert ("unequal-but-guaranteed", "spec.containers[0].resources") in found(web)
+    assert ("unequal-but-guaranteed", "spec.containers[0].resources") in finding_rules_and_paths(web)
 
 
 @pytest.mark.parametrize(
@@ -119,33 +121,39 @@ def test_warns_when_pod_is_guaranteed_only_by_equal_sums() -> None:
     [
         pytest.param(
             [guaranteed("2"), app(name="side")],
-            budget("2"),
+            pod_level_resources_of("2"),
             [("empty-shared-pool", "requests[cpu]")],
             id="no CPUs left for a shared container",
         ),
         pytest.param(
             [guaranteed("1", "8Gi"), app(name="side")],
-            budget("2"),
+            pod_level_resources_of("2"),
             [("empty-shared-pool", "requests[memory]")],
             id="no memory left for a shared container",
         ),
         pytest.param(
             [app("cpu=1 memory=1Gi hugepages-2Mi=4Mi", "cpu=1 memory=1Gi hugepages-2Mi=4Mi"), app(name="side")],
-            budget("2", more="hugepages-2Mi=4Mi"),
+            pod_level_resources_of("2", more="hugepages-2Mi=4Mi"),
             [("empty-shared-pool", "requests[hugepages-2Mi]")],
             id="no hugepages left for a shared container",
         ),
         pytest.param(
             [sidecar("cpu=2 memory=1Gi", "cpu=2 memory=1Gi"), init("cpu=0"), guaranteed("1")],
-            budget("2"),
+            pod_level_resources_of("2"),
             [("invalid", "requests[cpu]"), ("empty-shared-pool", "requests[cpu]")],
             id="sidecar leaves nothing for an init container",
         ),
         pytest.param(
-            [guaranteed("1")], budget("3500m"), [("fractional-budget", "requests[cpu]")], id="three and a half CPUs"
+            [guaranteed("1")],
+            pod_level_resources_of("3500m"),
+            [("fractional-budget", "requests[cpu]")],
+            id="three and a half CPUs",
         ),
         pytest.param(
-            [guaranteed("1")], budget("3"), [("idle-cpus", "requests[cpu]")], id="CPUs that no container gets"
+            [guaranteed("1")],
+            pod_level_resources_of("3"),
+            [("idle-cpus", "requests[cpu]")],
+            id="CPUs that no container gets",
         ),
         pytest.param(
             [guaranteed("1")],
@@ -167,19 +175,19 @@ def test_warns_when_pod_is_guaranteed_only_by_equal_sums() -> None:
 def test_pod_level_resource_mistakes_are_reported(
     containers: list[Container], resources: ResourceRequirements, expected: list[tuple[str, str]]
 ) -> None:
-    assert found(pod(*containers, resources=resources)) == [
+    assert finding_rules_and_paths(pod(*containers, resources=resources)) == [
         (rule, f"spec.resources.{field}") for rule, field in expected
     ]
 
 
 def test_warns_about_pod_level_resources_with_only_hugepages() -> None:
     web = pod(app(), resources=sized("hugepages-2Mi=2Mi", "hugepages-2Mi=2Mi"))
-    assert found(web) == [("invalid", "spec.resources"), ("hugepages-alone", "spec.resources")]
+    assert finding_rules_and_paths(web) == [("invalid", "spec.resources"), ("hugepages-alone", "spec.resources")]
 
 
 def test_warns_about_empty_pod_level_resources_that_override_containers() -> None:
-    assert found(pod(guaranteed("1"), resources=sized())) == [("empty-pod-level", "spec.resources")]
-    assert found(pod(app(), resources=sized())) == []
+    assert finding_rules_and_paths(pod(guaranteed("1"), resources=sized())) == [("empty-pod-level", "spec.resources")]
+    assert finding_rules_and_paths(pod(app(), resources=sized())) == []
 
 
 @pytest.mark.parametrize(
@@ -197,21 +205,21 @@ def test_warns_about_empty_pod_level_resources_that_override_containers() -> Non
         ),
     ],
 )
-def test_warns_about_partly_eligible_container_in_pod_level_allocation(
+def test_warns_when_container_in_pod_level_allocation_misses_exclusive_cpus(
     container: Container, expected: tuple[str, str]
 ) -> None:
-    assert found(pod(app(name="a"), container, resources=budget("4"))) == [expected]
+    assert finding_rules_and_paths(pod(app(name="a"), container, resources=pod_level_resources_of("4"))) == [expected]
 
 
 def test_notes_sidecar_without_exclusive_cpus() -> None:
-    web = pod(sidecar("cpu=100m"), guaranteed("1"), resources=budget("2"))
+    web = pod(sidecar("cpu=100m"), guaranteed("1"), resources=pod_level_resources_of("2"))
     (finding,) = lint(web)
     assert (finding.rule, finding.severity) == ("sidecar-shares", LintSeverity.NOTE)
 
 
 def test_container_scope_skips_pod_level_allocation_checks() -> None:
-    web = pod(guaranteed("2"), app(name="side"), resources=budget("2"))
-    assert found(web, scope=CONTAINER) == []
+    web = pod(guaranteed("2"), app(name="side"), resources=pod_level_resources_of("2"))
+    assert finding_rules_and_paths(web, scope=CONTAINER) == []
     (finding,) = lint(web, scope=None)
     assert finding.message.startswith(
         "with topology manager scope pod, pod rejected, sum of exclusive container cpu requests"
@@ -220,14 +228,14 @@ def test_container_scope_skips_pod_level_allocation_checks() -> None:
 
 
 def test_disabled_feature_gates_are_named() -> None:
-    web = pod(guaranteed("1"), app(name="b"), resources=budget("4"))
-    assert found(web, FeatureGates()) == [("managers-gate-off", "spec.resources")]
+    web = pod(guaranteed("1"), app(name="b"), resources=pod_level_resources_of("4"))
+    assert finding_rules_and_paths(web, FeatureGates()) == [("managers-gate-off", "spec.resources")]
     off = FeatureGates(pod_level_resources=False)
-    assert ("pod-level-gate-off", "spec.resources") in found(web, off)
+    assert ("pod-level-gate-off", "spec.resources") in finding_rules_and_paths(web, off)
 
 
 def test_findings_are_sorted_by_severity() -> None:
-    web = pod(sidecar("cpu=100m"), guaranteed("2"), app("memory=-1", name="c"), resources=budget("2"))
+    web = pod(sidecar("cpu=100m"), guaranteed("2"), app("memory=-1", name="c"), resources=pod_level_resources_of("2"))
     severities = [finding.severity for finding in lint(web)]
     assert severities == sorted(severities, key=list(LintSeverity).index)
     assert severities[0] is LintSeverity.ERROR

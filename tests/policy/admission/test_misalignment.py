@@ -13,21 +13,21 @@ from tests.policy.cpu_machines import regular
 ONE = "cpu=1 memory=1Gi"
 
 
-def refused(verdict: AdmissionResult) -> AdmissionResult:
+def assert_rejected(verdict: AdmissionResult) -> AdmissionResult:
     assert verdict.reason == "TopologyAffinityError"
     assert verdict.message.startswith("Resources cannot be allocated with Topology locality: ")
     return verdict
 
 
-def spread_out(policy: str, ask: str = "4") -> AdmissionResult:
-    """kubernetes#84597: three NUMA nodes of six CPUs, two free in each."""
+def admit_on_fragmented_node(policy: str, ask: str = "4") -> AdmissionResult:
+    """Reproduce kubernetes#84597: three NUMA nodes that each have two of six CPUs free."""
     managers = node(regular(18, numa=3), topology_policy=policy)
     held = named("held", *(guaranteed(count, name=f"c{index}") for index, count in enumerate(("3", "4", "4"))))
-    return refused(admit(managers, admitted(managers, held), named("p", guaranteed(ask))))
+    return assert_rejected(admit(managers, admitted(managers, held), named("p", guaranteed(ask))))
 
 
 def test_message_shows_free_and_assignable_cpus_of_each_numa_node() -> None:
-    verdict = spread_out("restricted")
+    verdict = admit_on_fragmented_node("restricted")
     assert verdict.message.endswith(
         "cpu: requested 4; NUMA node 0 has 2 of 5 assignable CPUs free, "  # CPU 0 is reserved
         "NUMA node 1 has 2 of 6 assignable CPUs free, NUMA node 2 has 2 of 6 assignable CPUs free"
@@ -40,25 +40,25 @@ def test_message_shows_free_and_assignable_cpus_of_each_numa_node() -> None:
 
 
 def test_single_numa_node_rule_requires_one_node() -> None:
-    assert "a single NUMA node; there is no such placement for cpu" in spread_out("single-numa-node").rule
-    assert spread_out("single-numa-node", "5").hint.startswith("at most 2 CPUs")
+    assert "a single NUMA node; there is no such placement for cpu" in admit_on_fragmented_node("single-numa-node").rule
+    assert admit_on_fragmented_node("single-numa-node", "5").hint.startswith("at most 2 CPUs")
 
 
 def test_single_numa_node_explains_request_larger_than_any_node() -> None:
     managers = node(regular(8, numa=2), topology_policy="single-numa-node")
-    verdict = refused(admit(managers, admitted(managers), named("p", guaranteed("6"))))
+    verdict = assert_rejected(admit(managers, admitted(managers), named("p", guaranteed("6"))))
     assert verdict.hint == "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
 
 
-def anchored() -> AdmissionResult:
+def admit_after_init_container() -> AdmissionResult:
     """Reproduce kubernetes#123816: an init container ties the pod to a full NUMA node."""
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
     pods = [named(name, init(ONE, ONE, name="setup"), guaranteed("6")) for name in ("one", "two")]
-    return refused(admit(managers, admitted(managers, pods[0]), pods[1]))
+    return assert_rejected(admit(managers, admitted(managers, pods[0]), pods[1]))
 
 
 def test_hint_names_init_container_that_ties_pod_to_numa_node() -> None:
-    hint = anchored().hint
+    hint = admit_after_init_container().hint
     assert hint.startswith("the CPUs of init container setup are reused, which ties the pod to NUMA node 0")
     assert "topologyManagerScope: pod" in hint
     assert "too large for that node" in hint
@@ -68,7 +68,7 @@ def test_names_resources_that_fit_only_on_different_numa_nodes() -> None:
     """CPUs are free on node 1 only, memory on node 0 only."""
     managers = node(regular(8, numa=2), memory_gib=4, memory_policy="Static", topology_policy="single-numa-node")
     fillers = (named("cpus", guaranteed("3", "1Mi")), named("bytes", guaranteed("1", "3Gi")))
-    verdict = refused(admit(managers, admitted(managers, *fillers), named("p", guaranteed("2", "2Gi"))))
+    verdict = assert_rejected(admit(managers, admitted(managers, *fillers), named("p", guaranteed("2", "2Gi"))))
     assert verdict.rule.endswith("a single NUMA node; cpu and memory have no preferred hint in common")
     assert f"memory: requested {2 * GIB}; NUMA node 0 has" in verdict.message
     assert verdict.hint.startswith("request less cpu or memory")
@@ -76,17 +76,19 @@ def test_names_resources_that_fit_only_on_different_numa_nodes() -> None:
 
 def test_hint_reports_total_free_when_request_exceeds_it() -> None:
     managers = node(regular(8, numa=2), topology_policy="restricted")
-    verdict = refused(admit(managers, admitted(managers, named("a", guaranteed("2"))), named("p", guaranteed("6"))))
+    verdict = assert_rejected(
+        admit(managers, admitted(managers, named("a", guaranteed("2"))), named("p", guaranteed("6")))
+    )
     assert verdict.hint == "5 CPUs are free: request less, or delete other pods"
 
 
 def test_message_summarizes_numa_nodes_beyond_the_first_eight() -> None:
     managers = node(regular(40, numa=20), topology_policy="single-numa-node")
-    verdict = refused(admit(managers, admitted(managers), named("p", guaranteed("3"))))
+    verdict = assert_rejected(admit(managers, admitted(managers), named("p", guaranteed("3"))))
     assert "NUMA node 7 has 2 of 2 assignable CPUs free, 12 more nodes have 24 free" in verdict.message
 
 
-def test_names_provider_that_has_no_hint() -> None:
+def test_rejection_names_hint_provider_that_returned_no_hint() -> None:
     managers = node(regular(8, numa=2), topology_policy="restricted")
     devices = DeviceHints({"app": {"example.com/nic": (Hint(0b11, False),)}})
     verdict = admit(managers, admitted(managers), named("p", guaranteed("2")), devices)

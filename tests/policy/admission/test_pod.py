@@ -28,7 +28,7 @@ T8N2 = regular(8, numa=2)
 U16 = regular(16, smt=2, cache_cores=4)
 
 
-def whole(cpus: str, memory: str = "1Gi") -> str:
+def cpu_and_memory(cpus: str, memory: str = "1Gi") -> str:
     return f"cpu={cpus} memory={memory}"
 
 
@@ -40,15 +40,22 @@ def whole(cpus: str, memory: str = "1Gi") -> str:
         ),
         pytest.param(named("p", guaranteed("1500m")), "shared=0-7", id="a fraction runs in the shared pool"),
         pytest.param(named("p", guaranteed("2000m")), "p/app=1-2 shared=0,3-7", id="2000m is 2"),
-        pytest.param(named("p", app(whole("2"), "cpu=3 memory=1Gi")), "shared=0-7", id="a Burstable pod shares"),
+        pytest.param(
+            named("p", app(cpu_and_memory("2"), "cpu=3 memory=1Gi")), "shared=0-7", id="a Burstable pod shares"
+        ),
         pytest.param(named("p", app()), "shared=0-7", id="a BestEffort pod shares"),
         pytest.param(
-            named("p", init(whole("3"), whole("3")), guaranteed("2")),
+            named("p", init(cpu_and_memory("3"), cpu_and_memory("3")), guaranteed("2")),
             "p/init=1-3 p/app=1-2 shared=0,4-7",
             id="an app container reuses what the init container had",
         ),
         pytest.param(
-            named("p", init(whole("4"), whole("4")), sidecar(whole("2"), whole("2")), guaranteed("2")),
+            named(
+                "p",
+                init(cpu_and_memory("4"), cpu_and_memory("4")),
+                sidecar(cpu_and_memory("2"), cpu_and_memory("2")),
+                guaranteed("2"),
+            ),
             "p/init=1-4 p/sidecar=1-2 p/app=3-4 shared=0,5-7",
             id="a sidecar's CPUs are not reused (kubernetes#119447)",
         ),
@@ -119,7 +126,7 @@ def test_hybrid_cpu_cores_are_sized_by_sibling_lists() -> None:
 
 
 def test_topology_policy_decides_whether_pod_may_span_numa_nodes() -> None:
-    """kubernetes#84597: three nodes of six, two free in each, a request of four."""
+    """kubernetes#84597: three NUMA nodes have two of six CPUs free each, and the pod requests four."""
     held = named("held", *(guaranteed(count, name=f"c{index}") for index, count in enumerate(("3", "4", "4"))))
     for policy, expected in (
         ("restricted", "TopologyAffinityError: Resources cannot be allocated with Topology locality"),
@@ -131,10 +138,10 @@ def test_topology_policy_decides_whether_pod_may_span_numa_nodes() -> None:
         assert got.startswith(expected), policy
 
 
-def test_an_init_container_anchors_its_pod_to_its_numa_node() -> None:
+def test_init_container_restricts_pod_to_its_numa_node() -> None:
     """kubernetes#123816: pinfold rejects the pod as the kubelet does."""
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
-    pods = [named(name, init(whole("1"), whole("1")), guaranteed("6")) for name in ("one", "two")]
+    pods = [named(name, init(cpu_and_memory("1"), cpu_and_memory("1")), guaranteed("6")) for name in ("one", "two")]
     grants = admitted(managers, pods[0])
     assert admit(managers, grants, pods[1]).reason == "TopologyAffinityError"
     wider = node(regular(16, numa=2), topology_policy="single-numa-node", topology_scope="pod")
@@ -158,11 +165,11 @@ def test_single_cpu_request_produces_topology_hints(scope: str) -> None:
 
 def test_container_without_exclusive_request_produces_no_hints() -> None:
     managers = node(T8N2, memory_policy="Static", topology_policy="restricted")
-    (step,) = admit(managers, fresh(managers), named("p", app(whole("1"), whole("2")))).merges
+    (step,) = admit(managers, fresh(managers), named("p", app(cpu_and_memory("1"), cpu_and_memory("2")))).merges
     assert step.providers == (None, None, None)
 
 
-def test_multi_node_memory_does_not_force_cpus_onto_both_nodes() -> None:
+def test_memory_spanning_numa_nodes_does_not_spread_cpus() -> None:
     """Devices on both nodes would spread the CPUs, but memory does not."""
     spread = {"distribute-cpus-across-numa": "true"}
     managers = node(
@@ -216,7 +223,7 @@ def test_pod_scope_aligns_total_memory_of_all_containers() -> None:
     assert cpus_of(grants).startswith("p/app=4 p/b=5 ")
 
 
-def test_in_pod_scope_the_memory_of_a_pod_that_is_not_guaranteed_is_not_aligned() -> None:
+def test_pod_scope_does_not_align_memory_of_non_guaranteed_pod() -> None:
     managers = node(
         T8N2, memory_policy="Static", topology_policy="single-numa-node", topology_scope="pod", memory_gib=10
     )
@@ -240,7 +247,7 @@ def test_prefer_closest_allocates_memory_on_nearest_numa_nodes() -> None:
         assert memory_of(admitted(managers, named("p", guaranteed("1500m", "15Gi"))), "p") == f"app=15@{nodes}"
 
 
-def test_memory_only_rejection_includes_amounts() -> None:
+def test_rejection_for_memory_reports_requested_and_free_amounts() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", topology_policy="single-numa-node", memory_gib=10)
     verdict = admit(managers, fresh(managers), named("p", guaranteed("1", "15Gi")))
     assert verdict.reason == "TopologyAffinityError"
@@ -252,7 +259,7 @@ def test_memory_only_rejection_includes_amounts() -> None:
 
 
 def test_devices_set_minimum_numa_node_count_for_distributed_cpus() -> None:
-    """kubernetes#139430: five CPUs on each of the four nodes that devices sit on."""
+    """kubernetes#139430: the pod gets five CPUs on each of the four NUMA nodes that have its devices."""
     managers = node(
         regular(32, numa=4), cpu_options={"distribute-cpus-across-numa": "true"}, topology_policy="best-effort"
     )
@@ -266,10 +273,10 @@ def test_devices_set_minimum_numa_node_count_for_distributed_cpus() -> None:
 
 
 def test_reused_init_container_memory_is_not_counted_twice() -> None:
-    """kubernetes#100838, and the kubelet's zero-sized init block."""
+    """kubernetes#100838: reused memory is charged once, and the init container keeps a zero-sized block as in the kubelet."""
     managers = node(T8N2, memory_policy="Static", topology_policy="best-effort")
-    one = named("one", init(whole("1", "2Gi"), whole("1", "2Gi")), guaranteed("1", "2Gi"))
-    two = named("two", init(whole("1", "1Gi"), whole("1", "1Gi")), guaranteed("1", "3Gi"))
+    one = named("one", init(cpu_and_memory("1", "2Gi"), cpu_and_memory("1", "2Gi")), guaranteed("1", "2Gi"))
+    two = named("two", init(cpu_and_memory("1", "1Gi"), cpu_and_memory("1", "1Gi")), guaranteed("1", "3Gi"))
     grants = admitted(managers, one, two)
     assert memory_of(grants, "one") == "init=0@0 app=2@0"
     assert memory_of(grants, "two") == "init=0@0 app=3@0"
@@ -278,7 +285,7 @@ def test_reused_init_container_memory_is_not_counted_twice() -> None:
 
 def test_container_start_releases_memory_of_earlier_init_containers() -> None:
     managers = node(T8N2, memory_policy="Static")
-    pod = named("p", init(whole("1", "5Gi"), whole("1", "5Gi")), guaranteed("1", "2Gi"))
+    pod = named("p", init(cpu_and_memory("1", "5Gi"), cpu_and_memory("1", "5Gi")), guaranteed("1", "2Gi"))
     grants = admitted(managers, pod)
     after = container_started(grants, pod, "app")
     assert memory_of(after, "p") == "app=2@0"
@@ -296,7 +303,7 @@ def test_numa_node_never_mixes_single_and_multi_node_memory() -> None:
 
 
 def test_removing_pods_in_any_order_releases_all_memory() -> None:
-    """kubernetes#113130: history-dependent splits never leak."""
+    """kubernetes#113130: no memory leaks, although the per-node amounts depend on the order of earlier allocations."""
     managers = node(T8N2, memory_policy="Static", topology_policy="best-effort", memory_gib=23)
     start = fresh(managers)
     grants = admitted(managers, named("p1", guaranteed("1", "24Gi")), named("p2", guaranteed("1", "2Gi")))
@@ -310,11 +317,11 @@ def test_removing_pods_in_any_order_releases_all_memory() -> None:
 # --- pods with pod-level resources -------------------------------------------------------------------------------------------
 
 
-def pod_level(cpus: str, *containers: Container, memory: str = "4Gi") -> Pod:
-    return named("b", *containers, resources=sized(whole(cpus, memory), whole(cpus, memory)))
+def pod_with_pod_level_resources(cpus: str, *containers: Container, memory: str = "4Gi") -> Pod:
+    return named("b", *containers, resources=sized(cpu_and_memory(cpus, memory), cpu_and_memory(cpus, memory)))
 
 
-def scoped(scope: str, policy: str = "best-effort") -> dict[str, Any]:
+def config_with_scope(scope: str, policy: str = "best-effort") -> dict[str, Any]:
     return {"topology_policy": policy, "topology_scope": scope, "feature_gates": PODS_ON}
 
 
@@ -322,49 +329,49 @@ def scoped(scope: str, policy: str = "best-effort") -> dict[str, Any]:
     ("pod", "expected"),
     [
         pytest.param(
-            pod_level("4", guaranteed("2", name="main"), app(name="side1"), app(name="side2")),
+            pod_with_pod_level_resources("4", guaranteed("2", name="main"), app(name="side1"), app(name="side2")),
             "b/main=1-2 b/side1=3-4 b/side2=3-4 b=1-4 shared=0,5-7",
             id="slices and a shared pool",
         ),
         pytest.param(
-            pod_level("4", guaranteed("2", name="main")),
+            pod_with_pod_level_resources("4", guaranteed("2", name="main")),
             "b/main=1-2 b=1-4 shared=0,5-7",
             id="what is left over is kept",
         ),
         pytest.param(
-            pod_level("2", guaranteed("2", name="main"), app(name="side")),
+            pod_with_pod_level_resources("2", guaranteed("2", name="main"), app(name="side")),
             "EmptyPodSharedPoolError: pod rejected, sum of exclusive container cpu requests equals pod budget, "
             "leaving no cpus for shared containers",
             id="an empty shared pool is rejected",
         ),
         pytest.param(
-            pod_level("2", sidecar(whole("2"), whole("2")), init(), app()),
+            pod_with_pod_level_resources("2", sidecar(cpu_and_memory("2"), cpu_and_memory("2")), init(), app()),
             "EmptyPodSharedPoolError: pod rejected, pod has shared init containers but no cpus available for them",
             id="a shared init container needs what the sidecars leave",
         ),
         pytest.param(
-            pod_level("2", guaranteed("2", name="one"), guaranteed("1", name="two")),
+            pod_with_pod_level_resources("2", guaranteed("2", name="one"), guaranteed("1", name="two")),
             "UnexpectedAdmissionError: Allocate failed due to not enough cpus available to satisfy request: "
             "requested=1, available=0, which is unexpected",
             id="oversized slices change nothing",
         ),
         pytest.param(
-            pod_level("3500m", guaranteed("2", name="main")),
+            pod_with_pod_level_resources("3500m", guaranteed("2", name="main")),
             "shared=0-7",
             id="fractional pod-level CPU gets no allocation",
         ),
     ],
 )
-def test_a_pod_level_allocation_in_pod_scope(pod: Pod, expected: str) -> None:
-    managers = node(regular(8), **scoped("pod"))
+def test_pod_scope_creates_pod_level_allocation(pod: Pod, expected: str) -> None:
+    managers = node(regular(8), **config_with_scope("pod"))
     assert outcome(admit(managers, fresh(managers), pod)) == expected
 
 
 @pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
-def test_pod_level_allocation_divides_memory_into_slices(policy: str) -> None:
-    managers = node(T8N2, memory_policy="Static", memory_gib=10, **scoped("pod", policy))
+def test_pod_level_memory_is_divided_among_containers(policy: str) -> None:
+    managers = node(T8N2, memory_policy="Static", memory_gib=10, **config_with_scope("pod", policy))
     first = admitted(managers, named("first", guaranteed("500m", "6Gi")))
-    pod = pod_level("2", guaranteed("1", "1Gi", name="main"), app(name="side"), memory="4Gi")
+    pod = pod_with_pod_level_resources("2", guaranteed("1", "1Gi", name="main"), app(name="side"), memory="4Gi")
     verdict = admit(managers, first, pod)
     assert outcome(verdict) == "b/main=4 b/side=5 b=4-5 shared=0-3,6-7"
     assert [step.container for step in verdict.merges] == [""]
@@ -376,16 +383,20 @@ def test_pod_level_allocation_divides_memory_into_slices(policy: str) -> None:
 
 
 def test_pod_level_rejection_uses_pod_scope_message() -> None:
-    managers = node(T8N2, **scoped("pod", "single-numa-node"))
-    verdict = admit(managers, fresh(managers), pod_level("5", guaranteed("2", name="main"), app(name="side")))
+    managers = node(T8N2, **config_with_scope("pod", "single-numa-node"))
+    verdict = admit(
+        managers, fresh(managers), pod_with_pod_level_resources("5", guaranteed("2", name="main"), app(name="side"))
+    )
     assert verdict.message.startswith(
         "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager: cpu: requested 5; "
     )
 
 
-def test_pod_level_memory_rejection_includes_amounts_regardless_of_cpu_pool() -> None:
-    managers = node(T8N2, cpu_policy="none", memory_policy="Static", memory_gib=10, **scoped("pod", "single-numa-node"))
-    pod = pod_level("2", guaranteed("2", name="main"), app(name="side"), memory="15Gi")
+def test_pod_level_memory_rejection_reports_amounts_even_if_shared_cpu_pool_is_empty() -> None:
+    managers = node(
+        T8N2, cpu_policy="none", memory_policy="Static", memory_gib=10, **config_with_scope("pod", "single-numa-node")
+    )
+    pod = pod_with_pod_level_resources("2", guaranteed("2", name="main"), app(name="side"), memory="15Gi")
     verdict = admit(managers, fresh(managers), pod)
     assert (
         f": memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} of {9 * GIB} allocatable bytes free"
@@ -393,9 +404,9 @@ def test_pod_level_memory_rejection_includes_amounts_regardless_of_cpu_pool() ->
     )
 
 
-def test_pod_level_cpu_rejection_includes_amounts_regardless_of_memory_pool() -> None:
-    managers = node(T8N2, **scoped("pod", "single-numa-node"))
-    pod = pod_level("5", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
+def test_pod_level_cpu_rejection_reports_amounts_even_if_shared_memory_pool_is_empty() -> None:
+    managers = node(T8N2, **config_with_scope("pod", "single-numa-node"))
+    pod = pod_with_pod_level_resources("5", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
     assert (
         ": cpu: requested 5; NUMA node 0 has 3 of 3 assignable CPUs free"
         in admit(managers, fresh(managers), pod).message
@@ -410,8 +421,8 @@ def test_pod_level_cpu_rejection_includes_amounts_regardless_of_memory_pool() ->
     ],
 )
 def test_pod_level_allocation_records_its_numa_affinity(cpus: str, *, said: bool) -> None:
-    managers = node(T8N2, **scoped("pod", "restricted"))
-    verdict = admit(managers, fresh(managers), pod_level(cpus, app(name="one"), app(name="two")))
+    managers = node(T8N2, **config_with_scope("pod", "restricted"))
+    verdict = admit(managers, fresh(managers), pod_with_pod_level_resources(cpus, app(name="one"), app(name="two")))
     assert verdict.admitted, verdict.message
     (step,) = verdict.merges
     assert (step.providers[1] is not None) is said
@@ -419,7 +430,11 @@ def test_pod_level_allocation_records_its_numa_affinity(cpus: str, *, said: bool
 
 def test_container_without_hugepages_request_takes_none_from_pod() -> None:
     managers = node(
-        T8N2, memory_policy="Static", memory_gib=10, hugepages={"2Mi": 1}, **scoped("pod", "single-numa-node")
+        T8N2,
+        memory_policy="Static",
+        memory_gib=10,
+        hugepages={"2Mi": 1},
+        **config_with_scope("pod", "single-numa-node"),
     )
     amounts = "cpu=2 memory=4Gi hugepages-2Mi=512Mi"
     pod = named("b", guaranteed("1", "1Gi", name="main"), app(name="side"), resources=sized(amounts, amounts))
@@ -431,24 +446,26 @@ def test_container_without_hugepages_request_takes_none_from_pod() -> None:
     )
 
 
-def test_pod_level_allocation_smaller_than_its_slices_has_a_hint() -> None:
-    managers = node(regular(8), **scoped("pod"))
-    pod = pod_level("2", guaranteed("2", name="one"), guaranteed("1", name="two"))
+def test_rejection_has_hint_when_containers_exceed_pod_level_allocation() -> None:
+    managers = node(regular(8), **config_with_scope("pod"))
+    pod = pod_with_pod_level_resources("2", guaranteed("2", name="one"), guaranteed("1", name="two"))
     assert admit(managers, fresh(managers), pod).hint == "request fewer CPUs, or wait for other pods to terminate"
 
 
 def test_devices_set_minimum_numa_node_count_for_pod_level_allocation() -> None:
     spread = {"distribute-cpus-across-numa": "true"}
-    managers = node(regular(16, numa=2), cpu_options=spread, **scoped("pod"))
+    managers = node(regular(16, numa=2), cpu_options=spread, **config_with_scope("pod"))
     devices = DeviceHints(pod={"example.com/nic": (Hint(0b11, True),)})
-    pod = pod_level("4", guaranteed("2", name="main"), app(name="side"))
+    pod = pod_with_pod_level_resources("4", guaranteed("2", name="main"), app(name="side"))
     assert admit(managers, fresh(managers), pod, devices).grants.cpu.pod_entries["b"] == CPUSet.parse("1-2,8-9")
     assert admit(managers, fresh(managers), pod).grants.cpu.pod_entries["b"] == CPUSet.parse("1-4")
 
 
 def test_strict_policy_reports_empty_pod_shared_pool_as_affinity_error() -> None:
-    managers = node(regular(8), **scoped("pod", "restricted"))
-    verdict = admit(managers, fresh(managers), pod_level("2", guaranteed("2", name="main"), app(name="side")))
+    managers = node(regular(8), **config_with_scope("pod", "restricted"))
+    verdict = admit(
+        managers, fresh(managers), pod_with_pod_level_resources("2", guaranteed("2", name="main"), app(name="side"))
+    )
     assert verdict.reason == "TopologyAffinityError"
     assert verdict.message == (
         "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager: pod rejected, sum of "
@@ -478,8 +495,8 @@ EMPTY_MEMORY = (
 def test_pod_level_allocation_must_leave_memory_for_shared_containers(
     policy: str, memory_policy: str, reason: str, message: str
 ) -> None:
-    managers = node(regular(8), memory_policy=memory_policy, **scoped("pod", policy))
-    pod = pod_level("4", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
+    managers = node(regular(8), memory_policy=memory_policy, **config_with_scope("pod", policy))
+    pod = pod_with_pod_level_resources("4", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
     verdict = admit(managers, fresh(managers), pod)
     assert (verdict.reason, verdict.message) == (reason, message)
     if reason:
@@ -488,17 +505,21 @@ def test_pod_level_allocation_must_leave_memory_for_shared_containers(
 
 
 def test_empty_pod_shared_cpu_pool_is_ignored_without_cpu_manager() -> None:
-    managers = node(regular(8), cpu_policy="none", memory_policy="Static", **scoped("pod", "restricted"))
-    pod = pod_level("2", guaranteed("2", "1Gi", name="main"), app(name="side"))
+    managers = node(regular(8), cpu_policy="none", memory_policy="Static", **config_with_scope("pod", "restricted"))
+    pod = pod_with_pod_level_resources("2", guaranteed("2", "1Gi", name="main"), app(name="side"))
     (entry,) = admitted(managers, pod).memory.pod_entries.values()
     assert entry == (MemoryBlock("memory", 4 * GIB, 0b1),)
 
 
 def test_removing_pod_level_allocation_does_not_affect_other_pods() -> None:
-    managers = node(T8N2, memory_policy="Static", **scoped("pod"))
-    first = named("first", guaranteed("1", "1Gi"), resources=sized(whole("2", "2Gi"), whole("2", "2Gi")))
+    managers = node(T8N2, memory_policy="Static", **config_with_scope("pod"))
+    first = named(
+        "first", guaranteed("1", "1Gi"), resources=sized(cpu_and_memory("2", "2Gi"), cpu_and_memory("2", "2Gi"))
+    )
     grants = admitted(managers, first)
-    after = remove(managers, admitted(managers, pod_level("2", guaranteed("1", "1Gi")), grants=grants), "b")
+    after = remove(
+        managers, admitted(managers, pod_with_pod_level_resources("2", guaranteed("1", "1Gi")), grants=grants), "b"
+    )
     assert after == grants
     assert after.cpu.pod_entries.keys() == after.memory.pod_entries.keys() == {"first"}
 
@@ -512,7 +533,7 @@ def test_memory_only_allocation_is_kept_and_released() -> None:
     assert remove(managers, grants, "q") is grants
 
 
-def test_cpu_with_two_owners_is_released_after_both_are_removed() -> None:
+def test_cpu_allocated_to_two_pods_is_released_after_both_are_removed() -> None:
     managers = node(regular(8))
     both = {"a": {"app": CPUSet.parse("1-2")}, "b": {"app": CPUSet.parse("2-3")}}
     grants = Grants(CPUState(CPUSet.parse("0,4-7"), both, {}), fresh(managers).memory)
@@ -545,15 +566,19 @@ def test_only_managed_cpus_return_to_shared_pool(config: dict[str, Any], shared:
     assert str(left.cpu.default) == after
 
 
-def test_container_scope_allocates_slices_directly_from_node() -> None:
-    managers = node(regular(8), **scoped("container"))
-    verdict = admit(managers, fresh(managers), pod_level("4", guaranteed("2", name="main"), app(name="side")))
+def test_container_scope_allocates_exclusive_cpus_directly_from_node() -> None:
+    managers = node(regular(8), **config_with_scope("container"))
+    verdict = admit(
+        managers, fresh(managers), pod_with_pod_level_resources("4", guaranteed("2", name="main"), app(name="side"))
+    )
     assert outcome(verdict) == "b/main=1-2 shared=0,3-7"
 
 
 def test_pod_level_rejection_in_container_scope_uses_container_scope_message() -> None:
-    managers = node(T8N2, **scoped("container", "single-numa-node"))
-    verdict = admit(managers, fresh(managers), pod_level("6", guaranteed("5", name="main"), app(name="side")))
+    managers = node(T8N2, **config_with_scope("container", "single-numa-node"))
+    verdict = admit(
+        managers, fresh(managers), pod_with_pod_level_resources("6", guaranteed("5", name="main"), app(name="side"))
+    )
     assert verdict.reason == "TopologyAffinityError"
     assert verdict.message.startswith(
         "Pod Scope pod with pod-level resources failed admission with a container-level topology manager: cpu: requested 5; "
@@ -563,23 +588,23 @@ def test_pod_level_rejection_in_container_scope_uses_container_scope_message() -
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted", "single-numa-node"])
 def test_shared_container_never_causes_rejection(policy: str) -> None:
     """The kubelet 1.36 rejects such pods once any NUMA node holds a single-node block (docs/reference/differences.md)."""
-    managers = node(T8N2, memory_policy="Static", **scoped("container", policy))
+    managers = node(T8N2, memory_policy="Static", **config_with_scope("container", policy))
     grants = admitted(managers, named("first", guaranteed("1")))
-    verdict = admit(managers, grants, pod_level("4", guaranteed("1", name="main"), app(name="side")))
+    verdict = admit(managers, grants, pod_with_pod_level_resources("4", guaranteed("1", name="main"), app(name="side")))
     assert verdict.admitted, verdict.message
 
 
 def test_pod_level_resources_get_no_exclusive_cpus_with_managers_gate_off() -> None:
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod")
-    verdict = admit(managers, fresh(managers), pod_level("4", guaranteed("2", name="main")))
+    verdict = admit(managers, fresh(managers), pod_with_pod_level_resources("4", guaranteed("2", name="main")))
     assert outcome(verdict) == "shared=0-7"
 
 
 @pytest.mark.parametrize("machine", [T4, T6], ids=["T4", "T6"])
 def test_restored_pod_level_allocation_is_unchanged(machine: CPUTopology) -> None:
     """kubernetes#140989: readmitting the pod twice moves nothing."""
-    managers = node(machine, **scoped("pod", "restricted"))
-    pod = named("a", guaranteed("2", name="main"), resources=sized(whole("2"), whole("2")))
+    managers = node(machine, **config_with_scope("pod", "restricted"))
+    pod = named("a", guaranteed("2", name="main"), resources=sized(cpu_and_memory("2"), cpu_and_memory("2")))
     held = CPUSet.parse("1-2")
     cpu = CPUState(fresh(managers).cpu.default - held, {"a": {"main": held}}, {"a": held})
     grants = Grants(cpu, fresh(managers).memory)
@@ -626,20 +651,20 @@ def test_allocation_leaves_minimum_shared_pool(before: str, after: str, why: str
     assert refused.value.hint.startswith("request fewer CPUs, or lower node.minSharedCPUs")
 
 
-def test_without_strict_reservation_the_reserved_cpus_are_the_shared_pool() -> None:
+def test_reserved_cpus_remain_shared_without_strict_reservation() -> None:
     assert cpus_of(admitted(node(T4), named("p", guaranteed("3")))) == "p/app=1-3 shared=0"
 
 
 def test_removing_pod_with_init_containers_releases_everything() -> None:
     """kubernetes#107906: CPUs that an init and an app container both used are released once, with the pod."""
     managers = node(T6)
-    pod = named("j", init(whole("1"), whole("1")), guaranteed("2"))
+    pod = named("j", init(cpu_and_memory("1"), cpu_and_memory("1")), guaranteed("2"))
     grants = admitted(managers, pod)
     assert cpus_of(container_started(grants, pod, "app")) == cpus_of(grants)
     assert cpus_of(remove(managers, grants, "j")) == "shared=0-5"
 
 
-def test_an_odd_request_is_aligned_to_one_uncore_cache() -> None:
+def test_odd_cpu_request_is_aligned_to_one_uncore_cache() -> None:
     """kubernetes#131610."""
     managers = node(U16, cpu_options={"prefer-align-cpus-by-uncorecache": "true"})
     assert cpus_of(admitted(managers, named("p", guaranteed("7")))) == "p/app=1-3,8-11 shared=0,4-7,12-15"

@@ -102,14 +102,14 @@ def test_pod_level_cpus_are_divided_among_containers(
     assert " ".join(f"{container.name}={cut[container.name]}" for container in pod.containers) == expected
 
 
-def test_slices_larger_than_pod_level_allocation_are_rejected() -> None:
+def test_container_requests_above_pod_level_allocation_are_rejected() -> None:
     manager = node(regular(8)).cpu
     assert manager is not None
     with pytest.raises(NotEnoughCPUs, match="requested=3, available=1"):
         slice_cpus(manager, named("p", app(name="a"), app(name="b")), {"a": 3, "b": 3}, POD_LEVEL)
 
 
-def sizes(entries: dict[str, Blocks]) -> dict[str, dict[str, int]]:
+def bytes_by_container(entries: dict[str, Blocks]) -> dict[str, dict[str, int]]:
     return {name: {block.type: block.size for block in blocks} for name, blocks in entries.items()}
 
 
@@ -117,7 +117,7 @@ def test_pod_level_memory_is_divided_in_same_order_as_cpus() -> None:
     pod = named("p", sidecar(name="s"), init(name="i"), app(name="a"), app(name="b"))
     slices = {"s": {"memory": 10}, "a": {"memory": 30, "hugepages-2Mi": 4}}
     entries = slice_memory(pod, slices, {"memory": 100, "hugepages-2Mi": 8}, 0b10)
-    assert sizes(entries) == {
+    assert bytes_by_container(entries) == {
         "s": {"memory": 10},
         "i": {"memory": 90, "hugepages-2Mi": 8},
         "a": {"memory": 30, "hugepages-2Mi": 4},

@@ -131,7 +131,7 @@ def own(grants: Grants, uid: str) -> CPUSet:
 
 
 @given(histories())
-def test_cpus_are_never_allocated_twice_lost_or_taken_from_reserved_set(
+def test_cpus_are_never_double_allocated_leaked_or_taken_from_reserved_set(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
     managers, ops = history
@@ -187,7 +187,7 @@ def test_removing_every_pod_restores_initial_state(history: tuple[Managers, list
 
 
 @given(histories())
-def test_a_restart_at_any_point_changes_nothing(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
+def test_agent_restart_never_changes_allocations(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     for grants, running in play(managers, ops):
         assert refit(managers, grants) == grants
@@ -197,7 +197,7 @@ def test_a_restart_at_any_point_changes_nothing(history: tuple[Managers, list[tu
 
 
 @given(histories())
-def test_pod_level_allocation_equals_slices_plus_pod_shared_pool(
+def test_pod_level_cpus_equal_exclusive_cpus_plus_pod_shared_pool(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
     managers, ops = history

@@ -75,7 +75,7 @@ configs = st.fixed_dictionaries(
 ).filter(lambda config: config["reservedSystemCPUs"] or config["cpuManagerPolicy"] == "none")
 
 
-def admission(config: Json, spec: Json) -> tuple[Managers, Pod, AdmissionResult]:
+def admit_on_empty_node(config: Json, spec: Json) -> tuple[Managers, Pod, AdmissionResult]:
     """Admit the pod on an empty node, from the files that a user would write."""
     managers = start(MACHINE, manager_config(MACHINE, Config.model_validate(config)))
     manifest = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "uid": "web"}, "spec": spec}
@@ -87,7 +87,7 @@ def admission(config: Json, spec: Json) -> tuple[Managers, Pod, AdmissionResult]
     )
 
 
-def isolation(managers: Managers, pod: Pod, grants: Grants) -> dict[str, Isolation]:
+def isolation_by_container(managers: Managers, pod: Pod, grants: Grants) -> dict[str, Isolation]:
     return {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
 
 
@@ -109,7 +109,7 @@ def edit_config(settings_text: str, config: Json) -> None:
         config[key] = {**config[key], **value} if isinstance(value, dict) else value
 
 
-def leave_room(spec: Json) -> None:
+def enlarge_pod_level_resources(spec: Json) -> None:
     spec["resources"] = {"limits": {"cpu": "12", "memory": "12Gi"}, "requests": {"cpu": "12", "memory": "12Gi"}}
 
 
@@ -119,13 +119,13 @@ def test_applying_suggested_changes_gets_container_exclusive_cpus(
     config: Json, spec: Json, data: st.DataObject
 ) -> None:
     name = data.draw(st.sampled_from([each["name"] for each in spec["initContainers"] + spec["containers"]]))
-    managers, pod, verdict = admission(config, spec)
+    managers, pod, verdict = admit_on_empty_node(config, spec)
     assume(verdict.admitted or verdict.reason != "InvalidPod")
     followed: list[object] = []
     while True:
         reasons = why_shared(pod, managers)
         if verdict.admitted:
-            found = isolation(managers, pod, verdict.grants)
+            found = isolation_by_container(managers, pod, verdict.grants)
             assert set(reasons) == {each for each in found if found[each] is not Isolation.CONTAINER}
         else:  # a rejection has its own reason and hint
             assert verdict.reason != "InvalidPod", verdict.message
@@ -142,8 +142,8 @@ def test_applying_suggested_changes_gets_container_exclusive_cpus(
             for change in reason.changes:
                 edit_pod(change, spec)
         if "leave room" in reason.advice:
-            leave_room(spec)
-        managers, pod, verdict = admission(config, spec)
+            enlarge_pod_level_resources(spec)
+        managers, pod, verdict = admit_on_empty_node(config, spec)
     assert verdict.admitted or verdict.reason in (
         "EmptyPodSharedPoolError",
         "TopologyAffinityError",
@@ -154,10 +154,13 @@ def test_applying_suggested_changes_gets_container_exclusive_cpus(
 @given(configs, configs, specs())
 def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: Json, now: Json, spec: Json) -> None:
     now |= {key: before[key] for key in ("kubeletVersion", "featureGates")}  # these change the pod's defaults
-    _, pod, old = admission(before, spec)
-    managers, _, new = admission(now, spec)
+    _, pod, old = admit_on_empty_node(before, spec)
+    managers, _, new = admit_on_empty_node(now, spec)
     assume(old.admitted and new.admitted)
-    has, would_get = isolation(managers, pod, old.grants), isolation(managers, pod, new.grants)
+    has, would_get = (
+        isolation_by_container(managers, pod, old.grants),
+        isolation_by_container(managers, pod, new.grants),
+    )
     reasons, order = why_shared(pod, managers, (PodRecord(pod), old.grants)), list(Isolation)
     for name in (each.name for each in pod.containers if each.kind is not ContainerKind.INIT):
         assert (name in reasons) == (has[name] is not Isolation.CONTAINER)
@@ -195,7 +198,7 @@ def test_unplaced_pod_reports_its_rejection_reason() -> None:
     assert str(why_shared(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"
 
 
-def test_deprecated_why_not_pinned_reports_only_pods_that_recreation_would_pin() -> None:
+def test_deprecated_why_not_pinned_api_reports_only_pods_that_need_recreation() -> None:
     with pytest.deprecated_call():
         from agent.policy.admission.explain import why_not_pinned
     pod = named("a", guaranteed("2"))

@@ -27,71 +27,71 @@ def grants(default: str, pod_cpus: str | None = None, **entries: str) -> Grants:
     return Grants(cpu)
 
 
-def of(name: str, held: Grants, one: Pod | None, rules: CgroupOptions = OURS) -> Intent:
+def desired_settings(name: str, held: Grants, one: Pod | None, rules: CgroupOptions = OURS) -> Intent:
     key = PodCgroup("u1") if name == "pod" else ContainerCgroup("u1", name)
     return intent(key, held, {one.uid: one} if one else {}, rules)
 
 
-def cpus_of(name: str, held: Grants, one: Pod | None, rules: CgroupOptions = OURS) -> str:
-    cpus = of(name, held, one, rules).settings.cpus
+def desired_cpus(name: str, held: Grants, one: Pod | None, rules: CgroupOptions = OURS) -> str:
+    cpus = desired_settings(name, held, one, rules).settings.cpus
     return "-" if cpus is None else str(cpus)
 
 
-def test_shared_container_of_manifest_pod_gets_every_setting() -> None:
+def test_all_cgroup_settings_are_managed_for_shared_container_of_manifest_pod() -> None:
     one = pod(app("cpu=250m memory=1Gi", "cpu=500m memory=1Gi", "web"))
-    assert of("web", grants("0-3"), one) == Intent(
+    assert desired_settings("web", grants("0-3"), one) == Intent(
         Settings(CPUSet.parse("0-3"), quota_us=50_000, shares=256, memory_bytes=GIB)
     )
-    assert of("pod", grants("0-3"), one).settings == Settings(
+    assert desired_settings("pod", grants("0-3"), one).settings == Settings(
         CPUSet.parse("0-3"), quota_us=50_000, shares=256, memory_bytes=GIB
     )
 
 
 def test_container_without_limits_gets_unlimited_cgroup() -> None:
     one = pod(app(name="web"))
-    assert of("web", grants("0-3"), one).settings == Settings(
+    assert desired_settings("web", grants("0-3"), one).settings == Settings(
         CPUSet.parse("0-3"), quota_us=NO_LIMIT, shares=2, memory_bytes=NO_LIMIT
     )
 
 
 def test_memory_limit_is_rounded_down_to_whole_pages() -> None:
     one = pod(app("", "memory=1000001", "web"))
-    assert of("web", grants("0"), one).settings.memory_bytes == 244 * 4096
+    assert desired_settings("web", grants("0"), one).settings.memory_bytes == 244 * 4096
 
 
-def test_exclusive_slice_has_no_quota_and_keeps_memory_limit() -> None:
+def test_exclusive_container_has_no_cfs_quota_but_keeps_memory_limit() -> None:
     one = pod(guaranteed("2", name="db"))
-    assert of("db", grants("0,3", db="1-2"), one) == Intent(
+    assert desired_settings("db", grants("0,3", db="1-2"), one) == Intent(
         Settings(CPUSet.parse("1-2"), quota_us=NO_LIMIT, shares=2048, memory_bytes=GIB), own=CPUSet.parse("1-2")
     )
-    assert of("pod", grants("0,3", db="1-2"), one) == Intent(
+    assert desired_settings("pod", grants("0,3", db="1-2"), one) == Intent(
         Settings(CPUSet.parse("0-3"), quota_us=NO_LIMIT, shares=2048, memory_bytes=GIB), own=CPUSet.parse("1-2")
     )
 
 
-def test_container_resized_below_its_cpu_count_gets_quota_of_its_limit() -> None:
+def test_cfs_quota_is_set_when_limit_drops_below_exclusive_cpu_count() -> None:
     """The kubelet accepts the resize, but the container keeps its exclusive CPU for its lifetime."""
     held = grants("0,3", db="1-2")
-    assert of("db", held, pod(guaranteed("500m", name="db"))).settings.quota_us == 50_000
-    assert of("db", held, pod(guaranteed("1", name="db"))).settings.quota_us == 100_000
-    assert of("db", held, pod(guaranteed("2", name="db"))).settings.quota_us == NO_LIMIT
+    assert desired_settings("db", held, pod(guaranteed("500m", name="db"))).settings.quota_us == 50_000
+    assert desired_settings("db", held, pod(guaranteed("1", name="db"))).settings.quota_us == 100_000
+    assert desired_settings("db", held, pod(guaranteed("2", name="db"))).settings.quota_us == NO_LIMIT
 
 
 def test_memory_nodes_are_union_of_all_blocks() -> None:
     blocks = (MemoryBlock("memory", GIB, 0b01), MemoryBlock("hugepages-2Mi", GIB, 0b10))
     held = Grants(grants("0,3", db="1-2").cpu, MemoryState(entries={"u1": {"db": blocks}}))
     one = pod(guaranteed("2", name="db"))
-    assert of("db", held, one).settings.mems == 0b11
-    assert of("pod", held, one).settings.mems is None
+    assert desired_settings("db", held, one).settings.mems == 0b11
+    assert desired_settings("pod", held, one).settings.mems is None
 
 
 MIXED = pod(guaranteed("2", name="db"), app("cpu=500m memory=1Gi", "cpu=3 memory=1Gi", "side"))
 
 
-def test_container_scope_removes_pod_quota_while_exclusive_slice_exists() -> None:
-    assert of("pod", grants("0,3", db="1-2"), MIXED).settings.quota_us == NO_LIMIT
-    assert of("pod", grants("0-3"), MIXED).settings.quota_us == 500_000
-    assert of("side", grants("0,3", db="1-2"), MIXED).settings.quota_us == 300_000
+def test_container_scope_removes_pod_quota_if_container_has_exclusive_cpus() -> None:
+    assert desired_settings("pod", grants("0,3", db="1-2"), MIXED).settings.quota_us == NO_LIMIT
+    assert desired_settings("pod", grants("0-3"), MIXED).settings.quota_us == 500_000
+    assert desired_settings("side", grants("0,3", db="1-2"), MIXED).settings.quota_us == 300_000
 
 
 @pytest.mark.parametrize(
@@ -111,8 +111,12 @@ def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, 
         resources=sized("cpu=4", "cpu=4 memory=4Gi"),
     )
     held = grants("0,3-7", db="1-2")
-    assert [of(name, held, whole).settings.quota_us for name in ("a", "b")] == quotas
-    assert of("db", held, whole).settings.quota_us == of("pod", held, whole).settings.quota_us == NO_LIMIT
+    assert [desired_settings(name, held, whole).settings.quota_us for name in ("a", "b")] == quotas
+    assert (
+        desired_settings("db", held, whole).settings.quota_us
+        == desired_settings("pod", held, whole).settings.quota_us
+        == NO_LIMIT
+    )
 
 
 @pytest.mark.parametrize(
@@ -124,18 +128,20 @@ def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, 
         pytest.param("2", "1", 1_000, id="nothing left gives the minimum quota"),
     ],
 )
-def test_shared_containers_divide_pod_limit_left_by_exclusive_slices(level: str, limit: str, quota: int) -> None:
+def test_shared_containers_divide_pod_cpu_limit_left_by_exclusive_containers(
+    level: str, limit: str, quota: int
+) -> None:
     one = pod(
         guaranteed("2", name="db"),
         app("", f"cpu={limit}" if limit else "", "side"),
         resources=sized(f"cpu={level}", f"cpu={level} memory=4Gi"),
     )
     held = grants("0,3-7", db="1-2")
-    assert of("side", held, one).settings.quota_us == quota
-    assert of("pod", held, one).settings.quota_us == NO_LIMIT
+    assert desired_settings("side", held, one).settings.quota_us == quota
+    assert desired_settings("pod", held, one).settings.quota_us == NO_LIMIT
 
 
-def test_init_container_quota_ignores_later_exclusive_slices() -> None:
+def test_init_container_quota_ignores_exclusive_cpus_of_later_containers() -> None:
     one = pod(
         init("", "cpu=4", "setup"),
         sidecar("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "log"),
@@ -144,16 +150,16 @@ def test_init_container_quota_ignores_later_exclusive_slices() -> None:
         resources=sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi"),
     )
     held = grants("0,4-7", log="1", db="2-3")
-    assert of("setup", held, one).settings.quota_us == 300_000
-    assert of("side", held, one).settings.quota_us == 100_000
+    assert desired_settings("setup", held, one).settings.quota_us == 300_000
+    assert desired_settings("side", held, one).settings.quota_us == 100_000
 
 
 def test_strict_pod_quota_keeps_pod_and_container_quotas() -> None:
     strict = CgroupOptions(owned=frozenset({"u1"}), strict_pod_quota=True)
     held = grants("0,3", db="1-2")
-    assert of("pod", held, MIXED, strict).settings.quota_us == 500_000
-    assert of("side", held, MIXED, strict).settings.quota_us == 300_000
-    assert of("db", held, MIXED, strict).settings.quota_us == NO_LIMIT
+    assert desired_settings("pod", held, MIXED, strict).settings.quota_us == 500_000
+    assert desired_settings("side", held, MIXED, strict).settings.quota_us == 300_000
+    assert desired_settings("db", held, MIXED, strict).settings.quota_us == NO_LIMIT
 
 
 POD_LEVEL = pod(
@@ -166,41 +172,43 @@ AT_POD_LEVEL = grants("0,5-7", pod_cpus="1-4", db="1-2", a="3-4", b="3-4")
 
 
 def test_pod_scope_removes_pod_quota_and_keeps_shared_container_quotas() -> None:
-    assert of("pod", AT_POD_LEVEL, POD_LEVEL) == Intent(
+    assert desired_settings("pod", AT_POD_LEVEL, POD_LEVEL) == Intent(
         Settings(CPUSet.parse("1-4"), quota_us=NO_LIMIT, shares=4096, memory_bytes=4 * GIB), own=CPUSet.parse("1-4")
     )
-    assert of("db", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == NO_LIMIT
-    assert of("a", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == 50_000
-    assert of("b", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == 400_000, "without a limit of its own, that of the pod"
-    assert cpus_of("a", AT_POD_LEVEL, POD_LEVEL) == "3-4"
+    assert desired_settings("db", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == NO_LIMIT
+    assert desired_settings("a", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == 50_000
+    assert desired_settings("b", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == 400_000, (
+        "without a limit of its own, that of the pod"
+    )
+    assert desired_cpus("a", AT_POD_LEVEL, POD_LEVEL) == "3-4"
 
 
 def test_unknown_container_stays_inside_pod_level_allocation() -> None:
-    assert cpus_of("debugger", grants("0,5-7", pod_cpus="1-4", db="1-2"), POD_LEVEL) == "3-4"
-    assert cpus_of("debugger", grants("0,5-7", pod_cpus="1-2", db="1-2"), POD_LEVEL) == "1-2"
-    assert cpus_of("debugger", grants("0-3"), POD_LEVEL) == "0-3"
+    assert desired_cpus("debugger", grants("0,5-7", pod_cpus="1-4", db="1-2"), POD_LEVEL) == "3-4"
+    assert desired_cpus("debugger", grants("0,5-7", pod_cpus="1-2", db="1-2"), POD_LEVEL) == "1-2"
+    assert desired_cpus("debugger", grants("0-3"), POD_LEVEL) == "0-3"
 
 
-def test_debug_container_joins_the_pool_and_the_memory_nodes_of_a_pod_level_allocation():
+def test_debug_container_uses_pod_shared_pool_and_pod_memory_nodes():
     held = replace(AT_POD_LEVEL, memory=MemoryState(pod_entries={"u1": (MemoryBlock("memory", GIB, 0b10),)}))
-    assert of("debugger", held, POD_LEVEL).settings == Settings(CPUSet.parse("3-4"), 0b10)
+    assert desired_settings("debugger", held, POD_LEVEL).settings == Settings(CPUSet.parse("3-4"), 0b10)
 
 
 def test_only_allocation_related_settings_are_written_for_kubelet_pods() -> None:
     theirs = CgroupOptions()
     held = grants("0,3", db="1-2")
-    assert of("db", held, MIXED, theirs).settings == Settings(CPUSet.parse("1-2"), quota_us=NO_LIMIT)
-    assert of("pod", held, MIXED, theirs).settings == Settings(CPUSet.parse("0-3"), quota_us=NO_LIMIT)
-    assert of("side", held, MIXED, theirs).settings == Settings(CPUSet.parse("0,3"), quota_us=300_000)
-    assert of("side", grants("0-3"), MIXED, theirs).settings == Settings(CPUSet.parse("0-3"))
-    assert of("pod", grants("0-3"), MIXED, theirs).settings == Settings(CPUSet.parse("0-3"))
+    assert desired_settings("db", held, MIXED, theirs).settings == Settings(CPUSet.parse("1-2"), quota_us=NO_LIMIT)
+    assert desired_settings("pod", held, MIXED, theirs).settings == Settings(CPUSet.parse("0-3"), quota_us=NO_LIMIT)
+    assert desired_settings("side", held, MIXED, theirs).settings == Settings(CPUSet.parse("0,3"), quota_us=300_000)
+    assert desired_settings("side", grants("0-3"), MIXED, theirs).settings == Settings(CPUSet.parse("0-3"))
+    assert desired_settings("pod", grants("0-3"), MIXED, theirs).settings == Settings(CPUSet.parse("0-3"))
 
 
-def test_a_pod_that_no_source_lists_keeps_its_cpus() -> None:
+def test_pod_missing_from_all_sources_keeps_its_cpus() -> None:
     held = grants("0,3", db="1-2")
-    assert of("db", held, None) == Intent(Settings(CPUSet.parse("1-2")), own=CPUSet.parse("1-2"))
-    assert cpus_of("other", held, None) == "0,3"
-    assert cpus_of("pod", held, None) == "0-3"
+    assert desired_settings("db", held, None) == Intent(Settings(CPUSet.parse("1-2")), own=CPUSet.parse("1-2"))
+    assert desired_cpus("other", held, None) == "0,3"
+    assert desired_cpus("pod", held, None) == "0-3"
 
 
 def test_qos_cgroups_get_shared_pool_cpus() -> None:
@@ -208,14 +216,14 @@ def test_qos_cgroups_get_shared_pool_cpus() -> None:
         assert intent(QOSCgroup(qos), grants("0,3", db="1-2"), {}, OURS) == Intent(Settings(CPUSet.parse("0,3")))
 
 
-def test_empty_cpuset_is_never_desired() -> None:
+def test_desired_cpuset_is_never_empty() -> None:
     held = grants("", db="0-3")
-    assert cpus_of("web", held, None) == "-"
+    assert desired_cpus("web", held, None) == "-"
     assert intent(QOSCgroup(QOSClass.BURSTABLE), held, {}, OURS).settings.cpus is None
-    assert cpus_of("web", Grants(), pod(app(name="web"))) == "-"
+    assert desired_cpus("web", Grants(), pod(app(name="web"))) == "-"
 
 
-def test_exclusive_cpus_include_slices_and_pod_level_allocations() -> None:
+def test_exclusive_cpus_include_container_and_pod_level_allocations() -> None:
     assert str(AT_POD_LEVEL.cpu.held) == "1-4"
     assert str(grants("0,3", db="1-2").cpu.held) == "1-2"
 
@@ -231,9 +239,9 @@ def test_openshift_platform_pod_runs_on_reserved_cpus(shared: str, platform: str
     rules = CgroupOptions(reserved=CPUSet.parse("0-1"))
     mark = {"target.workload.openshift.io/management": '{"effect":"PreferredDuringScheduling"}'}
     one = replace(pod(app("management.workload.openshift.io/cores=100", name="dns")), annotations=mark)
-    assert cpus_of("dns", grants(shared), one, rules) == platform
-    assert cpus_of("pod", grants(shared), one, rules) == pod_cpus
+    assert desired_cpus("dns", grants(shared), one, rules) == platform
+    assert desired_cpus("pod", grants(shared), one, rules) == pod_cpus
     for pods, expected in (({"u1": one}, qos), ({"u1": replace(one, annotations={})}, shared)):
         found = intent(QOSCgroup(QOSClass.BURSTABLE), grants(shared), pods, rules)
         assert str(found.settings.cpus) == expected
-    assert cpus_of("dns", grants(shared), replace(one, annotations={}), rules) == shared
+    assert desired_cpus("dns", grants(shared), replace(one, annotations={}), rules) == shared

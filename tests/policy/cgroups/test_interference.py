@@ -35,7 +35,7 @@ def test_lagging_usage_counter_is_not_counted_as_interference():
     assert track.reading().totals.others == pytest.approx(0.9)
 
 
-def test_carried_over_usage_hides_at_most_one_second_of_interference():
+def test_usage_lag_correction_hides_at_most_one_second_of_interference():
     track = busy_cpu(*(11.0 * turn for turn in range(101)), 1105.0)
     assert track.reading().totals.others == pytest.approx(4.0)
 
@@ -71,7 +71,7 @@ _KNOWN = st.none() | _SECONDS
         )
     )
 )
-def test_shares_stay_between_0_and_1_and_unknown_values_have_reason(samples):
+def test_interference_fractions_are_between_0_and_1_or_have_reason_for_being_unknown(samples):
     track = START
     for sample in samples:
         track = advance(track, sample)

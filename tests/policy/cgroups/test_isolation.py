@@ -14,31 +14,43 @@ DB, WEB, JOB = (ContainerCgroup("u", name) for name in ("db", "web", "job"))
 MINE = CPUSet.parse("1-2")
 
 
-def shrink(key: ContainerCgroup, held: str, cpus: str) -> Pin:
+def shrink_write(key: ContainerCgroup, held: str, cpus: str) -> Pin:
     return Pin(key, PinStep.SHRINK, Settings(cpus=CPUSet.parse(cpus)), held=CPUSet.parse(held))
 
 
-def grant(held: str) -> Pin:
+def exclusive_write(held: str) -> Pin:
     return Pin(DB, PinStep.GRANT, Settings(cpus=MINE), own=MINE, held=CPUSet.parse(held))
 
 
 @pytest.mark.parametrize(
     ("timeline", "gap"),
     [
-        pytest.param([(shrink(WEB, "0-3", "0,3"), 10.1), (grant("0"), 10.2)], 0.0, id="no gap if others left first"),
         pytest.param(
-            [(grant("0"), 10.1), (shrink(WEB, "0-3", "0,3"), 10.5)], 0.4, id="from allocation to last removal"
+            [(shrink_write(WEB, "0-3", "0,3"), 10.1), (exclusive_write("0"), 10.2)],
+            0.0,
+            id="no gap if others left first",
         ),
-        pytest.param([(shrink(WEB, "0-3", "0,3"), 10.25)], 0.25, id="drift repair counts from the start"),
         pytest.param(
-            [(shrink(WEB, "0-1", "0"), 10.25), (shrink(JOB, "0-3", "0,3"), 10.5)], 0.5, id="the last removal counts"
+            [(exclusive_write("0"), 10.1), (shrink_write(WEB, "0-3", "0,3"), 10.5)],
+            0.4,
+            id="from allocation to last removal",
         ),
-        pytest.param([(shrink(WEB, "0-3", "0,3"), None), (grant("0"), 10.2)], 0.0, id="failed writes are skipped"),
-        pytest.param([(shrink(WEB, "0,3", "0"), 10.3)], 0.0, id="shared CPUs cause no gap"),
+        pytest.param([(shrink_write(WEB, "0-3", "0,3"), 10.25)], 0.25, id="drift repair counts from the start"),
+        pytest.param(
+            [(shrink_write(WEB, "0-1", "0"), 10.25), (shrink_write(JOB, "0-3", "0,3"), 10.5)],
+            0.5,
+            id="the last removal counts",
+        ),
+        pytest.param(
+            [(shrink_write(WEB, "0-3", "0,3"), None), (exclusive_write("0"), 10.2)], 0.0, id="failed writes are skipped"
+        ),
+        pytest.param([(shrink_write(WEB, "0,3", "0"), 10.3)], 0.0, id="shared CPUs cause no gap"),
         pytest.param([], 0.0, id="nothing to do"),
     ],
 )
-def test_isolation_gap(timeline: list[tuple[Pin, float | None]], gap: float) -> None:
+def test_isolation_gap_measures_how_long_exclusive_cpus_stay_shared(
+    timeline: list[tuple[Pin, float | None]], gap: float
+) -> None:
     assert isolation_gap(MINE, timeline, 10.0) == pytest.approx(gap)
 
 

@@ -19,21 +19,21 @@ ALL = CPUSet.parse("0-3")
 POD = PodCgroup("p")
 
 
-def seen(quota_us: int, memory_bytes: int) -> Observed:
+def observed_limits(quota_us: int, memory_bytes: int) -> Observed:
     return Observed(ALL, ALL, 0, quota_us, 0, None, memory_bytes)
 
 
-def two(a: tuple[int, int], b: tuple[int, int]) -> Pod:
+def two_container_pod(a: tuple[int, int], b: tuple[int, int]) -> Pod:
     """Return a pod of two containers, with limits given as (millicores, MiB)."""
     sizes = {name: f"cpu={cpu}m memory={mib}Mi" for name, (cpu, mib) in {"a": a, "b": b}.items()}
     return named("p", *(app(size, size, name=name) for name, size in sizes.items()))
 
 
-def groups(of: Pod) -> dict[CgroupKey, Observed]:
+def observed_cgroups(of: Pod) -> dict[CgroupKey, Observed]:
     """Return the observed cgroup settings of a pod whose sizes are applied."""
     intents = Intents(Grants(CPUState(ALL)), {"p": of}, CgroupOptions(frozenset({"p"})))
     keys: list[CgroupKey] = [POD, ContainerCgroup("p", "a"), ContainerCgroup("p", "b")]
-    return {key: _after_write(seen(NO_LIMIT, NO_LIMIT), intents.of(key).settings) for key in keys}
+    return {key: _after_write(observed_limits(NO_LIMIT, NO_LIMIT), intents.of(key).settings) for key in keys}
 
 
 def _after_write(before: Observed, settings: Settings) -> Observed:
@@ -59,22 +59,24 @@ limits = st.tuples(st.integers(1, 40).map(lambda n: 100 * n), st.integers(4, 64)
 def test_containers_never_exceed_pod_limit_during_resize(
     a: tuple[int, int], b: tuple[int, int], after_a: tuple[int, int], after_b: tuple[int, int]
 ) -> None:
-    observed = groups(two(a, b))
-    after = two(after_a, after_b)
+    observed = observed_cgroups(two_container_pod(a, b))
+    after = two_container_pod(after_a, after_b)
     for pin in plan_for(after, observed):
         observed[pin.key] = _after_write(observed[pin.key], pin.settings)
         whole = observed[POD]
         parts = [observed[key] for key in observed if key != POD]
         assert sum(part.quota_us or 0 for part in parts) <= (whole.quota_us or 0)
         assert sum(part.memory_bytes or 0 for part in parts) <= (whole.memory_bytes or 0)
-    assert observed == groups(after)
+    assert observed == observed_cgroups(after)
 
 
 def test_memory_limit_below_usage_postpones_all_size_changes_of_pod() -> None:
-    observed = groups(two((500, 64), (500, 64)))
+    observed = observed_cgroups(two_container_pod((500, 64), (500, 64)))
     plan = pins_of(
         Intents(
-            Grants(CPUState(CPUSet.parse("0-2"))), {"p": two((200, 16), (700, 64))}, CgroupOptions(frozenset({"p"}))
+            Grants(CPUState(CPUSet.parse("0-2"))),
+            {"p": two_container_pod((200, 16), (700, 64))},
+            CgroupOptions(frozenset({"p"})),
         ),
         observed,
     )
@@ -91,10 +93,11 @@ def test_memory_limit_below_usage_postpones_all_size_changes_of_pod() -> None:
     assert all(pin.settings == Settings(cpus=CPUSet.parse("0-2")) for pin in kept.pins)
 
 
-def test_postponed_pod_limit_is_reported_as_pod_limit() -> None:
-    observed = groups(two((500, 64), (500, 64)))
+def test_postponed_pod_memory_limit_message_refers_to_pod() -> None:
+    observed = observed_cgroups(two_container_pod((500, 64), (500, 64)))
     plan = pins_of(
-        Intents(Grants(CPUState(ALL)), {"p": two((500, 32), (500, 32))}, CgroupOptions(frozenset({"p"}))), observed
+        Intents(Grants(CPUState(ALL)), {"p": two_container_pod((500, 32), (500, 32))}, CgroupOptions(frozenset({"p"}))),
+        observed,
     )
     _, held = hold_back(plan, limits_to_check(plan, {"p"}), {POD: 70 << 20})
     assert [str(each) for each in held] == [
@@ -102,10 +105,11 @@ def test_postponed_pod_limit_is_reported_as_pod_limit() -> None:
     ]
 
 
-def test_increased_limits_and_other_pods_limits_are_written_immediately() -> None:
-    observed = groups(two((500, 64), (500, 64)))
+def test_memory_limit_is_not_postponed_without_usage_above_it() -> None:
+    observed = observed_cgroups(two_container_pod((500, 64), (500, 64)))
     plan = pins_of(
-        Intents(Grants(CPUState(ALL)), {"p": two((500, 32), (500, 96))}, CgroupOptions(frozenset({"p"}))), observed
+        Intents(Grants(CPUState(ALL)), {"p": two_container_pod((500, 32), (500, 96))}, CgroupOptions(frozenset({"p"}))),
+        observed,
     )
     assert limits_to_check(plan, ()) == {}
     kept, held = hold_back(plan, limits_to_check(plan, {"p"}), {})

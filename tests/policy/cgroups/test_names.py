@@ -118,7 +118,7 @@ def test_systemd_driver_rejects_uid_with_underscore() -> None:
 
 
 @given(st.text(max_size=20), st.text(max_size=20))
-def test_an_exec_cgroup_is_always_two_levels_below_its_parent(uid: str, name: str) -> None:
+def test_exec_cgroup_is_always_two_levels_below_parent(uid: str, name: str) -> None:
     try:
         path = exec_cgroup(PurePosixPath("pinfold"), uid, name)
     except CgroupNameError:
@@ -134,14 +134,14 @@ def test_pod_uid_round_trips_through_cgroup_path(uid: str, driver: Driver, qos: 
     assert parse_cgroup(pod_cgroup(driver, qos, uid)) == ParsedCgroup(qos, uid)
 
 
-def _recorded() -> list[Path]:
+def _recorded_cgroup_listings() -> list[Path]:
     """Return the recorded listings with one cgroup per line (`PATH cpus=0-1 ...`), skipping other formats."""
     found = sorted((SHARED / "samples" / "kubelet").glob("*/cgroups-*.txt"))
     return [path for path in found if re.match(r"\S+ \w+=", path.read_text(encoding="utf-8"))]
 
 
 @pytest.mark.shared
-@pytest.mark.parametrize("listing", _recorded(), ids=lambda path: f"{path.parent.name}")
+@pytest.mark.parametrize("listing", _recorded_cgroup_listings(), ids=lambda path: f"{path.parent.name}")
 def test_parses_every_cgroup_of_recorded_node(listing: Path) -> None:
     parsed = [parse_cgroup(PurePosixPath(line.split()[0].lstrip("/"))) for line in listing.read_text().splitlines()]
     assert parsed

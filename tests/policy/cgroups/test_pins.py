@@ -23,8 +23,8 @@ OURS = CgroupOptions(owned=frozenset({"u1"}))
 THEIRS = CgroupOptions()
 
 
-def state(default: str, pod_entries: Mapping[str, str] | None = None, **entries: str) -> Grants:
-    """state("0,3", u_db="1-2"): the keyword is <uid>_<container>."""
+def make_grants(default: str, pod_entries: Mapping[str, str] | None = None, **entries: str) -> Grants:
+    """Build grants from keywords of the form <uid>_<container>, such as u_db="1-2"."""
     held: dict[str, dict[str, CPUSet]] = {}
     for name, cpus in entries.items():
         uid, container = name.split("_")
@@ -42,8 +42,8 @@ def key_of(name: str) -> CgroupKey:
     return ContainerCgroup(uid, container) if container else PodCgroup(uid)
 
 
-def seen(**sets: str) -> dict[CgroupKey, Observed]:
-    """Build observed cgroups: seen(u_db="1-2") is configured and effective; "-:0-7" is effective but not configured."""
+def observed_cgroups(**sets: str) -> dict[CgroupKey, Observed]:
+    """Build observed cgroups from keywords: "1-2" is configured and effective, and "-:0-7" is only effective."""
     found: dict[CgroupKey, Observed] = {}
     for name, text in sets.items():
         configured, colon, effective = text.partition(":")
@@ -52,7 +52,7 @@ def seen(**sets: str) -> dict[CgroupKey, Observed]:
     return found
 
 
-def short(plan: PinPlan) -> list[str]:
+def format_writes(plan: PinPlan) -> list[str]:
     """Format each write like "shrink u_db 1-2"."""
     names = []
     for pin in plan.pins:
@@ -68,41 +68,46 @@ def short(plan: PinPlan) -> list[str]:
 
 
 def test_shared_cpusets_shrink_before_exclusive_cpuset_is_applied() -> None:
-    plan = pins(state("0,3-7", u_db="1-2"), {}, seen(s_web="0-7", t_web="0-7", u_db="0-7"), THEIRS)
-    assert short(plan) == ["shrink s_web 0,3-7", "shrink t_web 0,3-7", "shrink u_db 1-2"]
+    plan = pins(make_grants("0,3-7", u_db="1-2"), {}, observed_cgroups(s_web="0-7", t_web="0-7", u_db="0-7"), THEIRS)
+    assert format_writes(plan) == ["shrink s_web 0,3-7", "shrink t_web 0,3-7", "shrink u_db 1-2"]
     assert plan.exclusive == CPUSet.parse("1-2")
 
 
-def test_new_container_moves_to_its_cpus_after_others_leave_them() -> None:
-    plan = pins(state("0,3-7", u_db="1-2"), {}, seen(u_db="0", s_web="0-7"), THEIRS)
-    assert short(plan) == ["shrink s_web 0,3-7", "grant u_db 1-2"]
+def test_new_container_is_pinned_after_other_containers_vacate_its_cpus() -> None:
+    plan = pins(make_grants("0,3-7", u_db="1-2"), {}, observed_cgroups(u_db="0", s_web="0-7"), THEIRS)
+    assert format_writes(plan) == ["shrink s_web 0,3-7", "grant u_db 1-2"]
 
 
 def test_shared_cpusets_widen_last() -> None:
-    observed = seen(s_web="0,3", u_db="1-2", v_db="4-6")
-    plan = pins(state("0,2-3,7", u_db="1", v_db="4-6"), {}, observed, THEIRS)
-    assert short(plan) == ["shrink u_db 1", "widen s_web 0,2-3,7"]
+    observed = observed_cgroups(s_web="0,3", u_db="1-2", v_db="4-6")
+    plan = pins(make_grants("0,2-3,7", u_db="1", v_db="4-6"), {}, observed, THEIRS)
+    assert format_writes(plan) == ["shrink u_db 1", "widen s_web 0,2-3,7"]
 
 
 def test_the_shared_pool_grows_back_when_a_pinned_pod_is_gone() -> None:
-    assert short(pins(state("0-7"), {}, seen(s_web="0-3,5-7"), THEIRS)) == ["widen s_web 0-7"]
+    assert format_writes(pins(make_grants("0-7"), {}, observed_cgroups(s_web="0-3,5-7"), THEIRS)) == ["widen s_web 0-7"]
 
 
-def test_moving_shared_cpuset_shrinks_first_then_widens() -> None:
-    plan = pins(state("0,3", u_db="1-2"), {}, seen(s_web="0-2", u_db="1-2"), THEIRS)
-    assert short(plan) == ["shrink s_web 0", "widen s_web 0,3"]
+def test_changed_shared_cpuset_is_shrunk_before_it_is_widened() -> None:
+    plan = pins(make_grants("0,3", u_db="1-2"), {}, observed_cgroups(s_web="0-2", u_db="1-2"), THEIRS)
+    assert format_writes(plan) == ["shrink s_web 0", "widen s_web 0,3"]
 
 
 def test_disjoint_shared_cpuset_moves_in_one_write() -> None:
-    plan = pins(state("4-7", u_db="0-3"), {}, seen(s_web="0-3", u_db="4"), THEIRS)
-    assert short(plan) == ["shrink s_web 4-7", "grant u_db 0-3"]
+    plan = pins(make_grants("4-7", u_db="0-3"), {}, observed_cgroups(s_web="0-3", u_db="4"), THEIRS)
+    assert format_writes(plan) == ["shrink s_web 4-7", "grant u_db 0-3"]
 
 
 def test_parents_shrink_after_their_children_and_grow_before_them() -> None:
-    shrink = pins(state("0", u_db="1-7"), {}, seen(burstable="0-7", s="0-7", s_web="0-7", u="0-7", u_db="0"), THEIRS)
-    assert short(shrink) == ["shrink s_web 0", "shrink s 0", "shrink burstable 0", "grant u_db 1-7"]
-    observed = seen(burstable="0", s="0", s_web="0", u="0", u_db="0")
-    assert short(pins(state("0-5", u_db="6-7"), {}, observed, THEIRS)) == [
+    shrink = pins(
+        make_grants("0", u_db="1-7"),
+        {},
+        observed_cgroups(burstable="0-7", s="0-7", s_web="0-7", u="0-7", u_db="0"),
+        THEIRS,
+    )
+    assert format_writes(shrink) == ["shrink s_web 0", "shrink s 0", "shrink burstable 0", "grant u_db 1-7"]
+    observed = observed_cgroups(burstable="0", s="0", s_web="0", u="0", u_db="0")
+    assert format_writes(pins(make_grants("0-5", u_db="6-7"), {}, observed, THEIRS)) == [
         "grant u 0,6-7",
         "grant u_db 6-7",
         "widen u 0-7",
@@ -113,8 +118,8 @@ def test_parents_shrink_after_their_children_and_grow_before_them() -> None:
 
 
 def test_nothing_is_written_when_settings_already_match() -> None:
-    observed = seen(burstable="0,3", s_web="0,3", u="0-3", u_db="1-2")
-    assert pins(state("0,3", u_db="1-2"), {}, observed, THEIRS).pins == ()
+    observed = observed_cgroups(burstable="0,3", s_web="0,3", u="0-3", u_db="1-2")
+    assert pins(make_grants("0,3", u_db="1-2"), {}, observed, THEIRS).pins == ()
 
 
 @pytest.mark.parametrize(
@@ -126,39 +131,43 @@ def test_nothing_is_written_when_settings_already_match() -> None:
     ],
 )
 def test_cpuset_must_be_both_configured_and_effective(configured: str, writes: list[str]) -> None:
-    assert short(pins(state("0,3", u_db="1-2"), {}, seen(s_web=configured), THEIRS)) == writes
+    assert format_writes(pins(make_grants("0,3", u_db="1-2"), {}, observed_cgroups(s_web=configured), THEIRS)) == writes
 
 
 def test_empty_shared_pool_leaves_containers_unchanged_and_reports_them() -> None:
-    plan = pins(state("", u_db="0-7"), {}, seen(s_web="0-7", u_db="0-7"), THEIRS)
+    plan = pins(make_grants("", u_db="0-7"), {}, observed_cgroups(s_web="0-7", u_db="0-7"), THEIRS)
     assert plan.pins == ()
     assert plan.starved == (ContainerCgroup("s", "web"),)
 
 
-def test_cached_intents_produce_same_writes() -> None:
-    kept = Intents(state("0,3", u_db="1-2"), {}, THEIRS)
-    for observed in (seen(s_web="0-7", u_db="0"), seen(s_web="0,3", u_db="1-2"), seen(t_web="0-7")):
-        assert pins_of(kept, observed) == pins(state("0,3", u_db="1-2"), {}, observed, THEIRS)
+def test_cached_desired_settings_produce_same_writes() -> None:
+    kept = Intents(make_grants("0,3", u_db="1-2"), {}, THEIRS)
+    for observed in (
+        observed_cgroups(s_web="0-7", u_db="0"),
+        observed_cgroups(s_web="0,3", u_db="1-2"),
+        observed_cgroups(t_web="0-7"),
+    ):
+        assert pins_of(kept, observed) == pins(make_grants("0,3", u_db="1-2"), {}, observed, THEIRS)
 
 
-def test_with_policy_none_no_container_is_pinned_or_starved() -> None:
-    assert pins(Grants(), {}, seen(s_web="0-7"), THEIRS) == PinPlan()
+def test_cpu_policy_none_writes_no_cpusets() -> None:
+    assert pins(Grants(), {}, observed_cgroups(s_web="0-7"), THEIRS) == PinPlan()
 
 
 def test_restarted_container_is_pinned_again() -> None:
-    held = state("0,3", u_db="1-2")
-    new_instance = seen(u_db="-:0-3")
-    assert short(pins(held, {}, new_instance, THEIRS)) == ["shrink u_db 1-2"]
+    held = make_grants("0,3", u_db="1-2")
+    new_instance = observed_cgroups(u_db="-:0-3")
+    assert format_writes(pins(held, {}, new_instance, THEIRS)) == ["shrink u_db 1-2"]
 
 
-def test_quotas_decrease_before_and_increase_with_exclusive_cpuset() -> None:
+def test_quota_decreases_are_written_before_increases() -> None:
     one = pod(guaranteed("2", name="db"), app("cpu=1", "cpu=1 memory=1Gi", "side"))
-    held = state("0,3", u1_db="1-2")
+    held = make_grants("0,3", u1_db="1-2")
     cpus = {"u1": "0-3", "u1_db": "1-2", "u1_side": "0,3"}
     quotas = {"u1": 300_000, "u1_db": 200_000, "u1_side": NO_LIMIT}
     observed = {
         key: replace(found, quota_us=quotas[name])
-        for name, (key, found) in zip(cpus, seen(**cpus).items(), strict=True)
+        for name, (key, found) in zip(cpus, observed_cgroups(**cpus).items(), strict=True)
     }
     plan = pins(held, {"u1": one}, observed, OURS)
     assert [(pin.step, str(pin.key), pin.settings.quota_us) for pin in plan.pins] == [
@@ -172,22 +181,22 @@ def test_only_differing_settings_are_written() -> None:
     one = pod(app("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "web"))
     right = Observed(ALL, ALL, 1, 100_000, 1024, None, 1 << 30)
     key = ContainerCgroup("u1", "web")
-    assert pins(state("0-7"), {"u1": one}, {key: right}, OURS).pins == ()
-    (pin,) = pins(state("0-7"), {"u1": one}, {key: replace(right, memory_bytes=NO_LIMIT)}, OURS).pins
+    assert pins(make_grants("0-7"), {"u1": one}, {key: right}, OURS).pins == ()
+    (pin,) = pins(make_grants("0-7"), {"u1": one}, {key: replace(right, memory_bytes=NO_LIMIT)}, OURS).pins
     assert (pin.settings.cpus, pin.settings.shares, pin.settings.memory_bytes) == (None, None, 1 << 30)
     on_v2 = replace(right, shares=None, weight=39)
-    assert pins(state("0-7"), {"u1": one}, {key: on_v2}, OURS).pins == ()
+    assert pins(make_grants("0-7"), {"u1": one}, {key: on_v2}, OURS).pins == ()
 
 
 def test_missing_cgroup_file_is_not_written() -> None:
     one = pod(app("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "web"))
-    assert pins(state("0-7"), {"u1": one}, {ContainerCgroup("u1", "web"): Observed(ALL, ALL)}, OURS).pins == ()
+    assert pins(make_grants("0-7"), {"u1": one}, {ContainerCgroup("u1", "web"): Observed(ALL, ALL)}, OURS).pins == ()
 
 
 def test_memory_nodes_are_written_with_exclusive_cpuset() -> None:
     memory = MemoryState(entries={"u": {"db": (MemoryBlock("memory", 1, 0b10),)}})
-    held = Grants(state("0,3", u_db="1-2").cpu, memory)
-    (pin,) = pins(held, {}, seen(u_db="1-2"), THEIRS).pins
+    held = Grants(make_grants("0,3", u_db="1-2").cpu, memory)
+    (pin,) = pins(held, {}, observed_cgroups(u_db="1-2"), THEIRS).pins
     assert (pin.step, pin.settings.mems, pin.settings.cpus) == (PinStep.GRANT, 0b10, None)
 
 
@@ -231,17 +240,17 @@ def changes(draw: st.DrawFn) -> Change:
         kept = [cpu for cpu in range(8) if owners[cpu] == after[cpu] == uid]
         if not kept and uid in owners and uid in after:
             after = ["" if owner == uid else owner for owner in after]
-    return Change(_granted(owners), _granted(after), draw(st.integers(0, 3)))
+    return Change(_grants_from_cpu_owners(owners), _grants_from_cpu_owners(after), draw(st.integers(0, 3)))
 
 
-def _granted(owners: list[str]) -> Grants:
+def _grants_from_cpu_owners(owners: list[str]) -> Grants:
     entries: dict[str, dict[str, CPUSet]] = {}
     for uid in {owner for owner in owners if owner}:
         entries[uid] = {"db": CPUSet.of(cpu for cpu, owner in enumerate(owners) if owner == uid)}
     return Grants(CPUState(CPUSet.of(cpu for cpu, owner in enumerate(owners) if not owner), entries))
 
 
-def _tree(change: Change) -> Mapping[CgroupKey, CgroupKey]:
+def _build_cgroup_tree(change: Change) -> Mapping[CgroupKey, CgroupKey]:
     """Build the cgroup tree: Guaranteed pods with one exclusive and one shared container, and Burstable pods."""
     parents: dict[CgroupKey, CgroupKey] = {}
     for uid in ("e0", "e1", "e2", "e3"):
@@ -254,7 +263,7 @@ def _tree(change: Change) -> Mapping[CgroupKey, CgroupKey]:
 
 @given(changes())
 def test_write_order_is_always_valid_for_cgroup_v1(change: Change) -> None:
-    parents = _tree(change)
+    parents = _build_cgroup_tree(change)
     keys = {*parents, *parents.values()}
     sets = {key: intent(key, change.before, {}, THEIRS).settings.cpus or ALL for key in keys}
     kernel = StrictKernel(sets, parents)

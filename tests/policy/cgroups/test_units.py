@@ -44,7 +44,7 @@ NAMES = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,20}[a-z0-9])?", fullmatch=True)
         (".", None),
     ],
 )
-def test_cgroup_maps_to_unit_only_below_slices(group: str, unit: str | None) -> None:
+def test_cgroup_maps_to_systemd_unit_only_if_all_parents_are_slices(group: str, unit: str | None) -> None:
     assert unit_of(PurePosixPath(group)) == unit
 
 
@@ -108,7 +108,7 @@ def test_ambiguous_names_map_to_different_units() -> None:
 @pytest.mark.parametrize(
     "name", ["pinfold-podu-1.slice", "pinfold-u.slice", "other-podu.slice", "pinfold-pod.slice", "x"]
 )
-def test_foreign_slices_are_not_parsed_as_pods(name: str) -> None:
+def test_unrelated_systemd_slices_are_not_parsed_as_pods(name: str) -> None:
     with pytest.raises(CgroupNameError):
         uid_of_slice(ROOT, name)
 
@@ -116,7 +116,7 @@ def test_foreign_slices_are_not_parsed_as_pods(name: str) -> None:
 @pytest.mark.parametrize(
     "name", ["pinfold-u.main", "pinfold-v.main.scope", "main.scope", "pinfold-u.Main.scope", "cgroup"]
 )
-def test_foreign_scopes_are_not_parsed_as_containers(name: str) -> None:
+def test_unrelated_systemd_scopes_are_not_parsed_as_containers(name: str) -> None:
     with pytest.raises(CgroupNameError):
         container_of_scope(ROOT, "u", name)
 
@@ -133,7 +133,7 @@ def test_the_slice_is_named_after_the_configured_parent() -> None:
         exec_slice(PurePosixPath("a b"))
 
 
-def test_lacking_returns_settings_not_in_effect() -> None:
+def test_detects_desired_settings_that_are_not_in_effect() -> None:
     cpus, wide = CPUSet.parse("1-2"), CPUSet.parse("0-3")
     wanted = Settings(cpus=cpus, mems=1, quota_us=50_000, shares=1024, memory_bytes=4096)
     there = Observed(cpus, cpus, 1, 50_000, 1024, None, 4096)

@@ -25,7 +25,7 @@ CACHES_OF_TWO_SIZES = drawn("0 1 2 3 4 5 / 6 7")
 SMT4 = drawn("0+1+2+3 4+5+6+7 / 8+9+10+11 12+13+14+15")
 
 
-def taken(topology: CPUTopology, available: str, n: int, options: PickOptions) -> str:
+def select_cpus(topology: CPUTopology, available: str, n: int, options: PickOptions) -> str:
     return str(take_cpus(topology, CPUSet.parse(available), n, options))
 
 
@@ -57,7 +57,7 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions) -
     ],
 )
 def test_packed_cpu_selection(topology: CPUTopology, available: str, n: int, expected: str) -> None:
-    assert taken(topology, available, n, PACKED) == expected
+    assert select_cpus(topology, available, n, PACKED) == expected
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_packed_cpu_selection(topology: CPUTopology, available: str, n: int, exp
     ],
 )
 def test_distributes_cpus_across_cores(topology: CPUTopology, available: str, n: int, expected: str) -> None:
-    assert taken(topology, available, n, SPREAD) == expected
+    assert select_cpus(topology, available, n, SPREAD) == expected
 
 
 @pytest.mark.parametrize(
@@ -113,38 +113,38 @@ def test_distributes_cpus_across_cores(topology: CPUTopology, available: str, n:
     ],
 )
 def test_uncore_alignment(topology: CPUTopology, available: str, n: int, expected: str) -> None:
-    assert taken(topology, available, n, UNCORE) == expected
+    assert select_cpus(topology, available, n, UNCORE) == expected
 
 
 def test_whole_numa_node_is_selected_before_uncore_caches() -> None:
     topology = drawn("0 1 / 2 3 |;/ 4 5 / 6 7")
-    assert taken(topology, "1-7", 4, UNCORE) == "4-7"
-    assert taken(topology, "1-7", 3, UNCORE) == "1-3"
+    assert select_cpus(topology, "1-7", 4, UNCORE) == "4-7"
+    assert select_cpus(topology, "1-7", 3, UNCORE) == "1-3"
 
 
 def test_cache_spanning_numa_nodes_is_selected_once() -> None:
     topology = drawn("0 1 2 3 |; 4 5 6 7")
     shared = drawn("0 1 2 3 |;/ 4 5 6 7")
-    assert taken(topology, "1-7", 6, UNCORE) == taken(shared, "1-7", 6, UNCORE) == "1-2,4-7"
+    assert select_cpus(topology, "1-7", 6, UNCORE) == select_cpus(shared, "1-7", 6, UNCORE) == "1-2,4-7"
 
 
 def test_numa_node_spanning_sockets_is_ordered_by_its_free_cpus() -> None:
     """The middle node spans both sockets, but its free CPUs are in the second, so it is ordered within that socket."""
-    assert taken(drawn("0 1 | 2 3 ; 4 5 | 6 7"), "0,4-6", 2, PACKED) == "0,6"
+    assert select_cpus(drawn("0 1 | 2 3 ; 4 5 | 6 7"), "0,4-6", 2, PACKED) == "0,6"
 
 
 def test_too_few_cpus_are_rejected_with_kubelet_message() -> None:
     with pytest.raises(NotEnoughCPUs) as refusal:
-        taken(ONE_SOCKET, "1-3", 4, PACKED)
+        select_cpus(ONE_SOCKET, "1-3", 4, PACKED)
     assert str(refusal.value) == "not enough cpus available to satisfy request: requested=4, available=3"
     assert refusal.value.exit_status == 1
     assert refusal.value.hint
 
 
 def test_nonexistent_cpus_are_not_available() -> None:
-    assert taken(ONE_SOCKET, "6-9", 2, PACKED) == "6-7"
+    assert select_cpus(ONE_SOCKET, "6-9", 2, PACKED) == "6-7"
     with pytest.raises(NotEnoughCPUs, match="requested=3, available=2"):
-        taken(ONE_SOCKET, "6-9", 3, PACKED)
+        select_cpus(ONE_SOCKET, "6-9", 3, PACKED)
 
 
 HYBRID = drawn("0+1 2+3 4 5 6 7 8 9")
@@ -172,14 +172,14 @@ UNEVEN_SOCKETS = drawn("0+8 1+9 |; 2+10 3+11 4+12 5+13")
 def test_uneven_cores_are_sized_by_actual_siblings(
     topology: CPUTopology, available: str, n: int, expected: str
 ) -> None:
-    assert taken(topology, available, n, PACKED) == expected
+    assert select_cpus(topology, available, n, PACKED) == expected
 
 
 def test_selects_cpus_on_large_machine() -> None:
     topology = regular(512, sockets=2, numa=8, smt=2, cache_cores=8)
-    assert taken(topology, "1-255,257-511", 8, PACKED) == "1-4,257-260"
-    assert taken(topology, "1-255,257-511", 16, UNCORE) == "8-15,264-271"
-    assert taken(topology, "1-255,257-511", 64, PACKED) == "32-63,288-319"
+    assert select_cpus(topology, "1-255,257-511", 8, PACKED) == "1-4,257-260"
+    assert select_cpus(topology, "1-255,257-511", 16, UNCORE) == "8-15,264-271"
+    assert select_cpus(topology, "1-255,257-511", 64, PACKED) == "32-63,288-319"
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_selects_cpus_on_large_machine() -> None:
         pytest.param("2-3,5-6,14-18", "5-6,16-18", id="the first cores have five free CPUs on six threads"),
     ],
 )
-def test_request_stays_in_one_cache_if_its_first_cores_match_exactly(free: str, expected: str) -> None:
+def test_request_stays_in_one_uncore_cache_on_exact_fit(free: str, expected: str) -> None:
     """Each of three caches has four two-thread cores; in both cases the second cache has five free CPUs."""
     topology = drawn("0+12 1+13 2+14 3+15 / 4+16 5+17 6+18 7+19 / 8+20 9+21 10+22 11+23")
     assert str(take_cpus(topology, CPUSet.parse(free), 5, PickOptions(prefer_uncore=True))) == expected

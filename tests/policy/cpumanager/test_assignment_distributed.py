@@ -24,7 +24,7 @@ THREE_SMT = drawn("0+9 1+10 2+11 |; 3+12 4+13 5+14 |; 6+15 7+16 8+17")
 FOUR_SMT = regular(24, sockets=4, numa=4, smt=2)
 
 
-def taken(topology: CPUTopology, available: str, n: int, options: PickOptions, min_numa_nodes: int = 0) -> str:
+def select_cpus(topology: CPUTopology, available: str, n: int, options: PickOptions, min_numa_nodes: int = 0) -> str:
     return str(take_cpus(topology, CPUSet.parse(available), n, options, min_numa_nodes=min_numa_nodes))
 
 
@@ -44,7 +44,7 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions, m
     ],
 )
 def test_distributes_cpus_across_numa_nodes(available: str, n: int, expected: str) -> None:
-    assert taken(FOUR_NODES, available, n, SINGLE) == expected
+    assert select_cpus(FOUR_NODES, available, n, SINGLE) == expected
 
 
 @pytest.mark.parametrize(
@@ -61,10 +61,10 @@ def test_distributes_cpus_across_numa_nodes(available: str, n: int, expected: st
 def test_distributes_whole_cores_across_numa_nodes(
     topology: CPUTopology, available: str, n: int, expected: str
 ) -> None:
-    assert taken(topology, available, n, CORES) == expected
+    assert select_cpus(topology, available, n, CORES) == expected
 
 
-def test_single_threads_on_two_nodes_do_not_count_as_whole_core() -> None:
+def test_free_threads_on_different_numa_nodes_do_not_form_whole_core() -> None:
     """Each of four nodes has a single free thread besides its whole cores, and such threads never add up to a core."""
     picked = take_cpus(FOUR_SMT, CPUSet(FOUR_SMT.all.mask & ~CPUSet.parse("0,3,6,9").mask), 14, CORES)
     assert len(picked) == 14
@@ -74,8 +74,8 @@ def test_single_threads_on_two_nodes_do_not_count_as_whole_core() -> None:
 
 def test_distribution_spreads_across_cores_within_each_node() -> None:
     options = PickOptions(distribute_across_numa=True, distribute_across_cores=True)
-    assert taken(THREE_SMT, "0-17", 6, options) == "0-2,9-11"
-    assert taken(THREE_SMT, "1-17", 4, options) == "3-5,12"
+    assert select_cpus(THREE_SMT, "0-17", 6, options) == "0-2,9-11"
+    assert select_cpus(THREE_SMT, "1-17", 4, options) == "3-5,12"
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_best_split_balances_free_cpus(
 
 
 @st.composite
-def splits(draw: st.DrawFn, most_nodes: int) -> tuple[list[int], int, int, int]:
+def distribution_inputs(draw: st.DrawFn, most_nodes: int) -> tuple[list[int], int, int, int]:
     top = draw(st.sampled_from([3, 8, 40, 128, 904]))
     some = (
         st.integers(max(1, top - 4), top) | st.integers(1, 4) if top == 904 else st.integers(1, top)
@@ -134,14 +134,14 @@ def splits(draw: st.DrawFn, most_nodes: int) -> tuple[list[int], int, int, int]:
     return counts, draw(st.integers(1, min(len(counts), groups))), groups, size
 
 
-@given(splits(most_nodes=7))
+@given(distribution_inputs(most_nodes=7))
 def test_split_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
 
 
 @pytest.mark.exhaustive
-@given(splits(most_nodes=9))
+@given(distribution_inputs(most_nodes=9))
 def test_split_over_more_nodes_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
@@ -154,8 +154,8 @@ def test_split_is_exact_for_more_than_eight_nodes(nodes: int) -> None:
         assert best_split(counts, width, groups, 1) == split(counts, width, groups, 1)
 
 
-@given(splits(most_nodes=64))
-def test_a_split_over_any_number_of_nodes_adds_up(case: tuple[list[int], int, int, int]) -> None:
+@given(distribution_inputs(most_nodes=64))
+def test_cpus_distributed_over_any_number_of_nodes_add_up_to_request(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     found = best_split(counts, width, groups, size)
     if found is not None:
@@ -194,44 +194,46 @@ def test_search_work_does_not_grow_with_number_of_free_nodes(nodes: int, size: i
     ],
 )
 def test_distribution_respects_minimum_numa_node_count(available: str, n: int, floor: int, expected: str) -> None:
-    assert taken(FOUR_NODES, available, n, SINGLE, min_numa_nodes=floor) == expected
+    assert select_cpus(FOUR_NODES, available, n, SINGLE, min_numa_nodes=floor) == expected
 
 
 UNEVEN_NODES = drawn("0 1 2 3 4 5 |; 6 7")
 
 
-def test_initial_node_count_is_based_on_average_node_size() -> None:
+def test_numa_node_count_to_try_first_is_based_on_average_node_size() -> None:
     """Six CPUs exceed an average node's four, so the search starts with two nodes, although one node has six free.
 
     Two nodes cannot provide three each, so the CPUs are packed, starting with the smaller node.
     """
-    assert taken(UNEVEN_NODES, "0-7", 4, SINGLE) == "0-3"
-    assert taken(UNEVEN_NODES, "0-7", 6, SINGLE) == "0-3,6-7"
+    assert select_cpus(UNEVEN_NODES, "0-7", 4, SINGLE) == "0-3"
+    assert select_cpus(UNEVEN_NODES, "0-7", 6, SINGLE) == "0-3,6-7"
 
 
 def test_average_node_size_is_counted_in_cpu_groups() -> None:
     """Eight CPUs in groups of two are four groups, two on an average node: three groups need two nodes."""
     uneven = drawn("0+1 2+3 4+5 |; 6+7")
-    assert taken(uneven, "0-7", 6, CORES) == "0-3,6-7"
-    assert taken(uneven, "0-7", 4, CORES) == "0-3"
+    assert select_cpus(uneven, "0-7", 6, CORES) == "0-3,6-7"
+    assert select_cpus(uneven, "0-7", 4, CORES) == "0-3"
 
 
-def test_fewer_nodes_than_minimum_are_tried_before_packing() -> None:
+def test_distribution_tries_fewer_numa_nodes_before_falling_back_to_packing() -> None:
     six_and_four = drawn("0 1 2 3 4 5 |; 6 7 8 9")
-    assert taken(six_and_four, "0-4,6", 5, SINGLE, min_numa_nodes=2) == "0-4"
-    assert taken(six_and_four, "0-4,6", 5, PickOptions()) == "0-3,6"
+    assert select_cpus(six_and_four, "0-4,6", 5, SINGLE, min_numa_nodes=2) == "0-4"
+    assert select_cpus(six_and_four, "0-4,6", 5, PickOptions()) == "0-3,6"
     four_of_six = regular(24, sockets=4, numa=4)
-    assert taken(four_of_six, "0-3,6-9,12,18", 8, SINGLE, min_numa_nodes=4) == "0-3,6-9"  # neither four nor three can
-    assert taken(four_of_six, "0-3,6-9,12,18", 8, PickOptions()) == "0-3,6-7,12,18"
+    assert (
+        select_cpus(four_of_six, "0-3,6-9,12,18", 8, SINGLE, min_numa_nodes=4) == "0-3,6-9"
+    )  # neither four nor three can
+    assert select_cpus(four_of_six, "0-3,6-9,12,18", 8, PickOptions()) == "0-3,6-7,12,18"
 
 
-def test_count_that_is_not_multiple_of_group_size_is_packed() -> None:
+def test_request_not_divisible_by_smt_width_falls_back_to_packing() -> None:
     spread = PickOptions(distribute_across_numa=True, cpu_group_size=2, distribute_across_cores=True)
-    assert taken(THREE_SMT, "0-17", 3, CORES) == "0-1,9"
-    assert taken(THREE_SMT, "0-17", 3, spread) == "0-2"
+    assert select_cpus(THREE_SMT, "0-17", 3, CORES) == "0-1,9"
+    assert select_cpus(THREE_SMT, "0-17", 3, spread) == "0-2"
 
 
 def test_devices_on_every_numa_node_spread_cpus_to_every_node() -> None:
     topology = regular(32, sockets=4, numa=4)
-    assert taken(topology, "1-31", 20, SINGLE, min_numa_nodes=4) == "1-5,8-12,16-20,24-28"
-    assert taken(topology, "1-31", 20, SINGLE) == "8-14,16-22,24-29"
+    assert select_cpus(topology, "1-31", 20, SINGLE, min_numa_nodes=4) == "1-5,8-12,16-20,24-28"
+    assert select_cpus(topology, "1-31", 20, SINGLE) == "8-14,16-22,24-29"

@@ -44,7 +44,7 @@ def any_machines(draw: st.DrawFn) -> CPUTopology:
 
 
 @st.composite
-def picks(draw: st.DrawFn, machines: st.SearchStrategy[CPUTopology]) -> Pick:
+def selection_inputs(draw: st.DrawFn, machines: st.SearchStrategy[CPUTopology]) -> Pick:
     topology = draw(machines)
     ids = [cpu.id for cpu in topology.cpus]
     taken = draw(st.one_of(st.just(set()), st.sets(st.sampled_from(ids))))
@@ -52,7 +52,7 @@ def picks(draw: st.DrawFn, machines: st.SearchStrategy[CPUTopology]) -> Pick:
     return topology, available, draw(st.integers(0, len(available))), draw(options)
 
 
-@given(picks(st.one_of(even_machines(), any_machines())), st.integers(0, 6))
+@given(selection_inputs(st.one_of(even_machines(), any_machines())), st.integers(0, 6))
 def test_selection_has_requested_size_and_only_free_cpus(pick: Pick, floor: int) -> None:
     topology, available, n, way = pick
     picked = take_cpus(topology, available, n, way, min_numa_nodes=floor)
@@ -60,31 +60,31 @@ def test_selection_has_requested_size_and_only_free_cpus(pick: Pick, floor: int)
     assert picked <= available
 
 
-@given(picks(any_machines()))
+@given(selection_inputs(any_machines()))
 def test_selection_is_deterministic(pick: Pick) -> None:
     topology, available, n, way = pick
     again = discover(RawCPU(cpu.id, cpu.core, cpu.socket, cpu.numa, cpu.uncore) for cpu in reversed(topology.cpus))
     assert take_cpus(again, CPUSet.of(reversed(list(available))), n, way) == take_cpus(topology, available, n, way)
 
 
-@given(picks(any_machines()), st.integers(1, 5))
+@given(selection_inputs(any_machines()), st.integers(1, 5))
 def test_request_above_free_cpus_is_rejected(pick: Pick, excess: int) -> None:
     topology, available, _, way = pick
     with pytest.raises(NotEnoughCPUs):
         take_cpus(topology, available, len(available) + excess, way)
 
 
-@given(picks(even_machines()))
+@given(selection_inputs(even_machines()))
 def test_selection_matches_reference_on_even_machines(pick: Pick) -> None:
     assert take_cpus(*pick) == reference_take_cpus(*pick)
 
 
-@given(picks(any_machines()))
+@given(selection_inputs(any_machines()))
 def test_selection_matches_reference_on_uneven_machines(pick: Pick) -> None:
     assert take_cpus(*pick) == reference_take_cpus(*pick)
 
 
-@given(picks(even_machines()), st.integers(2, 6))
+@given(selection_inputs(even_machines()), st.integers(2, 6))
 def test_minimum_node_count_matters_only_if_fewer_nodes_would_suffice(pick: Pick, floor: int) -> None:
     topology, available, n, way = pick
     plain = take_cpus(topology, available, n, way)

@@ -34,7 +34,9 @@ OPTIONS = st.sampled_from(
 )
 
 
-def isolating(isolated: str = "4-7", reserved: str = "0", *, numa: int = 1, smt: int = 1, **config: Any) -> Managers:
+def managers_with_isolated_cpus(
+    isolated: str = "4-7", reserved: str = "0", *, numa: int = 1, smt: int = 1, **config: Any
+) -> Managers:
     """Return the managers of a node with eight CPUs."""
     topology = regular(8, sockets=numa, numa=numa, smt=smt)
     return node(topology, reserved, isolated_cpus=CPUSet.parse(isolated), feature_gates=EXCLUSIVE, **config)
@@ -50,7 +52,7 @@ def pod(name: str = "p", annotations: dict[str, str] | None = None, **counts: in
     return replace(named(name, *containers), annotations=annotations or {})
 
 
-def resizable(managers: Managers) -> Node:
+def resizable_node(managers: Managers) -> Node:
     return Node(managers, capacity("cpu=100 memory=512Gi"))
 
 
@@ -77,12 +79,12 @@ def resizable(managers: Managers) -> Node:
     ],
 )
 def test_preference_between_isolated_and_ordinary_cpus(wanted: Pod, expected: str) -> None:
-    grants = admitted(isolating(), wanted)
+    grants = admitted(managers_with_isolated_cpus(), wanted)
     assert sorted(cpus_of(grants).split()) == sorted(expected.split())
 
 
 def test_rejection_reports_free_ordinary_and_isolated_cpus() -> None:
-    managers = isolating()
+    managers = managers_with_isolated_cpus()
     message = admit(managers, fresh(managers), pod(a=5)).message
     assert "requested=5, available=4" in message
     assert message.endswith("(node.isolatedCPUs: exclusive), and 3 ordinary and 4 isolated CPUs are free")
@@ -90,39 +92,39 @@ def test_rejection_reports_free_ordinary_and_isolated_cpus() -> None:
 
 
 def test_minimum_shared_pool_counts_ordinary_cpus_only() -> None:
-    assert cpus_of(admitted(isolating(min_shared_cpus=3), pod(a=2))) == "p/a=4-5 shared=0-3"
+    assert cpus_of(admitted(managers_with_isolated_cpus(min_shared_cpus=3), pod(a=2))) == "p/a=4-5 shared=0-3"
 
 
 def test_hints_count_ordinary_and_isolated_cpus_separately() -> None:
-    managers = isolating("2-3,7", numa=2, topology_policy="single-numa-node")
+    managers = managers_with_isolated_cpus("2-3,7", numa=2, topology_policy="single-numa-node")
     assert cpus_of(admitted(managers, pod(a=3))) == "p/a=4-6 shared=0-1"
     assert admit(managers, fresh(managers), pod(a=4)).reason == "TopologyAffinityError"
     assert available(managers, fresh(managers)) == {0: {"cpu": 2}, 1: {"cpu": 3}}
 
 
 def test_pod_scope_finds_numa_node_with_ordinary_and_isolated_cpus() -> None:
-    managers = isolating("7", numa=2, topology_policy="single-numa-node", topology_scope="pod")
+    managers = managers_with_isolated_cpus("7", numa=2, topology_policy="single-numa-node", topology_scope="pod")
     assert cpus_of(admitted(managers, pod(a=2, b=1))) == "p/a=4-5 p/b=7 shared=0-3,6"
 
 
 def test_full_pcpus_only_skips_partly_isolated_core() -> None:
-    managers = isolating("2-3,7", "0,4", smt=2, cpu_options={"full-pcpus-only": "true"})
+    managers = managers_with_isolated_cpus("2-3,7", "0,4", smt=2, cpu_options={"full-pcpus-only": "true"})
     grants = admitted(managers, pod("p", a=2), pod("q", a=2))
     assert cpus_of(grants) == "p/a=1,5 q/a=3,7 shared=0,4,6"
     assert not admit(managers, grants, pod("r", a=2)).admitted
 
 
 def test_reservation_with_isolated_cpus() -> None:
-    assert str(isolating("0-3", "", reserved_cpu_millis=1000).cpu.reserved) == "4"
-    assert cpus_of(admitted(isolating("1-7"), pod(a=7))) == "p/a=1-7 shared=0"
-    managers = isolating("0,4-7")
+    assert str(managers_with_isolated_cpus("0-3", "", reserved_cpu_millis=1000).cpu.reserved) == "4"
+    assert cpus_of(admitted(managers_with_isolated_cpus("1-7"), pod(a=7))) == "p/a=1-7 shared=0"
+    managers = managers_with_isolated_cpus("0,4-7")
     assert cpus_of(admitted(managers, pod(a=3))) == "p/a=4-6 shared=1-3"  # one CPU must stay shared
     with pytest.raises(StartError, match="no CPU is left for the shared pool"):
-        isolating("1-7", cpu_options={"strict-cpu-reservation": "true"})
+        managers_with_isolated_cpus("1-7", cpu_options={"strict-cpu-reservation": "true"})
 
 
 def test_resize_stays_on_isolated_cpus_and_reports_missing_load_balancing() -> None:
-    host, small = resizable(isolating()), pod(app=1)
+    host, small = resizable_node(managers_with_isolated_cpus()), pod(app=1)
     host.want(small, pod("q", {PREFER_ISOLATED: "true"}, app=3))
     assert unbalanced_message(host.managers.cpu, host.state.grants.cpu, small) == ""
     host.want(sizes(small, cpu(2)))
@@ -137,25 +139,30 @@ def test_resize_stays_on_isolated_cpus_and_reports_missing_load_balancing() -> N
 
 
 @pytest.mark.parametrize("scope", ["container", "pod"])
-def test_resize_does_not_count_ordinary_cpus_of_the_numa_node(scope: str) -> None:
-    host = resizable(isolating("3-7", numa=2, topology_policy="single-numa-node", topology_scope=scope))
+def test_resize_of_isolated_cpuset_ignores_free_ordinary_cpus(scope: str) -> None:
+    host = resizable_node(
+        managers_with_isolated_cpus("3-7", numa=2, topology_policy="single-numa-node", topology_scope=scope)
+    )
     host.want(pod(app=1))
     host.want(pod(app=2))
     assert (host.cpus("p"), host.record("p").resize.reason) == ("3", "TopologyAffinityError")
 
 
 def test_growing_init_container_never_mixes_isolated_and_ordinary_cpus() -> None:
-    managers, old = isolating(), pod(init=2, app=1)
+    managers, old = managers_with_isolated_cpus(), pod(init=2, app=1)
     resized = resize_pinned(managers, admitted(managers, old), FirstGrant(), old, pod(init=3, app=1))
     assert cpus_of(resized.grants) == "p/init=1-3 p/app=4 shared=0"
 
 
 def test_isolated_cpus_are_adopted_after_the_state_is_lost() -> None:
-    managers, running = isolating(), RunningPod(pod(a=1), {"a": EffectiveCpuset(CPUSet.parse("6"), 1)})
+    managers, running = (
+        managers_with_isolated_cpus(),
+        RunningPod(pod(a=1), {"a": EffectiveCpuset(CPUSet.parse("6"), 1)}),
+    )
     assert cpus_of(adopt(managers, fresh(managers), {"p": running})[0]) == "p/a=6 shared=0-3"
 
 
-def repaired(before: Managers, after: Managers, grants: Grants):
+def plan_repair_after_change(before: Managers, after: Managers, grants: Grants):
     change = Change(policy_in_force(before, before.config), policy_in_force(after, after.config))
     return plan_repair(after, grants, {}, change)
 
@@ -175,9 +182,9 @@ def without_cpu(managers: Managers, cpu: int) -> Managers:
         ("7", 1, 7, "p/a=1 shared=0,2-6"),
     ],
 )
-def test_repair_replaces_an_offline_cpu_without_mixing(isolated: str, count: int, offline: int, expected: str) -> None:
-    managers = isolating(isolated)
-    plan = repaired(managers, without_cpu(managers, offline), admitted(managers, pod(a=count)))
+def test_repair_does_not_mix_isolated_and_ordinary_cpus(isolated: str, count: int, offline: int, expected: str) -> None:
+    managers = managers_with_isolated_cpus(isolated)
+    plan = plan_repair_after_change(managers, without_cpu(managers, offline), admitted(managers, pod(a=count)))
     assert cpus_of(plan.whole) == expected
 
 
@@ -208,7 +215,7 @@ def nodes(draw: st.DrawFn) -> Managers:
     )
 
 
-def assert_kept_apart(managers: Managers, grants: Grants) -> None:
+def assert_isolated_cpus_not_mixed(managers: Managers, grants: Grants) -> None:
     isolated, state = managers.config.isolated_cpus, grants.cpu
     assert state.default == managers.cpu.managed - state.held
     assert state.default
@@ -221,7 +228,7 @@ def assert_kept_apart(managers: Managers, grants: Grants) -> None:
 
 @given(nodes(), st.lists(pods(), min_size=2, max_size=10), st.data())
 def test_isolated_cpus_are_never_shared_or_mixed(managers: Managers, wanted: list[Pod], data: st.DataObject) -> None:
-    host = resizable(managers)
+    host = resizable_node(managers)
     for each in wanted:
         known = host.wanted.get(each.name)
         if known is None:
@@ -233,13 +240,15 @@ def test_isolated_cpus_are_never_shared_or_mixed(managers: Managers, wanted: lis
             host.kernel()
         else:
             host.end(each.name)
-        assert_kept_apart(managers, host.state.grants)
+        assert_isolated_cpus_not_mixed(managers, host.state.grants)
         for record in host.state.pods.values():
-            assert_kept_apart(managers, init_containers_ended(managers, host.state.grants, record.pod, "app"))
+            assert_isolated_cpus_not_mixed(
+                managers, init_containers_ended(managers, host.state.grants, record.pod, "app")
+            )
     smaller = without_cpu(managers, data.draw(st.integers(1, 15)))
-    whole = repaired(managers, smaller, host.state.grants).whole
+    whole = plan_repair_after_change(managers, smaller, host.state.grants).whole
     if whole.cpu.default:
-        assert_kept_apart(smaller, whole)
+        assert_isolated_cpus_not_mixed(smaller, whole)
 
 
 @given(nodes(), st.lists(pods(), max_size=4), pods())
@@ -262,6 +271,6 @@ def test_changing_isolated_cpus_setting_moves_no_pod(managers: Managers, wanted:
     grants = fresh(ignoring)
     for each in wanted:
         grants = admit(ignoring, grants, each).grants
-    apart = repaired(ignoring, managers, grants).whole
+    apart = plan_repair_after_change(ignoring, managers, grants).whole
     assert apart.cpu == replace(grants.cpu, default=grants.cpu.default - managers.config.isolated_cpus)
-    assert repaired(managers, ignoring, apart).whole == grants
+    assert plan_repair_after_change(managers, ignoring, apart).whole == grants

@@ -198,14 +198,14 @@ def test_full_pcpus_only_restricts_usable_cpus_and_allowed_counts(
         pytest.param("0-7", 1, 0b100, "", "4", id="a nonexistent node has no CPUs"),
     ],
 )
-def test_cpus_come_from_the_hint_first(
+def test_cpus_are_taken_from_hinted_numa_nodes_first(
     shared: str, cpus: int, affinity: int | None, reusable: str, expected: str
 ) -> None:
     given = allocate(manager(), CPUSet.parse(shared), cpus, affinity, CPUSet.parse(reusable))
     assert str(given) == expected
 
 
-def test_rejection_reports_cpus_remaining_after_hint() -> None:
+def test_rejection_counts_cpus_left_after_hinted_nodes_are_used() -> None:
     with pytest.raises(NotEnoughCPUs, match="requested=5, available=4"):
         allocate(manager(), SMT.all, 8, 0b01, CPUSet())
 

@@ -90,12 +90,12 @@ def test_resized_memory_fits_and_respects_numa_groups(
         blocks, after = replace_blocks(machine, request, held, other, affinity)
     except AllocationError:
         held &= here
-        assert not held or not has_free(machine, request, held) or is_apart(machine, held)
+        assert not held or not has_free(machine, request, held) or belongs_to_other_group(machine, held)
         return
     nodes = nodes_of(blocks)
     assert {block.type: block.size for block in blocks} == request
     assert has_free(machine, request, nodes)
-    assert not is_apart(machine, nodes)
+    assert not belongs_to_other_group(machine, nodes)
     assert affinity is None or not held & here & ~nodes
     for node, state in after.items():
         taken = {kind: machine[node].memory[kind].free - table.free for kind, table in state.memory.items()}
@@ -103,7 +103,7 @@ def test_resized_memory_fits_and_respects_numa_groups(
         assert nodes >> node & 1 or not any(taken.values())
 
 
-def is_apart(machine: MachineState, nodes: int) -> bool:
+def belongs_to_other_group(machine: MachineState, nodes: int) -> bool:
     """Return whether one of these nodes serves other pods in a different group."""
     return any(machine[node].assignments and machine[node].cells != nodes for node in bits(nodes))
 
@@ -145,5 +145,5 @@ def test_hints_for_increased_memory_request() -> None:
         pytest.param(6, 0, None, id="no current allocation"),
     ],
 )
-def test_unchanged_memory_hints_its_current_nodes(gib: int, held: int, hints: object) -> None:
+def test_hint_for_unchanged_memory_is_its_current_numa_nodes(gib: int, held: int, hints: object) -> None:
     assert staying_hints(FOUR, {"memory": gib * GIB}, held) == hints

@@ -29,21 +29,21 @@ def machine(memory_policy: str = "Static") -> Managers:
     )
 
 
-def huge(name: str = "p") -> Pod:
+def hugepages_pod(name: str = "p") -> Pod:
     return named(name, app(HUGE, HUGE))
 
 
-def free(*mib: int) -> dict[int, dict[str, int]]:
+def free_hugepages_by_node(*mib: int) -> dict[int, dict[str, int]]:
     return {index: {"hugepages-2Mi": amount * MIB} for index, amount in enumerate(mib)}
 
 
 @pytest.mark.parametrize(
     ("there", "expected"),
     [
-        pytest.param(free(1024, 0), [], id="only the pod's own node counts"),
-        pytest.param(free(512, 0), [], id="just enough"),
+        pytest.param(free_hugepages_by_node(1024, 0), [], id="only the pod's own node counts"),
+        pytest.param(free_hugepages_by_node(512, 0), [], id="just enough"),
         pytest.param(
-            free(510, 1024),
+            free_hugepages_by_node(510, 1024),
             ["hugepages-2Mi: requested=536870912, really free=534773760 on NUMA nodes 0"],
             id="another node does not help",
         ),
@@ -57,35 +57,37 @@ def free(*mib: int) -> dict[int, dict[str, int]]:
 )
 def test_free_hugepages_are_checked_on_numa_nodes_of_pod(there: dict[int, dict[str, int]], expected: list[str]) -> None:
     managers = machine()
-    grants = admit(managers, fresh(managers), huge()).grants
-    assert [str(each) for each in missing_hugepages(grants, huge(), there)] == expected
+    grants = admit(managers, fresh(managers), hugepages_pod()).grants
+    assert [str(each) for each in missing_hugepages(grants, hugepages_pod(), there)] == expected
 
 
 def test_reused_init_container_hugepages_count_once() -> None:
     managers = machine()
     pod = named("p", init(HUGE, HUGE), app(HUGE, HUGE))
     grants = admit(managers, fresh(managers), pod).grants
-    assert missing_hugepages(grants, pod, free(512, 0)) == ()
+    assert missing_hugepages(grants, pod, free_hugepages_by_node(512, 0)) == ()
 
 
 def test_hugepages_of_all_nodes_count_without_memory_manager() -> None:
     managers = machine("None")
-    grants = admit(managers, fresh(managers), huge()).grants
-    assert missing_hugepages(grants, huge(), free(256, 256)) == ()
-    assert [each.free for each in missing_hugepages(grants, huge(), free(256, 255))] == [511 * MIB]
+    grants = admit(managers, fresh(managers), hugepages_pod()).grants
+    assert missing_hugepages(grants, hugepages_pod(), free_hugepages_by_node(256, 256)) == ()
+    assert [each.free for each in missing_hugepages(grants, hugepages_pod(), free_hugepages_by_node(256, 255))] == [
+        511 * MIB
+    ]
 
 
 def test_detects_pods_that_request_hugepages() -> None:
-    assert asks_for_hugepages(huge())
+    assert asks_for_hugepages(hugepages_pod())
     assert not asks_for_hugepages(named("p", guaranteed("1")))
     assert not asks_for_hugepages(named("p", app("hugepages-2Mi=0", "hugepages-2Mi=0")))
 
 
 def reconcile(rule: FreeHugepagesRule | None, *mib: int) -> Plan:
     managers = machine()
-    facts = None if rule is None else FreeHugepages(rule, free(*mib))
+    facts = None if rule is None else FreeHugepages(rule, free_hugepages_by_node(*mib))
     state = State(Epoch(0, "0" * 16), grants=fresh(managers))
-    return decide(managers, ROOM, state, Observation([DesiredPod(huge())], hugepages=facts), {})
+    return decide(managers, ROOM, state, Observation([DesiredPod(hugepages_pod())], hugepages=facts), {})
 
 
 def test_free_hugepages_setting_admits_warns_or_rejects() -> None:

@@ -26,7 +26,7 @@ def machine(**held: int) -> dict[int, NUMANodeState]:
     return state
 
 
-def placed(state: dict[int, NUMANodeState], gib: int, hint: Hint, reusable_gib: int = 0) -> list[int]:
+def allocated_numa_nodes(state: dict[int, NUMANodeState], gib: int, hint: Hint, reusable_gib: int = 0) -> list[int]:
     """Allocate a block, and return its NUMA nodes."""
     spare = {hint.affinity: {"memory": reusable_gib * GIB}} if hint.affinity and reusable_gib else {}
     [block], _ = allocate_memory(state, {"memory": gib * GIB}, hint, spare)
@@ -53,7 +53,7 @@ def placed(state: dict[int, NUMANodeState], gib: int, hint: Hint, reusable_gib: 
 def test_memory_is_allocated_on_nodes_with_enough_free(
     held: dict[str, int], gib: int, hint: Hint, nodes: list[int]
 ) -> None:
-    assert placed(machine(**held), gib, hint) == nodes
+    assert allocated_numa_nodes(machine(**held), gib, hint) == nodes
 
 
 @pytest.mark.parametrize(
@@ -84,24 +84,24 @@ def test_memory_is_allocated_on_nodes_with_enough_free(
 )
 def test_rejection_uses_kubelet_message(held: dict[str, int], gib: int, hint: Hint, why: str) -> None:
     with pytest.raises(AllocationError) as caught:
-        placed(machine(**held), gib, hint)
+        allocated_numa_nodes(machine(**held), gib, hint)
     assert str(caught.value).startswith(f"Allocate failed due to [memorymanager] {why}")
     assert caught.value.hint
 
 
-def test_preferred_hint_for_any_node_rejects_non_preferred_placement() -> None:
+def test_non_preferred_placement_is_rejected_when_merged_hint_is_preferred() -> None:
     with pytest.raises(AllocationError, match="failed to find the default preferred hint"):
-        placed(machine(n01=2, n23=2), 3, Hint(None, True))
+        allocated_numa_nodes(machine(n01=2, n23=2), 3, Hint(None, True))
 
 
 def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
     with pytest.raises(AllocationError, match="failed to find the extended preferred hint"):
-        placed(machine(), 4, Hint(0b1, True))
+        allocated_numa_nodes(machine(), 4, Hint(0b1, True))
 
 
 def test_rejection_shows_free_memory_per_numa_node() -> None:
     with pytest.raises(AllocationError) as caught:
-        placed(machine(n1=1), 16, ANY)
+        allocated_numa_nodes(machine(n1=1), 16, ANY)
     assert caught.value.hint == (
         f"memory: requested {16 * GIB} bytes; free: {3 * GIB} on NUMA node 0, {3 * GIB} on NUMA node 1, "
         f"{4 * GIB} on NUMA node 2, {4 * GIB} on NUMA node 3"

@@ -35,8 +35,8 @@ def machine() -> dict[int, NUMANodeState]:
     return fresh_machine_state(reserve(TWO, RESERVED, {"memory": GIB}))
 
 
-def shown(state: Mapping[int, NUMANodeState], resource: str = "memory") -> str:
-    """ "0: 2/7 2x{0,1}" = node 0 has 2 of 7 GiB reserved, two blocks, in the group of 0 and 1."""
+def format_memory_tables(state: Mapping[int, NUMANodeState], resource: str = "memory") -> str:
+    """Format the memory tables. "0: 2/7 2x{0,1}" means that node 0 has 2 of 7 GiB reserved, by two blocks on nodes 0 and 1."""
     return " ".join(
         f"{node}: {table.reserved / GIB:g}/{table.allocatable / GIB:g} "
         f"{row.assignments}x{{{','.join(map(str, node_ids(row.cells)))}}}"
@@ -84,7 +84,7 @@ def test_reserved_memory_that_does_not_add_up_is_rejected(
     assert caught.value.hint
 
 
-def test_hint_gives_expected_reserved_memory() -> None:
+def test_reservation_error_suggests_valid_values() -> None:
     with pytest.raises(MemoryReservationError) as caught:
         reserve(TWO, RESERVED, {"memory": 3 * GIB})
     assert "add up to 3Gi" in caught.value.hint
@@ -99,8 +99,8 @@ def test_non_memory_reservations_are_ignored() -> None:
 
 def test_allocatable_memory_excludes_reservation_and_hugepages() -> None:
     state = machine()
-    assert shown(state) == "0: 0/6 0x{0} 1: 0/8 0x{1}"
-    assert shown(state, "hugepages-2Mi") == "0: 0/1 0x{0}"
+    assert format_memory_tables(state) == "0: 0/6 0x{0} 1: 0/8 0x{1}"
+    assert format_memory_tables(state, "hugepages-2Mi") == "0: 0/1 0x{0}"
     assert state[0].memory == {
         "memory": MemoryTable(8 * GIB, GIB, 6 * GIB, 0, 6 * GIB),
         "hugepages-2Mi": MemoryTable(GIB, 0, GIB, 0, GIB),
@@ -115,32 +115,32 @@ def test_numa_node_without_memory_has_no_tables() -> None:
 def test_reservation_larger_than_numa_node_leaves_zero_allocatable() -> None:
     """Upstream's unsigned subtraction wraps around and reports 16 EiB as allocatable."""
     manager = reserve(TWO, {0: {"memory": 100 * GIB}}, {"memory": 100 * GIB})
-    assert shown(fresh_machine_state(manager)) == "0: 0/0 0x{0} 1: 0/8 0x{1}"
+    assert format_memory_tables(fresh_machine_state(manager)) == "0: 0/0 0x{0} 1: 0/8 0x{1}"
 
 
 def test_multi_node_block_is_charged_and_released_in_node_order() -> None:
     first = charge(machine(), 0b11, "memory", 8 * GIB)
-    assert shown(first) == "0: 6/6 1x{0,1} 1: 2/8 1x{0,1}"
+    assert format_memory_tables(first) == "0: 6/6 1x{0,1} 1: 2/8 1x{0,1}"
     second = charge(first, 0b11, "memory", 3 * GIB)
-    assert shown(second) == "0: 6/6 2x{0,1} 1: 5/8 2x{0,1}"
+    assert format_memory_tables(second) == "0: 6/6 2x{0,1} 1: 5/8 2x{0,1}"
     assert [second[node].memory["memory"].free for node in (0, 1)] == [0, 3 * GIB]
     after = release(second, [MemoryBlock("memory", 8 * GIB, 0b11)])
-    assert shown(after) == "0: 0/6 1x{0,1} 1: 3/8 1x{0,1}"
+    assert format_memory_tables(after) == "0: 0/6 1x{0,1} 1: 3/8 1x{0,1}"
     assert release(after, [MemoryBlock("memory", 3 * GIB, 0b11)]) == machine()
 
 
-def test_node_without_resource_joins_group_with_zero_bytes() -> None:
+def test_numa_node_without_requested_resource_still_joins_group() -> None:
     state = charge(machine(), 0b11, "hugepages-2Mi", GIB)
-    assert shown(state) == "0: 0/6 1x{0,1} 1: 0/8 1x{0,1}"
-    assert shown(state, "hugepages-2Mi") == "0: 1/1 1x{0,1}"
+    assert format_memory_tables(state) == "0: 0/6 1x{0,1} 1: 0/8 1x{0,1}"
+    assert format_memory_tables(state, "hugepages-2Mi") == "0: 1/1 1x{0,1}"
     assert release(state, [MemoryBlock("hugepages-2Mi", GIB, 0b11)]) == machine()
     single = charge(charge(machine(), 0b1, "memory", 6 * GIB - 1), 0b1, "memory", 1)
     assert single[0].memory["memory"].free == 0
 
 
-def test_zero_sized_blocks_count_and_removed_nodes_are_skipped_on_release() -> None:
+def test_release_handles_zero_sized_blocks_and_removed_numa_nodes() -> None:
     state = charge(machine(), 0b1, "memory", 0)
-    assert shown(state) == "0: 0/6 1x{0} 1: 0/8 0x{1}"
+    assert format_memory_tables(state) == "0: 0/6 1x{0} 1: 0/8 0x{1}"
     assert release(state, [MemoryBlock("memory", 0, 0b1), MemoryBlock("memory", GIB, 0b1000)]) == machine()
     (last,) = (row for node, row in charge(machine(), 0b11, "memory", 8 * GIB).items() if node == 1)
     assert release({1: last}, [MemoryBlock("memory", 8 * GIB, 0b11)]) == {1: machine()[1]}
@@ -192,15 +192,15 @@ def test_zero_request_stays_zero() -> None:
 
 def test_reused_memory_is_not_charged_again() -> None:
     _, after = place(machine(), {"memory": 2 * GIB}, 0b1, {0b1: {"memory": 2 * GIB}})
-    assert shown(after) == "0: 0/6 1x{0} 1: 0/8 0x{1}"
+    assert format_memory_tables(after) == "0: 0/6 1x{0} 1: 0/8 0x{1}"
 
 
-def test_memory_is_reused_only_on_identical_mask() -> None:
+def test_init_container_memory_is_reused_only_on_same_numa_nodes() -> None:
     spare = {0b1: {"memory": 2 * GIB}}
     _, same = place(machine(), {"memory": 3 * GIB}, 0b1, spare)
     _, other = place(machine(), {"memory": 3 * GIB}, 0b11, spare)
-    assert shown(same) == "0: 1/6 1x{0} 1: 0/8 0x{1}"
-    assert shown(other) == "0: 3/6 1x{0,1} 1: 0/8 1x{0,1}"
+    assert format_memory_tables(same) == "0: 1/6 1x{0} 1: 0/8 0x{1}"
+    assert format_memory_tables(other) == "0: 3/6 1x{0,1} 1: 0/8 1x{0,1}"
 
 
 def test_later_containers_reuse_largest_init_container_block() -> None:
@@ -213,7 +213,7 @@ def test_later_containers_reuse_largest_init_container_block() -> None:
     assert reusable_after(ContainerKind.SIDECAR, spare, (MemoryBlock("memory", 9, 1),)) == {1: {"memory": 0}}
 
 
-def test_init_blocks_shrink_by_amount_reused() -> None:
+def test_init_container_memory_shrinks_by_amount_reused() -> None:
     containers = (init(name="i1"), init(name="i2"), app(name="a"))
     entries = {"i1": (MemoryBlock("memory", 3, 1),), "i2": (MemoryBlock("memory", 4, 2),)}
     taken = (MemoryBlock("memory", 5, 1),)
@@ -235,7 +235,7 @@ def test_init_blocks_shrink_by_amount_reused() -> None:
         pytest.param({"i1": 3, "late": 4}, 5, {"i1": 0, "late": 4}, id="one that comes later is not touched"),
     ],
 )
-def test_init_blocks_on_same_nodes_shrink_in_spec_order(
+def test_init_container_memory_is_reused_in_spec_order(
     held: Mapping[str, int], taken: int, left: Mapping[str, int]
 ) -> None:
     containers = (init(name="i1"), sidecar(name="s"), init(name="i2"), app(name="a"), init(name="late"))

@@ -33,7 +33,7 @@ def test_excess_memory_is_attributed_to_last_node_of_group() -> None:
     assert pod_splits(state, ["a"]) == {"a": {"app": {0: {"memory": 10}, 1: {"memory": 15}}}}
 
 
-def test_removed_numa_node_does_not_affect_other_splits() -> None:
+def test_removed_numa_node_does_not_affect_memory_of_other_nodes() -> None:
     state = MemoryState({1: node(10, 0b10)}, {"a": {"app": (block(5, 0b1), block(10, 0b10))}})
     assert pod_splits(state, ["gone", "a"]) == {"a": {"app": {0: {"memory": 5}, 1: {"memory": 10}}}}
 
@@ -67,7 +67,7 @@ def test_removed_numa_node_does_not_affect_other_splits() -> None:
         ),
     ],
 )
-def test_container_slice_is_subtracted_from_pod_level_allocation(
+def test_container_memory_is_subtracted_from_pod_level_allocation(
     left: Split, blocks: Blocks, part: Split, then: Split
 ) -> None:
     rest = {number: dict(tables) for number, tables in left.items()}

@@ -55,7 +55,7 @@ def test_pod_is_admitted_if_it_fits_with_deferred_resize_counted(deferred: Node)
     assert said(deferred.want(pod("new", "memory=3Gi"))) == ["admitted"]
 
 
-def test_a_resize_of_another_resource_is_not_named(host: Node) -> None:
+def test_rejection_does_not_mention_resize_of_other_resource(host: Node) -> None:
     host.want(pod("cache", "cpu=12 memory=28Gi"))
     (refused,) = host.want(pod("new", "memory=4Gi"))
     assert (refused.reason, "resize" in refused.message) == ("OutOfmemory", False)
@@ -77,7 +77,7 @@ def test_a_deferred_resize_does_not_block_another_resize(deferred: Node) -> None
 
 
 @pytest.mark.parametrize(("name", "outcome"), [("new", "admitted"), ("batch", "resize-started")])
-def test_memory_counts_until_a_shrink_has_released_it(host: Node, name: str, outcome: str) -> None:
+def test_memory_stays_charged_until_scale_down_is_applied(host: Node, name: str, outcome: str) -> None:
     host.want(pod("cache", "cpu=4 memory=2Gi"))
     host.kernel({"cache": "memory usage exceeds the limit"})
     *_, waits = host.want(pod(name, "cpu=1 memory=20Gi"))
@@ -104,7 +104,7 @@ def test_added_pod_level_requests_do_not_hide_container_requests() -> None:
     assert spelt(effective_requests(record)) == "cpu=12 memory=28Gi"
 
 
-def test_rejection_caused_by_resize_replays(deferred: Node) -> None:
+def test_rejection_caused_by_resize_is_reproduced_by_replay(deferred: Node) -> None:
     decisions, state = deferred.want(pod("new", "cpu=1")), deferred.state
     machine = topology_record(deferred.managers.machine)
     record = decision_record("one", machine["id"], deferred.managers.config, deferred.node, state, state, decisions)

@@ -22,19 +22,19 @@ ROOT = PurePosixPath("pinfold.slice")
 
 
 @given(st.text(max_size=300) | st.text("ab-_@.\\", max_size=80))
-def test_every_name_has_a_valid_slice_that_identifies_its_pod(name: str) -> None:
+def test_any_workload_name_maps_to_valid_slice_and_back_to_its_pod(name: str) -> None:
     uid = pod_uid(pod_name(name))
     group = workload_slice(ROOT, uid)
     assert (unit_of(group), group.name.count("-")) == (group.name, 1)
     assert uid_of_workload_slice(group.name) == uid
 
 
-def test_similar_units_get_different_pods() -> None:
+def test_similar_unit_names_map_to_different_pods() -> None:
     stems = ("a-b", "a_b", "a@b", "A-b", "a.b", r"a\x2db", "a" * 100 + "1", "a" * 100 + "2")
     assert len({pod_name(f"{stem}.service") for stem in stems}) == len(stems)
 
 
-def test_other_units_belong_to_no_pinned_pod() -> None:
+def test_unrelated_systemd_units_map_to_no_pod() -> None:
     others = ("pinfold.slice", "pinfold-admins.slice", "pinfold-pin.a.scope", pod_slice(ROOT, "x-pin.a").name)
     assert [uid_of_workload_slice(unit) for unit in others] == [""] * len(others)
 
@@ -52,5 +52,5 @@ def test_other_units_belong_to_no_pinned_pod() -> None:
         ("''", ""),
     ],
 )
-def test_detects_only_engine_clients_that_start_container_in_another_cgroup(command: str, engine: str) -> None:
+def test_detects_commands_that_start_container_in_another_cgroup(command: str, engine: str) -> None:
     assert container_engine(shlex.split(command)) == engine

@@ -68,7 +68,7 @@ def test_pod_level_resources_determine_qos_class_when_gate_is_on(
     assert qos_class(both, pod_level_resources=False) == "Guaranteed"
 
 
-def test_ephemeral_containers_do_not_count() -> None:
+def test_ephemeral_containers_do_not_affect_qos_class() -> None:
     assert (
         qos_class(replace(pod(guaranteed("1")), ephemeral_containers=("debug",)), pod_level_resources=True)
         == "Guaranteed"
@@ -95,7 +95,7 @@ def test_valid_qos_class_in_status_overrides_spec(said: str, expected: str) -> N
         pytest.param(app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi"), False, id="below the limit"),
     ],
 )
-def test_single_container_is_checked_for_guaranteed_equivalence(container: Container, expected: bool) -> None:
+def test_container_is_guaranteed_if_its_requests_equal_its_limits(container: Container, expected: bool) -> None:
     assert container_equivalent_guaranteed(container) is expected
 
 

@@ -30,7 +30,7 @@ INFEASIBLE = PodCondition("PodResizePending", "True", "Infeasible")
 DEFERRED = PodCondition("PodResizePending", "True", "Deferred")
 
 
-def reported(name: str, allocated: str | None, requests: str, limits: str = "") -> ContainerStatus:
+def container_status(name: str, allocated: str | None, requests: str, limits: str = "") -> ContainerStatus:
     return ContainerStatus(name, None if allocated is None else amounts(allocated), sized(requests, limits))
 
 
@@ -75,11 +75,18 @@ def test_missing_container_requests_can_be_defaulted() -> None:
     ("status", "requests", "limits"),
     [
         pytest.param(None, "cpu=2 memory=1Gi", "cpu=2", id="no status: the spec"),
-        pytest.param(reported("app", "cpu=3", "cpu=1"), "cpu=3 memory=1Gi", "cpu=2", id="the largest of the three"),
         pytest.param(
-            reported("app", "cpu=1", "cpu=4", "cpu=5"), "cpu=4 memory=1Gi", "cpu=5", id="the actual size counts too"
+            container_status("app", "cpu=3", "cpu=1"), "cpu=3 memory=1Gi", "cpu=2", id="the largest of the three"
         ),
-        pytest.param(reported("other", "cpu=9", "cpu=9"), "cpu=2 memory=1Gi", "cpu=2", id="another container's"),
+        pytest.param(
+            container_status("app", "cpu=1", "cpu=4", "cpu=5"),
+            "cpu=4 memory=1Gi",
+            "cpu=5",
+            id="the actual size counts too",
+        ),
+        pytest.param(
+            container_status("other", "cpu=9", "cpu=9"), "cpu=2 memory=1Gi", "cpu=2", id="another container's"
+        ),
         pytest.param(
             ContainerStatus("app", amounts("cpu=9")),
             "cpu=2 memory=1Gi",
@@ -103,14 +110,18 @@ def test_during_a_resize_the_largest_size_counts(status: ContainerStatus | None,
 
 
 def test_infeasible_resize_ignores_spec() -> None:
-    status = PodStatus(container_statuses=(reported("app", "cpu=1", "cpu=2", "cpu=3"),), conditions=(INFEASIBLE,))
+    status = PodStatus(
+        container_statuses=(container_status("app", "cpu=1", "cpu=2", "cpu=3"),), conditions=(INFEASIBLE,)
+    )
     web = pod(app("cpu=8 memory=1Gi", "cpu=8"), status=status)
     assert spelt(pod_requests(web, STATUS)) == "cpu=2", "memory is only in the spec, so it is gone"
     assert spelt(pod_limits(web, STATUS)) == "cpu=3"
 
 
-def test_status_sizes_count_for_sidecars_but_not_init_containers() -> None:
-    status = PodStatus(container_statuses=(reported("init", "cpu=9", "cpu=9"), reported("sidecar", "cpu=3", "cpu=1")))
+def test_status_resources_count_for_sidecars_but_not_init_containers() -> None:
+    status = PodStatus(
+        container_statuses=(container_status("init", "cpu=9", "cpu=9"), container_status("sidecar", "cpu=3", "cpu=1"))
+    )
     web = pod(init("cpu=1"), sidecar("cpu=1"), app("cpu=1"), status=status)
     assert spelt(pod_requests(web, STATUS)) == "cpu=4"
 
@@ -130,7 +141,7 @@ def test_status_sizes_count_for_sidecars_but_not_init_containers() -> None:
         ),
     ],
 )
-def test_the_reason_of_the_first_pending_condition_decides(
+def test_first_resize_pending_condition_determines_reason(
     conditions: tuple[PodCondition, ...], infeasible: bool, deferred: bool
 ) -> None:
     web = pod(status=PodStatus(conditions=conditions))
@@ -160,7 +171,7 @@ def test_limits_missing_from_status_fall_back_to_spec() -> None:
     assert spelt(pod_limits(web, POD_STATUS)) == "cpu=8"
 
 
-def test_a_pod_level_allocation_without_actual_resources_does_not_count() -> None:
+def test_pod_level_status_is_ignored_without_actual_resources() -> None:
     web = pod(app(), resources=sized("cpu=1"), status=PodStatus(allocated_resources=amounts("cpu=5")))
     assert spelt(pod_requests(web, POD_STATUS)) == "cpu=1"
 
@@ -184,7 +195,7 @@ def test_any_supported_resource_marks_pod_level_resources_as_set(
 
 
 @given(pods)
-def test_status_sizes_never_reduce_requests_of_feasible_pod(any_pod: Pod) -> None:
+def test_status_resources_never_reduce_requests_unless_resize_is_infeasible(any_pod: Pod) -> None:
     if resize_infeasible(any_pod):
         return
     spec, status = pod_requests(any_pod, SPEC), pod_requests(any_pod, POD_STATUS)

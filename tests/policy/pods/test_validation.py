@@ -11,7 +11,7 @@ from tests.pods import app, init, pod, sidecar, sized
 Expected = tuple[str, str, str]  # field, value, rule
 
 
-def found(each: Pod, gate: bool = True) -> list[Expected]:
+def violations_of(each: Pod, gate: bool = True) -> list[Expected]:
     return [(at.path, at.value, at.rule) for at in validate_pod(each, pod_level_resources=gate)]
 
 
@@ -28,7 +28,7 @@ def found(each: Pod, gate: bool = True) -> list[Expected]:
     ],
 )
 def test_valid_container_resources_are_accepted(container: Container) -> None:
-    assert found(pod(container)) == []
+    assert violations_of(pod(container)) == []
 
 
 @pytest.mark.parametrize(
@@ -90,12 +90,12 @@ def test_valid_container_resources_are_accepted(container: Container) -> None:
 )
 def test_invalid_container_resources_are_rejected(container: Container, expected: Expected) -> None:
     field, value, rule = expected
-    assert found(pod(container))[0] == (f"spec.containers[0].resources.{field}", value, rule)
+    assert violations_of(pod(container))[0] == (f"spec.containers[0].resources.{field}", value, rule)
 
 
 def test_hugepages_without_cpu_or_memory_are_rejected() -> None:
     container = app("hugepages-2Mi=2Mi", "hugepages-2Mi=2Mi")
-    assert found(pod(container)) == [("spec.containers[0].resources", "", "HugePages require cpu or memory")]
+    assert violations_of(pod(container)) == [("spec.containers[0].resources", "", "HugePages require cpu or memory")]
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_hugepages_without_cpu_or_memory_are_rejected() -> None:
     ],
 )
 def test_valid_pod_level_resources_are_accepted(containers: list[Container], resources: ResourceRequirements) -> None:
-    assert found(pod(*containers, resources=resources)) == []
+    assert violations_of(pod(*containers, resources=resources)) == []
 
 
 @pytest.mark.parametrize(
@@ -156,16 +156,18 @@ def test_valid_pod_level_resources_are_accepted(containers: list[Container], res
 def test_invalid_pod_level_resources_are_rejected(
     containers: list[Container], resources: ResourceRequirements, expected: Expected
 ) -> None:
-    assert found(pod(*containers, resources=resources)) == [expected]
-    assert found(pod(*containers, resources=resources), gate=False) == []
+    assert violations_of(pod(*containers, resources=resources)) == [expected]
+    assert violations_of(pod(*containers, resources=resources), gate=False) == []
 
 
 def test_pod_with_only_init_containers_is_rejected() -> None:
-    assert found(pod(init())) == [("spec.containers", "", "Required value")]
+    assert violations_of(pod(init())) == [("spec.containers", "", "Required value")]
 
 
 def test_overhead_is_validated() -> None:
-    assert found(pod(app(), overhead="cpu=-1")) == [("spec.overhead[cpu]", "-1", "must be greater than or equal to 0")]
+    assert violations_of(pod(app(), overhead="cpu=-1")) == [
+        ("spec.overhead[cpu]", "-1", "must be greater than or equal to 0")
+    ]
 
 
 def test_violation_is_formatted_like_api_server() -> None:

@@ -129,7 +129,7 @@ def test_node_fit_is_not_checked_for_kubelet_pods() -> None:
     )
 
 
-def test_terminating_pod_keeps_cpus_until_unlisted_and_tasks_exit() -> None:
+def test_terminating_pod_keeps_cpus_until_it_is_deleted_and_its_tasks_exit() -> None:
     here = Node()
     here.reconcile(listed("a", "2", running="app"))
     assert here.state.pods["a"].phase is PodPhase.RUNNING
@@ -149,7 +149,7 @@ def test_pod_first_seen_terminating_keeps_allocation_until_it_exits() -> None:
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_running_pod_survives_being_missing_from_one_list() -> None:
+def test_running_pod_keeps_allocation_when_missing_from_one_pod_list() -> None:
     here = Node()
     here.reconcile(listed("a", "2", running="app"))
     before = here.state
@@ -183,7 +183,7 @@ def test_unreachable_source_releases_nothing() -> None:
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_pod_is_taken_over_by_source_that_lists_it() -> None:
+def test_pod_moves_to_source_that_now_lists_it() -> None:
     """Imported records have the source `apiserver`; if only the kubelet is configured, it takes them over."""
     here = Node()
     here.reconcile(replace(listed("a", "2"), source="apiserver"))
@@ -307,7 +307,7 @@ def test_paused_agent_makes_no_exclusive_allocations() -> None:
     assert here.reconcile(listed("a", "2"), listed("shared"), retry=True) == [(DecisionKind.PLACED, "a")]
 
 
-def test_pod_keeps_memory_that_schedulers_count_for_its_lifetime() -> None:
+def test_pod_keeps_init_container_memory_that_scheduler_still_counts() -> None:
     """The pod keeps the larger of its init and other requests, because init containers rerun in a recreated sandbox."""
     here = Node(node(regular(8), memory_policy="Static"))
     sizes = "cpu=1 memory=4Gi"
@@ -332,7 +332,7 @@ def test_unused_init_container_cpus_are_released_after_it_terminates() -> None:
     assert here.cpus == "a/init=4 a/app=4-7 b/app=1-3 shared=0"
 
 
-def test_pod_keeps_cpus_of_init_container_larger_than_other_containers() -> None:
+def test_pod_keeps_cpus_when_init_container_has_largest_request() -> None:
     here = Node()
     large = DesiredPod(named("a", init(cpu := "cpu=4 memory=1Gi", cpu), guaranteed("1")), "kubelet", running="app")
     here.reconcile(large)

@@ -97,7 +97,7 @@ def test_restart_at_any_point_yields_same_state() -> None:
         pytest.param(named("p", app("cpu=9")), "OutOfcpu", id="node fit comes last"),
     ],
 )
-def test_the_first_check_that_fails_gives_the_reason(pod: Pod, reason: str) -> None:
+def test_first_failed_check_determines_rejection_reason(pod: Pod, reason: str) -> None:
     room = NodeCapacity({}, {**ROOM.allocatable, "cpu": Quantity.of(7)})
     here = Node(room=room)
     verdict = admit_pod(here.managers, here.room, here.state, pod)

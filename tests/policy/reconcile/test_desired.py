@@ -30,14 +30,14 @@ def reconcile(state: State, wanted: Sequence[DesiredPod]) -> Plan:
     return decide(MANAGERS, ROOM, state, Observation(wanted, fresh_uids=["x", "y", "z"]), {}, retry=True)
 
 
-def claim(name: str, uid: str, fingerprint: str, cpu: str = "") -> DesiredPod:
+def manifest_pod(name: str, uid: str, fingerprint: str, cpu: str = "") -> DesiredPod:
     pod = named(name, guaranteed(cpu) if cpu else app())
     return DesiredPod(replace(pod, uid=uid), "manifests", fingerprint)
 
 
-ONE_UID = (claim("web", "same", "1", "2"), claim("db", "same", "2", "3"))
-ONE_NAME = (claim("web", "", "1", "2"), claim("web", "", "2", "3"), claim("web", "", "3"))
-NAME_AND_UID = (claim("web", "a", "1", "2"), claim("web", "b", "1", "2"), claim("web", "a", "2"))
+ONE_UID = (manifest_pod("web", "same", "1", "2"), manifest_pod("db", "same", "2", "3"))
+ONE_NAME = (manifest_pod("web", "", "1", "2"), manifest_pod("web", "", "2", "3"), manifest_pod("web", "", "3"))
+NAME_AND_UID = (manifest_pod("web", "a", "1", "2"), manifest_pod("web", "b", "1", "2"), manifest_pod("web", "a", "2"))
 
 
 @pytest.mark.parametrize(
@@ -98,26 +98,29 @@ def names(plan: Plan) -> list[str]:
     return [pod.namespaced_name for pod in pods]
 
 
-def listed(name: str, uid: str = "", **life: Any) -> DesiredPod:
+def kubelet_pod(name: str, uid: str = "", **life: Any) -> DesiredPod:
     deleted = life.pop("deleted", "")
     return DesiredPod(replace(named(name, app()), uid=uid or name, deletion_timestamp=deleted), "kubelet", **life)
 
 
-RUNS = listed("a", running="app")
+RUNS = kubelet_pod("a", running="app")
 
 
 @pytest.mark.parametrize(
     ("last", "now", "alive"),
     [
         pytest.param(RUNS, (), "a", id="an empty list"),
-        pytest.param(RUNS, (listed("b"),), "a", id="a list without it"),
-        pytest.param(listed("a"), (), "a", id="a pod whose containers may have started since"),
-        pytest.param(listed("a", terminal=True), (), "", id="it had terminated"),
-        pytest.param(listed("a", deleted="2026-01-01T00:00:00Z"), (), "", id="it was deleted and had stopped"),
+        pytest.param(RUNS, (kubelet_pod("b"),), "a", id="a list without it"),
+        pytest.param(kubelet_pod("a"), (), "a", id="a pod whose containers may have started since"),
+        pytest.param(kubelet_pod("a", terminal=True), (), "", id="it had terminated"),
+        pytest.param(kubelet_pod("a", deleted="2026-01-01T00:00:00Z"), (), "", id="it was deleted and had stopped"),
         pytest.param(
-            listed("a", deleted="2026-01-01T00:00:00Z", running="app"), (), "a", id="it was deleted and still running"
+            kubelet_pod("a", deleted="2026-01-01T00:00:00Z", running="app"),
+            (),
+            "a",
+            id="it was deleted and still running",
         ),
-        pytest.param(RUNS, (listed("a", "new"),), "", id="its successor is listed"),
+        pytest.param(RUNS, (kubelet_pod("a", "new"),), "", id="its successor is listed"),
         pytest.param(replace(RUNS, source="manifests"), (), "", id="its manifest was removed"),
     ],
 )

@@ -142,7 +142,7 @@ def test_pod_is_placed_immediately_when_no_devices_are_awaited(
     assert here.plan.state.pods.keys() <= {"a"}
 
 
-def test_device_response_older_than_pod_does_not_end_wait() -> None:
+def test_pod_keeps_waiting_for_devices_if_response_predates_it() -> None:
     before = replace(reported_devices(), allocatable={}, asked=frozenset({"other"}))
     here = Node()
     assert here.reconcile(before, pod_with_device()) == [DecisionKind.WAITING]

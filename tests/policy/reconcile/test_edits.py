@@ -21,12 +21,12 @@ RUNNING = named("a", guaranteed("3"))
 OTHER = named("b", guaranteed("2"))
 
 
-def here(source: str = "manifests", phase: PodPhase = PodPhase.RUNNING) -> State:
+def state_with_running_pods(source: str = "manifests", phase: PodPhase = PodPhase.RUNNING) -> State:
     records = {pod.uid: PodRecord(pod, phase, source=source, fingerprint="old") for pod in (RUNNING, OTHER)}
     return State(Epoch(1, "0" * 16), grants=admitted(MANAGERS, RUNNING, OTHER), pods=records)
 
 
-def edited(pod: Pod, source: str = "manifests") -> DesiredPod:
+def edited_manifest(pod: Pod, source: str = "manifests") -> DesiredPod:
     return DesiredPod(replace(pod, uid=""), source, "new")
 
 
@@ -39,7 +39,9 @@ def edited(pod: Pod, source: str = "manifests") -> DesiredPod:
     ],
 )
 def test_pod_keeps_running_while_edited_manifest_is_rejected(pod: Pod, why: str) -> None:
-    wanted, problems = keep_running(MANAGERS, ROOM, here(), [edited(pod), edited(OTHER)])
+    wanted, problems = keep_running(
+        MANAGERS, ROOM, state_with_running_pods(), [edited_manifest(pod), edited_manifest(OTHER)]
+    )
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old"), (replace(OTHER, uid=""), "new")]
     assert len(problems) == 1
     assert problems[0].startswith("pod default/a keeps running unchanged because its edited manifest was rejected: ")
@@ -51,23 +53,29 @@ def test_misspelled_key_does_not_terminate_pod() -> None:
     finding = LintFinding(
         "unknown-field", LintSeverity.ERROR, "spec.containers[0].resource", "", "did you mean resources?"
     )
-    wanted, problems = keep_running(MANAGERS, ROOM, here(), [replace(edited(named("a", app())), findings=(finding,))])
+    wanted, problems = keep_running(
+        MANAGERS, ROOM, state_with_running_pods(), [replace(edited_manifest(named("a", app())), findings=(finding,))]
+    )
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old")]
     assert problems[0].endswith("was rejected: spec.containers[0].resource: did you mean resources?")
-    noted = replace(edited(named("a", app())), findings=(replace(finding, severity=LintSeverity.NOTE),))
-    assert keep_running(MANAGERS, ROOM, here(), [noted]) == ([noted], ())
+    noted = replace(edited_manifest(named("a", app())), findings=(replace(finding, severity=LintSeverity.NOTE),))
+    assert keep_running(MANAGERS, ROOM, state_with_running_pods(), [noted]) == ([noted], ())
 
 
 def test_edited_pod_may_use_resources_of_pod_it_replaces() -> None:
-    wanted = [edited(named("a", guaranteed("5")))]  # with the three CPUs that the pod has now
-    assert keep_running(MANAGERS, ROOM, here(), wanted) == (wanted, ())
-    _, problems = keep_running(MANAGERS, ROOM, here(), wanted, is_paused=True)
+    wanted = [edited_manifest(named("a", guaranteed("5")))]  # with the three CPUs that the pod has now
+    assert keep_running(MANAGERS, ROOM, state_with_running_pods(), wanted) == (wanted, ())
+    _, problems = keep_running(MANAGERS, ROOM, state_with_running_pods(), wanted, is_paused=True)
     assert "while the agent is paused" in problems[0]
 
 
 def test_only_edits_of_running_pods_are_validated() -> None:
-    wrong = edited(named("a"))
-    for state in (here(phase=PodPhase.TERMINATING), here(source="apiserver"), State(Epoch(1, "0" * 16))):
+    wrong = edited_manifest(named("a"))
+    for state in (
+        state_with_running_pods(phase=PodPhase.TERMINATING),
+        state_with_running_pods(source="apiserver"),
+        State(Epoch(1, "0" * 16)),
+    ):
         assert keep_running(MANAGERS, ROOM, state, [wrong]) == ([wrong], ())
-    listed = edited(named("a"), source="kubelet")
-    assert keep_running(MANAGERS, ROOM, here(source="kubelet"), [listed]) == ([listed], ())
+    listed = edited_manifest(named("a"), source="kubelet")
+    assert keep_running(MANAGERS, ROOM, state_with_running_pods(source="kubelet"), [listed]) == ([listed], ())

@@ -89,7 +89,7 @@ def test_unplaced_and_degraded_events_are_independent() -> None:
     ]
 
 
-def test_pod_whose_container_is_being_created_gets_its_event_before_it_runs():
+def test_unplaced_event_is_emitted_while_container_is_being_created():
     state = replace(small_state(), pods={"db": record(FULL, phase=PodPhase.ADMITTED)})
     events = PodEvents(state)
     reasons = [
@@ -101,7 +101,7 @@ def test_pod_whose_container_is_being_created_gets_its_event_before_it_runs():
 
 
 @pytest.mark.parametrize(("now", "expected"), [(record(FULL), ["Unplaced"]), (record(), ["Placed"])])
-def test_pod_that_was_unplaced_before_the_start_is_reported_once(now, expected):
+def test_pod_unplaced_before_agent_start_is_reported_once(now, expected):
     events = PodEvents(replace(small_state(), pods={"db": record(FULL)}), repeat_unplaced=True)
     state = replace(small_state(), pods={"db": now})
     assert [each.reason for each in (*events.update(state), *events.update(state))] == expected

@@ -55,7 +55,7 @@ def node(*pods: Pod, source: str = "kubelet", **seen: Any) -> tuple[State, Obser
     return State(EPOCH, pods=records), replace(Observation(wanted), **seen)
 
 
-def chosen(state: State, seen: Observation, **waited: float) -> str:
+def pod_to_evict(state: State, seen: Observation, **waited: float) -> str:
     """Return the pod that is evicted at 100 s with a timeout of 10 s, given when each pod became unplaced."""
     found = next_eviction(state, seen, waited, {}, 100.0, 10.0)
     return found.name if found is not None else ""
@@ -63,16 +63,16 @@ def chosen(state: State, seen: Observation, **waited: float) -> str:
 
 def test_pod_is_evicted_only_after_timeout() -> None:
     here = node(pod())
-    assert [chosen(*here, a=since) for since in (89.0, 90.0, 91.0)] == ["a", "a", ""]
-    assert chosen(*here) == ""
+    assert [pod_to_evict(*here, a=since) for since in (89.0, 90.0, 91.0)] == ["a", "a", ""]
+    assert pod_to_evict(*here) == ""
 
 
 def test_lowest_priority_and_newest_pod_is_evicted_first() -> None:
     here = node(pod("a", 5), pod("b"), pod("c", 0), pod("d", 7))
-    assert chosen(*here, a=1, b=1, c=1, d=1) == "c"
-    assert chosen(*here, a=1, b=1, d=1) == "b"
-    assert chosen(*here, a=1, d=1) == "a"
-    assert chosen(*node(pod("a"), pod("b", 1)), a=1, b=1) == "a"
+    assert pod_to_evict(*here, a=1, b=1, c=1, d=1) == "c"
+    assert pod_to_evict(*here, a=1, b=1, d=1) == "b"
+    assert pod_to_evict(*here, a=1, d=1) == "a"
+    assert pod_to_evict(*node(pod("a"), pod("b", 1)), a=1, b=1) == "a"
 
 
 def test_failed_eviction_does_not_block_other_evictions() -> None:
@@ -105,13 +105,13 @@ def test_failed_eviction_does_not_block_other_evictions() -> None:
 def test_only_unplaced_pods_are_evicted(change: dict[str, Any], seen: dict[str, Any]) -> None:
     state, observed = node(pod(), **seen)
     record = replace(state.pods["a"], **change)
-    assert chosen(replace(state, pods={"a": record}), observed, a=1) == ""
+    assert pod_to_evict(replace(state, pods={"a": record}), observed, a=1) == ""
 
 
-def test_pods_listed_after_placed_pod_can_be_evicted() -> None:
+def test_placed_pod_does_not_prevent_eviction_of_later_pods() -> None:
     state, seen = node(pod("a"), pod("b"))
     placed = replace(state.pods["a"], unplaced=None)
-    assert chosen(replace(state, pods={**state.pods, "a": placed}), seen, a=1, b=1) == "b"
+    assert pod_to_evict(replace(state, pods={**state.pods, "a": placed}), seen, a=1, b=1) == "b"
 
 
 def test_eviction_timer_starts_at_first_healthy_iteration() -> None:

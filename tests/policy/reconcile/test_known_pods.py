@@ -33,7 +33,7 @@ def test_a_pod_keeps_its_grant_until_its_containers_have_stopped() -> None:
     assert here.reconcile() == "released a"
 
 
-def test_unreachable_source_releases_nothing_but_empty_source_does() -> None:
+def test_pods_are_released_if_source_is_empty_but_not_if_unreachable() -> None:
     here = Node()
     here.reconcile(A)
     assert here.reconcile(silent_sources=frozenset({"manifests"})) == ""

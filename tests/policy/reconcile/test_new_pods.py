@@ -85,7 +85,7 @@ def test_new_pod_with_name_of_rejected_pod_is_evaluated_immediately() -> None:
     assert here.refused["default/c"].pod.uid == "other"
 
 
-def test_a_waiting_pod_names_its_predecessor_and_is_tried_once_that_is_gone() -> None:
+def test_replacement_pod_reports_predecessor_and_is_retried_after_it_terminates() -> None:
     here = Node()
     here.reconcile(A)
     other = replace(named("a", guaranteed("4")), uid="other")
@@ -99,7 +99,7 @@ def test_a_waiting_pod_names_its_predecessor_and_is_tried_once_that_is_gone() ->
     assert here.reconcile(other) == "admitted a"
 
 
-def test_two_pods_of_one_uid_are_distinguished_by_name() -> None:
+def test_pods_with_same_uid_are_distinguished_by_name() -> None:
     here = Node()
     twin = replace(named("b", guaranteed("1")), uid="a")
     assert here.reconcile(A, twin) == "admitted a, refused b"
@@ -137,7 +137,7 @@ def test_rejected_pod_is_not_retried_without_changes() -> None:
     assert decide(here.managers, here.room, here.state, seen, here.refused).refused["default/c"] is before
 
 
-def test_alternating_reasons_are_logged_once_but_always_shown() -> None:
+def test_alternating_rejection_reasons_are_logged_once_each() -> None:
     here = small_node()
     heard = []
     for reason in [*OTHERS] * 4:
@@ -146,7 +146,7 @@ def test_alternating_reasons_are_logged_once_but_always_shown() -> None:
     assert heard == [1, 1, 1, *[0] * 9]
 
 
-def test_unchanged_rejection_is_not_a_change_for_watchers() -> None:
+def test_unchanged_rejection_does_not_notify_watchers() -> None:
     here = small_node()
     here.reconcile(CPUS, C)
     before = here.refused
@@ -250,7 +250,7 @@ def test_duplicate_uid_does_not_hide_other_rejection_of_same_name() -> None:
         max_size=12,
     )
 )
-def test_each_reason_of_a_waiting_pod_is_logged_once_while_others_come_and_go(
+def test_each_rejection_reason_is_logged_once_during_pod_churn(
     iterations: Sequence[tuple[tuple[Pod, ...], str, bool]],
 ) -> None:
     """In each reconciliation the pod is either absent or requests some CPUs; its manifest has no UID."""

@@ -22,15 +22,15 @@ Json = dict[str, Any]
 IN_PROGRESS = [{"type": "PodResizeInProgress", "status": "True"}]
 
 
-def pending(reason: str = "Deferred") -> list[Json]:
+def resize_pending_conditions(reason: str = "Deferred") -> list[Json]:
     return [{"type": "PodResizePending", "status": "True", "reason": reason}]
 
 
-def size(cpu: str, memory: str = "1Gi") -> Json:
+def guaranteed_resources(cpu: str, memory: str = "1Gi") -> Json:
     return {kind: {"cpu": cpu, "memory": memory} for kind in ("requests", "limits")}
 
 
-def created(name: str, allocated: Json, actual: Json | None = None, state: str = "running") -> list[Json]:
+def container_statuses(name: str, allocated: Json, actual: Json | None = None, state: str = "running") -> list[Json]:
     return [
         {
             "name": name,
@@ -49,12 +49,17 @@ def pod(main: Json, spec: Json | None = None, **status: object) -> Json:
     }
 
 
-def loader(desired: Json, allocated: Json, state: str = "running", **status: object) -> Json:
+def pod_with_init_container(desired: Json, allocated: Json, state: str = "running", **status: object) -> Json:
     spec = {"initContainers": [{"name": "load", "resources": desired}]}
-    return pod(size("2"), spec, initContainerStatuses=created("load", allocated, state=state), **status)
+    return pod(
+        guaranteed_resources("2"),
+        spec,
+        initContainerStatuses=container_statuses("load", allocated, state=state),
+        **status,
+    )
 
 
-def listed(obj: Json) -> DesiredPod:
+def decode_desired_pod(obj: Json) -> DesiredPod:
     pods = ListedPods("kubelet")
     pods.put(obj)
     return pods.view(0.0).wanted[0]
@@ -70,9 +75,9 @@ def listed(obj: Json) -> DesiredPod:
     ],
 )
 def test_rounded_status_values_are_not_a_resize(cpu: str, request_read: str, limit_read: str, memory_read: str) -> None:
-    own = size(cpu, "1G")
+    own = guaranteed_resources(cpu, "1G")
     read = {"requests": {"cpu": request_read, "memory": "1G"}, "limits": {"cpu": limit_read, "memory": memory_read}}
-    assert decode_node_pod(pod(own, containerStatuses=created("main", own, read))).resize == Resize()
+    assert decode_node_pod(pod(own, containerStatuses=container_statuses("main", own, read))).resize == Resize()
     whole = pod({}, {"resources": own}, allocatedResources=own["requests"], resources=read)
     assert decode_node_pod(whole).resize == Resize()
     whole["status"]["conditions"] = IN_PROGRESS
@@ -80,23 +85,42 @@ def test_rounded_status_values_are_not_a_resize(cpu: str, request_read: str, lim
     assert found.resize.actual == found.pod
 
 
-def test_a_pod_level_resize_in_progress_has_its_actual_sizes_without_overhead() -> None:
-    spec = {"resources": size("2"), "overhead": {"cpu": "250m"}}
-    actual = decode_node_pod(pod({}, spec, resources=size("4250m"), conditions=IN_PROGRESS)).resize.actual
+def test_actual_pod_level_resources_exclude_overhead_during_resize() -> None:
+    spec = {"resources": guaranteed_resources("2"), "overhead": {"cpu": "250m"}}
+    actual = decode_node_pod(
+        pod({}, spec, resources=guaranteed_resources("4250m"), conditions=IN_PROGRESS)
+    ).resize.actual
     assert actual is not None
     assert actual.resources == sized("cpu=4 memory=1Gi", "cpu=4 memory=1Gi")
 
 
 @pytest.mark.parametrize("qos", ["", "Guaranteed"])
 def test_rounding_does_not_affect_allocated_sizes_of_deferred_resize(qos: str) -> None:
-    status = {"allocatedResources": size("1", "1G")["requests"], "resources": size("1", "999997440")}
-    found = decode_node_pod(pod({}, {"resources": size("1", "2G")}, conditions=pending(), qosClass=qos, **status))
+    status = {
+        "allocatedResources": guaranteed_resources("1", "1G")["requests"],
+        "resources": guaranteed_resources("1", "999997440"),
+    }
+    found = decode_node_pod(
+        pod(
+            {},
+            {"resources": guaranteed_resources("1", "2G")},
+            conditions=resize_pending_conditions(),
+            qosClass=qos,
+            **status,
+        )
+    )
     assert found.pod.resources == sized("cpu=1 memory=1G", "cpu=1 memory=1G")
 
 
 def test_resources_added_by_deferred_resize_are_not_allocated() -> None:
     had = {"requests": {"cpu": "1"}}
-    found = decode_node_pod(pod(size("1"), containerStatuses=created("main", had), conditions=pending()))
+    found = decode_node_pod(
+        pod(
+            guaranteed_resources("1"),
+            containerStatuses=container_statuses("main", had),
+            conditions=resize_pending_conditions(),
+        )
+    )
     assert (found.pod.containers[0].resources, found.resize.state) == (sized("cpu=1"), ResizeState.DEFERRED)
 
 
@@ -104,23 +128,26 @@ def test_resources_added_by_deferred_resize_are_not_allocated() -> None:
 def test_qos_class_from_status_is_used(recorded_without_class: bool) -> None:
     node = Node()
     if recorded_without_class:
-        node.reconcile(listed(pod(size("2"), {"resources": {}})))
+        node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"), {"resources": {}})))
         assert node.cpus == "shared=0-7"
-    node.reconcile(listed(pod(size("2"), {"resources": {}}, qosClass="Guaranteed")))
+    node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"), {"resources": {}}, qosClass="Guaranteed")))
     assert node.cpus == "p/main=1-2 shared=0,3-7"
 
 
-def test_a_qos_class_that_agrees_with_the_spec_changes_no_record() -> None:
+def test_qos_class_in_status_that_matches_spec_leaves_record_unchanged() -> None:
     node = Node()
-    node.reconcile(listed(pod(size("2"))))
+    node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"))))
     before = node.state
-    node.reconcile(listed(pod(size("2"), qosClass="Guaranteed")))
+    node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"), qosClass="Guaranteed")))
     assert node.state is before
 
 
-def test_a_decision_by_qos_class_replays() -> None:
+def test_decision_based_on_qos_class_is_reproduced_by_replay() -> None:
     records = list(
-        record_iterations(Node().managers, [[listed(pod(size("2"), {"resources": {}}, qosClass="Guaranteed"))]])
+        record_iterations(
+            Node().managers,
+            [[decode_desired_pod(pod(guaranteed_resources("2"), {"resources": {}}, qosClass="Guaranteed"))]],
+        )
     )
     assert records[1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] == "1-2"
     assert differences(records) == differences([dict(Redaction(b"key").record(each)) for each in records]) == []
@@ -129,7 +156,13 @@ def test_a_decision_by_qos_class_replays() -> None:
 @pytest.mark.parametrize(("reason", "effective"), [("Deferred", "5"), ("Infeasible", "3")])
 def test_pending_resize_of_init_container_is_not_allocated(reason: str, effective: str) -> None:
     node = Node()
-    node.reconcile(listed(loader(size("5"), size("3"), conditions=pending(reason))))
+    node.reconcile(
+        decode_desired_pod(
+            pod_with_init_container(
+                guaranteed_resources("5"), guaranteed_resources("3"), conditions=resize_pending_conditions(reason)
+            )
+        )
+    )
     record = node.state.pods["p"]
     assert (len(node.state.grants.cpu.entries["p"]["load"]), record.resize.state) == (3, reason.lower())
     assert spelt(effective_requests(record)) == f"cpu={effective} memory=1Gi"
@@ -137,18 +170,18 @@ def test_pending_resize_of_init_container_is_not_allocated(reason: str, effectiv
 
 
 @pytest.mark.parametrize("scope", ["container", "pod"])
-def test_grants_follow_an_accepted_resize_of_an_init_container(scope: str) -> None:
+def test_allocation_follows_accepted_resize_of_init_container(scope: str) -> None:
     topology = regular(12, sockets=2, numa=2)
     node = Node(nodes.node(topology, memory_policy="Static", topology_policy="single-numa-node", topology_scope=scope))
     for wanted, cpus, memory, degraded in (
-        (size("1"), "p/load=1 p/main=1-2 shared=0,3-11", "load=0@0 main=1@0", False),
-        (size("2"), "p/load=1-2 p/main=1-2 shared=0,3-11", "load=0@0 main=1@0", False),
-        (size("5", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", False),
-        (size("6", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
-        (size("5", "80Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
-        (size("1", "2Gi"), "p/load=1 p/main=1-2 shared=0,3-11", "load=2@0 main=1@0", False),
+        (guaranteed_resources("1"), "p/load=1 p/main=1-2 shared=0,3-11", "load=0@0 main=1@0", False),
+        (guaranteed_resources("2"), "p/load=1-2 p/main=1-2 shared=0,3-11", "load=0@0 main=1@0", False),
+        (guaranteed_resources("5", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", False),
+        (guaranteed_resources("6", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
+        (guaranteed_resources("5", "80Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
+        (guaranteed_resources("1", "2Gi"), "p/load=1 p/main=1-2 shared=0,3-11", "load=2@0 main=1@0", False),
     ):
-        node.reconcile(listed(loader(wanted, wanted)))
+        node.reconcile(decode_desired_pod(pod_with_init_container(wanted, wanted)))
         assert (node.cpus, nodes.memory_of(node.state.grants, "p")) == (cpus, memory)
         assert (node.state.pods["p"].degraded is not None) is degraded
 
@@ -156,41 +189,48 @@ def test_grants_follow_an_accepted_resize_of_an_init_container(scope: str) -> No
 def test_an_init_container_does_not_grow_into_the_cpus_of_an_earlier_sidecar() -> None:
     node = Node()
     for cpus in ("1", "3"):
-        obj = loader(size(cpus), size(cpus))
-        obj["spec"]["initContainers"].insert(0, {"name": "side", "restartPolicy": "Always", "resources": size("1")})
-        node.reconcile(listed(obj))
+        obj = pod_with_init_container(guaranteed_resources(cpus), guaranteed_resources(cpus))
+        obj["spec"]["initContainers"].insert(
+            0, {"name": "side", "restartPolicy": "Always", "resources": guaranteed_resources("1")}
+        )
+        node.reconcile(decode_desired_pod(obj))
     assert node.cpus == "p/side=1 p/load=2-4 p/main=2-3 shared=0,5-7"
 
 
 def test_stale_status_of_finished_init_container_is_not_a_resize() -> None:
-    assert decode_node_pod(loader(size("5"), size("3"), "terminated")).resize == Resize()
+    assert (
+        decode_node_pod(
+            pod_with_init_container(guaranteed_resources("5"), guaranteed_resources("3"), "terminated")
+        ).resize
+        == Resize()
+    )
 
 
 @pytest.mark.parametrize("cpus", ["1", "6"])
 @pytest.mark.parametrize(
     ("status", "state"),
     [
-        ({"conditions": pending()}, "deferred"),
-        ({"conditions": pending("Infeasible"), "containerStatuses": []}, "infeasible"),
+        ({"conditions": resize_pending_conditions()}, "deferred"),
+        ({"conditions": resize_pending_conditions("Infeasible"), "containerStatuses": []}, "infeasible"),
         ({"observedGeneration": 1}, "pending"),
     ],
 )
-def test_a_container_not_yet_created_keeps_its_sizes_until_the_resize_is_accepted(
-    cpus: str, status: Json, state: str
-) -> None:
+def test_uncreated_container_keeps_resources_until_resize_is_accepted(cpus: str, status: Json, state: str) -> None:
     node = Node()
-    node.reconcile(listed(pod(size("2"))))
-    node.reconcile(listed(pod(size(cpus), **status)))
+    node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"))))
+    node.reconcile(decode_desired_pod(pod(guaranteed_resources(cpus), **status)))
     before, record = node.state, node.state.pods["p"]
     assert (node.cpus, record.resize.state, record.degraded) == ("p/main=1-2 shared=0,3-7", state, None)
-    assert node.reconcile(listed(pod(size(cpus), **status))) == ""
+    assert node.reconcile(decode_desired_pod(pod(guaranteed_resources(cpus), **status))) == ""
     assert node.state is before
-    node.reconcile(listed(pod(size(cpus), observedGeneration=2)))
+    node.reconcile(decode_desired_pod(pod(guaranteed_resources(cpus), observedGeneration=2)))
     assert (len(node.state.grants.cpu.held), node.state.pods["p"].resize.state) == (int(cpus), "none")
 
 
 def test_pod_level_sizes_are_kept_when_status_omits_them() -> None:
     node = Node()
-    node.reconcile(listed(pod({}, {"resources": size("2")})))
-    node.reconcile(listed(pod({}, {"resources": size("6")}, conditions=pending())))
+    node.reconcile(decode_desired_pod(pod({}, {"resources": guaranteed_resources("2")})))
+    node.reconcile(
+        decode_desired_pod(pod({}, {"resources": guaranteed_resources("6")}, conditions=resize_pending_conditions()))
+    )
     assert node.state.pods["p"].pod.resources == sized("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")

@@ -27,12 +27,12 @@ CAPACITY = NodeCapacity(AMOUNTS, AMOUNTS)
 EXCLUSIVE = {"InPlacePodVerticalScalingExclusiveCPUs": True, "InPlacePodVerticalScalingExclusiveMemory": True}
 
 
-def reconciled(managers: Managers, state: State | None, *wanted: DesiredPod, paused: bool = False) -> State:
+def state_after_reconcile(managers: Managers, state: State | None, *wanted: DesiredPod, paused: bool = False) -> State:
     state = state or State(Epoch(0, "0" * 16), grants=fresh(managers))
     return decide(managers, CAPACITY, state, Observation(wanted, paused=paused), {}).state
 
 
-def explained(managers: Managers, state: State, wanted: DesiredPod, *, paused: bool = False) -> Explanation:
+def explain_edit(managers: Managers, state: State, wanted: DesiredPod, *, paused: bool = False) -> Explanation:
     wanted = replace(wanted, pod=replace(wanted.pod, uid=""), source="manifests")  # as in a manifest file
     (found,) = explain_each(managers, CAPACITY, state, [wanted], is_paused=paused)
     return found
@@ -42,25 +42,27 @@ def manifest(pod: Pod, fingerprint: str = "same") -> DesiredPod:
     return DesiredPod(pod, fingerprint=fingerprint)
 
 
-def containers(*cpus: str) -> st.SearchStrategy[Pod]:
+def single_container_pods(*cpus: str) -> st.SearchStrategy[Pod]:
     sizes = st.tuples(st.sampled_from(cpus), st.sampled_from(["1Gi", "2Gi"]))
     burstable = sizes.map(lambda each: app(f"cpu={each[0]} memory={each[1]}"))
     return (sizes.map(lambda each: guaranteed(*each)) | burstable).map(lambda each: named("web", each))
 
 
 @given(
-    containers("1", "1500m", "2"), containers("1", "1500m", "3", "5", "9"), st.booleans(), st.booleans(), st.booleans()
+    single_container_pods("1", "1500m", "2"),
+    single_container_pods("1", "1500m", "3", "5", "9"),
+    st.booleans(),
+    st.booleans(),
+    st.booleans(),
 )
-def test_preview_matches_result_and_cpus_of_agent(
-    old: Pod, new: Pod, exclusive: bool, memory: bool, paused: bool
-) -> None:
+def test_resize_preview_matches_actual_resize(old: Pod, new: Pod, exclusive: bool, memory: bool, paused: bool) -> None:
     managers = node(
         regular(8), feature_gates=EXCLUSIVE if exclusive else {}, memory_policy="Static" if memory else "None"
     )
     other = manifest(named("other", guaranteed("3")))
-    state = reconciled(managers, None, manifest(old), other)
-    found = explained(managers, state, manifest(new), paused=paused).encoded
-    after = reconciled(managers, state, manifest(new), other, paused=paused)
+    state = state_after_reconcile(managers, None, manifest(old), other)
+    found = explain_edit(managers, state, manifest(new), paused=paused).encoded
+    after = state_after_reconcile(managers, state, manifest(new), other, paused=paused)
     resize = after.pods["web"].resize
     outcomes = {ResizeState.NONE: None, ResizeState.IN_PROGRESS: "accepted", ResizeState.PENDING: "deferred"}
     assert found["resize"] == outcomes.get(resize.state, str(resize.state))
@@ -76,19 +78,19 @@ def test_preview_matches_result_and_cpus_of_agent(
 def test_preview_runs_kubelet_checks_before_resizing_cpus(cpus: str, outcome: str) -> None:
     managers = node(regular(8))
     pods = (named("web", guaranteed("2")), named("other", guaranteed("3")))
-    state = reconciled(managers, None, *(DesiredPod(each, "kubelet") for each in pods))
-    found = explained(managers, state, manifest(named("web", guaranteed(cpus)))).encoded
+    state = state_after_reconcile(managers, None, *(DesiredPod(each, "kubelet") for each in pods))
+    found = explain_edit(managers, state, manifest(named("web", guaranteed(cpus)))).encoded
     assert (found["resize"], found["admitted"]) == (outcome, outcome == "accepted")
     assert [each["cpus"] for each in found["containers"]] == (["1-2,6"] if outcome == "accepted" else [])
 
 
-def test_other_edits_recreate_pod_unless_field_is_misspelled() -> None:
+def test_non_resize_edit_recreates_pod_unless_field_is_misspelled() -> None:
     managers = node(regular(8))
-    state = reconciled(managers, None, manifest(named("web", guaranteed("2"))))
+    state = state_after_reconcile(managers, None, manifest(named("web", guaranteed("2"))))
     edit = manifest(named("web", guaranteed("7")), "another image")
-    found = explained(managers, state, edit)
+    found = explain_edit(managers, state, edit)
     assert (found.encoded["admitted"], found.encoded["resize"]) == (True, None)
     assert "is running and would be recreated" in found.text
     typo = LintFinding("unknown-field", LintSeverity.ERROR, "spec.volume", "", "did you mean volumes?")
-    found = explained(managers, state, replace(edit, findings=(typo,)))
+    found = explain_edit(managers, state, replace(edit, findings=(typo,)))
     assert (found.encoded["admitted"], found.encoded["message"]) == (False, "spec.volume: did you mean volumes?")

@@ -23,7 +23,7 @@ def burstable(name: str, cpus: int) -> Pod:
     return named(name, app(f"cpu={cpus}", "cpu=64"))
 
 
-def grown(pod: Pod, cpus: int) -> Pod:
+def with_cpu_request(pod: Pod, cpus: int) -> Pod:
     return sizes(pod, f"cpu={cpus}", "cpu=64")
 
 
@@ -39,11 +39,11 @@ def reconcile_and_describe(here: Node, *, retry: bool = False, **seen: Any) -> l
     return [" ".join(filter(None, (each.event, each.pod.name, each.reason))) for each in plan.decisions]
 
 
-def test_deferred_resize_is_retried_after_possible_change() -> None:
+def test_deferred_resize_is_retried_when_resources_may_have_changed() -> None:
     here = shared_node(6)
     one, two = burstable("one", 2), burstable("two", 3)
     here.want(one, two)
-    here.want(grown(one, 4))
+    here.want(with_cpu_request(one, 4))
     assert here.record("one").resize.state is ResizeState.DEFERRED
     here.node = capacity("cpu=7 memory=8Gi")
     assert reconcile_and_describe(here) == [], "the state shows no change"
@@ -54,7 +54,7 @@ def test_resize_that_stays_deferred_releases_nothing() -> None:
     here = shared_node(6)
     one, two, full = burstable("one", 1), replace(burstable("two", 1), priority=1), burstable("full", 4)
     here.want(one, two, full)
-    here.want(grown(one, 2), grown(two, 4))
+    here.want(with_cpu_request(one, 2), with_cpu_request(two, 4))
     here.node = capacity("cpu=7 memory=8Gi")
     assert reconcile_and_describe(here, retry=True) == ["resize-started one periodic_retry"]
 
@@ -63,9 +63,9 @@ def test_deferred_resize_is_retried_on_any_state_change() -> None:
     here = shared_node(6)
     one, two = burstable("one", 2), burstable("two", 3)
     here.want(one, two)
-    here.want(grown(one, 4))
+    here.want(with_cpu_request(one, 4))
     here.node = capacity("cpu=7 memory=8Gi")
-    here.wanted["two"] = grown(two, 5)  # a resize request changes the state, but releases nothing
+    here.wanted["two"] = with_cpu_request(two, 5)  # a resize request changes the state, but releases nothing
     assert reconcile_and_describe(here) == [
         "resize-requested two",
         "resize-started one periodic_retry",
@@ -77,7 +77,7 @@ def test_infeasible_resize_is_retried_only_after_config_or_machine_change() -> N
     here = shared_node(6)
     one, two, three = replace(burstable("one", 2), priority=1), burstable("two", 3), burstable("three", 1)
     here.want(one, two, three)
-    here.want(grown(one, 7), grown(three, 2))
+    here.want(with_cpu_request(one, 7), with_cpu_request(three, 2))
     states = {name: here.record(name).resize.state for name in ("one", "three")}
     assert states == {"one": ResizeState.INFEASIBLE, "three": ResizeState.DEFERRED}
     here.node = capacity("cpu=12 memory=8Gi")
@@ -90,19 +90,19 @@ def test_pause_delays_only_resizes_of_pinned_pods() -> None:
     here = exclusive_node(regular(8))
     pinned, other = named("pinned", guaranteed("2")), burstable("shared", 1)
     here.want(pinned, other)
-    here.wanted |= {"pinned": sizes(pinned, cpu(3)), "shared": grown(other, 2)}
+    here.wanted |= {"pinned": sizes(pinned, cpu(3)), "shared": with_cpu_request(other, 2)}
     requested = ["resize-requested pinned", "resize-requested shared"]
     assert reconcile_and_describe(here, paused=True) == [*requested, "resize-started shared"]
     assert here.record("pinned").resize.state is ResizeState.PENDING
     assert reconcile_and_describe(here) == ["resize-started pinned"]
 
 
-def test_terminating_pod_is_not_resized_and_blocks_no_other() -> None:
+def test_terminating_pod_is_not_resized_and_does_not_block_other_resizes() -> None:
     here = shared_node(7)
     ends, stays, full = burstable("ends", 1), burstable("stays", 1), burstable("full", 5)
     here.want(ends, stays, full)
-    here.want(grown(ends, 2))
-    here.want(grown(stays, 2))
+    here.want(with_cpu_request(ends, 2))
+    here.want(with_cpu_request(stays, 2))
     here.node = capacity("cpu=9 memory=8Gi")
     del here.wanted["ends"]
     alive = frozenset({("ends", "app")})
@@ -117,7 +117,7 @@ def test_resources_released_by_resize_are_reused_in_same_reconciliation() -> Non
     one, two = burstable("one", 4), burstable("two", 3)
     here.want(one, two)
     assert list(here.refused) == ["default/two"]
-    here.wanted["one"] = grown(one, 3)
+    here.wanted["one"] = with_cpu_request(one, 3)
     assert reconcile_and_describe(here) == ["resize-requested one", "resize-started one", "admitted two"]
 
 
@@ -126,7 +126,7 @@ def test_retry_order_uses_qos_class_of_pod_level_resources() -> None:
     one, sure = burstable("one", 1), named("sure", app(), resources=sized(cpu(1), cpu(1)))
     full = burstable("full", 4)
     here.want(one, sure, full)
-    here.want(grown(one, 2))
+    here.want(with_cpu_request(one, 2))
     here.want(replace(sure, resources=sized(cpu(2), cpu(2))))
     del here.wanted["full"]
     here.node = capacity("cpu=3 memory=8Gi")

@@ -25,20 +25,20 @@ def running(of: Pod, **containers: str) -> RunningPod:
     return RunningPod(of, {name: EffectiveCpuset(CPUSet.parse(text), 0b11) for name, text in containers.items()})
 
 
-def adopted(
+def run_adoption(
     now: Managers, *pods: RunningPod, before: Grants | None = None
 ) -> tuple[Grants, list[tuple[RepairRule, str]]]:
     found, steps = adopt(now, before or fresh(now), {each.pod.uid: each for each in pods})
     return found, [(step.rule, str(step.cpus)) for step in steps]
 
 
-def entries(found: Grants) -> Mapping[str, Mapping[str, str]]:
+def cpus_by_pod_and_container(found: Grants) -> Mapping[str, Mapping[str, str]]:
     return {uid: {name: str(cpus) for name, cpus in sets.items()} for uid, sets in found.cpu.entries.items()}
 
 
 def test_cpuset_unused_by_other_containers_is_adopted() -> None:
-    found, steps = adopted(NOW, running(pod("a"), app="1-2"), running(pod("b", cpu="500m"), app="0,3-7"))
-    assert entries(found) == {"a": {"app": "1-2"}}
+    found, steps = run_adoption(NOW, running(pod("a"), app="1-2"), running(pod("b", cpu="500m"), app="0,3-7"))
+    assert cpus_by_pod_and_container(found) == {"a": {"app": "1-2"}}
     assert str(found.cpu.default) == "0,3-7"
     assert steps == [(RepairRule.ADOPTED, "1-2")]
 
@@ -55,52 +55,52 @@ def test_cpuset_unused_by_other_containers_is_adopted() -> None:
     ],
 )
 def test_pod_without_recoverable_cpuset_stays_shared_and_is_reported(mine: str, other: str) -> None:
-    found, steps = adopted(NOW, running(pod("a"), app=mine), running(pod("b", cpu="500m"), app=other))
+    found, steps = run_adoption(NOW, running(pod("a"), app=mine), running(pod("b", cpu="500m"), app=other))
     assert found == fresh(NOW)
     assert steps == [(RepairRule.NOT_PROVEN, "")]
 
 
 def test_unpinned_container_does_not_prevent_adoption() -> None:
-    found, steps = adopted(NOW, running(pod("a"), app="5-6"), running(pod("agent", cpu="500m"), app="0-7"))
-    assert entries(found) == {"a": {"app": "5-6"}}
+    found, steps = run_adoption(NOW, running(pod("a"), app="5-6"), running(pod("agent", cpu="500m"), app="0-7"))
+    assert cpus_by_pod_and_container(found) == {"a": {"app": "5-6"}}
     assert steps == [(RepairRule.ADOPTED, "5-6")]
 
 
-def test_pinned_pod_keeps_cpus_while_sources_are_down_despite_unpinned_container() -> None:
+def test_pinned_pod_is_adopted_while_sources_are_down_and_unpinned_container_runs() -> None:
     sets = {"a": "5-6", "web": "0-4,7", "agent": "0-7"}
     seen = Running({uid: {"app": EffectiveCpuset(CPUSet.parse(text), 0b11)} for uid, text in sets.items()})
     silent = Observation((), frozenset({"kubelet"}))
     state, _ = recover(NOW, NodeCapacity({}, {}), State(Epoch(0, "0" * 16), grants=fresh(NOW)), silent, seen, {})
-    assert entries(state.grants) == {"a": {"app": "5-6"}}
+    assert cpus_by_pod_and_container(state.grants) == {"a": {"app": "5-6"}}
 
 
 def test_pod_without_exclusive_request_is_not_reported() -> None:
-    assert adopted(NOW, running(pod("b", cpu="500m"), app="0-7")) == (fresh(NOW), [])
+    assert run_adoption(NOW, running(pod("b", cpu="500m"), app="0-7")) == (fresh(NOW), [])
 
 
 def test_pod_already_in_state_is_skipped() -> None:
-    before, _ = adopted(NOW, running(pod("a"), app="1-2"))
-    assert adopted(NOW, running(pod("a"), app="3-4"), before=before) == (before, [])
+    before, _ = run_adoption(NOW, running(pod("a"), app="1-2"))
+    assert run_adoption(NOW, running(pod("a"), app="3-4"), before=before) == (before, [])
 
 
 def test_two_pods_on_same_cpus_are_not_adopted() -> None:
-    _, steps = adopted(NOW, running(pod("a"), app="1-2"), running(pod("b"), app="1-2"))
+    _, steps = run_adoption(NOW, running(pod("a"), app="1-2"), running(pod("b"), app="1-2"))
     assert steps == [(RepairRule.NOT_PROVEN, ""), (RepairRule.NOT_PROVEN, "")]
 
 
 def test_containers_of_one_pod_are_adopted_individually() -> None:
-    found, _ = adopted(NOW, running(pod("a", log="1"), app="1-2", log="3"))
-    assert entries(found) == {"a": {"app": "1-2", "log": "3"}}
+    found, _ = run_adoption(NOW, running(pod("a", log="1"), app="1-2", log="3"))
+    assert cpus_by_pod_and_container(found) == {"a": {"app": "1-2", "log": "3"}}
 
 
 def test_pod_level_allocation_is_adopted_as_a_whole() -> None:
     now = managers(NODE, scope="pod", topology_policy="best-effort")
     mine = pod("a", pod_level={"cpu": "4", "memory": "2Gi"}, log="500m")
-    found, steps = adopted(now, running(mine, app="4-5", log="6-7"), running(pod("b", cpu="500m"), app="0-3"))
+    found, steps = run_adoption(now, running(mine, app="4-5", log="6-7"), running(pod("b", cpu="500m"), app="0-3"))
     assert found.cpu.pod_entries == {"a": CPUSet.parse("4-7")}
-    assert entries(found) == {"a": {"app": "4-5", "log": "6-7"}}
+    assert cpus_by_pod_and_container(found) == {"a": {"app": "4-5", "log": "6-7"}}
     assert steps == [(RepairRule.ADOPTED, "4-7")]
-    found, steps = adopted(now, running(mine, app="4-5", log="6"))
+    found, steps = run_adoption(now, running(mine, app="4-5", log="6"))
     assert steps == [(RepairRule.NOT_PROVEN, "")]
 
 
@@ -146,4 +146,4 @@ def test_memory_is_always_adopted_on_single_numa_node_machine() -> None:
 
 def test_without_managers_nothing_is_adopted() -> None:
     off = managers(NODE, cpu_policy="none")
-    assert adopted(off, running(pod("a"), app="1-2")) == (Grants(), [])
+    assert run_adoption(off, running(pod("a"), app="1-2")) == (Grants(), [])

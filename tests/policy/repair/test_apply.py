@@ -36,32 +36,32 @@ def state(cpu: CPUState, on: Managers, *uids: str) -> State:
     return State(Epoch(1, "0" * 16), generation=5, policy=policy(on), grants=held, pods=pods)
 
 
-def planned(before: State, now: Managers) -> tuple[RepairPlan, Change]:
+def plan_repair_for(before: State, now: Managers) -> tuple[RepairPlan, Change]:
     change = Change(before.policy, policy(now))
     return plan_repair(now, before.grants, before.pods, change), change
 
 
-def only_without(online: str) -> Managers:
+def managers_with_online_cpus(online: str) -> Managers:
     return managers(machine({0: online}))
 
 
 def test_matching_state_is_returned_unchanged() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
-    plan, change = planned(before, EIGHT)
+    plan, change = plan_repair_for(before, EIGHT)
     assert with_safe_steps(before, plan, change) is before
     assert with_all_steps(before, plan, change) is before
 
 
-def test_safe_step_increments_generation_and_changes_no_record() -> None:
+def test_safe_repair_increments_generation_without_changing_pod_records() -> None:
     before = state(cpus("0-7", a={"app": "1-2"}), EIGHT, "a")
-    after = with_safe_steps(before, *planned(before, EIGHT))
+    after = with_safe_steps(before, *plan_repair_for(before, EIGHT))
     assert (str(after.grants.cpu.default), after.generation) == ("0,3-7", 6)
     assert after.pods["a"] is before.pods["a"]
 
 
-def test_pending_step_marks_pod_degraded_and_keeps_its_allocation() -> None:
+def test_unconfirmed_repair_marks_pod_degraded_and_keeps_its_allocation() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}, b={"app": "3"}), EIGHT, "a", "b")
-    after = with_safe_steps(before, *planned(before, only_without("0-1,3-7")))
+    after = with_safe_steps(before, *plan_repair_for(before, managers_with_online_cpus("0-1,3-7")))
     mark = after.pods["a"].degraded
     assert mark is not None
     assert mark.reason == "CPUsOffline"
@@ -72,8 +72,8 @@ def test_pending_step_marks_pod_degraded_and_keeps_its_allocation() -> None:
 def test_repair_replaces_lost_cpu_in_initial_allocation() -> None:
     """Otherwise a later scale-down would try to keep a CPU that the machine no longer has."""
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
-    now = only_without("0-1,3-7")
-    plan, change = planned(before, now)
+    now = managers_with_online_cpus("0-1,3-7")
+    plan, change = plan_repair_for(before, now)
     after = with_all_steps(with_safe_steps(before, plan, change), plan, change)
     held = after.grants.cpu.entries["a"]["app"]
     assert (len(held), CPUSet.parse("1") <= held, CPUSet.parse("2") <= held) == (2, True, False)
@@ -86,7 +86,7 @@ def test_repair_does_not_add_resized_cpus_to_initial_allocation() -> None:
     before = state(cpus("0,5-7", a={"app": "1-4"}), EIGHT, "a")
     grown = replace(before.pods["a"], first=FirstGrant({"app": CPUSet.parse("1-2")}))
     before = replace(before, pods={"a": grown})
-    plan, change = planned(before, only_without("0-1,3-7"))
+    plan, change = plan_repair_for(before, managers_with_online_cpus("0-1,3-7"))
     after = with_all_steps(before, plan, change)
     first = after.pods["a"].first.cpus["app"]
     assert len(after.grants.cpu.entries["a"]["app"]) == 4
@@ -95,7 +95,7 @@ def test_repair_does_not_add_resized_cpus_to_initial_allocation() -> None:
 
 def test_repair_updates_initial_pod_level_allocation() -> None:
     before = state(cpus("0,4-7", {"a": "1-3"}, a={"app": "1-3"}), EIGHT, "a")
-    plan, change = planned(before, only_without("0,2-7"))
+    plan, change = plan_repair_for(before, managers_with_online_cpus("0,2-7"))
     after = with_all_steps(before, plan, change)
     assert after.pods["a"].first.pod_cpus == after.grants.cpu.pod_entries["a"]
     assert CPUSet.parse("1").mask & after.grants.cpu.pod_entries["a"].mask == 0
@@ -110,10 +110,10 @@ def test_repair_updates_initial_pod_level_allocation() -> None:
         (PodProblem("ResizeDoesNotFit", "not ours"), True),
     ],
 )
-def test_degraded_marks_are_cleared_when_no_step_is_pending(old: PodProblem, *, stays: bool) -> None:
+def test_degraded_status_is_cleared_when_no_repair_is_pending(old: PodProblem, *, stays: bool) -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     before = replace(before, pods={"a": replace(before.pods["a"], degraded=old)})
-    after = with_safe_steps(before, *planned(before, EIGHT))
+    after = with_safe_steps(before, *plan_repair_for(before, EIGHT))
     assert after.pods["a"].degraded == (old if stays else None)
 
 
@@ -121,11 +121,15 @@ def blocks(size_gib: int, nodes: int, kind: str = "memory") -> Blocks:
     return (MemoryBlock(kind, size_gib * GIB, nodes),)
 
 
-def shortened(first: Mapping[str, Blocks], left: Mapping[str, Blocks], pod_cpus: Blocks | None = None) -> FirstGrant:
+def initial_allocation_after_repair(
+    first: Mapping[str, Blocks], left: Mapping[str, Blocks], pod_cpus: Blocks | None = None
+) -> FirstGrant:
     """Return an initial allocation after a full repair that leaves these blocks."""
     record = PodRecord(pod("a"), first=FirstGrant(memory=first, pod_memory=pod_cpus))
     before = State(Epoch(1, "0" * 16), pods={"a": record})
-    full, change = planned(state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a"), only_without("0-1,3-7"))
+    full, change = plan_repair_for(
+        state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a"), managers_with_online_cpus("0-1,3-7")
+    )
     memory = replace(full.whole.memory, entries={"a": left}, pod_entries={} if pod_cpus is None else {"a": left["app"]})
     plan = replace(full, whole=replace(full.whole, memory=memory))
     return with_all_steps(before, plan, change).pods["a"].first
@@ -147,7 +151,7 @@ def shortened(first: Mapping[str, Blocks], left: Mapping[str, Blocks], pod_cpus:
     ],
 )  # fmt: skip
 def test_repair_trims_initial_memory_allocation(first: Blocks, left: Blocks, then: Blocks) -> None:
-    found = shortened({"app": first}, {"app": left}, first)
+    found = initial_allocation_after_repair({"app": first}, {"app": left}, first)
     assert found.memory == ({"app": then} if then else {})
     assert found.pod_memory == then
 
@@ -155,7 +159,7 @@ def test_repair_trims_initial_memory_allocation(first: Blocks, left: Blocks, the
 def test_disabled_cpu_policy_is_persisted_while_pods_have_allocations() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     off = managers(machine({0: "0-7"}), cpu_policy="none")
-    plan, change = planned(before, off)
+    plan, change = plan_repair_for(before, off)
     waiting = with_safe_steps(before, plan, change)
     assert (waiting.policy.cpu_policy, waiting.policy.reserved_cpus) == ("static", CPUSet.parse("0"))
     assert with_all_steps(before, plan, change).policy == policy(off)
@@ -166,7 +170,7 @@ def test_disabled_memory_policy_is_persisted_while_pods_have_allocations() -> No
     off = managers(machine({0: "0-7"}), cpu_policy="none")
     held = Grants(memory=MemoryState({}, {"a": {"app": blocks(1, 0b01)}}))
     before = State(Epoch(1, "0" * 16), policy=policy(on), grants=held, pods=records("a"))
-    plan, change = planned(before, off)
+    plan, change = plan_repair_for(before, off)
     waiting = with_safe_steps(before, plan, change).policy
     assert (waiting.cpu_policy, waiting.memory_policy, waiting.reserved_memory) == (
         "none",

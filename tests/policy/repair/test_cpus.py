@@ -37,7 +37,9 @@ def step_summaries(found: RepairPlan) -> list[tuple[RepairRule, bool, str]]:
     return [(step.rule, step.safe, str(step.cpus)) for step in found.steps]
 
 
-def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_policy: str = "static") -> PolicyInForce:
+def saved_policy(
+    online: str, reserved: str = "0", *, strict: bool = False, cpu_policy: str = "static"
+) -> PolicyInForce:
     options = STRICT if strict else {}
     return PolicyInForce(cpu_policy, options, CPUSet.parse(online), CPUSet.parse(reserved))
 
@@ -48,7 +50,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8),
             cpus("0,3-7", a={"app": "1-2"}),
-            written("0-7"),
+            saved_policy("0-7"),
             [],
             "0,3-7",
             id="a matching state is unchanged",
@@ -56,7 +58,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8),
             cpus("0-7", a={"app": "1-2"}),
-            written("0-7"),
+            saved_policy("0-7"),
             [(RepairRule.OWNER_KEEPS, True, "1-2")],
             "0,3-7",
             id="both shared and allocated: the pod keeps them",
@@ -64,7 +66,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8),
             cpus("0-7", {"a": "1-3"}, a={"app": "1-2"}),
-            written("0-7"),
+            saved_policy("0-7"),
             [(RepairRule.OWNER_KEEPS, True, "1-3")],
             "0,4-7",
             id="both shared and in a pod-level allocation",
@@ -72,7 +74,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8),
             cpus("0,3-7"),
-            written("0-7"),
+            saved_policy("0-7"),
             [(RepairRule.ORPHANS_RETURN, True, "1-2")],
             "0-7",
             id="neither allocated nor shared: back to the pool",
@@ -88,7 +90,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8),
             cpus("0-3"),
-            written("0-3"),
+            saved_policy("0-3"),
             [(RepairRule.CPUS_ADDED, True, "4-7")],
             "0-7",
             id="more CPUs after a reboot",
@@ -104,7 +106,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(machine({0: "0-5"})),
             cpus("0,3-7", a={"app": "1-2"}),
-            written("0-7"),
+            saved_policy("0-7"),
             [(RepairRule.CPUS_GONE, True, "6-7")],
             "0,3-5",
             id="shared CPUs gone: dropped",
@@ -112,7 +114,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8, reserved="0-1"),
             cpus("0,3-7", a={"app": "2"}),
-            written("0-7"),
+            saved_policy("0-7"),
             [(RepairRule.RESERVATION_CHANGED, True, "0-1"), (RepairRule.ORPHANS_RETURN, True, "1")],
             "0-1,3-7",
             id="reservation grown: reserved CPUs stay shared",
@@ -120,7 +122,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8, reserved="0-1", options=STRICT),
             cpus("1-7"),
-            written("0-7", strict=True),
+            saved_policy("0-7", strict=True),
             [(RepairRule.RESERVATION_CHANGED, True, "0-1"), (RepairRule.RESERVATION_CHANGED, True, "1")],
             "2-7",
             id="strict reservation grown: out of the pool",
@@ -128,7 +130,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8, options=STRICT),
             cpus("2-7"),
-            written("0-7", "0-1", strict=True),
+            saved_policy("0-7", "0-1", strict=True),
             [(RepairRule.RESERVATION_CHANGED, True, "0"), (RepairRule.RESERVATION_CHANGED, True, "1")],
             "1-7",
             id="strict reservation shrunk: into the pool",
@@ -136,7 +138,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8, options=STRICT),
             cpus("0,3-7", a={"app": "1-2"}),
-            written("0-7"),
+            saved_policy("0-7"),
             [(RepairRule.OPTIONS_CHANGED, True, ""), (RepairRule.RESERVATION_CHANGED, True, "0")],
             "3-7",
             id="strict switched on over an old state",
@@ -144,7 +146,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8),
             cpus("3-7", a={"app": "1-2"}),
-            written("0-7", strict=True),
+            saved_policy("0-7", strict=True),
             [(RepairRule.OPTIONS_CHANGED, True, ""), (RepairRule.RESERVATION_CHANGED, True, "0")],
             "0,3-7",
             id="strict switched off",
@@ -152,14 +154,14 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         pytest.param(
             managers(T8),
             CPUState(),
-            written("0-7", cpu_policy="none"),
+            saved_policy("0-7", cpu_policy="none"),
             [(RepairRule.POLICY_CHANGED, True, "")],
             "0-7",
             id="static policy switched on",
         ),
     ],
 )
-def test_shared_pool_changes_are_safe_steps(
+def test_shared_pool_changes_are_repaired_automatically(
     now: Managers,
     before: CPUState,
     was: PolicyInForce | None,
@@ -176,7 +178,7 @@ def test_shared_pool_changes_are_safe_steps(
 
 
 def test_new_cpus_wait_for_confirmation_when_configured() -> None:
-    found = plan(managers(T8), cpus("0-3"), was=written("0-3"), confirm_added=True)
+    found = plan(managers(T8), cpus("0-3"), was=saved_policy("0-3"), confirm_added=True)
     assert step_summaries(found) == [(RepairRule.CPUS_ADDED, False, "4-7")]
     assert (str(found.safe.cpu.default), str(found.whole.cpu.default)) == ("0-3", "0-7")
 
@@ -184,7 +186,7 @@ def test_new_cpus_wait_for_confirmation_when_configured() -> None:
 def test_offline_exclusive_cpus_degrade_pod_until_replaced() -> None:
     now = managers(machine({0: "0-3", 1: "4-6"}))
     before = cpus("0-4,6", a={"app": "5,7"})
-    found = plan(now, before, "a", was=written("0-7"))
+    found = plan(now, before, "a", was=saved_policy("0-7"))
     assert step_summaries(found) == [(RepairRule.CPUS_LOST, False, "7")]
     assert "test/pod-a" in found.steps[0].text
     assert found.safe.cpu.entries == before.entries
@@ -196,21 +198,21 @@ def test_offline_exclusive_cpus_degrade_pod_until_replaced() -> None:
 def test_lost_cpu_of_pod_level_allocation_is_replaced_in_all_containers() -> None:
     now = managers(machine({0: "0-5"}))
     found = plan(
-        now, cpus("0,4", {"a": "1-3,7"}, a={"app": "1-2", "log": "3,7", "tail": "3,7"}), "a", was=written("0-5,7")
+        now, cpus("0,4", {"a": "1-3,7"}, a={"app": "1-2", "log": "3,7", "tail": "3,7"}), "a", was=saved_policy("0-5,7")
     )
     assert found.whole.cpu == cpus("0,5", {"a": "1-4"}, a={"app": "1-2", "log": "3-4", "tail": "3-4"})
 
 
 def test_pod_stays_degraded_when_no_replacement_cpus_are_free() -> None:
     now = managers(machine({0: "0-3"}))
-    found = plan(now, cpus("0", a={"app": "1,6", "log": "7"}, b={"app": "2-3"}), "a", "b", was=written("0-7"))
+    found = plan(now, cpus("0", a={"app": "1,6", "log": "7"}, b={"app": "2-3"}), "a", "b", was=saved_policy("0-7"))
     assert found.whole.cpu == cpus("0", a={"app": "1"}, b={"app": "2-3"})
     assert "lost 2 of its exclusive CPUs" in found.marks_after["a"].message
 
 
 def test_earlier_pod_keeps_cpu_that_is_allocated_twice() -> None:
     before = cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})
-    found = plan(managers(T8), before, "b", "a", was=written("0-7"))
+    found = plan(managers(T8), before, "b", "a", was=saved_policy("0-7"))
     assert step_summaries(found) == [(RepairRule.TWO_OWNERS, False, "2")]
     assert found.steps[0].pods == ("a",)
     assert found.safe.cpu.entries == before.entries
@@ -218,11 +220,11 @@ def test_earlier_pod_keeps_cpu_that_is_allocated_twice() -> None:
 
 
 def test_containers_of_one_pod_may_share_cpus() -> None:
-    assert not plan(managers(T8), cpus("0,4-7", a={"init": "1-3", "app": "2-3"}), "a", was=written("0-7")).steps
+    assert not plan(managers(T8), cpus("0,4-7", a={"init": "1-3", "app": "2-3"}), "a", was=saved_policy("0-7")).steps
 
 
 def test_newly_reserved_cpu_stays_with_pod_until_replaced() -> None:
-    found = plan(managers(T8, reserved="0-1"), cpus("0,3-7", a={"app": "1-2"}), "a", was=written("0-7"))
+    found = plan(managers(T8, reserved="0-1"), cpus("0,3-7", a={"app": "1-2"}), "a", was=saved_policy("0-7"))
     assert step_summaries(found) == [
         (RepairRule.RESERVATION_CHANGED, True, "0-1"),
         (RepairRule.RESERVED_HELD, False, "1"),
@@ -231,15 +233,15 @@ def test_newly_reserved_cpu_stays_with_pod_until_replaced() -> None:
     assert found.whole.cpu == cpus("0-1,4-7", a={"app": "2-3"})
 
 
-def test_empty_shared_pool_is_reported_as_pending_step() -> None:
+def test_empty_shared_pool_requires_confirmed_repair() -> None:
     now = managers(machine({0: "0-2"}), options=STRICT)
-    found = plan(now, cpus("3", a={"app": "1-2"}), "a", was=written("0-3", strict=True))
+    found = plan(now, cpus("3", a={"app": "1-2"}), "a", was=saved_policy("0-3", strict=True))
     assert step_summaries(found) == [(RepairRule.CPUS_GONE, True, "3"), (RepairRule.SHARED_POOL_EMPTY, False, "")]
 
 
 def test_switch_to_policy_none_waits_while_pods_have_exclusive_cpus() -> None:
     before = cpus("0,3-7", a={"app": "1-2"})
-    found = plan(managers(T8, cpu_policy="none"), before, "a", was=written("0-7"))
+    found = plan(managers(T8, cpu_policy="none"), before, "a", was=saved_policy("0-7"))
     assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, False, "")]
     assert "test/pod-a (1-2)" in found.steps[0].text
     assert found.safe.cpu == before
@@ -247,13 +249,13 @@ def test_switch_to_policy_none_waits_while_pods_have_exclusive_cpus() -> None:
 
 
 def test_switch_to_policy_none_is_safe_without_allocations() -> None:
-    found = plan(managers(T8, cpu_policy="none"), cpus("0-7"), was=written("0-7"))
+    found = plan(managers(T8, cpu_policy="none"), cpus("0-7"), was=saved_policy("0-7"))
     assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, True, "")]
     assert found.safe.cpu == cpus("0-7"), "strictly reserved CPUs are for everybody too"
 
 
 def test_pods_without_a_record_keep_their_grants_and_are_named() -> None:
-    found = plan(managers(T8), cpus("0,3-7", x={"app": "1-2"}), was=written("0-7"))
+    found = plan(managers(T8), cpus("0,3-7", x={"app": "1-2"}), was=saved_policy("0-7"))
     assert [(step.rule, step.pods) for step in found.steps] == [(RepairRule.UNKNOWN_POD, ("x",))]
     assert "x" in found.safe.cpu.entries
 
@@ -282,7 +284,7 @@ def test_repair_of_any_state_is_consistent_and_idempotent(
 ) -> None:
     now = managers(machine({0: f"0-{online}"}), options=STRICT if strict else {})
     assert now.cpu is not None
-    was = None if foreign else written(f"0-{online}", strict=strict)
+    was = None if foreign else saved_policy(f"0-{online}", strict=strict)
     before = CPUState(default, entries, pod_entries)
     found = plan(now, before, *UIDS, was=was)
     safe, whole = found.safe.cpu, found.whole.cpu

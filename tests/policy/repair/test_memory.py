@@ -35,7 +35,7 @@ def node(
     )
 
 
-def holding(
+def memory_state_with_blocks(
     on: Managers, pods: Mapping[str, Mapping[str, Blocks]], pod_entries: Mapping[str, Blocks] | None = None
 ) -> MemoryState:
     """Return a consistent state in which these pods have these blocks."""
@@ -63,14 +63,14 @@ def table(memory: MemoryState, n: int, kind: str = "memory") -> MemoryTable:
 
 
 def test_matching_memory_state_needs_no_repair() -> None:
-    memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}, "b": {"app": blocks(9 * GIB, 3)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(2 * GIB, 1)}, "b": {"app": blocks(9 * GIB, 3)}})
     found = plan(node(), memory, node())
     assert not found.steps
     assert found.safe.memory == found.whole.memory == memory
 
 
 def test_small_memory_drift_after_boot_is_accepted() -> None:
-    memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(2 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB - 42 * MIB}, 1: {"memory": 8 * GIB + 42 * MIB}})
     found = plan(now, memory, node())
     assert step_summaries(found) == [(RepairRule.MEMORY_DRIFT, True), (RepairRule.MEMORY_DRIFT, True)]
@@ -82,7 +82,7 @@ def test_small_memory_drift_after_boot_is_accepted() -> None:
 
 
 def test_small_shortage_within_tolerance_is_accepted() -> None:
-    memory = holding(node(), {"a": {"app": blocks(7 * GIB, 1)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(7 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB - 42 * MIB}, 1: {"memory": 8 * GIB}})
     found = plan(now, memory, node())
     assert step_summaries(found) == [(RepairRule.MEMORY_DRIFT, True)]
@@ -93,7 +93,7 @@ def test_small_shortage_within_tolerance_is_accepted() -> None:
 
 def test_shrunken_numa_node_degrades_pod_and_waits_for_confirmation() -> None:
     was = node({0: {"memory": 64 * GIB}, 1: {"memory": 64 * GIB}})
-    memory = holding(was, {"a": {"app": blocks(10 * GIB, 1)}})
+    memory = memory_state_with_blocks(was, {"a": {"app": blocks(10 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB}, 1: {"memory": 64 * GIB}})
     found = plan(now, memory, was)
     assert step_summaries(found) == [(RepairRule.MEMORY_CHANGED, True), (RepairRule.MEMORY_SHORT, False)]
@@ -108,7 +108,7 @@ def test_shrunken_numa_node_degrades_pod_and_waits_for_confirmation() -> None:
 
 
 def test_newest_pods_lose_memory_first() -> None:
-    memory = holding(
+    memory = memory_state_with_blocks(
         node(), {"a": {"app": blocks(3 * GIB, 1)}, "b": {"app": blocks(GIB, 1)}, "c": {"app": blocks(3 * GIB, 1)}}
     )
     found = plan(node({0: {"memory": 4 * GIB}, 1: {"memory": 8 * GIB}}), memory, node())
@@ -119,7 +119,7 @@ def test_newest_pods_lose_memory_first() -> None:
 
 @pytest.mark.parametrize(("reserved", "waits"), [(2 * GIB, False), (7 * GIB, True), (GIB // 2, False)])
 def test_changed_reservation_is_safe_if_all_pods_still_fit(reserved: int, waits: bool) -> None:
-    memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(2 * GIB, 1)}})
     found = plan(node(reserved=reserved), memory, node())
     assert step_summaries(found)[0] == (RepairRule.MEMORY_CHANGED, True)
     assert bool(found.waiting) == waits
@@ -128,7 +128,7 @@ def test_changed_reservation_is_safe_if_all_pods_still_fit(reserved: int, waits:
 
 def test_added_hugepages_reduce_allocatable_memory_of_their_node() -> None:
     was = node({n: {"memory": 8 * GIB, HUGE: GIB} for n in (0, 1)})
-    memory = holding(was, {"a": {"app": blocks(GIB // 2, 1, HUGE)}})
+    memory = memory_state_with_blocks(was, {"a": {"app": blocks(GIB // 2, 1, HUGE)}})
     grown = plan(node({0: {"memory": 8 * GIB, HUGE: 2 * GIB}, 1: {"memory": 8 * GIB, HUGE: GIB}}), memory, was)
     assert step_summaries(grown) == [(RepairRule.MEMORY_CHANGED, True)]
     assert table(grown.safe.memory, 0).allocatable == 5 * GIB
@@ -140,21 +140,21 @@ def test_added_hugepages_reduce_allocatable_memory_of_their_node() -> None:
 
 
 def test_new_numa_node_becomes_allocatable() -> None:
-    memory = holding(node({0: {"memory": 8 * GIB}}), {"a": {"app": blocks(GIB, 1)}})
+    memory = memory_state_with_blocks(node({0: {"memory": 8 * GIB}}), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node(), memory, node({0: {"memory": 8 * GIB}}))
     assert step_summaries(found) == [(RepairRule.NUMA_NODE_ADDED, True)]
     assert table(found.safe.memory, 1).free == 8 * GIB
 
 
 def test_removed_unused_numa_node_is_dropped() -> None:
-    memory = holding(node(), {"a": {"app": blocks(GIB, 1)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node({0: {"memory": 8 * GIB}}), memory, node())
     assert step_summaries(found) == [(RepairRule.NUMA_NODE_GONE, True)]
     assert set(found.safe.memory.machine) == {0}
 
 
 def test_removed_numa_node_degrades_its_pods_and_waits_for_confirmation() -> None:
-    memory = holding(node(), {"a": {"app": blocks(GIB, 2)}, "b": {"app": blocks(9 * GIB, 3)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(GIB, 2)}, "b": {"app": blocks(9 * GIB, 3)}})
     now = node({0: {"memory": 8 * GIB}})
     found = plan(now, memory, node())
     assert {step.pods for step in found.waiting} >= {("a",), ("b",)}
@@ -166,7 +166,7 @@ def test_removed_numa_node_degrades_its_pods_and_waits_for_confirmation() -> Non
 
 
 def test_inconsistent_tables_are_recomputed() -> None:
-    right = holding(node(), {"a": {"app": blocks(GIB, 1)}})
+    right = memory_state_with_blocks(node(), {"a": {"app": blocks(GIB, 1)}})
     zero = right.machine[0]
     for wrong in (
         NUMANodeState(5, zero.cells, zero.memory),
@@ -179,7 +179,7 @@ def test_inconsistent_tables_are_recomputed() -> None:
         assert found.safe.memory == right
 
 
-def test_the_split_of_a_block_over_nodes_survives_a_restart() -> None:
+def test_per_node_amounts_of_multi_node_memory_survive_restart() -> None:
     # allocate 24 GiB over both nodes, then 2, release the first, allocate 1: the split depends on this order
     on = node({n: {"memory": 22 * GIB} for n in (0, 1)}, reserved=MIB)
     assert on.memory is not None
@@ -196,7 +196,7 @@ def test_the_split_of_a_block_over_nodes_survives_a_restart() -> None:
 
 
 def test_switch_to_policy_none_waits_while_pods_have_pinned_memory() -> None:
-    memory = holding(node(), {"a": {"app": blocks(GIB, 1)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node(memory_policy="None"), memory, node())
     assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, False)]
     assert (found.safe.memory, found.whole.memory) == (memory, MemoryState())
@@ -209,7 +209,7 @@ def test_enabling_static_policy_starts_with_empty_tables() -> None:
 
 
 def test_release_does_not_free_memory_that_no_longer_exists() -> None:
-    memory = holding(node(), {"a": {"app": blocks(4 * GIB, 1)}, "b": {"app": blocks(3 * GIB, 1)}})
+    memory = memory_state_with_blocks(node(), {"a": {"app": blocks(4 * GIB, 1)}, "b": {"app": blocks(3 * GIB, 1)}})
     now = node({0: {"memory": 4 * GIB}, 1: {"memory": 8 * GIB}})
     safe = plan(now, memory, node()).safe
     after = remove(now, safe, "b").memory.machine[0].memory["memory"]
@@ -228,7 +228,9 @@ sizes = st.integers(0, 4096).map(lambda mib: mib * MIB)
 def test_repaired_tables_add_up_for_any_machine_change(
     pods: dict[str, tuple[int, int]], totals: tuple[int, int]
 ) -> None:
-    memory = holding(node(), {uid: {"app": blocks(size, nodes)} for uid, (size, nodes) in pods.items()})
+    memory = memory_state_with_blocks(
+        node(), {uid: {"app": blocks(size, nodes)} for uid, (size, nodes) in pods.items()}
+    )
     now = node({0: {"memory": totals[0] + GIB}, 1: {"memory": totals[1]}})
     found = plan(now, memory, node())
     assert found.safe.memory.entries == memory.entries

@@ -18,8 +18,8 @@ from tests.policy.nodes import GIB, machine, managers, pod
 from tests.state_managers import T8, reconcile, rules, started
 
 
-def on(**cpus: str) -> Running:
-    """on(a="1-2"): the container app of the pod with uid a runs on these CPUs of NUMA node 0, and is labelled test/pod-a."""
+def running_on_cpus(**cpus: str) -> Running:
+    """Build running containers: with a="1-2", the app container of pod test/pod-a (UID a) runs on CPUs 1-2 of NUMA node 0."""
     return Running(
         {uid: {"app": EffectiveCpuset(CPUSet.parse(text), 1)} for uid, text in cpus.items()},
         {uid: f"test/pod-{uid}" for uid in cpus},
@@ -29,7 +29,9 @@ def on(**cpus: str) -> Running:
 A, B, C = pod("a"), pod("b", cpu="3"), pod("c")
 
 
-def held(tmp_path: Path, *pods: Pod, running: Running, strict: bool = False) -> tuple[str, list[DecisionKind]]:
+def recover_without_state(
+    tmp_path: Path, *pods: Pod, running: Running, strict: bool = False
+) -> tuple[str, list[DecisionKind]]:
     """Return the allocations and the decisions after an agent without a state has reconciled once."""
     options = {"strict-cpu-reservation": "true"} if strict else {}
     with started(tmp_path, rules(managers(T8, options=options))) as state_manager:
@@ -42,25 +44,34 @@ def held(tmp_path: Path, *pods: Pod, running: Running, strict: bool = False) -> 
 @pytest.mark.parametrize(
     ("pods", "running", "expected"),
     [
-        pytest.param([A, B], on(a="5-6", b="1-3"), "a=5-6 b=1-3 shared=0,4,7", id="both prove their CPUs"),
-        pytest.param([C, A], on(a="1-2"), "a=1-2 c=3-4 shared=0,5-7", id="a new pod listed first gets other CPUs"),
-        pytest.param([A], on(a="0-7"), "a=1-2 shared=0,3-7", id="on the whole pool: nothing proven, admitted as new"),
-        pytest.param([A], on(a="1-3"), "a=1-2 shared=0,3-7", id="on too many CPUs: not adopted"),
-        pytest.param([A, B], on(a="1-2", b="2-4"), "a=1-2 b=3-5 shared=0,6-7", id="on the same CPUs: neither adopted"),
-        pytest.param([], on(x="1-2"), "x=1-2 shared=0,3-7", id="unlisted pod: its CPUs are withheld"),
-        pytest.param([C], on(x="1-2"), "c=3-4 x=1-2 shared=0,5-7", id="withheld CPUs go to no other pod"),
-        pytest.param([], on(x="0-7"), "shared=0-7", id="unlisted pod on the whole pool"),
-        pytest.param([], on(x="0-1"), "shared=0-7", id="unlisted pod on a reserved CPU"),
+        pytest.param([A, B], running_on_cpus(a="5-6", b="1-3"), "a=5-6 b=1-3 shared=0,4,7", id="both prove their CPUs"),
+        pytest.param(
+            [C, A], running_on_cpus(a="1-2"), "a=1-2 c=3-4 shared=0,5-7", id="a new pod listed first gets other CPUs"
+        ),
+        pytest.param(
+            [A], running_on_cpus(a="0-7"), "a=1-2 shared=0,3-7", id="on the whole pool: nothing proven, admitted as new"
+        ),
+        pytest.param([A], running_on_cpus(a="1-3"), "a=1-2 shared=0,3-7", id="on too many CPUs: not adopted"),
+        pytest.param(
+            [A, B],
+            running_on_cpus(a="1-2", b="2-4"),
+            "a=1-2 b=3-5 shared=0,6-7",
+            id="on the same CPUs: neither adopted",
+        ),
+        pytest.param([], running_on_cpus(x="1-2"), "x=1-2 shared=0,3-7", id="unlisted pod: its CPUs are withheld"),
+        pytest.param([C], running_on_cpus(x="1-2"), "c=3-4 x=1-2 shared=0,5-7", id="withheld CPUs go to no other pod"),
+        pytest.param([], running_on_cpus(x="0-7"), "shared=0-7", id="unlisted pod on the whole pool"),
+        pytest.param([], running_on_cpus(x="0-1"), "shared=0-7", id="unlisted pod on a reserved CPU"),
     ],
 )
 def test_lost_state_is_rebuilt_from_running_containers(
     tmp_path: Path, pods: list[Pod], running: Running, expected: str
 ) -> None:
-    assert held(tmp_path, *pods, running=running)[0] == expected
+    assert recover_without_state(tmp_path, *pods, running=running)[0] == expected
 
 
-def test_unlisted_shared_pod_does_not_take_pool_under_strict_reservation(tmp_path: Path) -> None:
-    assert held(tmp_path, running=on(x="1-7"), strict=True)[0] == "shared=1-7"
+def test_unknown_shared_pod_is_not_allocated_whole_shared_pool(tmp_path: Path) -> None:
+    assert recover_without_state(tmp_path, running=running_on_cpus(x="1-7"), strict=True)[0] == "shared=1-7"
 
 
 def test_import_without_pod_list_keeps_every_allocation(tmp_path: Path) -> None:
@@ -71,14 +82,14 @@ def test_import_without_pod_list_keeps_every_allocation(tmp_path: Path) -> None:
         store.load(datetime.now(UTC))
         store.save(imported)
     with started(tmp_path) as state_manager:
-        running = on(a="1-2", c="3-4", shared="0,5-7")
+        running = running_on_cpus(a="1-2", c="3-4", shared="0,5-7")
         events = reconcile(state_manager, pod("shared", cpu="500m"), C, A, running=running, cgroups_seen=True)
         assert state_manager.state.grants == imported.grants
     assert {each.event for each in events} == {DecisionKind.ADMITTED}
 
 
 def test_recovery_reports_adopted_and_unadopted_pods(tmp_path: Path) -> None:
-    _, events = held(tmp_path, A, B, running=on(a="1-2", b="0,3-5", x="6-7"))
+    _, events = recover_without_state(tmp_path, A, B, running=running_on_cpus(a="1-2", b="0,3-5", x="6-7"))
     assert events == [DecisionKind.ADOPTED, DecisionKind.NOT_PROVEN, DecisionKind.ADOPTED, DecisionKind.ADMITTED]
 
 
@@ -87,11 +98,11 @@ def test_recovery_reports_adopted_and_unadopted_pods(tmp_path: Path) -> None:
     [
         pytest.param(
             [replace(pod("large", cpu="20"), uid="")],
-            on(large="0-7"),
+            running_on_cpus(large="0-7"),
             [DecisionKind.NOT_PROVEN, DecisionKind.REFUSED],
             id="not adopted and then rejected",
         ),
-        pytest.param([], on(x="0-7"), [], id="unlisted pod without exclusive CPUs"),
+        pytest.param([], running_on_cpus(x="0-7"), [], id="unlisted pod without exclusive CPUs"),
     ],
 )
 def test_failed_adoption_is_logged_once_while_source_is_unreachable(
@@ -111,13 +122,13 @@ def test_failed_adoption_is_logged_once_while_source_is_unreachable(
 
 def test_manifest_without_uid_is_matched_by_name_on_its_cgroup(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
-        reconcile(state_manager, replace(A, uid=""), running=on(a="5-6"))
+        reconcile(state_manager, replace(A, uid=""), running=running_on_cpus(a="5-6"))
         assert {uid: record.pod.uid for uid, record in state_manager.state.pods.items()} == {"a": "a"}
         assert state_manager.state.manifest_uids == {"test/pod-a": "a"}
         record = state_manager.state.pods["a"]
         assert (record.phase, str(record.first.cpus["app"])) == (PodPhase.RUNNING, "5-6")
         before = state_manager.state
-        reconcile(state_manager, replace(A, uid=""), running=on(a="5-6"))
+        reconcile(state_manager, replace(A, uid=""), running=running_on_cpus(a="5-6"))
         assert state_manager.state is before
 
 
@@ -132,7 +143,7 @@ def test_terminated_pods_are_released_before_running_pods_are_adopted(tmp_path: 
     path.write_bytes(path.read_bytes()[:-20])
     with started(tmp_path) as state_manager:
         assert list(state_manager.state.pods) == ["a"], "the previous generation"
-        reconcile(state_manager, C, pod("new"), running=on(c="1-2"))
+        reconcile(state_manager, C, pod("new"), running=running_on_cpus(c="1-2"))
         cpu = state_manager.state.grants.cpu
         assert {uid: str(sets["app"]) for uid, sets in cpu.entries.items()} == {"c": "1-2", "new": "3-4"}
         assert state_manager.state.epoch > epoch
@@ -155,5 +166,5 @@ def test_known_pods_are_unchanged_by_recovery(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         before = state_manager.state
-        reconcile(state_manager, A, B, running=on(a="0-7", b="1-2"))
+        reconcile(state_manager, A, B, running=running_on_cpus(a="0-7", b="1-2"))
         assert state_manager.state is before

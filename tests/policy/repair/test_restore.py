@@ -21,19 +21,19 @@ T8 = regular(8, numa=2)
 ONE = "cpu=1 memory=3Gi"
 
 
-def running(managers: Managers) -> Grants:
+def grants_of_running_pods(managers: Managers) -> Grants:
     """Return two pods: one with CPUs and memory, and one whose init container has terminated."""
     pods = (named("a", guaranteed("2", "1Gi")), named("b", init(ONE, ONE), guaranteed("1", "2Gi")))
     return container_started(admitted(managers, *pods), pods[1], "app")
 
 
-def static(**config: Any) -> Managers:
+def static_policy_managers(**config: Any) -> Managers:
     return node(T8, **{"memory_policy": "Static", "topology_policy": "best-effort", **config})
 
 
-def test_under_the_same_managers_nothing_changes() -> None:
-    grants = running(static())
-    assert refit(static(), grants) == grants
+def test_restart_with_same_config_changes_nothing() -> None:
+    grants = grants_of_running_pods(static_policy_managers())
+    assert refit(static_policy_managers(), grants) == grants
 
 
 @pytest.mark.parametrize(
@@ -46,8 +46,8 @@ def test_under_the_same_managers_nothing_changes() -> None:
     ],
 )
 def test_shared_pool_is_all_unallocated_cpus(config: dict[str, Any], shared: str) -> None:
-    grants = running(static())
-    after = refit(static(**config), grants)
+    grants = grants_of_running_pods(static_policy_managers())
+    after = refit(static_policy_managers(**config), grants)
     assert str(after.cpu.default) == shared
     assert after.cpu.entries == grants.cpu.entries
     assert after.memory.entries == grants.memory.entries
@@ -59,8 +59,8 @@ def test_new_cpus_join_the_pool() -> None:
 
 
 def test_running_pods_keep_allocations_while_policy_is_disabled() -> None:
-    before = static()
-    grants = running(before)
+    before = static_policy_managers()
+    grants = grants_of_running_pods(before)
     off = start(before.machine, ManagerConfig())
     without = refit(off, grants)
     assert cpus_of(without) == "a/app=1-2 b/init=3 b/app=3 shared="
@@ -73,7 +73,7 @@ def test_running_pods_keep_allocations_while_policy_is_disabled() -> None:
 
 
 def test_pod_level_allocation_is_kept_while_policy_is_disabled() -> None:
-    before = static(memory_gib=8, topology_scope="pod", feature_gates=PODS_ON)
+    before = static_policy_managers(memory_gib=8, topology_scope="pod", feature_gates=PODS_ON)
     pod = named("b", guaranteed("1"), app(name="side"), resources=sized("cpu=3 memory=4Gi", "cpu=3 memory=4Gi"))
     grants = admitted(before, pod)
     without = refit(start(before.machine, ManagerConfig()), grants)
@@ -82,24 +82,24 @@ def test_pod_level_allocation_is_kept_while_policy_is_disabled() -> None:
 
 
 def test_new_hugepage_size_is_entirely_free() -> None:
-    grants = running(static())
+    grants = grants_of_running_pods(static_policy_managers())
     more = node(T8, hugepages={"2Mi": 1}, memory_policy="Static", topology_policy="best-effort")
     table = refit(more, grants).memory.machine[0].memory["hugepages-2Mi"]
     assert (table.reserved, table.free, table.allocatable) == (0, GIB, GIB)
 
 
 def test_reduced_memory_leaves_nothing_free_and_reports_shortage() -> None:
-    before = static(memory_gib=8)
+    before = static_policy_managers(memory_gib=8)
     grants = admitted(before, named("a", guaranteed("1", "6Gi")))
     machine = Machine(T8, {0: {"memory": 4 * GIB}, 1: {"memory": 9 * GIB}}, {})
     after = refit(start(machine, config_of(before)), grants)
-    assert oversubscribed(after.memory.machine) == [(0, "memory", 3 * GIB)]
+    assert oversubscribed_tables(after.memory.machine) == [(0, "memory", 3 * GIB)]
     assert after.memory.machine[0].memory["memory"].free == 0
     assert after.memory.machine[1].memory["memory"].free == 9 * GIB
-    assert oversubscribed(grants.memory.machine) == []
+    assert oversubscribed_tables(grants.memory.machine) == []
 
 
-def oversubscribed(machine: MachineState) -> list[tuple[int, str, int]]:
+def oversubscribed_tables(machine: MachineState) -> list[tuple[int, str, int]]:
     """Return (NUMA node, resource, bytes) for every table with more allocated than allocatable memory."""
     return [
         (node, resource, table.reserved - table.allocatable)
@@ -119,9 +119,9 @@ def config_of(managers: Managers) -> ManagerConfig:
     )
 
 
-def test_multi_node_split_survives_churn_of_other_pods() -> None:
+def test_per_node_memory_amounts_survive_churn_of_other_pods() -> None:
     """kubernetes#113130: the per-node amounts depend on history, so they are saved and not recomputed."""
-    managers = static(memory_gib=22)
+    managers = static_policy_managers(memory_gib=22)
     grants = admitted(managers, named("p1", guaranteed("1", "24Gi")), named("p2", guaranteed("1", "2Gi")))
     grants = admitted(managers, named("p3", guaranteed("1", "1Gi")), grants=remove(managers, grants, "p2"))
     reserved = {node: row.memory["memory"].reserved for node, row in grants.memory.machine.items()}
@@ -133,7 +133,7 @@ def test_multi_node_split_survives_churn_of_other_pods() -> None:
 @pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
 def test_pod_level_memory_is_restored_with_its_containers(policy: str) -> None:
     """kubernetes#141069: one container's blocks are not compared with the whole pod's request."""
-    managers = static(memory_gib=8, topology_policy=policy, topology_scope="pod", feature_gates=PODS_ON)
+    managers = static_policy_managers(memory_gib=8, topology_policy=policy, topology_scope="pod", feature_gates=PODS_ON)
     pod = named(
         "c",
         guaranteed("1", name="a"),
@@ -148,12 +148,12 @@ def test_pod_level_memory_is_restored_with_its_containers(policy: str) -> None:
 
 
 def test_shared_pod_is_readmitted_like_new_pod() -> None:
-    managers = static()
+    managers = static_policy_managers()
     pod = named("s", app("cpu=1", ""))
     assert admit(managers, refit(managers, fresh(managers)), pod).grants == fresh(managers)
 
 
-def test_allocated_cpus_include_slices_and_pod_level_allocations() -> None:
+def test_allocated_cpus_include_container_and_pod_level_allocations() -> None:
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod", feature_gates=PODS_ON)
     pod_cpus = named("b", guaranteed("1"), resources=sized("cpu=3 memory=2Gi", "cpu=3 memory=2Gi"))
     grants = admitted(managers, pod_cpus, named("a", guaranteed("2")))

@@ -20,7 +20,7 @@ from tests.policy.resizing import EXCLUSIVE, capacity, cpu, sizes
 SINGLE: dict[str, Any] = {"topology_policy": "single-numa-node"}
 
 
-def exclusive(numa: int = 1, **config: Any) -> Managers:
+def managers_with_exclusive_resize(numa: int = 1, **config: Any) -> Managers:
     return node(regular(8, numa=numa), feature_gates=EXCLUSIVE, **config)
 
 
@@ -52,30 +52,30 @@ WHOLE = named("p", guaranteed("2"), app(name="side"), resources=sized(cpu(4, "2G
     ("managers", "allocated", "desired", "others", "state", "reason", "shortfall"),
     [
         pytest.param(
-            exclusive(), WHOLE, replace(WHOLE, resources=sized("cpu=4", "cpu=4")), (), "infeasible", "invalid", (),
+            managers_with_exclusive_resize(), WHOLE, replace(WHOLE, resources=sized("cpu=4", "cpu=4")), (), "infeasible", "invalid", (),
             id="invalid for the API server",
         ),
         pytest.param(
-            exclusive(), BURST, sizes(BURST, "cpu=9", "cpu=64"), (),
+            managers_with_exclusive_resize(), BURST, sizes(BURST, "cpu=9", "cpu=64"), (),
             "infeasible", "insufficient_node_allocatable", (Shortfall("cpu", 2000),), id="more than the node has",
         ),
         pytest.param(
-            exclusive(), P, sizes(P, cpu(2, "65Gi")), (),
+            managers_with_exclusive_resize(), P, sizes(P, cpu(2, "65Gi")), (),
             "infeasible", "insufficient_node_allocatable", (Shortfall("memory", GIB),), id="more memory than it has",
         ),
         pytest.param(
-            exclusive(2, **SINGLE), P, sizes(P, cpu(5)), (),
+            managers_with_exclusive_resize(2, **SINGLE), P, sizes(P, cpu(5)), (),
             "infeasible", "TopologyAffinityError", (Shortfall("cpu", 2000, 0b1),), id="too large for an empty node",
         ),
         pytest.param(
-            exclusive(), P, sizes(P, cpu(4)), (Q,),
+            managers_with_exclusive_resize(), P, sizes(P, cpu(4)), (Q,),
             "deferred", "OutOfcpu", (Shortfall("cpu", 1000), Shortfall("cpu", 1000)), id="too little capacity and too few CPUs",
         ),
         pytest.param(
-            exclusive(), P, sizes(P, cpu(4)), (WIDE,), "deferred", "OutOfcpu", (Shortfall("cpu", 1000),), id="room lacks"
+            managers_with_exclusive_resize(), P, sizes(P, cpu(4)), (WIDE,), "deferred", "OutOfcpu", (Shortfall("cpu", 1000),), id="room lacks"
         ),
         pytest.param(
-            exclusive(2, **SINGLE), P, sizes(P, cpu(3)), (named("q", guaranteed("1")),),
+            managers_with_exclusive_resize(2, **SINGLE), P, sizes(P, cpu(3)), (named("q", guaranteed("1")),),
             "deferred", "TopologyAffinityError", (Shortfall("cpu", 1000, 0b1),), id="too few CPUs on its NUMA node",
         ),
     ],
@@ -99,7 +99,7 @@ POD: dict[str, Any] = {"topology_policy": "best-effort", "topology_scope": "pod"
 SIDE = named("p", sidecar(cpu(1), cpu(1)), guaranteed("2"))
 
 
-def resized(cpus: int, memory: str = "2Gi") -> Pod:
+def with_pod_level_resources(cpus: int, memory: str = "2Gi") -> Pod:
     """Return the pod with different pod-level resources."""
     return replace(WHOLE, resources=sized(cpu(cpus, memory), cpu(cpus, memory)))
 
@@ -108,7 +108,7 @@ def resized(cpus: int, memory: str = "2Gi") -> Pod:
     ("gates", "config", "allocated", "desired", "reason"),
     [
         pytest.param({"InPlacePodVerticalScaling": False}, {}, P, sizes(P, cpu(3)), "feature_gate_off", id="none"),
-        pytest.param(NO_POD_LEVEL, POD, WHOLE, resized(5), "plr_feature_gate_off", id="pod-level gate is off"),
+        pytest.param(NO_POD_LEVEL, POD, WHOLE, with_pod_level_resources(5), "plr_feature_gate_off", id="pod-level gate is off"),
         pytest.param(
             NO_CPU_GATE, {}, P, sizes(P, cpu(3)), "guaranteed_pod_cpu_manager_static_policy", id="exclusive CPUs"
         ),
@@ -121,14 +121,14 @@ def resized(cpus: int, memory: str = "2Gi") -> Pod:
             "guaranteed_pod_memory_manager_static_policy", id="exclusive memory",
         ),
         pytest.param(
-            NO_CPU_GATE, POD, WHOLE, resized(5), "guaranteed_pod_cpu_manager_static_policy", id="CPUs of a pod-level allocation"
+            NO_CPU_GATE, POD, WHOLE, with_pod_level_resources(5), "guaranteed_pod_cpu_manager_static_policy", id="CPUs of a pod-level allocation"
         ),
         pytest.param(
-            NO_MEMORY_GATE, {**POD, **STATIC}, WHOLE, resized(4, "3Gi"),
+            NO_MEMORY_GATE, {**POD, **STATIC}, WHOLE, with_pod_level_resources(4, "3Gi"),
             "guaranteed_pod_memory_manager_static_policy", id="memory of a pod-level allocation",
         ),
         pytest.param(
-            NO_MEMORY_GATE, {**POD, **STATIC, "cpu_policy": "none"}, WHOLE, resized(4, "3Gi"),
+            NO_MEMORY_GATE, {**POD, **STATIC, "cpu_policy": "none"}, WHOLE, with_pod_level_resources(4, "3Gi"),
             "guaranteed_pod_memory_manager_static_policy", id="memory of a pod-level allocation without CPUs",
         ),
     ],
@@ -148,8 +148,16 @@ def test_resize_is_infeasible_when_feature_gate_is_off(
         pytest.param(NO_POD_LEVEL, {}, P, sizes(P, cpu(3)), id="containers without the pod-level gate"),
         pytest.param(NO_CPU_GATE, STATIC, P, sizes(P, cpu(2, "2Gi")), id="memory without the gate of CPUs"),
         pytest.param(NO_MEMORY_GATE, STATIC, P, sizes(P, cpu(3)), id="CPUs without the gate of memory"),
-        pytest.param(NO_MEMORY_GATE, {**POD, **STATIC}, WHOLE, resized(5), id="CPUs of a pod-level allocation"),
-        pytest.param(NO_CPU_GATE, {**POD, **STATIC}, WHOLE, resized(4, "3Gi"), id="memory of a pod-level allocation"),
+        pytest.param(
+            NO_MEMORY_GATE, {**POD, **STATIC}, WHOLE, with_pod_level_resources(5), id="CPUs of a pod-level allocation"
+        ),
+        pytest.param(
+            NO_CPU_GATE,
+            {**POD, **STATIC},
+            WHOLE,
+            with_pod_level_resources(4, "3Gi"),
+            id="memory of a pod-level allocation",
+        ),
     ],
 )
 def test_each_feature_gate_affects_only_its_own_resource(
@@ -163,7 +171,7 @@ def test_pod_level_allocation_does_not_grow_after_pod_level_resources_are_disabl
     """The pod is Burstable by then, so it would be resized like a shared pod if its allocation were ignored."""
     gates = ("PodLevelResources", "PodLevelResourceManagers", "InPlacePodLevelResourcesVerticalScaling")
     now = node(regular(8), feature_gates={**EXCLUSIVE, **dict.fromkeys(gates, False)}, **POD)
-    held = refit(now, admitted(exclusive(**POD), WHOLE))
+    held = refit(now, admitted(managers_with_exclusive_resize(**POD), WHOLE))
     record = PodRecord(WHOLE, first=FirstGrant.of(held, "p"))
     verdict = decide_resize(now, capacity("cpu=7 memory=64Gi"), held, [WHOLE], record, sizes(WHOLE, cpu(3)))
     assert verdict.state is ResizeState.INFEASIBLE
@@ -171,14 +179,16 @@ def test_pod_level_allocation_does_not_grow_after_pod_level_resources_are_disabl
 
 
 def test_resize_result_includes_numa_affinity_of_grown_containers() -> None:
-    verdict, _ = decide_on_node(exclusive(2, topology_policy="best-effort"), P, sizes(P, cpu(3)))
+    verdict, _ = decide_on_node(managers_with_exclusive_resize(2, topology_policy="best-effort"), P, sizes(P, cpu(3)))
     assert verdict.state is ResizeState.IN_PROGRESS
     assert cpus_of(verdict.grants) == "p/app=1-3 shared=0,4-7"
     assert verdict.affinities == {"app": Affinity(0b1, preferred=True)}
 
 
 def test_node_without_allocatable_cpu_has_zero_capacity() -> None:
-    verdict, _ = decide_on_node(exclusive(), BURST, sizes(BURST, "cpu=2", "cpu=64"), room="memory=8Gi")
+    verdict, _ = decide_on_node(
+        managers_with_exclusive_resize(), BURST, sizes(BURST, "cpu=2", "cpu=64"), room="memory=8Gi"
+    )
     assert verdict.message == "Node didn't have enough capacity: cpu, requested: 2000, capacity: 0"
 
 

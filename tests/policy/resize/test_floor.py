@@ -21,12 +21,12 @@ BOTH: dict[str, Any] = {"memory_policy": "Static", "memory_gib": 16}
 POD_LEVEL: dict[str, Any] = {**BOTH, "topology_policy": "best-effort", "topology_scope": "pod"}
 
 
-def pod_level(cpus: str, memory: str = "8Gi", *, main: str = "2", main_memory: str = "2Gi") -> Pod:
+def pod_with_pod_level_resources(cpus: str, memory: str = "8Gi", *, main: str = "2", main_memory: str = "2Gi") -> Pod:
     amounts = f"cpu={cpus} memory={memory}"
     return named("p", guaranteed(main, main_memory, name="main"), app(name="side"), resources=sized(amounts, amounts))
 
 
-def refusal(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedResizeRefusal:
+def resize_rejection(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedResizeRefusal:
     """Return the rejection of this resize when the initial allocation is unknown."""
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **config)
     with pytest.raises(PinnedResizeRefusal) as caught:
@@ -54,39 +54,39 @@ def refusal(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedR
             id="memory",
         ),
         pytest.param(
-            POD_LEVEL, pod_level("6"), pod_level("4"), "pod p cannot shrink to 4 CPUs, below its initial allocation of 6",
+            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("4"), "pod p cannot shrink to 4 CPUs, below its initial allocation of 6",
             "request at least 6 CPUs",
             id="CPUs of a pod-level allocation",
         ),
         pytest.param(
-            POD_LEVEL, pod_level("6"), pod_level("6", "6Gi"),
+            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", "6Gi"),
             "pod p cannot shrink to 6442450944 bytes of memory, below its initial allocation of 8589934592",
             "request at least 8589934592 bytes",
             id="memory of a pod-level allocation",
         ),
         pytest.param(
-            POD_LEVEL, pod_level("6"), pod_level("6", main="1"),
+            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main="1"),
             'container "main" cannot shrink to 1 CPU, below its initial allocation of 2',
             "request at least 2 CPUs", id="CPUs of a slice",
         ),
         pytest.param(
-            POD_LEVEL, pod_level("6"), pod_level("6", main_memory="1Gi"),
+            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main_memory="1Gi"),
             'container "main" cannot shrink to 1073741824 bytes of memory, below its initial allocation of 2147483648',
             "request at least 2147483648 bytes", id="memory of a slice",
         ),
         pytest.param(
-            {**POD_LEVEL, "cpu_policy": "none"}, pod_level("6"),
-            replace(pod_level("6"), containers=(app(name="main"), app(name="side"))),
+            {**POD_LEVEL, "cpu_policy": "none"}, pod_with_pod_level_resources("6"),
+            replace(pod_with_pod_level_resources("6"), containers=(app(name="main"), app(name="side"))),
             'container "main" cannot shrink to 0 bytes of memory, below its initial allocation of 2147483648',
             "request at least 2147483648 bytes",
             id="a slice's memory request is removed",
         ),
     ],
 )  # fmt: skip
-def test_current_allocation_is_floor_when_initial_one_is_unknown(
+def test_current_allocation_is_minimum_when_initial_one_is_unknown(
     config: dict[str, Any], old: Pod, new: Pod, message: str, hint: str
 ) -> None:
-    refused = refusal(config, old, new)
+    refused = resize_rejection(config, old, new)
     assert str(refused).startswith(f"Resize is infeasible: {message}")
     assert (refused.never, refused.reason, refused.hint) == (True, "below_first_admission", hint)
 
@@ -95,23 +95,23 @@ def test_current_allocation_is_floor_when_initial_one_is_unknown(
     ("old", "new", "message"),
     [
         pytest.param(
-            pod_level("6"), pod_level("5500m"), "pod p keeps the exclusive CPUs 1-6 for its lifetime", id="ends"
+            pod_with_pod_level_resources("6"), pod_with_pod_level_resources("5500m"), "pod p keeps the exclusive CPUs 1-6 for its lifetime", id="ends"
         ),
         pytest.param(
-            pod_level("5500m", main="1500m"), pod_level("6", main="1500m"), "pod p would need exclusive CPUs", id="begins"
+            pod_with_pod_level_resources("5500m", main="1500m"), pod_with_pod_level_resources("6", main="1500m"), "pod p would need exclusive CPUs", id="begins"
         ),
         pytest.param(
-            pod_level("6"), pod_level("6", main="1500m"), 'container "main" keeps the exclusive CPUs 1-2',
+            pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main="1500m"), 'container "main" keeps the exclusive CPUs 1-2',
             id="a slice becomes shared"
         ),
         pytest.param(
-            pod_level("6", main="1500m"), pod_level("6"), 'container "main" would need exclusive CPUs',
+            pod_with_pod_level_resources("6", main="1500m"), pod_with_pod_level_resources("6"), 'container "main" would need exclusive CPUs',
             id="a shared container becomes a slice"
         ),
     ],
 )  # fmt: skip
 def test_pod_level_resize_cannot_switch_between_exclusive_and_shared(old: Pod, new: Pod, message: str) -> None:
-    refused = refusal(POD_LEVEL, old, new)
+    refused = resize_rejection(POD_LEVEL, old, new)
     assert str(refused).startswith(f"Resize is infeasible: {message}")
     assert refused.reason == "exclusiveness_changed"
     assert refused.hint
@@ -119,20 +119,20 @@ def test_pod_level_resize_cannot_switch_between_exclusive_and_shared(old: Pod, n
 
 def test_pod_with_fractional_pod_level_cpu_is_resized_in_shared_pool() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **POD_LEVEL)
-    old, new = pod_level("5500m"), pod_level("6500m", main="3")
+    old, new = pod_with_pod_level_resources("5500m"), pod_with_pod_level_resources("6500m", main="3")
     grants = admitted(managers, old)
     assert resize_pinned(managers, grants, FirstGrant(), old, new).grants.cpu == grants.cpu
 
 
-def test_increase_is_deferred_if_blocked_by_pods_and_infeasible_beyond_node() -> None:
+def test_increase_is_deferred_if_cpus_are_in_use_and_infeasible_if_node_is_too_small() -> None:
     old = named("p", guaranteed("4"))
-    later = refusal({}, old, named("p", guaranteed("8")), named("q", guaranteed("9")))
+    later = resize_rejection({}, old, named("p", guaranteed("8")), named("q", guaranteed("9")))
     assert (later.never, later.reason, later.hint) == (
         False,
         "OutOfcpu",
         "request fewer CPUs, or wait for other pods to terminate",
     )
-    never = refusal({}, old, named("p", guaranteed("16")), named("q", guaranteed("9")))
+    never = resize_rejection({}, old, named("p", guaranteed("16")), named("q", guaranteed("9")))
     assert (never.never, never.reason, never.hint) == (
         True,
         "OutOfcpu",
@@ -141,7 +141,9 @@ def test_increase_is_deferred_if_blocked_by_pods_and_infeasible_beyond_node() ->
 
 
 def test_resize_that_empties_pod_shared_pool_is_infeasible_with_hint() -> None:
-    refused = refusal(POD_LEVEL, pod_level("6"), pod_level("6", main="6"))
+    refused = resize_rejection(
+        POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main="6")
+    )
     assert (refused.never, refused.reason) == (True, EmptyPodSharedPoolError.reason)
     assert str(refused).startswith("pod rejected, sum of exclusive container cpu requests equals pod budget")
     assert refused.hint.startswith("increase cpu in .spec.resources")
@@ -150,7 +152,12 @@ def test_resize_that_empties_pod_shared_pool_is_infeasible_with_hint() -> None:
 def test_pod_with_any_allocation_counts_as_pinned() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **POD_LEVEL)
     assert not holds(fresh(managers), "p")
-    for pod in (named("p", guaranteed("500m")), named("p", guaranteed("2")), pod_level("4"), pod_level("3500m")):
+    for pod in (
+        named("p", guaranteed("500m")),
+        named("p", guaranteed("2")),
+        pod_with_pod_level_resources("4"),
+        pod_with_pod_level_resources("3500m"),
+    ):
         assert holds(admitted(managers, pod), "p")
         assert not holds(admitted(managers, pod), "q")
 
@@ -161,22 +168,22 @@ def test_pod_with_any_allocation_counts_as_pinned() -> None:
         pytest.param(BOTH, named("p", guaranteed("2", "20Gi"), guaranteed("1", "3Gi", name="b")), id="containers"),
         pytest.param(BOTH, named("p", guaranteed("500m", "3Gi")), id="memory only"),
         pytest.param({}, named("p", guaranteed("2")), id="CPUs only"),
-        pytest.param(POD_LEVEL, pod_level("4"), id="a pod-level allocation"),
+        pytest.param(POD_LEVEL, pod_with_pod_level_resources("4"), id="a pod-level allocation"),
         pytest.param(
             {"topology_policy": "best-effort", "topology_scope": "pod"},
-            pod_level("4"),
+            pod_with_pod_level_resources("4"),
             id="a pod-level allocation of CPUs",
         ),
     ],
 )
-def test_alone_keeps_only_allocation_of_given_pod(config: dict[str, Any], pod: Pod) -> None:
+def test_empty_node_simulation_keeps_only_allocation_of_resized_pod(config: dict[str, Any], pod: Pod) -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **config)
     first = admitted(managers, pod)
     other = named("q", init("cpu=2 memory=1Gi", "cpu=2 memory=1Gi"), guaranteed("3", "5Gi"))
     assert alone(managers, admitted(managers, other, grants=first), "p") == first
 
 
-def test_alone_keeps_memory_blocks_when_memory_manager_is_disabled() -> None:
+def test_empty_node_simulation_keeps_memory_when_memory_manager_is_disabled() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **BOTH)
     held = admitted(managers, named("p", guaranteed("2", "3Gi")))
     off = replace(managers, memory=None)
@@ -200,7 +207,7 @@ def test_partial_core_rejection_suggests_valid_count() -> None:
     assert caught.value.hint.startswith("request a multiple of 2 CPUs")
 
 
-def test_pod_admitted_before_memory_manager_has_no_memory_floor() -> None:
+def test_pod_admitted_without_memory_manager_has_no_minimum_memory() -> None:
     before = node(regular(16, numa=2), feature_gates=EXCLUSIVE)
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **BOTH)
     pod = named("p", guaranteed("2", "4Gi"))

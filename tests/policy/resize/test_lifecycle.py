@@ -36,7 +36,7 @@ OUT_OF_CPU = "Node didn't have enough resource: cpu, requested: 1000, used: 1200
 BY_CPU_MANAGER = 'Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static"'
 
 
-def test_a_resize_that_fits_is_allocated_then_in_progress_then_done() -> None:
+def test_feasible_resize_is_allocated_and_then_completes() -> None:
     node = shared_node()
     node.want(BU)
     decisions = node.want(sizes(BU, "cpu=150m memory=32Mi", "cpu=400m memory=64Mi"))
@@ -197,7 +197,7 @@ def test_sizes_of_ordinary_init_containers_do_not_change() -> None:
     assert "resources for non-sidecar init containers are immutable" in node.record("p").resize.message
 
 
-def test_a_second_resize_waits_while_the_first_is_in_progress_and_both_are_shown() -> None:
+def test_second_resize_is_pending_while_first_is_in_progress() -> None:
     """kubernetes#117765: spec 32, allocated 16, actual 8, Infeasible while 16 is in progress."""
     node = shared_node("cpu=20 memory=8Gi")
     pod = burstable("p", "cpu=8 memory=1Gi", "cpu=64 memory=1Gi")
@@ -241,7 +241,7 @@ def test_resize_error_is_reported_once_despite_other_pod_changes() -> None:
     assert said(node.kernel({"one": "no"})) == ["resize-completed"]
 
 
-def test_retry_order_is_decreases_then_priority_then_qos_then_waiting_time() -> None:
+def test_resizes_are_retried_in_kubelet_order() -> None:
     def waiting(pod: Pod, cpu: str, state: ResizeState = ResizeState.DEFERRED, since: float = 1.0) -> PodRecord:
         return PodRecord(pod, resize=Resize(state, desired=sizes(pod, f"cpu={cpu}", "cpu=9"), since_seconds=since))
 
@@ -285,7 +285,7 @@ def test_without_a_static_policy_guaranteed_pods_are_resized() -> None:
     assert said(node.want(sizes(pod, "cpu=3 memory=2Gi"))) == ["resize-requested", "resize-started"]
 
 
-def test_pod_level_sizes_of_a_pod_level_allocation_are_infeasible_by_default() -> None:
+def test_resize_of_pod_level_allocation_is_infeasible_by_default() -> None:
     """The kubelet checks only containers, and would leave the pod-level allocation unchanged."""
     managers = node(
         regular(8),
@@ -330,9 +330,9 @@ def test_resize_matches_recorded_kubelet_run() -> None:
     events.extend(node_.end("gu"))
     events.extend(node_.kernel())
     assert node_.conditions("bu") == []
-    ours = {(_event_name(each.event), each.pod.name, _content(each.message)) for each in events}
+    ours = {(_event_name(each.event), each.pod.name, _normalize_event_message(each.message)) for each in events}
     theirs = {
-        (each["reason"], each["involvedObject"]["name"], _content(each["message"]))
+        (each["reason"], each["involvedObject"]["name"], _normalize_event_message(each["message"]))
         for each in json.loads((folder / "events.json").read_text())
         if each["reason"].startswith("Resize")
     }
@@ -344,8 +344,11 @@ def _event_name(event: DecisionKind) -> str:
     return "".join(part.capitalize() for part in event.split("-"))
 
 
-def _content(message: str) -> str:
-    """Strip the generation from a message, and the sizes from an error: that kubelet reported the previous edit's."""
+def _normalize_event_message(message: str) -> str:
+    """Normalize an Event message by removing its generation, and the sizes from an error.
+
+    In errors, the recorded kubelet reported the sizes of the previous edit.
+    """
     kind, _, body = message.partition(": {")
     parsed = json.loads("{" + body) if body else {}
     parsed.pop("generation", None)

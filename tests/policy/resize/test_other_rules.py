@@ -23,39 +23,47 @@ NO_CPU_POLICY: dict[str, Any] = {**BOTH, "cpu_policy": "none"}
 POD_SCOPE: dict[str, Any] = {"topology_policy": "best-effort", "topology_scope": "pod"}
 
 
-def under(**config: Any) -> Managers:
+def managers_with_config(**config: Any) -> Managers:
     gates = {**EXCLUSIVE, "PodLevelResourceManagers": config.pop("pod_level", True)}
     return node(regular(16, numa=2), feature_gates=gates, **config)
 
 
-def plain(cpus: str = "2", memory: str = "2Gi") -> Pod:
+def pod_with_container_resources(cpus: str = "2", memory: str = "2Gi") -> Pod:
     return named("p", guaranteed(cpus, memory), app("cpu=500m memory=1Gi", "cpu=500m memory=1Gi", name="side"))
 
 
-def pod_level(cpus: str = "4", memory: str = "4Gi") -> Pod:
+def pod_with_pod_level_resources(cpus: str = "4", memory: str = "4Gi") -> Pod:
     total = sized(f"cpu={cpus} memory={memory}", f"cpu={cpus} memory={memory}")
     return named("p", guaranteed("2", "2Gi"), app(name="side"), resources=total)
 
 
-def resized(before: dict[str, Any], after: dict[str, Any], old: Pod, new: Pod) -> tuple[Grants, Grants]:
+def resize_after_config_change(
+    before: dict[str, Any], after: dict[str, Any], old: Pod, new: Pod
+) -> tuple[Grants, Grants]:
     """Return the pod's allocation under the new configuration, before and after the resize. Raises PinnedResizeRefusal."""
-    managers = under(**after)
-    held = refit(managers, admitted(under(**before), old))
+    managers = managers_with_config(**after)
+    held = refit(managers, admitted(managers_with_config(**before), old))
     return held, resize_pinned(managers, held, FirstGrant.of(held, "p"), old, new).grants
 
 
 @pytest.mark.parametrize(
     ("rules", "old", "new", "held"),
     [
-        pytest.param({}, plain(), plain("4"), "1-2", id="more"),
-        pytest.param({}, plain("4"), plain("2"), "1-4", id="fewer"),
-        pytest.param({}, plain(), plain("1500m"), "1-2", id="a fraction"),
-        pytest.param(POD_SCOPE, pod_level(), pod_level("6"), "1-4", id="a larger pod-level allocation"),
+        pytest.param({}, pod_with_container_resources(), pod_with_container_resources("4"), "1-2", id="more"),
+        pytest.param({}, pod_with_container_resources("4"), pod_with_container_resources("2"), "1-4", id="fewer"),
+        pytest.param({}, pod_with_container_resources(), pod_with_container_resources("1500m"), "1-2", id="a fraction"),
+        pytest.param(
+            POD_SCOPE,
+            pod_with_pod_level_resources(),
+            pod_with_pod_level_resources("6"),
+            "1-4",
+            id="a larger pod-level allocation",
+        ),
     ],
 )
 def test_pod_keeps_its_cpus_after_cpu_policy_becomes_none(rules: dict[str, Any], old: Pod, new: Pod, held: str) -> None:
     with pytest.raises(PinnedResizeRefusal) as caught:
-        resized({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
+        resize_after_config_change({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
     assert f"pod p keeps the exclusive CPUs {held} until it terminates" in str(caught.value)
     assert (caught.value.never, caught.value.reason) == (True, "cpu_manager_policy_none")
     assert caught.value.hint == "recreate the pod, or set cpuManagerPolicy: static again"
@@ -64,21 +72,38 @@ def test_pod_keeps_its_cpus_after_cpu_policy_becomes_none(rules: dict[str, Any],
 @pytest.mark.parametrize(
     ("rules", "old", "new", "memory"),
     [
-        pytest.param({}, plain(), plain(memory="3Gi"), "app=3@0 side=1@0", id="containers"),
-        pytest.param(POD_SCOPE, pod_level(), pod_level(memory="6Gi"), "app=2@0 side=4@0", id="a pod-level allocation"),
+        pytest.param(
+            {},
+            pod_with_container_resources(),
+            pod_with_container_resources(memory="3Gi"),
+            "app=3@0 side=1@0",
+            id="containers",
+        ),
+        pytest.param(
+            POD_SCOPE,
+            pod_with_pod_level_resources(),
+            pod_with_pod_level_resources(memory="6Gi"),
+            "app=2@0 side=4@0",
+            id="a pod-level allocation",
+        ),
     ],
 )
 def test_memory_is_resized_and_cpus_are_kept_with_cpu_policy_none(
     rules: dict[str, Any], old: Pod, new: Pod, memory: str
 ) -> None:
-    before, after = resized({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
+    before, after = resize_after_config_change({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
     assert memory_of(after, "p") == memory
     assert cpus_of(after) == cpus_of(before)
 
 
-def test_memory_of_no_longer_eligible_container_is_kept() -> None:
+def test_container_keeps_pinned_memory_after_losing_eligibility() -> None:
     """PodLevelResourceManagers was enabled when the pod was admitted, and is now disabled."""
-    before, after = resized(BOTH, {**NO_CPU_POLICY, "pod_level": False}, pod_level(), pod_level(memory="6Gi"))
+    before, after = resize_after_config_change(
+        BOTH,
+        {**NO_CPU_POLICY, "pod_level": False},
+        pod_with_pod_level_resources(),
+        pod_with_pod_level_resources(memory="6Gi"),
+    )
     assert memory_of(after, "p") == memory_of(before, "p") == "app=2@0"
 
 
@@ -96,12 +121,14 @@ SCOPES = pytest.mark.parametrize(
 @pytest.mark.parametrize(
     ("new", "cpus"),
     [
-        pytest.param(pod_level("6"), "p/app=1-2 p/side=3-6 p=1-6 shared=0,7-15", id="more CPUs"),
-        pytest.param(pod_level(memory="6Gi"), "p/app=1-2 p/side=3-4 p=1-4 shared=0,5-15", id="more memory"),
+        pytest.param(pod_with_pod_level_resources("6"), "p/app=1-2 p/side=3-6 p=1-6 shared=0,7-15", id="more CPUs"),
+        pytest.param(
+            pod_with_pod_level_resources(memory="6Gi"), "p/app=1-2 p/side=3-4 p=1-4 shared=0,5-15", id="more memory"
+        ),
     ],
 )
 def test_pod_level_allocation_grows_as_a_whole_after_scope_change(after: dict[str, Any], new: Pod, cpus: str) -> None:
-    _, got = resized({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_level(), new)
+    _, got = resize_after_config_change({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_with_pod_level_resources(), new)
     assert cpus_of(got) == cpus
 
 
@@ -109,16 +136,16 @@ def test_pod_level_allocation_grows_as_a_whole_after_scope_change(after: dict[st
 @pytest.mark.parametrize(
     ("new", "reason"),
     [
-        pytest.param(pod_level("3"), "below_first_admission", id="fewer CPUs"),
-        pytest.param(pod_level("3500m"), "exclusiveness_changed", id="a fraction"),
-        pytest.param(pod_level(memory="3Gi"), "below_first_admission", id="less memory"),
+        pytest.param(pod_with_pod_level_resources("3"), "below_first_admission", id="fewer CPUs"),
+        pytest.param(pod_with_pod_level_resources("3500m"), "exclusiveness_changed", id="a fraction"),
+        pytest.param(pod_with_pod_level_resources(memory="3Gi"), "below_first_admission", id="less memory"),
     ],
 )
 def test_pod_level_allocation_keeps_initial_size_after_scope_change(
     after: dict[str, Any], new: Pod, reason: str
 ) -> None:
     with pytest.raises(PinnedResizeRefusal) as caught:
-        resized({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_level(), new)
+        resize_after_config_change({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_with_pod_level_resources(), new)
     assert (caught.value.reason, caught.value.never) == (reason, True)
 
 
@@ -126,8 +153,10 @@ CONTAINER_SCOPE = {**POD_SCOPE, "topology_scope": "container"}
 
 
 def test_pod_without_pod_level_allocation_is_resized_per_container() -> None:
-    new = named("p", guaranteed("3", "2Gi"), app(name="side"), resources=pod_level("5").resources)
-    held, got = resized({**BOTH, **CONTAINER_SCOPE}, {**BOTH, **CONTAINER_SCOPE}, pod_level(), new)
+    new = named("p", guaranteed("3", "2Gi"), app(name="side"), resources=pod_with_pod_level_resources("5").resources)
+    held, got = resize_after_config_change(
+        {**BOTH, **CONTAINER_SCOPE}, {**BOTH, **CONTAINER_SCOPE}, pod_with_pod_level_resources(), new
+    )
     assert (cpus_of(held), cpus_of(got)) == ("p/app=1-2 shared=0,3-15", "p/app=1-3 shared=0,4-15")
 
 
@@ -143,12 +172,12 @@ rules = st.fixed_dictionaries(
 amounts = st.tuples(st.sampled_from(["3", "4", "5"]), st.sampled_from(["3Gi", "4Gi", "5Gi"]))
 
 
-@given(rules, rules, st.sampled_from([plain, pod_level]), amounts, amounts)
+@given(rules, rules, st.sampled_from([pod_with_container_resources, pod_with_pod_level_resources]), amounts, amounts)
 def test_resize_after_any_config_change_keeps_initial_cpus(
     before: dict[str, Any], after: dict[str, Any], kind: Any, old: tuple[str, str], new: tuple[str, str]
 ) -> None:
     try:
-        held, got = resized(before, after, kind(*old), kind(*new))
+        held, got = resize_after_config_change(before, after, kind(*old), kind(*new))
     except PinnedResizeRefusal:
         return
     for name, cpus in held.cpu.entries.get("p", {}).items():

@@ -111,7 +111,7 @@ def test_fractional_guaranteed_container_is_resized_in_shared_pool() -> None:
     assert cpus_of(node.state.grants) == "shared=0-7"
 
 
-def test_part_of_a_core_is_infeasible_with_full_pcpus_only() -> None:
+def test_resize_to_partial_core_is_infeasible_with_full_pcpus_only() -> None:
     node = exclusive_node(regular(16, smt=2), cpu_options={"full-pcpus-only": "true"})
     pod = named("p", guaranteed("2"))
     node.want(pod)
@@ -156,7 +156,7 @@ def test_scale_up_beyond_one_numa_node(policy: str, expected: str) -> None:
     assert CPUSet.parse(node.cpus("p")) == CPUSet.parse(expected)
 
 
-def test_the_shared_pool_keeps_its_minimum() -> None:
+def test_scale_up_leaves_minimum_shared_pool() -> None:
     node = exclusive_node(regular(4), cpu_options={"strict-cpu-reservation": "true"})
     pod = named("p", guaranteed("2"))
     node.want(pod)
@@ -235,7 +235,7 @@ def test_memory_on_removed_numa_node_is_resized_on_remaining_nodes() -> None:
     assert memory_of(node.state.grants, "p") == "app=5@0"
 
 
-def test_node_with_single_node_blocks_does_not_join_group() -> None:
+def test_numa_node_with_single_node_memory_does_not_join_group() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=16)
     p, q = named("p", guaranteed("1", "4Gi")), named("q", guaranteed("1", "8Gi"))
     node.want(p, q)
@@ -298,7 +298,7 @@ def test_pod_scope_total_excludes_shared_containers() -> None:
     assert resized.affinities == {"app": Hint(0b1, True)}
 
 
-def test_in_pod_scope_memory_grows_on_the_node_of_its_pod() -> None:
+def test_pod_scope_grows_memory_on_numa_node_of_pod() -> None:
     managers = node(
         regular(16, numa=2),
         feature_gates=EXCLUSIVE,
@@ -336,7 +336,7 @@ def test_memory_extends_to_numa_node_of_merged_hint() -> None:
 # --- initial allocation -------------------------------------------------------------------------------------------------
 
 
-def test_current_allocation_is_floor_when_initial_one_is_unknown() -> None:
+def test_current_allocation_is_minimum_when_initial_one_is_unknown() -> None:
     """A state imported from kubelet checkpoints does not record the initial allocation."""
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("4"))
@@ -348,7 +348,7 @@ def test_current_allocation_is_floor_when_initial_one_is_unknown() -> None:
     assert str(grown.cpu.entries["p"]["app"]) == "1-6"
 
 
-def test_replaced_initial_cpu_does_not_block_scale_down() -> None:
+def test_scale_down_works_after_repair_replaced_initial_cpu() -> None:
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("2"))
     first = FirstGrant.of(admitted(managers, pod), "p")

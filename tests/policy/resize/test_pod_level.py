@@ -19,37 +19,37 @@ from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, sizes
 
 
-def pod_level(cpus: int, main: int, memory: str = "4Gi") -> Pod:
+def pod_with_pod_level_resources(cpus: int, main: int, memory: str = "4Gi") -> Pod:
     whole = cpu(cpus, memory)
     return named("b", guaranteed(str(main), name="main"), app(name="side"), resources=sized(whole, whole))
 
 
-def test_a_pod_level_allocation_grows_and_shrinks_with_its_slices() -> None:
+def test_pod_level_allocation_is_resized_with_its_exclusive_containers() -> None:
     node = exclusive_node(regular(8), topology_policy="best-effort", topology_scope="pod")
-    node.want(pod_level(4, 2))
+    node.want(pod_with_pod_level_resources(4, 2))
     first = "b/main=1-2 b/side=3-4 b=1-4 shared=0,5-7"
     assert cpus_of(node.state.grants) == first
-    node.want(pod_level(6, 2))
+    node.want(pod_with_pod_level_resources(6, 2))
     assert cpus_of(node.state.grants) == "b/main=1-2 b/side=3-6 b=1-6 shared=0,7"
-    node.want(pod_level(6, 4))
+    node.want(pod_with_pod_level_resources(6, 4))
     assert cpus_of(node.state.grants) == "b/main=1-4 b/side=5-6 b=1-6 shared=0,7"
-    node.want(pod_level(5, 2))
+    node.want(pod_with_pod_level_resources(5, 2))
     assert cpus_of(node.state.grants) == "b/main=1-2 b/side=3-5 b=1-5 shared=0,6-7"
-    node.want(pod_level(4, 2))
+    node.want(pod_with_pod_level_resources(4, 2))
     assert cpus_of(node.state.grants) == first
-    node.want(pod_level(3, 2))
+    node.want(pod_with_pod_level_resources(3, 2))
     assert node.record("b").resize.reason == "below_first_admission"
 
 
-def test_a_slice_that_leaves_the_pods_shared_pool_empty_is_infeasible() -> None:
+def test_container_increase_that_empties_pod_shared_pool_is_infeasible() -> None:
     node = exclusive_node(regular(8), topology_policy="best-effort", topology_scope="pod")
-    node.want(pod_level(4, 2))
-    node.want(pod_level(4, 4))
+    node.want(pod_with_pod_level_resources(4, 2))
+    node.want(pod_with_pod_level_resources(4, 4))
     resize = node.record("b").resize
     assert (resize.state, resize.reason) == (ResizeState.INFEASIBLE, "EmptyPodSharedPoolError")
 
 
-def test_a_sidecars_slice_grows_inside_the_pod_level_allocation() -> None:
+def test_sidecar_cpus_grow_inside_pod_level_allocation() -> None:
     node = exclusive_node(regular(8), topology_policy="best-effort", topology_scope="pod")
     whole = cpu(6, "8Gi")
     pod = named("b", sidecar(cpu(1), cpu(1)), guaranteed("2"), app(name="side"), resources=sized(whole, whole))
@@ -58,15 +58,15 @@ def test_a_sidecars_slice_grows_inside_the_pod_level_allocation() -> None:
     assert cpus_of(node.state.grants) == "b/sidecar=1,4 b/app=2-3 b/side=5-6 b=1-6 shared=0,7"
 
 
-def resized(pod: Pod, cpus: int, memory: str = "8Gi") -> Pod:
+def with_pod_level_resources(pod: Pod, cpus: int, memory: str = "8Gi") -> Pod:
     """Return the pod with different pod-level resources."""
     return replace(pod, resources=sized(cpu(cpus, memory), cpu(cpus, memory)))
 
 
-def with_init(own: int) -> Pod:
+def pod_with_init_containers(own: int) -> Pod:
     """Return a pod of six CPUs with a shared init container, a sidecar, one with `own` CPUs, an app and a shared app."""
     kinds = (init(), sidecar(cpu(1), cpu(1)), init(cpu(own), cpu(own), name="own"), guaranteed("2"), app(name="side"))
-    return resized(named("b", *kinds), 6)
+    return with_pod_level_resources(named("b", *kinds), 6)
 
 
 @pytest.mark.parametrize(
@@ -77,11 +77,11 @@ def with_init(own: int) -> Pod:
         pytest.param(3, 3, "b/own=2-3,6 b/app=2-3 b/side=6-8", id="CPUs taken by a sidecar are replaced"),
     ],
 )
-def test_init_container_keeps_its_slice_while_all_cpus_are_available(own: int, sidecars: int, expected: str) -> None:
+def test_init_container_keeps_exclusive_cpus_if_still_available(own: int, sidecars: int, expected: str) -> None:
     node = exclusive_node(regular(10), topology_policy="best-effort", topology_scope="pod")
-    pod = with_init(own)
+    pod = pod_with_init_containers(own)
     node.want(pod)
-    node.want(sizes(resized(pod, 8), cpu(sidecars), container="sidecar"))
+    node.want(sizes(with_pod_level_resources(pod, 8), cpu(sidecars), container="sidecar"))
     cpus = cpus_of(node.state.grants)
     assert cpus.startswith("b/init=1-8 b/sidecar=1")  # it ran before the sidecar took its slice
     assert cpus[cpus.index("b/own") :] == f"{expected} b=1-8 shared=0,9"
@@ -93,8 +93,8 @@ def test_init_container_keeps_its_slice_while_all_cpus_are_available(own: int, s
     )
 
 
-def halves(cpus: int, one: int, two: int) -> Pod:
-    """A pod-level allocation with two slices and one container that shares the rest."""
+def pod_with_two_exclusive_containers(cpus: int, one: int, two: int) -> Pod:
+    """Return a pod with pod-level resources, two exclusive containers and one shared container."""
     slices = (guaranteed(str(one), name="one"), guaranteed(str(two), name="two"))
     return named("b", *slices, app(name="side"), resources=sized(cpu(cpus, "9Gi"), cpu(cpus, "9Gi")))
 
@@ -107,29 +107,29 @@ Z = named("y", guaranteed("3"))
     ("numa", "sizes_in_turn", "before", "after"),
     [
         pytest.param(
-            2, [halves(4, 2, 1), halves(8, 3, 3), halves(6, 4, 1)],
+            2, [pod_with_two_exclusive_containers(4, 2, 1), pod_with_two_exclusive_containers(8, 3, 3), pod_with_two_exclusive_containers(6, 4, 1)],
             "b/one=1-2,8 b/two=3-5 b/side=6-7 b=1-8", "b/one=1-2,4,8 b/two=3 b/side=5 b=1-5,8",
             id="CPU 8 stays for the slice that grows, though it is on another node",
         ),
         pytest.param(
-            1, [halves(3, 1, 1), Y, halves(9, 5, 3), halves(7, 2, 3)],
+            1, [pod_with_two_exclusive_containers(3, 1, 1), Y, pod_with_two_exclusive_containers(9, 5, 3), pod_with_two_exclusive_containers(7, 2, 3)],
             "b/one=1,3,6-8 b/two=2,9-10 b/side=11 y/app=4-5 b=1-3,6-11",
             "b/one=1,3 b/two=2,9-10 b/side=6-7 y/app=4-5 b=1-3,6-7,9-10",
             id="CPUs 9-10 stay for the slice that keeps its size",
         ),
         pytest.param(
-            2, [halves(4, 1, 2), halves(9, 1, 5), halves(8, 2, 3)],
+            2, [pod_with_two_exclusive_containers(4, 1, 2), pod_with_two_exclusive_containers(9, 1, 5), pod_with_two_exclusive_containers(8, 2, 3)],
             "b/one=1 b/two=2-4,8-9 b/side=5-7 b=1-9", "b/one=1,8 b/two=2-4 b/side=5-7 b=1-8",
             id="a shrinking slice keeps only its initial CPUs",
         ),
         pytest.param(
-            1, [halves(5, 1, 2), Z, halves(11, 4, 5), halves(8, 2, 4), halves(6, 1, 4)],
+            1, [pod_with_two_exclusive_containers(5, 1, 2), Z, pod_with_two_exclusive_containers(11, 4, 5), pod_with_two_exclusive_containers(8, 2, 4), pod_with_two_exclusive_containers(6, 1, 4)],
             "b/one=1,4-5,9 b/two=2-3,10-12 b/side=13-14 y/app=6-8 b=1-5,9-14",
             "b/one=1 b/two=2-5 b/side=9 y/app=6-8 b=1-5,9",
             id="the initial allocation takes precedence over slices",
         ),
         pytest.param(
-            2, [halves(5, 2, 2), halves(14, 6, 5), halves(9, 6, 2)],
+            2, [pod_with_two_exclusive_containers(5, 2, 2), pod_with_two_exclusive_containers(14, 6, 5), pod_with_two_exclusive_containers(9, 6, 2)],
             "b/one=1-2,5-6,8-9 b/two=3-4,10-12 b/side=13-15 b=1-6,8-15", "b/one=1-2,5-6,8-9 b/two=3-4 b/side=10 b=1-6,8-10",
             id="a slice shrinks to its first CPUs",
         ),
@@ -148,15 +148,15 @@ def test_shrinking_pod_level_allocation_does_not_move_running_containers(
     assert seen[-1] == after
 
 
-def test_shrinking_pod_level_allocation_keeps_slices_that_fill_it() -> None:
+def test_shrinking_pod_level_allocation_keeps_cpus_of_exclusive_containers() -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy="best-effort", topology_scope="pod")
     first = named("x", guaranteed("1"))
     node.want(first)
-    node.want(halves(4, 1, 2))
+    node.want(pod_with_two_exclusive_containers(4, 1, 2))
     node.end("x")
-    node.want(halves(11, 5, 4))
+    node.want(pod_with_two_exclusive_containers(11, 5, 4))
     assert cpus_of(node.state.grants) == "b/one=1-2,5-7 b/two=3-4,8-9 b/side=10-11 b=1-11 shared=0,12-15"
-    node.want(halves(6, 1, 4))
+    node.want(pod_with_two_exclusive_containers(6, 1, 4))
     assert cpus_of(node.state.grants) == "b/one=2 b/two=3-4,8-9 b/side=5 b=2-5,8-9 shared=0-1,6-7,10-15"
 
 
@@ -172,9 +172,9 @@ APART_CPUS = "b/main=2 b/side=3 x/app=1 y/app=4-7 b=2-3 shared=0"
 @pytest.mark.parametrize(
     ("after", "expected"),
     [
-        pytest.param(pod_level(2, 1, "5Gi"), None, id="more memory"),
-        pytest.param(pod_level(3, 1), None, id="more CPUs"),
-        pytest.param(pod_level(2, 1), APART_CPUS, id="nothing more"),
+        pytest.param(pod_with_pod_level_resources(2, 1, "5Gi"), None, id="more memory"),
+        pytest.param(pod_with_pod_level_resources(3, 1), None, id="more CPUs"),
+        pytest.param(pod_with_pod_level_resources(2, 1), APART_CPUS, id="nothing more"),
     ],
 )
 def test_strict_policy_rejects_only_increases_when_cpus_and_memory_are_misaligned(
@@ -182,26 +182,40 @@ def test_strict_policy_rejects_only_increases_when_cpus_and_memory_are_misaligne
 ) -> None:
     """Admitted under best-effort: CPUs were left on NUMA node 0 only, memory on node 1 only."""
     before = managed(regular(8, numa=2), topology_policy="best-effort", **APART)
-    pods = (named("x", guaranteed("1", "14Gi")), named("y", guaranteed("4", "1Gi")), pod_level(2, 1))
+    pods = (named("x", guaranteed("1", "14Gi")), named("y", guaranteed("4", "1Gi")), pod_with_pod_level_resources(2, 1))
     held = admitted(before, *pods)
     assert (cpus_of(held), memory_of(held, "b")) == (APART_CPUS, "main=1@1 side=3@1")
     strict = managed(regular(8, numa=2), topology_policy="restricted", **APART)
     first = FirstGrant.of(held, "b")
     if expected is None:
         with pytest.raises(PinnedResizeRefusal, match="cannot be allocated with Topology locality"):
-            resize_pinned(strict, held, first, pod_level(2, 1), after)
+            resize_pinned(strict, held, first, pod_with_pod_level_resources(2, 1), after)
     else:
-        assert cpus_of(resize_pinned(strict, held, first, pod_level(2, 1), after).grants).startswith(expected)
+        assert cpus_of(resize_pinned(strict, held, first, pod_with_pod_level_resources(2, 1), after).grants).startswith(
+            expected
+        )
 
 
 def test_cpus_and_memory_that_grow_together_go_to_the_same_node() -> None:
     """Memory alone would go to node 1, where all CPUs are reserved."""
     managers = managed(regular(12, numa=3), "0,4-7", topology_policy="best-effort", **APART)
-    held = admitted(managers, pod_level(2, 1))
+    held = admitted(managers, pod_with_pod_level_resources(2, 1))
     assert cpus_of(held) == "b/main=1 b/side=2 b=1-2 shared=0,3-11"
-    memory_only = resize_pinned(managers, held, FirstGrant.of(held, "b"), pod_level(2, 1), pod_level(2, 1, "20Gi"))
+    memory_only = resize_pinned(
+        managers,
+        held,
+        FirstGrant.of(held, "b"),
+        pod_with_pod_level_resources(2, 1),
+        pod_with_pod_level_resources(2, 1, "20Gi"),
+    )
     assert memory_of(memory_only.grants, "b") == "main=1@0,1 side=19@0,1"
-    grown = resize_pinned(managers, held, FirstGrant.of(held, "b"), pod_level(2, 1), pod_level(6, 1, "20Gi"))
+    grown = resize_pinned(
+        managers,
+        held,
+        FirstGrant.of(held, "b"),
+        pod_with_pod_level_resources(2, 1),
+        pod_with_pod_level_resources(6, 1, "20Gi"),
+    )
     assert cpus_of(grown.grants) == "b/main=1 b/side=2,8-11 b=1-2,8-11 shared=0,3-7"
     assert memory_of(grown.grants, "b") == "main=1@0,2 side=19@0,2"
     assert grown.affinities == dict.fromkeys(("main", "side"), Hint(0b101, True))
@@ -212,7 +226,7 @@ def test_cpus_and_memory_that_grow_together_go_to_the_same_node() -> None:
 
 def memory_pod(memory: str, cpus: int = 2) -> Pod:
     apps = (init(cpu(1, "2Gi"), cpu(1, "2Gi")), guaranteed("1", "3Gi"), app(name="side"))
-    return resized(named("b", *apps), cpus, memory)
+    return with_pod_level_resources(named("b", *apps), cpus, memory)
 
 
 @pytest.mark.parametrize("cpu_policy", ["static", "none"])
@@ -250,11 +264,11 @@ def test_shared_hugepages_stay_shared_when_memory_grows() -> None:
     )
     held = admitted(managers, old)
     after = resize_pinned(managers, held, FirstGrant.of(held, "b"), old, new).grants
-    assert blocks_of(held) == {"app": "memory 3Gi", "side": "hugepages-2Mi 2Mi, memory 3Gi"}
-    assert blocks_of(after) == {"app": "memory 3Gi", "side": "hugepages-2Mi 2Mi, memory 5Gi"}
+    assert format_container_memory(held) == {"app": "memory 3Gi", "side": "hugepages-2Mi 2Mi, memory 3Gi"}
+    assert format_container_memory(after) == {"app": "memory 3Gi", "side": "hugepages-2Mi 2Mi, memory 5Gi"}
 
 
-def blocks_of(grants: Grants) -> dict[str, str]:
+def format_container_memory(grants: Grants) -> dict[str, str]:
     """Format the memory of pod b's containers, without NUMA nodes: "hugepages-2Mi 2Mi, memory 3Gi"."""
     return {
         name: ", ".join(

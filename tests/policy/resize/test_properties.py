@@ -48,7 +48,7 @@ def machines(draw: st.DrawFn) -> tuple[Managers, Grants, dict[str, Running]]:
     return managers, grants, running
 
 
-def resized(container: Container, cpus: int, memory: int) -> Container:
+def resized_container(container: Container, cpus: int, memory: int) -> Container:
     """Return the container with its CPUs and GiB changed by these amounts."""
 
     def change(amounts: Any) -> dict[str, Quantity]:
@@ -68,16 +68,20 @@ def edits(draw: st.DrawFn, pod: Pod) -> Pod:
     """Generate new sizes for the pod's resizable containers, and for its pod-level resources if it has any."""
     delta = st.sampled_from([-2, -1, 0, 0, 1, 1, 2, 3])
     containers = tuple(
-        each if each.kind is ContainerKind.INIT else resized(each, draw(delta), draw(st.sampled_from([-1, 0, 0, 1, 2])))
+        each
+        if each.kind is ContainerKind.INIT
+        else resized_container(each, draw(delta), draw(st.sampled_from([-1, 0, 0, 1, 2])))
         for each in pod.containers
     )
     whole = pod.resources
     if whole is not None:
-        whole = resized(Container("", resources=whole), draw(delta), draw(st.sampled_from([-1, 0, 0, 1, 2]))).resources
+        whole = resized_container(
+            Container("", resources=whole), draw(delta), draw(st.sampled_from([-1, 0, 0, 1, 2]))
+        ).resources
     return replace(pod, containers=containers, resources=whole)
 
 
-def attempt(managers: Managers, grants: Grants, one: Running, desired: Pod) -> Grants | None:
+def try_resize(managers: Managers, grants: Grants, one: Running, desired: Pod) -> Grants | None:
     if exclusive_requests(desired, managers.gates).qos is not exclusive_requests(one.pod, managers.gates).qos:
         return None  # the API server would not accept this as a resize
     try:
@@ -96,7 +100,7 @@ def histories(draw: st.DrawFn) -> tuple[Managers, list[tuple[Grants, dict[str, R
             break
         uid = draw(st.sampled_from(sorted(running)))
         desired = draw(edits(running[uid].pod))
-        after = attempt(managers, grants, running[uid], desired)
+        after = try_resize(managers, grants, running[uid], desired)
         if after is not None:
             grants, running = after, {**running, uid: Running(desired, running[uid].first)}
             states.append((grants, running, uid))
@@ -104,7 +108,7 @@ def histories(draw: st.DrawFn) -> tuple[Managers, list[tuple[Grants, dict[str, R
 
 
 @given(histories())
-def test_every_cpu_has_one_owner_and_other_pods_lose_none(history: Any) -> None:
+def test_resize_never_double_allocates_or_takes_cpus_of_other_pods(history: Any) -> None:
     managers, states = history
     for before, (grants, _, uid) in itertools.pairwise(states):
         seen = grants.cpu.default
@@ -222,7 +226,7 @@ def test_grown_cpusets_keep_required_alignment(history: Any) -> None:
 
 
 @given(histories())
-def test_pod_level_allocation_equals_slices_plus_pod_shared_pool(history: Any) -> None:
+def test_pod_level_cpus_equal_exclusive_cpus_plus_pod_shared_pool(history: Any) -> None:
     managers, states = history
     for grants, running, _ in states:
         for uid, pod_cpus in grants.cpu.pod_entries.items():
@@ -255,6 +259,6 @@ def test_deferred_resize_would_fit_on_otherwise_empty_node(history: Any, data: s
             if other != uid:
                 grants = remove(managers, grants, other)
         if refusal.never:
-            assert attempt(managers, grants, one, desired) is None
+            assert try_resize(managers, grants, one, desired) is None
         else:
-            assert attempt(managers, grants, one, desired) is not None
+            assert try_resize(managers, grants, one, desired) is not None

@@ -25,20 +25,20 @@ def pod(cpus: int, own: str = "") -> Pod:
     return named("p", *containers, resources=sized(own, own) if own else None)
 
 
-def terms(desired: int, allocated: int, actual: int, own: tuple[str, str, str] = ("", "", "")) -> PodRecord:
+def record_with_sizes(desired: int, allocated: int, actual: int, own: tuple[str, str, str] = ("", "", "")) -> PodRecord:
     resize = Resize(ResizeState.DEFERRED, desired=pod(desired, own[0]), actual=pod(actual, own[2]))
     return PodRecord(pod(allocated, own[1]), resize=resize)
 
 
-def both(resources: ResourceRequirements | None) -> str:
+def format_requests_and_limits(resources: ResourceRequirements | None) -> str:
     return "" if resources is None else f"{spelt(resources.requests)}; {spelt(resources.limits)}"
 
 
-def test_the_spec_is_desired_and_the_status_has_allocated_and_actual_sizes() -> None:
-    shown = as_status(terms(8, 4, 2))
+def test_spec_shows_desired_resources_and_status_shows_allocated_and_actual() -> None:
+    shown = as_status(record_with_sizes(8, 4, 2))
     assert shown.containers == pod(8).containers
     assert [
-        (each.name, spelt(each.allocated_resources), both(each.resources), each.listed)
+        (each.name, spelt(each.allocated_resources), format_requests_and_limits(each.resources), each.listed)
         for each in shown.status.container_statuses
     ] == [
         ("app", "cpu=4", "cpu=2; cpu=12", StatusList.APP),
@@ -49,8 +49,8 @@ def test_the_spec_is_desired_and_the_status_has_allocated_and_actual_sizes() -> 
 
 
 def test_pod_level_sizes_are_shown_in_spec_and_status() -> None:
-    shown = as_status(terms(8, 4, 2, ("cpu=9", "cpu=6", "cpu=5")))
-    assert both(shown.resources) == "cpu=9; cpu=9"
+    shown = as_status(record_with_sizes(8, 4, 2, ("cpu=9", "cpu=6", "cpu=5")))
+    assert format_requests_and_limits(shown.resources) == "cpu=9; cpu=9"
     assert spelt(shown.status.allocated_resources) == "cpu=6"
     assert shown.status.resources is not None
     assert (spelt(shown.status.resources.requests), spelt(shown.status.resources.limits)) == ("cpu=5", "cpu=5")
@@ -59,14 +59,14 @@ def test_pod_level_sizes_are_shown_in_spec_and_status() -> None:
 def test_unknown_sizes_default_to_allocated() -> None:
     settled = as_status(PodRecord(pod(4, "cpu=6")))
     assert settled.containers == pod(4).containers
-    assert both(settled.status.container_statuses[0].resources) == "cpu=4; cpu=14"
+    assert format_requests_and_limits(settled.status.container_statuses[0].resources) == "cpu=4; cpu=14"
     assert settled.status.resources is not None
     assert spelt(settled.status.resources.requests) == "cpu=6"
     actual = replace(
         pod(2), containers=pod(2).containers[:1]
     )  # the sizes of two containers and of the pod level are unknown
     shown = as_status(PodRecord(pod(4, "cpu=6"), resize=Resize(ResizeState.IN_PROGRESS, actual=actual)))
-    assert both(shown.status.container_statuses[0].resources) == "cpu=4; cpu=14"
+    assert format_requests_and_limits(shown.status.container_statuses[0].resources) == "cpu=4; cpu=14"
     assert shown.status.resources is not None
     assert spelt(shown.status.resources.requests) == "cpu=6"
 
@@ -79,7 +79,7 @@ def test_unknown_sizes_default_to_allocated() -> None:
     ],
 )
 def test_effective_requests_per_container(state: ResizeState, cpus: int) -> None:
-    record = terms(8, 4, 2)
+    record = record_with_sizes(8, 4, 2)
     shown = as_status(replace(record, resize=replace(record.resize, state=state)))
     counted = {name: spelt(requests) for name, requests in effective_container_requests(shown).items()}
     assert counted == {"init": "cpu=1", "sidecar": "cpu=1", "app": f"cpu={cpus}"}
@@ -92,7 +92,7 @@ def test_effective_requests_per_container(state: ResizeState, cpus: int) -> None
 # --- between two sizes --------------------------------------------------------------------------------------------------
 
 
-def test_largest_takes_maximum_of_each_amount() -> None:
+def test_larger_of_two_pod_sizes_is_computed_per_resource() -> None:
     one = named(
         "p", app("cpu=4 memory=1Gi", "cpu=5 memory=2Gi"), app("cpu=1", name="side"), resources=sized("cpu=6", "cpu=7")
     )
@@ -101,10 +101,16 @@ def test_largest_takes_maximum_of_each_amount() -> None:
     )
     for first, then in ((one, two), (two, one)):
         most = largest(first, then)
-        assert [both(each.resources) for each in most.containers] == ["cpu=4 memory=2Gi; cpu=6", "cpu=2; "]
-        assert both(most.resources) == "cpu=8; cpu=7"
+        assert [format_requests_and_limits(each.resources) for each in most.containers] == [
+            "cpu=4 memory=2Gi; cpu=6",
+            "cpu=2; ",
+        ]
+        assert format_requests_and_limits(most.resources) == "cpu=8; cpu=7"
     assert largest(None, two) is two
-    assert both(largest(replace(one, containers=(), resources=None), two).resources) == "cpu=8; cpu=6"
+    assert (
+        format_requests_and_limits(largest(replace(one, containers=(), resources=None), two).resources)
+        == "cpu=8; cpu=6"
+    )
     assert largest(replace(one, containers=()), two).containers == two.containers
     assert largest(one, replace(two, resources=None)).resources is None
 
@@ -121,7 +127,7 @@ def test_resize_state_without_pending_resize(actual: Pod | None, error: str, sta
     assert headline(Resize(actual=actual, error=error)) is state
 
 
-def test_undecided_resize_has_no_condition() -> None:
+def test_undecided_resize_sets_no_pod_condition() -> None:
     assert conditions(Resize(ResizeState.PENDING, desired=pod(3))) == ()
     assert conditions(Resize(ResizeState.DEFERRED)) == ()
 

@@ -75,7 +75,7 @@ def distances(nodes: int) -> st.SearchStrategy[Rows]:
 
 @st.composite
 def topologies(draw: st.DrawFn, most_nodes: int, least_nodes: int = 1) -> CPUTopology:
-    """Up to `most_nodes` NUMA nodes with one to six CPUs each, in one or more sockets."""
+    """Generate up to `most_nodes` NUMA nodes with one to six CPUs each, in one or more sockets."""
     counts = draw(st.lists(st.integers(1, 6), min_size=least_nodes, max_size=most_nodes))
     return cpus_per_node(*counts, sockets=draw(st.integers(1, len(counts))))
 

@@ -19,7 +19,7 @@ Providers = Sequence[Mapping[str, Hints | None] | None]
 
 
 def all_masks(nodes: Sequence[int]) -> Iterator[NodeMask]:
-    """Every non-empty set of nodes: small ones first, each size in lexicographic order."""
+    """Yield every non-empty set of NUMA nodes, by size and then in lexicographic order."""
     for size in range(1, len(nodes) + 1):
         for chosen in combinations(nodes, size):
             yield node_mask(chosen)
@@ -81,7 +81,10 @@ def best_memory_hint(hints: Hints, containing: NodeMask) -> Hint | None:
 
 
 def filtered(providers: Providers) -> list[Hints]:
-    """Return the hints to combine per resource. No preference is "any node", preferred; impossible is the same, not preferred."""
+    """Return the hints to combine for each resource.
+
+    No preference becomes a preferred "any node" hint, and no possible placement becomes a non-preferred one.
+    """
     result: list[Hints] = []
     for provider in providers:
         if not provider:

@@ -53,7 +53,7 @@ def test_hints_for_allocated_devices(nodes: int, held: tuple[int, ...], existing
     assert sorted(format_hints(told).split()) == sorted(hints.split())
 
 
-def reference(nodes: int, held: Sequence[int], existing: Sequence[int]) -> set[Hint]:
+def enumerate_device_hints(nodes: int, held: Sequence[int], existing: Sequence[int]) -> set[Hint]:
     """Enumerate every set of NUMA nodes, as the kubelet's device manager does."""
     masks = [mask for mask in range(1, nodes + 1) if not mask & ~nodes]
     enough = [mask for mask in masks if sum(bool(each & mask) for each in existing) >= len(held)]
@@ -71,10 +71,10 @@ def test_device_hints_match_enumeration(data: st.DataObject) -> None:
     masks = [existing[index] for index in held]
     told = device_hints(nodes, pod_devices(*masks, among=existing)).containers["app"]
     assert told is not None
-    assert set(enumerate_hints(told[GPU])) == reference(nodes, masks, existing)
+    assert set(enumerate_hints(told[GPU])) == enumerate_device_hints(nodes, masks, existing)
 
 
-def test_multi_node_devices_on_large_machine_give_inexact_bound() -> None:
+def test_hints_are_inexact_for_multi_node_devices_on_large_machine() -> None:
     nodes = (1 << 40) - 1
     existing = [0b11 << node for node in range(39)]
     told = device_hints(nodes, pod_devices(*existing, among=existing)).containers["app"]
@@ -124,7 +124,7 @@ def test_cpus_follow_a_device_to_its_node() -> None:
     assert verdict.grants.cpu.entries["p"]["app"] <= CPUSet.parse("8-15")
 
 
-def test_pod_scope_aligns_all_containers_with_device_of_one() -> None:
+def test_pod_scope_aligns_all_containers_with_device_of_any_container() -> None:
     managers = node(regular(16, numa=2), topology_policy="restricted", topology_scope="pod")
     pod = named("p", guaranteed("2", name="a"), guaranteed("2", name="b"))
     hints = device_hints(managers.machine.numa_mask, pod_devices(0b10, container="b"))

@@ -33,8 +33,8 @@ from tests.policy.topologymanager.hint_machines import (
 BEST_EFFORT = TopologyPolicy(TopologyPolicyName.BEST_EFFORT)
 
 
-def shown(hints: ResourceHints) -> str:
-    """Hints on one line: "0 01+" is node 0, and nodes 0 and 1 preferred."""
+def format_hints(hints: ResourceHints) -> str:
+    """Format hints on one line. "0 01+" is a hint for node 0, and a preferred hint for nodes 0 and 1."""
     return " ".join(
         "".join(map(str, node_ids(hint.affinity or 0))) + "+" * hint.preferred for hint in enumerate_hints(hints)
     )
@@ -54,23 +54,23 @@ def shown(hints: ResourceHints) -> str:
 )
 def test_cpu_hints(free: str, reusable: str, n: int, expected: str) -> None:
     hints = cpu_hints(cpus_per_node(4, 4), CPUSet.parse(free), CPUSet.parse(reusable), n, align_by_socket=False)
-    assert shown(hints) == expected
+    assert format_hints(hints) == expected
 
 
 def test_align_by_socket_prefers_masks_spanning_fewest_sockets() -> None:
     topology = cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, CPUSet.parse("1-7"), CPUSet(), 2, align_by_socket=True)
-    assert shown(hints) == "1+ 2+ 3+ 01+ 02 03 12 13 23+ 012 013 023 123 0123"
+    assert format_hints(hints) == "1+ 2+ 3+ 01+ 02 03 12 13 23+ 012 013 023 123 0123"
 
 
 def test_align_by_socket_still_prefers_minimal_node_count_across_sockets() -> None:
     topology = cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, topology.all, CPUSet(), 3, align_by_socket=True)
-    assert shown(hints) == "01+ 02+ 03+ 12+ 13+ 23+ 012 013 023 123 0123"
+    assert format_hints(hints) == "01+ 02+ 03+ 12+ 13+ 23+ 012 013 023 123 0123"
 
 
 def test_align_by_socket_rounds_socket_count_up() -> None:
-    """Five nodes in three sockets are one node per socket, an integer division in the kubelet: three nodes may span three."""
+    """The kubelet's integer division treats five nodes in three sockets as one per socket, so three nodes may span three."""
     topology = cpus_per_node(2, 2, 2, 2, 2, sockets=3)
     hints = cpu_hints(topology, topology.all, CPUSet(), 5, align_by_socket=True)
     assert isinstance(hints, CapacityHints)
@@ -140,13 +140,13 @@ def test_request_without_free_cpus_has_empty_hints() -> None:
 )
 def test_memory_hints(machine: list[NUMANodeState], request_gib: int, expected: str) -> None:
     hints = memory_hints(dict(enumerate(machine)), {"memory": request_gib * GIB}, {})
-    assert shown(hints.get("memory", ())) == expected
+    assert format_hints(hints.get("memory", ())) == expected
 
 
 def test_all_memory_resources_share_combined_hints() -> None:
     machine = {0: memory_node(0, 4, pages=0), 1: memory_node(1, 4, pages=2)}
     hints = memory_hints(machine, {"memory": 2 * GIB, "hugepages-2Mi": GIB}, {})
-    assert {resource: shown(family) for resource, family in hints.items()} == {
+    assert {resource: format_hints(family) for resource, family in hints.items()} == {
         "memory": "1+ 01",
         "hugepages-2Mi": "1+ 01",
     }
@@ -158,39 +158,39 @@ def test_preferred_memory_hint_fits_all_memory_resources() -> None:
     family = memory_family(machine, request, {})
     assert family is not None
     assert family.exact
-    assert shown(family) == "01+ 02+ 12+ 012"
+    assert format_hints(family) == "01+ 02+ 12+ 012"
 
 
 @pytest.mark.parametrize("assignments", [0, 1])
 @pytest.mark.parametrize("others", [{}, {"memory": GIB}])
-def test_node_without_hugepage_size_has_zero_of_it(others: dict[str, int], assignments: int) -> None:
+def test_missing_hugepage_size_counts_as_zero_capacity(others: dict[str, int], assignments: int) -> None:
     without = NUMANodeState(assignments, 0b10, {"memory": MemoryTable(4 * GIB, 0, 4 * GIB, 0, 4 * GIB)})
     request = {**others, "hugepages-2Mi": GIB}
     hints = memory_hints({0: memory_node(0, 4, pages=1), 1: without}, request, {})
-    assert shown(hints["hugepages-2Mi"]) == ("0+" if assignments else "0+ 01")
+    assert format_hints(hints["hugepages-2Mi"]) == ("0+" if assignments else "0+ 01")
 
 
 def test_zero_hugepages_request_fits_node_without_that_size() -> None:
     without = NUMANodeState(1, 0b1, {"memory": MemoryTable(4 * GIB, 0, 4 * GIB, 0, 4 * GIB)})
-    assert shown(memory_hints({0: without}, {"memory": GIB, "hugepages-2Mi": 0}, {})["memory"]) == "0+"
+    assert format_hints(memory_hints({0: without}, {"memory": GIB, "hugepages-2Mi": 0}, {})["memory"]) == "0+"
 
 
-def test_reusable_init_memory_counts_only_for_its_exact_mask() -> None:
+def test_init_container_memory_is_reusable_only_on_same_numa_nodes() -> None:
     machine = {0: memory_node(0, 1, allocatable=4, assignments=1), 1: memory_node(1, 1, allocatable=4)}
     hints = memory_hints(machine, {"memory": 3 * GIB}, {0b01: {"memory": 2 * GIB}})
-    assert shown(hints["memory"]) == "0+"
+    assert format_hints(hints["memory"]) == "0+"
 
 
 def test_reusable_init_memory_counts_on_unused_node() -> None:
     machine = {0: memory_node(0, 1, allocatable=4), 1: memory_node(1, 1, allocatable=4)}
     hints = memory_hints(machine, {"memory": 3 * GIB}, {0b01: {"memory": 2 * GIB}})
-    assert shown(hints["memory"]) == "0+"
+    assert format_hints(hints["memory"]) == "0+"
 
 
 def test_no_hint_for_reusable_memory_on_removed_node() -> None:
     machine = {0: memory_node(0, 1), 1: memory_node(1, 1)}
     hints = memory_hints(machine, {"memory": 2 * GIB}, {0b100: {"memory": 4 * GIB}, 0b110: {"memory": 4 * GIB}})
-    assert shown(hints["memory"]) == "01+"
+    assert format_hints(hints["memory"]) == "01+"
 
 
 def test_no_hint_for_reusable_memory_with_empty_mask() -> None:
@@ -215,7 +215,7 @@ def test_hints_of_sixteen_nodes_can_be_enumerated() -> None:
     assert enumerate_hints(hints) == (Hint((1 << 16) - 1, True),)
 
 
-def test_unproven_preferred_size_is_marked_inexact() -> None:
+def test_hints_are_marked_inexact_when_search_budget_runs_out() -> None:
     """With irregular amounts of three scarce resources on 64 nodes, the size is at least what each needs alone."""
     amounts = {f"hugepages-{k}Mi": [node * 7919 * k % 8191 for node in range(64)] for k in (1, 31, 577)}
     machine = {

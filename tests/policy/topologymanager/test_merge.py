@@ -34,8 +34,11 @@ SINGLE = TopologyPolicy(TopologyPolicyName.SINGLE_NUMA_NODE)
 NONE = TopologyPolicy(TopologyPolicyName.NONE)
 
 
-def hints(text: str) -> ResourceHints:
-    """Hints on one line: "0 01+ any" is node 0, nodes 0 and 1 preferred, any node; "-" is no preference, "" impossible."""
+def parse_hints(text: str) -> ResourceHints:
+    """Parse hints from one line of text.
+
+    "0 01+ any" is node 0, nodes 0 and 1 (preferred), and any node. "-" means no preference, and "" no possible placement.
+    """
     if text == "-":
         return None
     result = []
@@ -46,8 +49,8 @@ def hints(text: str) -> ResourceHints:
     return tuple(result)
 
 
-def shown(merged: Merged) -> str:
-    """Format the merged hint in the notation of `hints`, with whether it is admitted."""
+def format_merged_hint(merged: Merged) -> str:
+    """Format the merged hint in the notation of `parse_hints`, with whether it is admitted."""
     affinity = merged.best.affinity
     nodes = "any" if affinity is None else "".join(str(node) for node in range(16) if affinity >> node & 1)
     return nodes + "+" * merged.best.preferred + (" admitted" if merged.admit else " refused")
@@ -57,7 +60,7 @@ def merged(
     policy: TopologyPolicy, *resources: str, nodes: int = 3, rows: Mapping[int, tuple[int, ...]] | None = None
 ) -> Merged:
     """Merge hints, with a separate provider for each resource."""
-    providers = [{f"r{rank}": hints(text)} for rank, text in enumerate(resources)]
+    providers = [{f"r{rank}": parse_hints(text)} for rank, text in enumerate(resources)]
     return merge((1 << nodes) - 1, rows or flat_distances(nodes), policy, providers)
 
 
@@ -84,13 +87,13 @@ def merged(
 )
 def test_restricted_policy_merge(resources: list[str], expected: str) -> None:
     result = merged(RESTRICTED, *resources)
-    assert shown(result) == expected
+    assert format_merged_hint(result) == expected
     assert result.exact
 
 
-def test_best_effort_admits_hint_that_restricted_would_choose() -> None:
-    assert shown(merged(BEST_EFFORT, "0+ 01", "12+ 012")) == "01 admitted"
-    assert shown(merged(BEST_EFFORT, "")) == "012 admitted"
+def test_best_effort_chooses_same_hint_as_restricted() -> None:
+    assert format_merged_hint(merged(BEST_EFFORT, "0+ 01", "12+ 012")) == "01 admitted"
+    assert format_merged_hint(merged(BEST_EFFORT, "")) == "012 admitted"
 
 
 @pytest.mark.parametrize(
@@ -107,39 +110,39 @@ def test_best_effort_admits_hint_that_restricted_would_choose() -> None:
     ],
 )
 def test_single_numa_node_policy_merge(resources: list[str], nodes: int, expected: str) -> None:
-    assert shown(merged(SINGLE, *resources, nodes=nodes)) == expected
+    assert format_merged_hint(merged(SINGLE, *resources, nodes=nodes)) == expected
 
 
 def test_policy_none_merges_nothing() -> None:
-    assert shown(merged(NONE, "0+")) == "any admitted"
+    assert format_merged_hint(merged(NONE, "0+")) == "any admitted"
 
 
 def test_a_provider_without_resources_has_no_preference() -> None:
     silent: list[ProviderHints] = [None, {}]
     for provider in silent:
-        assert shown(merge(0b11, {}, RESTRICTED, [provider, {"cpu": hints("1+")}])) == "1+ admitted"
+        assert format_merged_hint(merge(0b11, {}, RESTRICTED, [provider, {"cpu": parse_hints("1+")}])) == "1+ admitted"
 
 
 @pytest.mark.parametrize("policy", [NONE, BEST_EFFORT, SINGLE])
 def test_result_records_hints_of_every_provider(policy: TopologyPolicy) -> None:
-    result = merge(0b11, {}, policy, [None, {"cpu": hints("0+"), "gpu": hints("")}])
+    result = merge(0b11, {}, policy, [None, {"cpu": parse_hints("0+"), "gpu": parse_hints("")}])
     assert result.considered == (
         Considered(0, "", None),
-        Considered(1, "cpu", hints("0+")),
+        Considered(1, "cpu", parse_hints("0+")),
         Considered(1, "gpu", ()),
     )
 
 
-def closest(policy: TopologyPolicy) -> TopologyPolicy:
+def with_prefer_closest(policy: TopologyPolicy) -> TopologyPolicy:
     return TopologyPolicy(policy.name, prefer_closest_numa_nodes=True)
 
 
 def test_prefer_closest_picks_nearest_of_equally_sized_masks() -> None:
     rows = {0: (10, 30, 20), 1: (30, 10, 11), 2: (20, 11, 10)}
-    assert shown(merged(RESTRICTED, "01+ 02+ 12+", rows=rows)) == "01+ admitted"
-    assert shown(merged(closest(RESTRICTED), "01+ 02+ 12+", rows=rows)) == "12+ admitted"
-    assert shown(merged(closest(RESTRICTED), "01+ 02+ 12+ 2+", rows=rows)) == "2+ admitted"
-    assert shown(merged(closest(SINGLE), "0+ 1+", rows=rows)) == "0+ admitted"
+    assert format_merged_hint(merged(RESTRICTED, "01+ 02+ 12+", rows=rows)) == "01+ admitted"
+    assert format_merged_hint(merged(with_prefer_closest(RESTRICTED), "01+ 02+ 12+", rows=rows)) == "12+ admitted"
+    assert format_merged_hint(merged(with_prefer_closest(RESTRICTED), "01+ 02+ 12+ 2+", rows=rows)) == "2+ admitted"
+    assert format_merged_hint(merged(with_prefer_closest(SINGLE), "0+ 1+", rows=rows)) == "0+ admitted"
 
 
 @pytest.mark.parametrize(
@@ -157,31 +160,36 @@ def test_prefer_closest_picks_nearest_of_equally_sized_masks() -> None:
     ],
 )
 def test_distances_work_with_gaps_in_node_ids(rows: Mapping[int, tuple[int, ...]]) -> None:
-    providers: list[ProviderHints] = [{"cpu": hints("02+ 08+ 28+")}]
-    assert shown(merge(node_mask([0, 2, 8]), rows, closest(RESTRICTED), providers)) == "28+ admitted"
+    providers: list[ProviderHints] = [{"cpu": parse_hints("02+ 08+ 28+")}]
+    assert (
+        format_merged_hint(merge(node_mask([0, 2, 8]), rows, with_prefer_closest(RESTRICTED), providers))
+        == "28+ admitted"
+    )
 
 
 def test_rejection_names_resources_without_preferred_hint() -> None:
-    result = merge(0b11, {}, RESTRICTED, [{"cpu": hints("01"), "memory": hints("0+ 1+")}, {"gpu": hints("")}])
+    result = merge(
+        0b11, {}, RESTRICTED, [{"cpu": parse_hints("01"), "memory": parse_hints("0+ 1+")}, {"gpu": parse_hints("")}]
+    )
     assert [item.resource for item in deciding(result, 0b11, RESTRICTED)] == ["cpu", "gpu"]
 
 
 def test_rejection_names_all_resources_when_preferred_masks_differ() -> None:
-    result = merge(0b11, {}, RESTRICTED, [None, {"cpu": hints("01+"), "memory": hints("0+ 1+")}])
+    result = merge(0b11, {}, RESTRICTED, [None, {"cpu": parse_hints("01+"), "memory": parse_hints("0+ 1+")}])
     assert [item.resource for item in deciding(result, 0b11, RESTRICTED)] == ["cpu", "memory"]
 
 
 def test_single_numa_node_rejection_names_resource_needing_more_nodes() -> None:
-    result = merge(0b11, {}, SINGLE, [{"cpu": hints("01+"), "memory": hints("0+ 1+")}])
+    result = merge(0b11, {}, SINGLE, [{"cpu": parse_hints("01+"), "memory": parse_hints("0+ 1+")}])
     assert [item.resource for item in deciding(result, 0b11, SINGLE)] == ["cpu"]
 
 
-def test_preferred_result_has_no_deciding_resources() -> None:
+def test_preferred_merge_reports_no_blocking_resources() -> None:
     assert deciding(merged(RESTRICTED, "0+"), 0b111, RESTRICTED) == ()
     assert deciding(merged(NONE, "0"), 0b111, NONE) == ()
 
 
-def listed(providers: Sequence[ProviderHints]) -> reference_merge.Providers:
+def enumerate_provider_hints(providers: Sequence[ProviderHints]) -> reference_merge.Providers:
     return [
         {resource: None if h is None else enumerate_hints(h) for resource, h in (provider or {}).items()}
         for provider in providers
@@ -207,7 +215,7 @@ def test_merge_of_managers_and_devices_matches_enumeration(policy: TopologyPolic
     providers, nodes = manager_hints(data, 4)
     if data.draw(st.booleans()):
         providers.insert(0, data.draw(st.sampled_from([None, {}, {"gpu": data.draw(listed_hints(nodes))}])))
-    check(providers, policy, (1 << nodes) - 1, data.draw(distances(nodes)))
+    assert_matches_reference(providers, policy, (1 << nodes) - 1, data.draw(distances(nodes)))
 
 
 @given(policies(), st.integers(1, 5), st.data())
@@ -215,37 +223,41 @@ def test_merge_of_listed_hints_matches_enumeration(policy: TopologyPolicy, nodes
     device = st.dictionaries(st.sampled_from(["gpu", "nic"]), st.one_of(st.none(), listed_hints(nodes)), max_size=2)
     providers: list[ProviderHints] = list(data.draw(st.lists(st.one_of(st.none(), device), max_size=3)))
     # devices may report nodes that are not online
-    check(providers, policy, data.draw(st.integers(1, (1 << nodes) - 1)), data.draw(distances(nodes)))
+    assert_matches_reference(
+        providers, policy, data.draw(st.integers(1, (1 << nodes) - 1)), data.draw(distances(nodes))
+    )
 
 
-def check(providers: Sequence[ProviderHints], policy: TopologyPolicy, nodes: NodeMask, rows: Rows) -> None:
+def assert_matches_reference(
+    providers: Sequence[ProviderHints], policy: TopologyPolicy, nodes: NodeMask, rows: Rows
+) -> None:
     result = merge(nodes, rows, policy, providers)
-    expected = reference_merge.merge(nodes, rows, policy, listed(providers))
+    expected = reference_merge.merge(nodes, rows, policy, enumerate_provider_hints(providers))
     assert result.exact
     assert (result.best, result.admit) == expected
-    assert reference_merge.merge_folded(nodes, rows, policy, listed(providers)) == expected
+    assert reference_merge.merge_folded(nodes, rows, policy, enumerate_provider_hints(providers)) == expected
 
 
 @settings(max_examples=25)
 @given(policies(), st.data())
 def test_merge_on_eight_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
-    check_folded(policy, data, 8)
+    assert_matches_folded_reference(policy, data, 8)
 
 
 @pytest.mark.exhaustive
 @settings(max_examples=60)
 @given(policies(), st.data())
 def test_merge_on_twelve_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
-    check_folded(policy, data, 12)
+    assert_matches_folded_reference(policy, data, 12)
 
 
-def check_folded(policy: TopologyPolicy, data: st.DataObject, most_nodes: int) -> None:
+def assert_matches_folded_reference(policy: TopologyPolicy, data: st.DataObject, most_nodes: int) -> None:
     providers, nodes = manager_hints(data, most_nodes, most_nodes - 2)
     rows = data.draw(distances(nodes))
     result = merge((1 << nodes) - 1, rows, policy, providers)
     assert result.exact
     assert (result.best, result.admit) == reference_merge.merge_folded(
-        (1 << nodes) - 1, rows, policy, listed(providers)
+        (1 << nodes) - 1, rows, policy, enumerate_provider_hints(providers)
     )
 
 
@@ -258,7 +270,7 @@ def test_inexact_memory_hints_make_merge_inexact() -> None:
 
 
 @given(st.sampled_from([BEST_EFFORT, RESTRICTED]), st.booleans(), st.data())
-def test_on_a_large_machine_a_preferred_hint_is_one_that_every_manager_prefers(
+def test_merged_hint_on_large_machine_is_preferred_only_if_all_managers_prefer_it(
     policy: TopologyPolicy, prefer_closest: bool, data: st.DataObject
 ) -> None:
     cpu, memory = data.draw(families(24)), data.draw(families(24))

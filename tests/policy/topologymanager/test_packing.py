@@ -32,7 +32,7 @@ def slacks(draw: st.DrawFn) -> list[Slack]:
     return [*found, found[0]] if len(found) < 3 and draw(st.booleans()) else found
 
 
-def can_be_left_out(families: list[Slack], nodes: tuple[int, ...]) -> bool:
+def can_exclude_nodes(families: list[Slack], nodes: tuple[int, ...]) -> bool:
     """Return whether each of these nodes can be excluded by some family without exceeding its slack."""
     for owners in product(range(len(families)), repeat=len(nodes)):
         shares = [
@@ -46,7 +46,7 @@ def can_be_left_out(families: list[Slack], nodes: tuple[int, ...]) -> bool:
 def masks_in_common(families: list[Slack], nodes: int) -> list[int]:
     """Return every possible intersection."""
     return [
-        mask for mask in range(2**NODES) if not mask & ~nodes and can_be_left_out(families, node_ids(nodes & ~mask))
+        mask for mask in range(2**NODES) if not mask & ~nodes and can_exclude_nodes(families, node_ids(nodes & ~mask))
     ]
 
 
@@ -63,7 +63,7 @@ def test_mask_is_intersection_if_all_other_nodes_can_be_excluded(families: list[
     packing.start(3**NODES)
     for mask in range(2**NODES):
         if not mask & ~nodes:
-            assert packing.allows(mask) is can_be_left_out(families, node_ids(nodes & ~mask))
+            assert packing.allows(mask) is can_exclude_nodes(families, node_ids(nodes & ~mask))
 
 
 @given(slacks(), st.integers(1, 2**NODES - 1))
@@ -78,7 +78,7 @@ def test_the_lowest_mask_of_each_size_is_found(families: list[Slack], nodes: int
 @example([Slack((5,), {1: (3,), 3: (4,), 4: (1,)}), FIVE_EACH], 0b11111, (1, 2))
 @example([Slack((5,), {2: (4,), 4: (2,)}), replace(FIVE_EACH, costs=OTHER_COSTS)], 0b11111, (1, 2))
 @given(slacks(), st.integers(1, 2**NODES - 1), st.sampled_from([(1,), (2,), (1, 2)]))
-def test_narrow_beam_never_marks_wrong_result_as_exact(
+def test_narrow_beam_search_never_marks_wrong_result_as_exact(
     families: list[Slack], nodes: int, beams: tuple[int, ...]
 ) -> None:
     common = masks_in_common(families, nodes)

@@ -24,14 +24,14 @@ from agent.policy.topologymanager.tables import TableSearch, Universe, hint_tabl
 from tests.policy.topologymanager.hint_machines import distances, families, flat_distances, offers, socket_distances
 
 
-def everything(nodes: int) -> NodeMask:
+def all_nodes_mask(nodes: int) -> NodeMask:
     return (1 << nodes) - 1
 
 
 def drawn_distances(data: st.DataObject, nodes: int) -> NUMADistances | None:
     if data.draw(st.booleans()):
         return None
-    return numa_distances(everything(nodes), data.draw(distances(nodes)))
+    return numa_distances(all_nodes_mask(nodes), data.draw(distances(nodes)))
 
 
 @pytest.fixture(scope="session")
@@ -44,9 +44,9 @@ def most_nodes(pytestconfig: pytest.Config) -> int:
 def test_packing_search_matches_table_search(most_nodes: int, data: st.DataObject) -> None:
     nodes = data.draw(st.integers(1, most_nodes))
     given_offers, closest = data.draw(offers(nodes)), drawn_distances(data, nodes)
-    tables = TableSearch(given_offers, everything(nodes), everything(nodes), closest)
-    preferred = hint_preferred.best_preferred(given_offers, everything(nodes), closest)
-    common = hint_intersections.best_intersection(given_offers, everything(nodes), closest)
+    tables = TableSearch(given_offers, all_nodes_mask(nodes), all_nodes_mask(nodes), closest)
+    preferred = hint_preferred.best_preferred(given_offers, all_nodes_mask(nodes), closest)
+    common = hint_intersections.best_intersection(given_offers, all_nodes_mask(nodes), closest)
     assert preferred.exact
     assert common.exact
     assert preferred == tables.best_preferred()
@@ -159,7 +159,7 @@ def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
         pytest.param(
             [
                 MergeHints((Hint(0b000110000, False), Hint(0b011000011, False))),
-                MergeHints(CapacityHints(everything(9), (Requirement(dict.fromkeys(range(9), 1), 2),), 1)),
+                MergeHints(CapacityHints(all_nodes_mask(9), (Requirement(dict.fromkeys(range(9), 1), 2),), 1)),
             ],
             0b000000011,
             id="the lowest nodes of a mask that also has high ones",
@@ -167,7 +167,7 @@ def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
         pytest.param(
             [
                 MergeHints(CapacityHints(0b110101010, (Requirement({1: 3}, 3),), 4, others=(0b100001001,))),
-                MergeHints(CapacityHints(everything(9), (Requirement({0: 2, 1: 1, 4: 1, 5: 1}, 3),), 4)),
+                MergeHints(CapacityHints(all_nodes_mask(9), (Requirement({0: 2, 1: 1, 4: 1, 5: 1}, 3),), 4)),
             ],
             0b000001001,
             id="a part of a listed mask that is lower than what the rules have in common",
@@ -176,10 +176,10 @@ def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
             [
                 MergeHints(
                     CapacityHints(
-                        everything(9), (Requirement({1: 1, 4: 5, 6: 9, 8: 8}, 6),), 4, others=(0b11001010, 0b110110)
+                        all_nodes_mask(9), (Requirement({1: 1, 4: 5, 6: 9, 8: 8}, 6),), 4, others=(0b11001010, 0b110110)
                     )
                 ),
-                MergeHints(CapacityHints(everything(9), (Requirement({4: 1, 7: 1}, 2),), 3)),
+                MergeHints(CapacityHints(all_nodes_mask(9), (Requirement({4: 1, 7: 1}, 2),), 3)),
             ],
             0b000000011,
             id="nodes that no provider needs, where they are the lowest",
@@ -189,8 +189,8 @@ def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
 def test_packing_and_tables_find_intersection_on_nine_nodes(
     given_offers: list[MergeHints], common: NodeMask | None
 ) -> None:
-    assert TableSearch(given_offers, everything(9), everything(9), None).best_intersection().mask == common
-    assert hint_intersections.best_intersection(given_offers, everything(9), None) == SearchResult(common)
+    assert TableSearch(given_offers, all_nodes_mask(9), all_nodes_mask(9), None).best_intersection().mask == common
+    assert hint_intersections.best_intersection(given_offers, all_nodes_mask(9), None) == SearchResult(common)
 
 
 @pytest.mark.parametrize(
@@ -203,11 +203,11 @@ def test_packing_and_tables_find_intersection_on_nine_nodes(
 )
 def test_packing_and_tables_find_closest_intersection(listed: list[NodeMask], least: int, common: NodeMask) -> None:
     """Nine nodes in three sockets, and a family of all masks of so many nodes."""
-    close = numa_distances(everything(9), socket_distances(9, 3))
-    family = CapacityHints(everything(9), (Requirement(dict.fromkeys(range(9), 1), least),), 1)
+    close = numa_distances(all_nodes_mask(9), socket_distances(9, 3))
+    family = CapacityHints(all_nodes_mask(9), (Requirement(dict.fromkeys(range(9), 1), least),), 1)
     pair = [MergeHints(tuple(Hint(mask, False) for mask in listed)), MergeHints(family)]
-    assert TableSearch(pair, everything(9), everything(9), close).best_intersection() == SearchResult(common)
-    assert hint_intersections.best_intersection(pair, everything(9), close) == SearchResult(common)
+    assert TableSearch(pair, all_nodes_mask(9), all_nodes_mask(9), close).best_intersection() == SearchResult(common)
+    assert hint_intersections.best_intersection(pair, all_nodes_mask(9), close) == SearchResult(common)
 
 
 def test_narrowest_mask_with_zero_capacity_node() -> None:
@@ -231,12 +231,12 @@ def test_intersection_table_contains_every_pairwise_intersection(one: set[int], 
 
 
 @given(families(5))
-def test_table_contains_exactly_the_masks_of_hint_family(hints: CapacityHints) -> None:
+def test_hint_table_contains_exactly_the_valid_masks(hints: CapacityHints) -> None:
     universe = Universe.of(0b11111)
     assert numbers(hint_table(hints, universe), universe) == [m for m in range(1, 32) if hints.admits(m)]
 
 
-def test_intersection_of_families_with_different_node_sets() -> None:
+def test_hints_over_different_numa_node_sets_are_intersected() -> None:
     anchored = CapacityHints(0b111, (Requirement({2: 1}, 1),), 1)
     search = CommonMasks([MergeHints(anchored), MergeHints(CapacityHints(0b011, (), 1))], 0b111, None)
     assert search.best_intersection() == SearchResult(0b001)
@@ -244,7 +244,7 @@ def test_intersection_of_families_with_different_node_sets() -> None:
 
 
 @pytest.mark.parametrize("required", [0b0100, 0b1000])
-def test_table_is_empty_if_required_node_is_outside_family(required: NodeMask) -> None:
+def test_hint_table_is_empty_if_required_node_is_unavailable(required: NodeMask) -> None:
     assert hint_table(CapacityHints(0b11, (), 1, required=required), Universe.of(0b111)) == 0
 
 
@@ -254,35 +254,40 @@ def test_gaps_in_the_node_ids_do_not_change_the_order_of_masks() -> None:
     assert [universe.mask(number) for number in numbers(table_of(masks, universe), universe)] == masks
 
 
-def uniform(nodes: int, amount: int, at_least: int, preferred: int) -> CapacityHints:
-    return CapacityHints(everything(nodes), (Requirement(dict.fromkeys(range(nodes), amount), at_least),), preferred)
+def uniform_capacity_hints(nodes: int, amount: int, at_least: int, preferred: int) -> CapacityHints:
+    return CapacityHints(
+        all_nodes_mask(nodes), (Requirement(dict.fromkeys(range(nodes), amount), at_least),), preferred
+    )
 
 
 @pytest.mark.parametrize("nodes", [16, 34, 64])
 def test_large_machine_search_finds_lowest_common_nodes_exactly(nodes: int) -> None:
     half = nodes // 2
-    cpu, memory = uniform(nodes, 8, 8 * half, half), uniform(nodes, 31, 31 * half - 5, half)
-    for closest in (None, numa_distances(everything(nodes), socket_distances(nodes, 2))):
-        search = CommonMasks([MergeHints(cpu), MergeHints(memory), MergeHints(memory)], everything(nodes), closest)
+    cpu, memory = (
+        uniform_capacity_hints(nodes, 8, 8 * half, half),
+        uniform_capacity_hints(nodes, 31, 31 * half - 5, half),
+    )
+    for closest in (None, numa_distances(all_nodes_mask(nodes), socket_distances(nodes, 2))):
+        search = CommonMasks([MergeHints(cpu), MergeHints(memory), MergeHints(memory)], all_nodes_mask(nodes), closest)
         found = search.best_preferred()
-        assert (found.mask, found.exact) == (everything(half), True)
+        assert (found.mask, found.exact) == (all_nodes_mask(half), True)
 
 
 @pytest.mark.parametrize("nodes", [16, 34, 64])
 def test_large_machine_search_is_exact_for_overlapping_masks(nodes: int) -> None:
-    cpu = CapacityHints(everything(nodes), (Requirement({nodes - 1: 4, nodes - 2: 4}, 4),), 1)
-    memory = CapacityHints(everything(nodes) ^ 1, (Requirement(dict.fromkeys(range(1, nodes), 2), 6),), 3)
-    found = CommonMasks([MergeHints(cpu), MergeHints(memory)], everything(nodes), None).best_intersection()
+    cpu = CapacityHints(all_nodes_mask(nodes), (Requirement({nodes - 1: 4, nodes - 2: 4}, 4),), 1)
+    memory = CapacityHints(all_nodes_mask(nodes) ^ 1, (Requirement(dict.fromkeys(range(1, nodes), 2), 6),), 3)
+    found = CommonMasks([MergeHints(cpu), MergeHints(memory)], all_nodes_mask(nodes), None).best_intersection()
     # three nodes, as memory needs three; its mask may include nodes 4 and up only because the CPU mask excludes them
     assert (found.mask, found.exact) == (0b1110, True)
 
 
 def test_prefer_closest_excludes_distant_nodes() -> None:
     rows = socket_distances(16, 4)
-    cpu = CapacityHints(everything(16), (Requirement({node: 1 for node in range(16) if node not in (1, 2)}, 3),), 3)
-    search = CommonMasks([MergeHints(cpu)], everything(16), numa_distances(everything(16), rows))
+    cpu = CapacityHints(all_nodes_mask(16), (Requirement({node: 1 for node in range(16) if node not in (1, 2)}, 3),), 3)
+    search = CommonMasks([MergeHints(cpu)], all_nodes_mask(16), numa_distances(all_nodes_mask(16), rows))
     assert search.best_preferred().mask == 0b111_0000
-    assert CommonMasks([MergeHints(cpu)], everything(16), None).best_preferred().mask == 0b11001
+    assert CommonMasks([MergeHints(cpu)], all_nodes_mask(16), None).best_preferred().mask == 0b11001
     assert search.best_intersection().mask == 0b111_0000
 
 
@@ -290,69 +295,71 @@ def test_on_a_large_machine_a_socket_aligned_mask_is_found() -> None:
     """Three nodes are needed: all of one socket, or some of each of two; not nodes 3, 4, 5, nor 0, 1, 2."""
     topology = {node: 1 << node // 4 for node in range(16)}
     cpu = CapacityHints(
-        everything(16), (Requirement(dict.fromkeys(range(3, 16), 2), 5),), 1, sockets=topology, socket_count=1
+        all_nodes_mask(16), (Requirement(dict.fromkeys(range(3, 16), 2), 5),), 1, sockets=topology, socket_count=1
     )
-    found = CommonMasks([MergeHints(cpu)], everything(16), None).best_preferred()
+    found = CommonMasks([MergeHints(cpu)], all_nodes_mask(16), None).best_preferred()
     assert (found.mask, found.exact) == (0b111_0000, True)
     two = CapacityHints(
-        everything(16), (Requirement(dict.fromkeys(range(16), 2), 5),), 1, sockets=topology, socket_count=2
+        all_nodes_mask(16), (Requirement(dict.fromkeys(range(16), 2), 5),), 1, sockets=topology, socket_count=2
     )
-    assert CommonMasks([MergeHints(two)], everything(16), None).best_preferred() == SearchResult(0b1_0011)
-    few = CapacityHints(everything(16), (Requirement({3: 2, 4: 2}, 4),), 2, sockets=topology, socket_count=1)
-    assert CommonMasks([MergeHints(few)], everything(16), None).best_preferred() == SearchResult(0b1_1000), (
+    assert CommonMasks([MergeHints(two)], all_nodes_mask(16), None).best_preferred() == SearchResult(0b1_0011)
+    few = CapacityHints(all_nodes_mask(16), (Requirement({3: 2, 4: 2}, 4),), 2, sockets=topology, socket_count=1)
+    assert CommonMasks([MergeHints(few)], all_nodes_mask(16), None).best_preferred() == SearchResult(0b1_1000), (
         "as few as are needed"
     )
 
 
-def test_listed_single_node_hint_is_merged_with_rule_based_hints() -> None:
-    memory = CapacityHints(everything(16) ^ 1, (Requirement(dict.fromkeys(range(1, 16), 1), 2),), 1, others=(1,))
-    cpu = uniform(16, 1, 2, 2)
-    found = CommonMasks([MergeHints(cpu), MergeHints(memory)], everything(16), None).best_intersection()
+def test_explicit_hint_is_merged_with_capacity_based_hints() -> None:
+    memory = CapacityHints(all_nodes_mask(16) ^ 1, (Requirement(dict.fromkeys(range(1, 16), 1), 2),), 1, others=(1,))
+    cpu = uniform_capacity_hints(16, 1, 2, 2)
+    found = CommonMasks([MergeHints(cpu), MergeHints(memory)], all_nodes_mask(16), None).best_intersection()
     assert (found.mask, found.exact) == (0b110, True)
 
 
-def irregular_offers(nodes: int) -> list[MergeHints]:
+def irregular_hints(nodes: int) -> list[MergeHints]:
     """Return irregular, tight amounts for three requirements, which packing cannot prove within its budget."""
     needs = [
         Requirement({node: node * 7919 * factor % 8191 for node in range(nodes)}, 4000 * nodes // 2)
         for factor in (1, 31, 577)
     ]
-    one = CapacityHints(everything(nodes), tuple(needs[:2]), nodes // 2)
-    other = CapacityHints(everything(nodes), tuple(needs[1:]), nodes // 2 + 1)
+    one = CapacityHints(all_nodes_mask(nodes), tuple(needs[:2]), nodes // 2)
+    other = CapacityHints(all_nodes_mask(nodes), tuple(needs[1:]), nodes // 2 + 1)
     return [MergeHints(one), MergeHints(other), MergeHints(other)]
 
 
 def test_exhausted_budget_returns_inexact_but_valid_intersection() -> None:
-    offers_ = irregular_offers(64)
-    found = CommonMasks(offers_, everything(64), None).best_intersection()
+    offers_ = irregular_hints(64)
+    found = CommonMasks(offers_, all_nodes_mask(64), None).best_intersection()
     assert not found.exact
     assert found.mask is not None
     equal = [MergeHints(replace(o.hints, preferred_size=23)) for o in offers_ if isinstance(o.hints, CapacityHints)]
-    assert not CommonMasks(equal, everything(64), None).best_preferred().exact
+    assert not CommonMasks(equal, all_nodes_mask(64), None).best_preferred().exact
     # every node outside can be excluded by one of them: together they contain at least what is in the mask
-    assert any(isinstance(o.hints, CapacityHints) and o.hints.admits(everything(64)) for o in offers_)
+    assert any(isinstance(o.hints, CapacityHints) and o.hints.admits(all_nodes_mask(64)) for o in offers_)
 
 
 def test_merge_is_inexact_after_exhausted_budget_even_without_preferred_hint() -> None:
-    said: list[ProviderHints] = [{"r": offer.hints} for offer in irregular_offers(64)]
+    said: list[ProviderHints] = [{"r": offer.hints} for offer in irregular_hints(64)]
     policy = TopologyPolicy(TopologyPolicyName.BEST_EFFORT)
-    assert not merge(everything(64), {}, policy, [*said, {"impossible": ()}]).exact
+    assert not merge(all_nodes_mask(64), {}, policy, [*said, {"impossible": ()}]).exact
 
 
 def test_search_is_always_exact_up_to_twelve_nodes() -> None:
-    search = CommonMasks(irregular_offers(12), everything(12), numa_distances(everything(12), flat_distances(12)))
+    search = CommonMasks(
+        irregular_hints(12), all_nodes_mask(12), numa_distances(all_nodes_mask(12), flat_distances(12))
+    )
     assert search.best_preferred().exact
     assert search.best_intersection().exact
 
 
 @pytest.mark.parametrize(("nodes", "proven"), [(9, True), (12, True), (13, False)])
-def test_tables_replace_inexact_packing_up_to_twelve_nodes(
+def test_table_search_is_fallback_for_inexact_packing_up_to_twelve_nodes(
     monkeypatch: pytest.MonkeyPatch, nodes: int, *, proven: bool
 ) -> None:
     for module in (hint_search, hint_narrowest, hint_preferred, hint_intersections):
         monkeypatch.setattr(module, "Budget", lambda steps=0: Budget(0))
     amounts = [{node: node * 7919 * factor % 8191 for node in range(nodes)} for factor in (3, 31, 577, 1009)]
-    hints = CapacityHints(everything(nodes), tuple(Requirement(each, 2000 * nodes) for each in amounts), nodes // 2)
+    hints = CapacityHints(all_nodes_mask(nodes), tuple(Requirement(each, 2000 * nodes) for each in amounts), nodes // 2)
     for containing in (0, 1):
         found = narrowest(hints, containing)
         assert found.exact is proven
@@ -364,8 +371,8 @@ def test_tables_replace_inexact_packing_up_to_twelve_nodes(
     if proven:
         assert least == min(m.bit_count() for m in range(1, 1 << nodes) if hints.admits(m))
     pair = [MergeHints(hints), MergeHints(CapacityHints(hints.nodes, hints.needs[1:], hints.preferred_size))]
-    search = CommonMasks(pair, everything(nodes), None)
-    tables = TableSearch(pair, everything(nodes), everything(nodes), None)
+    search = CommonMasks(pair, all_nodes_mask(nodes), None)
+    tables = TableSearch(pair, all_nodes_mask(nodes), all_nodes_mask(nodes), None)
     for found, expected in (
         (search.best_preferred(), tables.best_preferred()),
         (search.best_intersection(), tables.best_intersection()),
@@ -400,29 +407,29 @@ def test_zero_budget_still_returns_narrow_mask(
     monkeypatch: pytest.MonkeyPatch, needs: list[Requirement], containing: list[int], nodes: list[int]
 ) -> None:
     monkeypatch.setattr(hint_narrowest, "Budget", lambda: Budget(0))
-    found = hint_narrowest.search_narrowest(CapacityHints(everything(10), tuple(needs), 1), node_mask(containing))
+    found = hint_narrowest.search_narrowest(CapacityHints(all_nodes_mask(10), tuple(needs), 1), node_mask(containing))
     assert found == SearchResult(node_mask(nodes), False)
 
 
-def test_narrowest_size_improves_on_greedy_mask() -> None:
+def test_search_finds_fewer_nodes_than_greedy_choice() -> None:
     """Node 0 has the largest share, but only node 3 has enough of both; a family without node 0 never uses it."""
-    both = CapacityHints(everything(9), (Requirement({0: 1, 3: 5, 8: 3}, 5), Requirement({0: 9, 1: 1, 3: 1}, 1)), 1)
+    both = CapacityHints(all_nodes_mask(9), (Requirement({0: 1, 3: 5, 8: 3}, 5), Requirement({0: 9, 1: 1, 3: 1}, 1)), 1)
     assert narrowest_size(both) == (1, True)
     assert narrowest_size(CapacityHints(0b1110, (Requirement({0: 8, 1: 5, 3: 1}, 6),), 1)) == (2, True)
 
 
-def test_empty_family_has_exact_narrowest_size_zero() -> None:
-    impossible = CapacityHints(everything(20), (Requirement(FEW, 11),), 1)
+def test_minimum_node_count_is_zero_without_hints() -> None:
+    impossible = CapacityHints(all_nodes_mask(20), (Requirement(FEW, 11),), 1)
     assert narrowest_size(impossible) == (0, True)
     assert narrowest_size(replace(impossible, others=(0b11, 0b111))) == (2, True)
 
 
-def test_thousands_of_listed_masks_do_not_multiply_search_work() -> None:
+def test_search_work_stays_bounded_with_thousands_of_explicit_hints() -> None:
     lists = [
-        MergeHints(tuple(Hint((seed * k * 2654435761 >> 3) & everything(34) or 1, False) for k in range(1, 3000)))
+        MergeHints(tuple(Hint((seed * k * 2654435761 >> 3) & all_nodes_mask(34) or 1, False) for k in range(1, 3000)))
         for seed in (3, 7, 11)
     ]
-    found = CommonMasks(lists, everything(34), None).best_intersection()
+    found = CommonMasks(lists, all_nodes_mask(34), None).best_intersection()
     assert found.mask is not None
     assert not found.exact
 

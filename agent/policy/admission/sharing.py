@@ -35,7 +35,7 @@ from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.topologymanager.options import TopologyScope
 
-# the most permissive gates: what is shared with these is shared on any node
+# the most permissive feature gates: a container that gets no exclusive CPUs with these gets none on any node
 _PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
 _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
@@ -102,7 +102,7 @@ def why_shared(
 
 
 def main_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
-    """Return the reason of the container that is most likely meant to be pinned: the app that requests most CPU."""
+    """Return the most relevant reason why a pod has no exclusive CPUs: that of the app container with the largest CPU request."""
     shared = [each for each in pod.containers if each.name in reasons]
     main = max(
         shared, key=lambda each: (each.kind is ContainerKind.APP, _cpu_request(each.resources).number), default=None
@@ -172,7 +172,10 @@ def _format_setting_as_yaml(change: Change) -> str:
 
 
 def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
-    """Return why the pod is not Guaranteed, by container: its own mistake, or else the first container's that has one."""
+    """Return why the pod is not Guaranteed, for each container.
+
+    A container whose own resources are correct gets the reason of the first container whose resources are not.
+    """
     cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
         return _same_reason_for_all_containers(
@@ -275,7 +278,7 @@ def _container_resources_fields(pod: Pod) -> Iterator[tuple[Container, _Resource
 
 
 def _pod_level_resources_field(pod: Pod) -> _ResourcesField:
-    """Return `spec.resources`, which must cover the sum of the containers' requests and each of their limits."""
+    """Return the pod's `spec.resources` field, with the minimum amounts that its containers require."""
     requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
     least = maximum(requests, *(each.resources.limits for each in pod.containers))
     return _ResourcesField("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)
@@ -288,9 +291,9 @@ def _cpu_request(resources: ResourceRequirements) -> Quantity:
 def _reasons_for_running_pod(
     reasons: Mapping[str, SharingReason], managers: Managers, record: PodRecord, grants: Grants
 ) -> Iterator[tuple[str, SharingReason]]:
-    """Adjust the reasons to a running pod's actual allocation, which may date from an earlier configuration.
+    """Adjust the reasons for having no exclusive CPUs to a running pod's actual allocation.
 
-    A configuration change takes effect only when the pod is recreated.
+    The allocation may date from an earlier configuration, because a change takes effect only when the pod is recreated.
     """
     pod, mark = record.pod, record.unplaced or record.degraded
     placed = {each.container: each.isolation for each in placements(grants, pod, managers.gates)}

@@ -52,38 +52,86 @@ WHOLE = named("p", guaranteed("2"), app(name="side"), resources=sized(cpu(4, "2G
     ("managers", "allocated", "desired", "others", "state", "reason", "shortfall"),
     [
         pytest.param(
-            managers_with_exclusive_resize(), WHOLE, replace(WHOLE, resources=sized("cpu=4", "cpu=4")), (), "infeasible", "invalid", (),
+            managers_with_exclusive_resize(),
+            WHOLE,
+            replace(WHOLE, resources=sized("cpu=4", "cpu=4")),
+            (),
+            "infeasible",
+            "invalid",
+            (),
             id="invalid for the API server",
         ),
         pytest.param(
-            managers_with_exclusive_resize(), BURST, sizes(BURST, "cpu=9", "cpu=64"), (),
-            "infeasible", "insufficient_node_allocatable", (Shortfall("cpu", 2000),), id="more than the node has",
+            managers_with_exclusive_resize(),
+            BURST,
+            sizes(BURST, "cpu=9", "cpu=64"),
+            (),
+            "infeasible",
+            "insufficient_node_allocatable",
+            (Shortfall("cpu", 2000),),
+            id="more than the node has",
         ),
         pytest.param(
-            managers_with_exclusive_resize(), P, sizes(P, cpu(2, "65Gi")), (),
-            "infeasible", "insufficient_node_allocatable", (Shortfall("memory", GIB),), id="more memory than it has",
+            managers_with_exclusive_resize(),
+            P,
+            sizes(P, cpu(2, "65Gi")),
+            (),
+            "infeasible",
+            "insufficient_node_allocatable",
+            (Shortfall("memory", GIB),),
+            id="more memory than it has",
         ),
         pytest.param(
-            managers_with_exclusive_resize(2, **SINGLE), P, sizes(P, cpu(5)), (),
-            "infeasible", "TopologyAffinityError", (Shortfall("cpu", 2000, 0b1),), id="too large for an empty node",
+            managers_with_exclusive_resize(2, **SINGLE),
+            P,
+            sizes(P, cpu(5)),
+            (),
+            "infeasible",
+            "TopologyAffinityError",
+            (Shortfall("cpu", 2000, 0b1),),
+            id="too large for an empty node",
         ),
         pytest.param(
-            managers_with_exclusive_resize(), P, sizes(P, cpu(4)), (Q,),
-            "deferred", "OutOfcpu", (Shortfall("cpu", 1000), Shortfall("cpu", 1000)), id="too little capacity and too few CPUs",
+            managers_with_exclusive_resize(),
+            P,
+            sizes(P, cpu(4)),
+            (Q,),
+            "deferred",
+            "OutOfcpu",
+            (Shortfall("cpu", 1000), Shortfall("cpu", 1000)),
+            id="too little capacity and too few CPUs",
         ),
         pytest.param(
-            managers_with_exclusive_resize(), P, sizes(P, cpu(4)), (WIDE,), "deferred", "OutOfcpu", (Shortfall("cpu", 1000),), id="room lacks"
+            managers_with_exclusive_resize(),
+            P,
+            sizes(P, cpu(4)),
+            (WIDE,),
+            "deferred",
+            "OutOfcpu",
+            (Shortfall("cpu", 1000),),
+            id="room lacks",
         ),
         pytest.param(
-            managers_with_exclusive_resize(2, **SINGLE), P, sizes(P, cpu(3)), (named("q", guaranteed("1")),),
-            "deferred", "TopologyAffinityError", (Shortfall("cpu", 1000, 0b1),), id="too few CPUs on its NUMA node",
+            managers_with_exclusive_resize(2, **SINGLE),
+            P,
+            sizes(P, cpu(3)),
+            (named("q", guaranteed("1")),),
+            "deferred",
+            "TopologyAffinityError",
+            (Shortfall("cpu", 1000, 0b1),),
+            id="too few CPUs on its NUMA node",
         ),
     ],
-)  # fmt: skip
+)
 def test_rejected_resize_changes_nothing_and_reports_shortfall(
-    managers: Managers, allocated: Pod, desired: Pod, others: tuple[Pod, ...], state: str, reason: str,
+    managers: Managers,
+    allocated: Pod,
+    desired: Pod,
+    others: tuple[Pod, ...],
+    state: str,
+    reason: str,
     shortfall: tuple[Shortfall, ...],
-) -> None:  # fmt: skip
+) -> None:
     verdict, held = decide_on_node(managers, allocated, desired, *others)
     assert (str(verdict.state), verdict.reason, verdict.shortfall) == (state, reason, shortfall)
     assert verdict.grants is held
@@ -108,31 +156,54 @@ def with_pod_level_resources(cpus: int, memory: str = "2Gi") -> Pod:
     ("gates", "config", "allocated", "desired", "reason"),
     [
         pytest.param({"InPlacePodVerticalScaling": False}, {}, P, sizes(P, cpu(3)), "feature_gate_off", id="none"),
-        pytest.param(NO_POD_LEVEL, POD, WHOLE, with_pod_level_resources(5), "plr_feature_gate_off", id="pod-level gate is off"),
+        pytest.param(
+            NO_POD_LEVEL, POD, WHOLE, with_pod_level_resources(5), "plr_feature_gate_off", id="pod-level gate is off"
+        ),
         pytest.param(
             NO_CPU_GATE, {}, P, sizes(P, cpu(3)), "guaranteed_pod_cpu_manager_static_policy", id="exclusive CPUs"
         ),
         pytest.param(
-            NO_CPU_GATE, {}, SIDE, sizes(SIDE, cpu(2), container="sidecar"),
-            "guaranteed_pod_cpu_manager_static_policy", id="exclusive CPUs of a sidecar",
+            NO_CPU_GATE,
+            {},
+            SIDE,
+            sizes(SIDE, cpu(2), container="sidecar"),
+            "guaranteed_pod_cpu_manager_static_policy",
+            id="exclusive CPUs of a sidecar",
         ),
         pytest.param(
-            NO_MEMORY_GATE, STATIC, P, sizes(P, cpu(2, "2Gi")),
-            "guaranteed_pod_memory_manager_static_policy", id="exclusive memory",
+            NO_MEMORY_GATE,
+            STATIC,
+            P,
+            sizes(P, cpu(2, "2Gi")),
+            "guaranteed_pod_memory_manager_static_policy",
+            id="exclusive memory",
         ),
         pytest.param(
-            NO_CPU_GATE, POD, WHOLE, with_pod_level_resources(5), "guaranteed_pod_cpu_manager_static_policy", id="CPUs of a pod-level allocation"
+            NO_CPU_GATE,
+            POD,
+            WHOLE,
+            with_pod_level_resources(5),
+            "guaranteed_pod_cpu_manager_static_policy",
+            id="CPUs of a pod-level allocation",
         ),
         pytest.param(
-            NO_MEMORY_GATE, {**POD, **STATIC}, WHOLE, with_pod_level_resources(4, "3Gi"),
-            "guaranteed_pod_memory_manager_static_policy", id="memory of a pod-level allocation",
+            NO_MEMORY_GATE,
+            {**POD, **STATIC},
+            WHOLE,
+            with_pod_level_resources(4, "3Gi"),
+            "guaranteed_pod_memory_manager_static_policy",
+            id="memory of a pod-level allocation",
         ),
         pytest.param(
-            NO_MEMORY_GATE, {**POD, **STATIC, "cpu_policy": "none"}, WHOLE, with_pod_level_resources(4, "3Gi"),
-            "guaranteed_pod_memory_manager_static_policy", id="memory of a pod-level allocation without CPUs",
+            NO_MEMORY_GATE,
+            {**POD, **STATIC, "cpu_policy": "none"},
+            WHOLE,
+            with_pod_level_resources(4, "3Gi"),
+            "guaranteed_pod_memory_manager_static_policy",
+            id="memory of a pod-level allocation without CPUs",
         ),
     ],
-)  # fmt: skip
+)
 def test_resize_is_infeasible_when_feature_gate_is_off(
     gates: dict[str, bool], config: dict[str, Any], allocated: Pod, desired: Pod, reason: str
 ) -> None:

@@ -38,51 +38,71 @@ def resize_rejection(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -
     ("config", "old", "new", "message", "hint"),
     [
         pytest.param(
-            {}, named("p", guaranteed("4")), named("p", guaranteed("2")),
+            {},
+            named("p", guaranteed("4")),
+            named("p", guaranteed("2")),
             'container "app" cannot shrink to 2 CPUs, below its initial allocation of 4',
-            "request at least 4 CPUs", id="CPUs",
+            "request at least 4 CPUs",
+            id="CPUs",
         ),
         pytest.param(
-            POD_LEVEL, named("p", guaranteed("4")), named("p", guaranteed("2")),
+            POD_LEVEL,
+            named("p", guaranteed("4")),
+            named("p", guaranteed("2")),
             'container "app" cannot shrink to 2 CPUs, below its initial allocation of 4',
-            "request at least 4 CPUs", id="CPUs in pod scope",
+            "request at least 4 CPUs",
+            id="CPUs in pod scope",
         ),
         pytest.param(
-            BOTH, named("p", guaranteed("1", "4Gi")), named("p", guaranteed("1", "2Gi")),
+            BOTH,
+            named("p", guaranteed("1", "4Gi")),
+            named("p", guaranteed("1", "2Gi")),
             'container "app" cannot shrink to 2147483648 bytes of memory, below its initial allocation of 4294967296',
             "request at least 4294967296 bytes",
             id="memory",
         ),
         pytest.param(
-            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("4"), "pod p cannot shrink to 4 CPUs, below its initial allocation of 6",
+            POD_LEVEL,
+            pod_with_pod_level_resources("6"),
+            pod_with_pod_level_resources("4"),
+            "pod p cannot shrink to 4 CPUs, below its initial allocation of 6",
             "request at least 6 CPUs",
             id="CPUs of a pod-level allocation",
         ),
         pytest.param(
-            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", "6Gi"),
+            POD_LEVEL,
+            pod_with_pod_level_resources("6"),
+            pod_with_pod_level_resources("6", "6Gi"),
             "pod p cannot shrink to 6442450944 bytes of memory, below its initial allocation of 8589934592",
             "request at least 8589934592 bytes",
             id="memory of a pod-level allocation",
         ),
         pytest.param(
-            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main="1"),
+            POD_LEVEL,
+            pod_with_pod_level_resources("6"),
+            pod_with_pod_level_resources("6", main="1"),
             'container "main" cannot shrink to 1 CPU, below its initial allocation of 2',
-            "request at least 2 CPUs", id="CPUs of a slice",
+            "request at least 2 CPUs",
+            id="CPUs of a slice",
         ),
         pytest.param(
-            POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main_memory="1Gi"),
+            POD_LEVEL,
+            pod_with_pod_level_resources("6"),
+            pod_with_pod_level_resources("6", main_memory="1Gi"),
             'container "main" cannot shrink to 1073741824 bytes of memory, below its initial allocation of 2147483648',
-            "request at least 2147483648 bytes", id="memory of a slice",
+            "request at least 2147483648 bytes",
+            id="memory of a slice",
         ),
         pytest.param(
-            {**POD_LEVEL, "cpu_policy": "none"}, pod_with_pod_level_resources("6"),
+            {**POD_LEVEL, "cpu_policy": "none"},
+            pod_with_pod_level_resources("6"),
             replace(pod_with_pod_level_resources("6"), containers=(app(name="main"), app(name="side"))),
             'container "main" cannot shrink to 0 bytes of memory, below its initial allocation of 2147483648',
             "request at least 2147483648 bytes",
             id="a slice's memory request is removed",
         ),
     ],
-)  # fmt: skip
+)
 def test_current_allocation_is_minimum_when_initial_one_is_unknown(
     config: dict[str, Any], old: Pod, new: Pod, message: str, hint: str
 ) -> None:
@@ -95,21 +115,31 @@ def test_current_allocation_is_minimum_when_initial_one_is_unknown(
     ("old", "new", "message"),
     [
         pytest.param(
-            pod_with_pod_level_resources("6"), pod_with_pod_level_resources("5500m"), "pod p keeps the exclusive CPUs 1-6 for its lifetime", id="ends"
+            pod_with_pod_level_resources("6"),
+            pod_with_pod_level_resources("5500m"),
+            "pod p keeps the exclusive CPUs 1-6 for its lifetime",
+            id="ends",
         ),
         pytest.param(
-            pod_with_pod_level_resources("5500m", main="1500m"), pod_with_pod_level_resources("6", main="1500m"), "pod p would need exclusive CPUs", id="begins"
+            pod_with_pod_level_resources("5500m", main="1500m"),
+            pod_with_pod_level_resources("6", main="1500m"),
+            "pod p would need exclusive CPUs",
+            id="begins",
         ),
         pytest.param(
-            pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main="1500m"), 'container "main" keeps the exclusive CPUs 1-2',
-            id="a slice becomes shared"
+            pod_with_pod_level_resources("6"),
+            pod_with_pod_level_resources("6", main="1500m"),
+            'container "main" keeps the exclusive CPUs 1-2',
+            id="a slice becomes shared",
         ),
         pytest.param(
-            pod_with_pod_level_resources("6", main="1500m"), pod_with_pod_level_resources("6"), 'container "main" would need exclusive CPUs',
-            id="a shared container becomes a slice"
+            pod_with_pod_level_resources("6", main="1500m"),
+            pod_with_pod_level_resources("6"),
+            'container "main" would need exclusive CPUs',
+            id="a shared container becomes a slice",
         ),
     ],
-)  # fmt: skip
+)
 def test_pod_level_resize_cannot_switch_between_exclusive_and_shared(old: Pod, new: Pod, message: str) -> None:
     refused = resize_rejection(POD_LEVEL, old, new)
     assert str(refused).startswith(f"Resize is infeasible: {message}")

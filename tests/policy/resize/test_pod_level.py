@@ -107,34 +107,65 @@ Z = named("y", guaranteed("3"))
     ("numa", "sizes_in_turn", "before", "after"),
     [
         pytest.param(
-            2, [pod_with_two_exclusive_containers(4, 2, 1), pod_with_two_exclusive_containers(8, 3, 3), pod_with_two_exclusive_containers(6, 4, 1)],
-            "b/one=1-2,8 b/two=3-5 b/side=6-7 b=1-8", "b/one=1-2,4,8 b/two=3 b/side=5 b=1-5,8",
+            2,
+            [
+                pod_with_two_exclusive_containers(4, 2, 1),
+                pod_with_two_exclusive_containers(8, 3, 3),
+                pod_with_two_exclusive_containers(6, 4, 1),
+            ],
+            "b/one=1-2,8 b/two=3-5 b/side=6-7 b=1-8",
+            "b/one=1-2,4,8 b/two=3 b/side=5 b=1-5,8",
             id="CPU 8 stays for the slice that grows, though it is on another node",
         ),
         pytest.param(
-            1, [pod_with_two_exclusive_containers(3, 1, 1), Y, pod_with_two_exclusive_containers(9, 5, 3), pod_with_two_exclusive_containers(7, 2, 3)],
+            1,
+            [
+                pod_with_two_exclusive_containers(3, 1, 1),
+                Y,
+                pod_with_two_exclusive_containers(9, 5, 3),
+                pod_with_two_exclusive_containers(7, 2, 3),
+            ],
             "b/one=1,3,6-8 b/two=2,9-10 b/side=11 y/app=4-5 b=1-3,6-11",
             "b/one=1,3 b/two=2,9-10 b/side=6-7 y/app=4-5 b=1-3,6-7,9-10",
             id="CPUs 9-10 stay for the slice that keeps its size",
         ),
         pytest.param(
-            2, [pod_with_two_exclusive_containers(4, 1, 2), pod_with_two_exclusive_containers(9, 1, 5), pod_with_two_exclusive_containers(8, 2, 3)],
-            "b/one=1 b/two=2-4,8-9 b/side=5-7 b=1-9", "b/one=1,8 b/two=2-4 b/side=5-7 b=1-8",
+            2,
+            [
+                pod_with_two_exclusive_containers(4, 1, 2),
+                pod_with_two_exclusive_containers(9, 1, 5),
+                pod_with_two_exclusive_containers(8, 2, 3),
+            ],
+            "b/one=1 b/two=2-4,8-9 b/side=5-7 b=1-9",
+            "b/one=1,8 b/two=2-4 b/side=5-7 b=1-8",
             id="a shrinking slice keeps only its initial CPUs",
         ),
         pytest.param(
-            1, [pod_with_two_exclusive_containers(5, 1, 2), Z, pod_with_two_exclusive_containers(11, 4, 5), pod_with_two_exclusive_containers(8, 2, 4), pod_with_two_exclusive_containers(6, 1, 4)],
+            1,
+            [
+                pod_with_two_exclusive_containers(5, 1, 2),
+                Z,
+                pod_with_two_exclusive_containers(11, 4, 5),
+                pod_with_two_exclusive_containers(8, 2, 4),
+                pod_with_two_exclusive_containers(6, 1, 4),
+            ],
             "b/one=1,4-5,9 b/two=2-3,10-12 b/side=13-14 y/app=6-8 b=1-5,9-14",
             "b/one=1 b/two=2-5 b/side=9 y/app=6-8 b=1-5,9",
             id="the initial allocation takes precedence over slices",
         ),
         pytest.param(
-            2, [pod_with_two_exclusive_containers(5, 2, 2), pod_with_two_exclusive_containers(14, 6, 5), pod_with_two_exclusive_containers(9, 6, 2)],
-            "b/one=1-2,5-6,8-9 b/two=3-4,10-12 b/side=13-15 b=1-6,8-15", "b/one=1-2,5-6,8-9 b/two=3-4 b/side=10 b=1-6,8-10",
+            2,
+            [
+                pod_with_two_exclusive_containers(5, 2, 2),
+                pod_with_two_exclusive_containers(14, 6, 5),
+                pod_with_two_exclusive_containers(9, 6, 2),
+            ],
+            "b/one=1-2,5-6,8-9 b/two=3-4,10-12 b/side=13-15 b=1-6,8-15",
+            "b/one=1-2,5-6,8-9 b/two=3-4 b/side=10 b=1-6,8-10",
             id="a slice shrinks to its first CPUs",
         ),
     ],
-)  # fmt: skip
+)
 def test_shrinking_pod_level_allocation_does_not_move_running_containers(
     numa: int, sizes_in_turn: list[Pod], before: str, after: str
 ) -> None:

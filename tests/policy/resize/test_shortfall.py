@@ -50,28 +50,70 @@ def shortfall_of_resize(managers: Managers, *pods: Pod) -> tuple[Shortfall, ...]
     ("cpus", "numa", "config", "pods", "expected"),
     [
         pytest.param(8, 1, NONE, (resized_pod(2), other_pod(4), resized_pod(3)), (), id="all there"),
-        pytest.param(8, 1, NONE, (resized_pod(2), other_pod(4), resized_pod(5)), (Shortfall("cpu", 2000),), id="anywhere"),
-        pytest.param(8, 2, BEST, (resized_pod(2), other_pod(1), resized_pod(6)), (), id="no strict topology policy"),
-        pytest.param(8, 2, SINGLE, (resized_pod(2), other_pod(1), resized_pod(6)), (Shortfall("cpu", 4000, 0b1),), id="on its own node"),
-        pytest.param(8, 2, RESTRICTED, (resized_pod(2), other_pod(1), resized_pod(6)), (), id="on as many nodes as it takes"),
-        pytest.param(8, 2, SINGLE, (resized_pod(2), other_pod(1), resized_pod(3)), (Shortfall("cpu", 1000, 0b1),), id="one on its own node"),
         pytest.param(
-            16, 2, {**RESTRICTED, **POD}, (pod_with_two_exclusive_containers(2, 2), other_pod(2), pod_with_two_exclusive_containers(3, 3)), (Shortfall("cpu", 1000, 0b1),),
+            8, 1, NONE, (resized_pod(2), other_pod(4), resized_pod(5)), (Shortfall("cpu", 2000),), id="anywhere"
+        ),
+        pytest.param(8, 2, BEST, (resized_pod(2), other_pod(1), resized_pod(6)), (), id="no strict topology policy"),
+        pytest.param(
+            8,
+            2,
+            SINGLE,
+            (resized_pod(2), other_pod(1), resized_pod(6)),
+            (Shortfall("cpu", 4000, 0b1),),
+            id="on its own node",
+        ),
+        pytest.param(
+            8, 2, RESTRICTED, (resized_pod(2), other_pod(1), resized_pod(6)), (), id="on as many nodes as it takes"
+        ),
+        pytest.param(
+            8,
+            2,
+            SINGLE,
+            (resized_pod(2), other_pod(1), resized_pod(3)),
+            (Shortfall("cpu", 1000, 0b1),),
+            id="one on its own node",
+        ),
+        pytest.param(
+            16,
+            2,
+            {**RESTRICTED, **POD},
+            (pod_with_two_exclusive_containers(2, 2), other_pod(2), pod_with_two_exclusive_containers(3, 3)),
+            (Shortfall("cpu", 1000, 0b1),),
             id="a pod as a whole",
         ),
-        pytest.param(16, 2, RESTRICTED, (pod_with_two_exclusive_containers(2, 2), other_pod(2), pod_with_two_exclusive_containers(3, 3)), (), id="each of its containers alone"),
         pytest.param(
-            16, 2, {**RESTRICTED, **POD},
-            (named("p", init("cpu=3 memory=1Gi", "cpu=3 memory=1Gi"), guaranteed("2")), other_pod(5),
-             named("p", init("cpu=3 memory=1Gi", "cpu=3 memory=1Gi"), guaranteed("3"))), (),
+            16,
+            2,
+            RESTRICTED,
+            (pod_with_two_exclusive_containers(2, 2), other_pod(2), pod_with_two_exclusive_containers(3, 3)),
+            (),
+            id="each of its containers alone",
+        ),
+        pytest.param(
+            16,
+            2,
+            {**RESTRICTED, **POD},
+            (
+                named("p", init("cpu=3 memory=1Gi", "cpu=3 memory=1Gi"), guaranteed("2")),
+                other_pod(5),
+                named("p", init("cpu=3 memory=1Gi", "cpu=3 memory=1Gi"), guaranteed("3")),
+            ),
+            (),
             id="init container CPUs are reusable",
         ),
-        pytest.param(24, 3, RESTRICTED, (resized_pod(4), other_pod(6), resized_pod(14)), (), id="on the emptiest other node"),
         pytest.param(
-            24, 3, RESTRICTED, (resized_pod(4), other_pod(6), resized_pod(16)), (Shortfall("cpu", 1000, 0b101),), id="on its own and the emptiest node"
+            24, 3, RESTRICTED, (resized_pod(4), other_pod(6), resized_pod(14)), (), id="on the emptiest other node"
+        ),
+        pytest.param(
+            24,
+            3,
+            RESTRICTED,
+            (resized_pod(4), other_pod(6), resized_pod(16)),
+            (Shortfall("cpu", 1000, 0b101),),
+            id="on its own and the emptiest node",
         ),
     ],
-)  # fmt: skip
+)
 def test_cpu_shortfall_of_resize(
     cpus: int, numa: int, config: dict[str, Any], pods: tuple[Pod, ...], expected: tuple[Shortfall, ...]
 ) -> None:
@@ -96,29 +138,55 @@ def test_no_shortfall_for_cpus_spanning_more_nodes_than_policy_allows() -> None:
 @pytest.mark.parametrize(
     ("config", "pods", "expected"),
     [
-        pytest.param(SINGLE, (resized_pod(1, "10Gi"), resized_pod(1, "16Gi")), (Shortfall("memory", GIB, 0b1),), id="on its own node"),
-        pytest.param(RESTRICTED, (resized_pod(1, "10Gi"), resized_pod(1, "16Gi")), (Shortfall("memory", GIB, 0b1),), id="would fit on one node"),
         pytest.param(
-            BEST, (resized_pod(1, "10Gi"), other_pod(1, "10Gi"), resized_pod(1, "24Gi")), (Shortfall("memory", 3 * GIB),), id="on all nodes together"
+            SINGLE,
+            (resized_pod(1, "10Gi"), resized_pod(1, "16Gi")),
+            (Shortfall("memory", GIB, 0b1),),
+            id="on its own node",
         ),
-        pytest.param(RESTRICTED, (resized_pod(1, "10Gi"), resized_pod(1, "24Gi")), (), id="on as many nodes as it takes"),
         pytest.param(
-            {**BEST, **POD}, (resized_pod(1, "10Gi"), other_pod(1, "10Gi"), resized_pod(1, "24Gi")), (Shortfall("memory", 3 * GIB),), id="in pod scope"
+            RESTRICTED,
+            (resized_pod(1, "10Gi"), resized_pod(1, "16Gi")),
+            (Shortfall("memory", GIB, 0b1),),
+            id="would fit on one node",
+        ),
+        pytest.param(
+            BEST,
+            (resized_pod(1, "10Gi"), other_pod(1, "10Gi"), resized_pod(1, "24Gi")),
+            (Shortfall("memory", 3 * GIB),),
+            id="on all nodes together",
+        ),
+        pytest.param(
+            RESTRICTED, (resized_pod(1, "10Gi"), resized_pod(1, "24Gi")), (), id="on as many nodes as it takes"
+        ),
+        pytest.param(
+            {**BEST, **POD},
+            (resized_pod(1, "10Gi"), other_pod(1, "10Gi"), resized_pod(1, "24Gi")),
+            (Shortfall("memory", 3 * GIB),),
+            id="in pod scope",
         ),
         pytest.param(SINGLE, (resized_pod(1, "10Gi"), resized_pod(1, "10Gi")), (), id="nothing more"),
         pytest.param(SINGLE, (resized_pod(1, "10Gi"), resized_pod(1, "15Gi")), (), id="exactly all memory"),
         pytest.param(
-            SINGLE, (resized_pod(1, "10Gi"), other_pod(1, "10Gi"), resized_pod(1, "16Gi")), (Shortfall("memory", GIB, 0b1),),
+            SINGLE,
+            (resized_pod(1, "10Gi"), other_pod(1, "10Gi"), resized_pod(1, "16Gi")),
+            (Shortfall("memory", GIB, 0b1),),
             id="fits on no node: its own is reported",
         ),
         pytest.param(
-            SINGLE, (two("5Gi"), other_pod(1, "3Gi"), two("8Gi")), (Shortfall("memory", GIB, 0b1),) * 2, id="each container"
+            SINGLE,
+            (two("5Gi"), other_pod(1, "3Gi"), two("8Gi")),
+            (Shortfall("memory", GIB, 0b1),) * 2,
+            id="each container",
         ),
         pytest.param(
-            {**SINGLE, **POD}, (two("5Gi"), other_pod(1, "3Gi"), two("8Gi")), (Shortfall("memory", 4 * GIB, 0b1),), id="the pod"
+            {**SINGLE, **POD},
+            (two("5Gi"), other_pod(1, "3Gi"), two("8Gi")),
+            (Shortfall("memory", 4 * GIB, 0b1),),
+            id="the pod",
         ),
     ],
-)  # fmt: skip
+)
 def test_memory_shortfall_of_resize(
     config: dict[str, Any], pods: tuple[Pod, ...], expected: tuple[Shortfall, ...]
 ) -> None:

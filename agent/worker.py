@@ -76,7 +76,7 @@ def failing_workers() -> list[str]:
     return [f"{each.name} crashed: {problem}" for each in workers if (problem := each.problem)]
 
 
-class Follower:
+class RetryLoop:
     """Calls `work` repeatedly in the thread `worker`, with backoff after errors.
 
     work: returns the seconds until its next call.

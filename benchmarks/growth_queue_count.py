@@ -40,7 +40,7 @@ class Cluster:
         pods = {}
         for number in range(node * PODS_PER_NODE, (node + 1) * PODS_PER_NODE):
             name = f"u-{number}"
-            pods[name] = accountants.reported(name, cores, self.leaves[number % len(self.leaves)])
+            pods[name] = accountants.reported_pod(name, cores, self.leaves[number % len(self.leaves)])
         stamp = (accountants.EPOCH, generation)
         return NodeReport(f"n{node}", stamp, None, pods, allocatable=accountants.CORES)
 

@@ -24,7 +24,7 @@ from agent.model.state import PodRecord, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.tables import PodSplits, pod_splits
+from agent.policy.memorymanager.tables import PodMemoryByNUMANode, pod_splits
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.podresources import PodResourcesViews, podresources_view
 from agent.policy.reconcile.decide import decide, settle
@@ -206,7 +206,12 @@ def test_incremental_podresources_equal_full_computation(some_steps: list[Step])
 
 def test_incremental_reports_equal_full_computation(some_steps: list[Step]) -> None:
     node = NodeIdentity("n1")
-    maker, encoder, splits, fingerprints = OccupancyMaker(node), OccupancyEncoder(), PodSplits(), Fingerprints()
+    maker, encoder, splits, fingerprints = (
+        OccupancyMaker(node),
+        OccupancyEncoder(),
+        PodMemoryByNUMANode(),
+        Fingerprints(),
+    )
     base, received = maker.report(State(EPOCH), CONFIGURATIONS[0], ROOM, 0), dict[str, Any]()
     for step in some_steps:
         state = step.plan.state

@@ -14,7 +14,7 @@ from agent.errors import AgentError
 from agent.kube.client import StatusError
 from agent.kube.sources.source import Feed
 from agent.serve.health import check_workers
-from agent.worker import Follower, Worker, backoff
+from agent.worker import RetryLoop, Worker, backoff
 from tests.faults import crash_once
 from tests.waiting import wait_until
 
@@ -111,7 +111,7 @@ def test_retry_after_is_honored(monkeypatch: pytest.MonkeyPatch) -> None:
     def work() -> float:
         raise StatusError("here", 503, "busy", 30.0) if len(waits) < 2 else StatusError("here", 500, "broken")
 
-    follower = Follower("busy", work, lambda error: None, lambda: None)
+    follower = RetryLoop("busy", work, lambda error: None, lambda: None)
     follower.worker.start()
     wait_until(lambda: len(waits) > 2)
     follower.worker.stop()
@@ -148,7 +148,7 @@ def test_repeated_crashes_back_off(monkeypatch) -> None:
 def test_refresh_interrupts_backoff_in_eager_mode(monkeypatch):
     monkeypatch.setattr("agent.worker.FIRST_WAIT_SECONDS", 3600.0)
     errors = []
-    follower = Follower("test", lambda: 1 / 0, errors.append, lambda: None, longest_seconds=3600.0, eager=True)
+    follower = RetryLoop("test", lambda: 1 / 0, errors.append, lambda: None, longest_seconds=3600.0, eager=True)
     follower.worker.start()
     wait_until(lambda: errors)
     follower.refresh()

@@ -31,7 +31,7 @@ from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL, PodGroup
 from agent.queues.accounting.watched_pods import WatchedPods
 from agent.queues.rules.workloads import kept_once
-from agent.worker import Follower
+from agent.worker import RetryLoop
 
 log = logging.getLogger("pinfold")
 
@@ -111,7 +111,7 @@ class KindWatch:
         self._invalid: set[str] = set()  # UIDs of invalid objects
         self._changes = 0
         self._listed = False
-        self._follower = Follower(
+        self._follower = RetryLoop(
             f"watch {kind.name}",
             self._source.follow,
             self._on_failure,

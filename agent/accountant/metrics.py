@@ -21,10 +21,10 @@ from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeReason
 from agent.serve.metrics import (
     CONTENT_TYPE,
     counter_families,
-    family_head,
-    family_text,
-    label_text,
-    sample_text,
+    format_family_header,
+    format_label_set,
+    format_metric_family,
+    format_sample_line,
     write_metrics,
 )
 from agent.serve.routes import Request, Response
@@ -93,7 +93,7 @@ class _GaugeFamily:
         """Format the samples of one queue, and return whether they changed."""
         of = (labels.kai,) if self.kai else labels.ours
         samples = zip(of, self.amounts(row), strict=False)  # some gauges have fewer resources, or none
-        cell = "".join([sample_text(self.name, label, amount) for label, amount in samples])
+        cell = "".join([format_sample_line(self.name, label, amount) for label, amount in samples])
         queue = row.share.queue.name
         if self.cells.get(queue) == cell:
             return False
@@ -102,7 +102,7 @@ class _GaugeFamily:
 
     def rebuild_text(self) -> None:
         """Rebuild the metric family's text from the cached samples."""
-        self.text = (family_head(self.name, "gauge", self.help) + "".join(self.cells.values())).encode()
+        self.text = (format_family_header(self.name, "gauge", self.help) + "".join(self.cells.values())).encode()
 
 
 class QueueGauges:
@@ -165,8 +165,8 @@ def _format_queue_labels(queue: Queue) -> _QueueLabels:
         "queue_metadata_name": queue.name,
         "queue_display_name": queue.display_name or queue.name,
     }
-    ours = tuple(label_text({"queue": queue.name, "resource": resource.value}) for resource in RESOURCES)
-    return _QueueLabels(label_text(names), ours)
+    ours = tuple(format_label_set({"queue": queue.name, "resource": resource.value}) for resource in RESOURCES)
+    return _QueueLabels(format_label_set(names), ours)
 
 
 def _kai_gauges(prefix: str) -> Iterator[_GaugeFamily]:
@@ -256,7 +256,7 @@ class QueueMetrics:
         """Return all metrics. They can be megabytes of text, so they are encoded in the worker thread."""
         is_leader = not self._standby()
         help_text = "1 if this replica is the leader or runs without a Lease, 0 if it is a standby."
-        head = family_text("pinfold_queue_answers", _GAUGE, help_text, [("", float(is_leader))])
+        head = format_metric_family("pinfold_queue_answers", _GAUGE, help_text, [("", float(is_leader))])
         amounts = self._formatted_gauges(self._service.views()) if is_leader else ()
         return b"".join([head.encode(), *amounts, write_metrics(counter_families(self._counters)).encode()])
 
@@ -286,14 +286,16 @@ def _merge_shards(views: Sequence[AccountantView]) -> AccountantView:
 def _status_gauges(view: AccountantView) -> Iterator[str]:
     taken = view.capture
     over = [
-        (label_text({"queue": each.queue, "resource": each.resource.value, "bound": each.bound_kind.value}), 1.0)
+        (format_label_set({"queue": each.queue, "resource": each.resource.value, "bound": each.bound_kind.value}), 1.0)
         for each in view.violations
     ]
-    yield family_text("pinfold_queue_over_bound", _GAUGE, "1 for each limit or quota that a queue exceeds.", over)
+    yield format_metric_family(
+        "pinfold_queue_over_bound", _GAUGE, "1 for each limit or quota that a queue exceeds.", over
+    )
     stale = len(taken.stale_since)
     states = {"counted": len(taken.nodes) - stale, "stale": stale, "missing": len(taken.missing)}
-    nodes = [(label_text({"state": state}), float(count)) for state, count in states.items()]
-    yield family_text(
+    nodes = [(format_label_set({"state": state}), float(count)) for state, count in states.items()]
+    yield format_metric_family(
         "pinfold_queue_nodes",
         _GAUGE,
         "Nodes by accounting state: counted, stale (no longer reporting) or missing (no data yet).",
@@ -314,4 +316,4 @@ def _status_gauges(view: AccountantView) -> Iterator[str]:
 
 
 def _unlabeled_gauge(name: str, text: str, value: float) -> str:
-    return family_text(f"pinfold_queue_{name}", _GAUGE, text, [("", float(value))])
+    return format_metric_family(f"pinfold_queue_{name}", _GAUGE, text, [("", float(value))])

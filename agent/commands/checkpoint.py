@@ -214,13 +214,13 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
         )
     if not apply_:
         state = read_state(directory / NAME)
-        return encode_steps(plan_repair(rules.managers, state.grants, state.pods, rules.change_of(state)))
+        return encode_steps(plan_repair(rules.managers, state.grants, state.pods, rules.policy_change_since(state)))
     with StateStore(directory) as store:
         loaded = store.load(datetime.now(UTC)).state
         if loaded is None:
             raise BadInputError(f"{store.path}: no state to repair", hint="the agent creates the state when it starts")
-        plan = plan_repair(rules.managers, loaded.grants, loaded.pods, rules.change_of(loaded))
-        after = with_all_steps(loaded, plan, rules.change_of(loaded))
+        plan = plan_repair(rules.managers, loaded.grants, loaded.pods, rules.policy_change_since(loaded))
+        after = with_all_steps(loaded, plan, rules.policy_change_since(loaded))
         if after is not loaded:
             store.save(after)
         return encode_steps(plan.applied())

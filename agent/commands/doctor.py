@@ -19,7 +19,7 @@ from agent.config.schema import Config, EnforcementSection
 from agent.daemon.backends import group_path, systemd
 from agent.daemon.kubelet_policy import KubeletConflictError, kubelet_policy
 from agent.daemon.kubelet_reservation import reservation_problem
-from agent.daemon.node_kubelet import follows_kubelet, kubelet_defaults, kubelet_warnings, node_kubelet
+from agent.daemon.node_kubelet import inherits_kubelet_settings, kubelet_defaults, kubelet_warnings, node_kubelet
 from agent.daemon.preflight import is_start_gate_enabled, nri_problem
 from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
@@ -96,7 +96,7 @@ def run_checks(config: Config) -> Iterator[CheckResult]:
     for name, fault in probe_sources(config):
         yield _pod_source_check_result(name, fault, kubelet)
     yield from doctor_checks.services(root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else [])
-    yield from doctor_checks.unit_enabled(root)
+    yield from doctor_checks.check_unit_enabled(root)
     yield from _check_running_agent(config)
     state = Path(config.state.directory)
     yield from doctor_checks.clock(root, time.time(), [state / NAME])
@@ -111,7 +111,7 @@ def run_checks(config: Config) -> Iterator[CheckResult]:
 
 def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     """Check that the kubelet's own managers do not pin pods, and that its settings can be found."""
-    if not kubelet.is_present and not follows_kubelet(config):
+    if not kubelet.is_present and not inherits_kubelet_settings(config):
         yield CheckResult("kubelet", Severity.OK, "no kubelet found, and no pod source requires one")
         return
     policy, observes = kubelet_policy(kubelet), config.enforcement.onKubeletPolicy == "observe"

@@ -20,7 +20,7 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.usage import read_memory_by_node, read_times
 from agent.node.machine.activity import is_virtual, read_cgroup, read_cpu_times, read_interrupts, read_threads
 from agent.policy.cgroups.causes import Activity, MachineSamples, Victim, busy_threads, find_causes
-from agent.policy.cgroups.interference import MeasurementHistory, MeasurementTarget, Sample, advance, sum_times
+from agent.policy.cgroups.interference import MeasurementHistory, MeasurementTarget, Sample, advance, sum_cpu_times
 from agent.serve.control_client import ControlClient
 
 _SAMPLE_SECONDS = 1.0
@@ -75,7 +75,7 @@ def _find_interference_causes(
         now, times = time.monotonic(), read_cpu_times(root, virtual=virtual)
         for name, subject in subjects.items():
             if (own := read_times(hierarchy, subject.group)) is not None:
-                tracks[name] = advance(tracks[name], Sample(now, own, sum_times(times, subject.cpus)))
+                tracks[name] = advance(tracks[name], Sample(now, own, sum_cpu_times(times, subject.cpus)))
         threads = {tid: each for tid, each in read_threads(root).items() if each.pid != os.getpid()}
         return Activity(now, times, threads, read_interrupts(root))
 

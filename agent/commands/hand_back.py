@@ -18,7 +18,7 @@ from typing import Any
 from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
 from agent.daemon.backends import build_backend, systemd
-from agent.daemon.control import encode_pin
+from agent.daemon.control import encode_cgroup_write
 from agent.daemon.enforcement import Target
 from agent.daemon.host_isolation import restore_host
 from agent.daemon.kubelet_policy import kubelet_policy
@@ -106,7 +106,7 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
         memory = {uid: {**entries, "": ()} for uid, entries in state.grants.memory.entries.items()}
         everything = replace(state, grants=replace(state.grants, memory=replace(state.grants.memory, entries=memory)))
         target = Target(everything, machine, released=True, cfs_quota=kubelet_defaults(config, kubelet).cpuCFSQuota)
-        changes = [encode_pin(pin, state.pods) for pin in enforcement.plan(target)]
+        changes = [encode_cgroup_write(pin, state.pods) for pin in enforcement.plan(target)]
         failed = enforcement.apply(target).faults if apply else {}
         if apply and enforcement.units is not None:
             enforcement.units.forget(machine.topology.all)

@@ -176,7 +176,7 @@ def import_command(
     records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet)
     for note in imported.notes:
         click.echo(f"note: {note}")
-    plan = plan_repair(rules.managers, imported.grants, records, rules.change_from(None))
+    plan = plan_repair(rules.managers, imported.grants, records, rules.policy_change_from(None))
     for line in render_steps(encode_steps(plan)):
         click.echo(line)
     if apply_:
@@ -343,7 +343,7 @@ def save_imported_state(
 
     Raises BadInputError if the existing state contains pods that may not be overwritten.
     """
-    directory, change = store.path.parent, rules.change_from(None)
+    directory, change = store.path.parent, rules.policy_change_from(None)
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)
     # Apply the safe repair steps. The others need `repair --apply`, and their pods are marked as degraded.
     marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in theirs.records.items()}

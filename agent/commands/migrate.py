@@ -30,7 +30,7 @@ from agent.commands.handover_settings import (
 from agent.commands.options import config_options, parse_flags
 from agent.commands.state_files import lock_state
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
-from agent.config.kubelet.start import KubeletStart
+from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.kubelet_policy import kubelet_policy
@@ -113,7 +113,7 @@ class Migration:
         self._read_facts = read_facts
         self._clock = clock
         self._facts: NodeFacts | None = None
-        self._start: KubeletStart | None = None  # from the last poll that found the kubelet running
+        self._start: KubeletCommandLine | None = None  # from the last poll that found the kubelet running
         self._next_check = -inf
         self._is_ready = False
         self._logged = ""
@@ -228,7 +228,7 @@ def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
             "the kubelet has settings that pinfold lacks",
             hint=f"add them to `config` in the chart's values, or to this node's pool: {_format_settings_inline(missing)}",
         )
-    plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.change_from(None))
+    plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.policy_change_from(None))
     if plan.waiting:
         raise MigrationError(
             "the kubelet's allocations do not fit pinfold's configuration: "

@@ -20,8 +20,8 @@ from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_client import (
     PodNotFoundError,
     PodResourcesResponses,
-    block_nodes,
     cpu_set,
+    memory_numa_nodes,
     query,
     why_no_cpus,
     why_no_memory,
@@ -91,7 +91,7 @@ def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[
     allocatable = seen.allocatable
     yield f"{path}: connected"
     rows = [("CPUs", str(cpu_set(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
-    rows += [(each.memory_type, _format_size(each.size), str(block_nodes(each))) for each in allocatable.memory]
+    rows += [(each.memory_type, _format_size(each.size), str(memory_numa_nodes(each))) for each in allocatable.memory]
     rows += [
         (each.resource_name, " ".join(each.device_ids), _format_device_numa_nodes(each)) for each in allocatable.devices
     ]
@@ -142,7 +142,7 @@ def _explain_empty_fields(seen: PodResourcesResponses) -> Iterator[str]:
 
 def _format_memory_block(memory: v1.ContainerMemory) -> str:
     kind = "" if memory.memory_type == "memory" else f"{memory.memory_type} "
-    return f"{kind}{_format_size(memory.size)} on NUMA {block_nodes(memory)}"
+    return f"{kind}{_format_size(memory.size)} on NUMA {memory_numa_nodes(memory)}"
 
 
 def _format_device(device: v1.ContainerDevices) -> str:
@@ -195,7 +195,7 @@ def _encode_container(
 
 
 def _encode_memory_block(memory: v1.ContainerMemory) -> Mapping[str, Any]:
-    return {"type": memory.memory_type, "bytes": memory.size, "numa": str(block_nodes(memory))}
+    return {"type": memory.memory_type, "bytes": memory.size, "numa": str(memory_numa_nodes(memory))}
 
 
 def _encode_device(device: v1.ContainerDevices) -> Mapping[str, Any]:

@@ -427,7 +427,7 @@ def command() -> None:
     FILE contains KAI-Scheduler Queues and PodGroups, PriorityClasses, Pods and Nodes in YAML or JSON, as written by
     `kubectl get -o yaml`. Use - for standard input. KAI's SchedulingShard and Config objects provide defaults for the
     options. The exit status is 2 if part of the input is invalid. With --server, the commands query a running
-    accountant (`pinfold queues serve`) instead. See `pinfold docs queues`.
+    accountant (`pinfold queues serve`) instead. See `pinfold docs queues` and `pinfold docs queue-rules`.
 
     \b
     Example:

@@ -22,7 +22,7 @@ from agent.commands.long_lived import GarbageCollectionPolicy
 from agent.commands.options import config_options, parse_flags
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config, QueuesSection, ServerSource
-from agent.daemon.descriptors import accountant_listeners, reserve_descriptors
+from agent.daemon.descriptors import accountant_connection_limits, reserve_descriptors
 from agent.daemon.source_settings import access, apiserver_access, own_namespace
 from agent.kube.access_reviews import AccessReviews
 from agent.log import say, set_up
@@ -73,7 +73,7 @@ def serve(config: Config) -> None:
     candidate = lease(config)
     peers = None if candidate is None else forwarder(section, candidate)
     with (
-        ServingLoop(reserve_descriptors(accountant_listeners(section))) as loop,
+        ServingLoop(reserve_descriptors(accountant_connection_limits(section))) as loop,
         QueueServer(
             section, loop, cluster=cluster, lease=candidate, ticked=ticked, reviews=reviews, forwarder=peers
         ) as server,

@@ -15,7 +15,7 @@ import click
 
 from agent.errors import BadInputError
 from agent.formats.safe_text import visible
-from agent.node.state.support_archive import is_support_archive, open_decisions
+from agent.node.state.support_archive import is_support_archive, open_decision_log
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answers
 
@@ -36,7 +36,7 @@ def _open_record_file(path: Path) -> BinaryIO:
     if str(path) == "-":
         return sys.stdin.buffer
     if is_support_archive(path):
-        return cast(BinaryIO, open_decisions(path))
+        return cast(BinaryIO, open_decision_log(path))
     return cast(BinaryIO, gzip.open(path)) if path.suffix == ".gz" else path.open("rb")
 
 

@@ -82,7 +82,7 @@ class QueuesWebhookSection(Section):
     """A PEM file with CA certificates. If set, API servers must present a client certificate signed by one of them."""
     knownPodsOnly: bool = False
     """Check growth only for pods that exist in the API server, so that a forged review needs the UID of a real pod.
-    Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs accountant`."""
+    Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs security`."""
 
 
 class QueuesAPISection(Section):
@@ -335,7 +335,7 @@ class ClientGroup(Section):
 class UpstreamSection(Section):
     """Another PodResources server, usually the kubelet's, whose devices and dynamic resources are passed through.
 
-    The NUMA nodes of a pod's devices become topology hints for its CPUs and memory. See `pinfold docs grpc`.
+    The NUMA nodes of a pod's devices become topology hints for its CPUs and memory. See `pinfold docs allocation`.
     """
 
     socket: PathText = "/var/lib/kubelet/pod-resources/kubelet.sock"

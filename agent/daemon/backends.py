@@ -30,7 +30,7 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
-from agent.node.cgroups.units import Manager, UnitWriter, find_manager
+from agent.node.cgroups.units import Manager, UnitWriter, detect_systemd
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.systemd_units import exec_slice
@@ -141,7 +141,7 @@ def systemd(section: EnforcementSection, hierarchy: Hierarchy) -> Manager:
     """Check whether systemd manages the cgroups, without changing anything."""
     if section.systemd == "none":
         return Manager(None, "enforcement.systemd is none")
-    return find_manager(hierarchy, Path(section.cgroupRoot), SystemdBus())
+    return detect_systemd(hierarchy, Path(section.cgroupRoot), SystemdBus())
 
 
 def _log_cgroup_write_method(manager: Manager) -> None:

@@ -161,7 +161,7 @@ class ControlMethods:
     def _release_node(self, *, apply: bool) -> Mapping[str, Any]:
         """Return the cgroup writes that `pinfold release` needs. With `apply`, save the mode and perform them."""
         pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
-        changes = [encode_pin(pin, self.state_manager.state.pods) for pin in pins]
+        changes = [encode_cgroup_write(pin, self.state_manager.state.pods) for pin in pins]
         host = self.host.plan_release() if self.host is not None else HostRestoreResult([], {})
         if not apply:
             return host.added_to({"applied": False, "changes": changes, "failed": {}})
@@ -331,7 +331,7 @@ def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, abse
     return value
 
 
-def encode_pin(pin: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str, Any]:
+def encode_cgroup_write(pin: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str, Any]:
     """Encode one planned cgroup write for the response to `pinfold release`."""
     wanted = pin.settings
     values = {

@@ -33,11 +33,11 @@ def agent_connection_limits(config: Config) -> list[int]:
         *([NODE_SERVICE] if config.nodeService.socket else []),
         *([HTTP] if config.http.port else []),
         *([HTTP] if config.metrics.port else []),
-        *(accountant_listeners(config.queues) if config.queues.enabled else []),
+        *(accountant_connection_limits(config.queues) if config.queues.enabled else []),
     ]
 
 
-def accountant_listeners(section: QueuesSection) -> list[int]:
+def accountant_connection_limits(section: QueuesSection) -> list[int]:
     """Return the default connection limit of each socket that the accountant listens on."""
     listeners = (
         (section.webhook.port, WEBHOOK),

@@ -27,7 +27,7 @@ from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgro
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.tasks import TaskLocation, Tasks, adjust_intents
-from agent.policy.cgroups.verification import Verdict, on_released_node, verify
+from agent.policy.cgroups.verification import Verdict, mark_unenforced_on_released_node, verify
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
@@ -259,7 +259,7 @@ class Enforcement:
             if key.pod in target.state.pods
         }
         return (
-            on_released_node(verdicts, _compute_cgroup_intents(replace(target, released=False)))
+            mark_unenforced_on_released_node(verdicts, _compute_cgroup_intents(replace(target, released=False)))
             if target.released
             else verdicts
         )

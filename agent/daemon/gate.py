@@ -26,7 +26,7 @@ from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
-from agent.policy.reconcile.holding import SHARE, hold_reason, may_hold, needs_pin
+from agent.policy.reconcile.holding import SHARE, container_start_delay_reason, may_hold, needs_cpuset_before_start
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.series import Counters
 
@@ -201,7 +201,7 @@ class StartGate:
         snapshot, uid = self._snapshot(), container.pod_uid
         record, listed = snapshot.state.pods.get(uid), self._find_pod(uid)
         managers, default = snapshot.rules.managers, self.options.unplaced
-        if reason := hold_reason(managers, record, listed, default, is_restart=container.is_restart):
+        if reason := container_start_delay_reason(managers, record, listed, default, is_restart=container.is_restart):
             self._counters.add("pinfold_container_starts_total", outcome=StartOutcome.HELD)
             if uid not in self._held:
                 self._held |= {uid}
@@ -217,7 +217,7 @@ class StartGate:
 
     def _pin_before_start(self, container: NRIContainer) -> StartOutcome:
         snapshot = self._snapshot()
-        if snapshot.mode is Mode.RELEASED or not needs_pin(
+        if snapshot.mode is Mode.RELEASED or not needs_cpuset_before_start(
             container.qos, snapshot.rules.managers, snapshot.state.grants
         ):
             return StartOutcome.SHARED

@@ -50,7 +50,7 @@ def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
         return HostRestoreResult([], {})
     result, error = isolator.apply(Goal(), dry_run=not apply), None
     deadline = time.monotonic() + _IRQBALANCE_SECONDS
-    while apply and isinstance(error := isolator.update_bans(Goal()), IrqbalanceBusyError):
+    while apply and isinstance(error := isolator.update_irqbalance_bans(Goal()), IrqbalanceBusyError):
         if time.monotonic() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
@@ -207,7 +207,7 @@ class HostIsolation:
                 cgroups = self._read_service_cpusets(result)
                 self._log_writes(goal, result)
             report = _IsolationPassResult(
-                goal, result, self._isolator.update_bans(goal), self._has_competing_irq_writer(goal)
+                goal, result, self._isolator.update_irqbalance_bans(goal), self._has_competing_irq_writer(goal)
             )
             for problem in set(_describe_problems(report)) - set(_describe_problems(self._report)):
                 say(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
@@ -222,7 +222,7 @@ class HostIsolation:
     def _read_service_cpusets(self, result: Result) -> Mapping[str, str]:
         if (services := result.parts.get(Part.SERVICES)) is not None:
             with suppress(HostSettingError):  # the next pass reports it
-                return self._isolator.settings.cgroup_values([each.key[1] for each in services.isolated])
+                return self._isolator.settings.read_raw_cpusets([each.key[1] for each in services.isolated])
         return {}
 
     def _has_competing_irq_writer(self, goal: Goal) -> bool:

@@ -22,8 +22,8 @@ from agent.policy.cgroups.interference import (
     MeasurementTarget,
     Sample,
     advance,
-    find_subjects,
-    sum_times,
+    find_measurement_targets,
+    sum_cpu_times,
 )
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.verification import Verification
@@ -70,7 +70,9 @@ class InterferenceMeter:
     def _update_measurement_targets(self, target: Target) -> None:
         seen, tasks = self._enforcement.located
         online, before = target.machine.topology.all, self.interference.tracks
-        subjects = find_subjects(target.state, online, seen.paths, seen.groups, tasks, self._enforcement.verdicts)
+        subjects = find_measurement_targets(
+            target.state, online, seen.paths, seen.groups, tasks, self._enforcement.verdicts
+        )
 
         def carry_over_history(
             track: MeasurementHistory | str | None, subject: MeasurementTarget | str
@@ -99,7 +101,7 @@ class InterferenceMeter:
                 if (own := read_times(hierarchy, subject.group, subject.limited)) is None:
                     tracks[owner] = MeasurementHistory(subject, reason="its cgroup no longer exists")
                 else:
-                    tracks[owner] = advance(track, Sample(self._sampled_at, own, sum_times(times, subject.cpus)))
+                    tracks[owner] = advance(track, Sample(self._sampled_at, own, sum_cpu_times(times, subject.cpus)))
         self.interference = Interference(tracks)
 
     @cached_property

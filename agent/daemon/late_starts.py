@@ -17,7 +17,7 @@ from agent.daemon.state import StateManager
 from agent.log import say
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.late_starts import LateStartsError, LateStartsFile
-from agent.policy.cgroups.late import LateStarts, late_message, without_restarts
+from agent.policy.cgroups.late import LateStarts, assume_all_containers_restarted, describe_late_start
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import DesiredPod
@@ -58,7 +58,7 @@ class UnpinnedStartTracker:
             self._late = self._saved = self._file.load()
         except LateStartsError as error:
             say(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
-            self._late, self._saved = without_restarts(state_manager.state), LateStarts()
+            self._late, self._saved = assume_all_containers_restarted(state_manager.state), LateStarts()
 
     def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, complete: bool) -> None:
         """Report and save newly found unpinned starts, and restart those containers if configured.
@@ -73,7 +73,7 @@ class UnpinnedStartTracker:
         }
         for key in sorted(found - self._late.running, key=str):
             self._log_and_emit_event(
-                key, "StartedUnpinned", "container started unpinned", late_message((key.container,))
+                key, "StartedUnpinned", "container started unpinned", describe_late_start((key.container,))
             )
         kept = {key for key in self._late.running if key.pod in pods and (key in found_unpinned or not complete)}
         self._late = LateStarts(

@@ -23,7 +23,7 @@ def node_kubelet(config: Config) -> Kubelet:
     return locate_kubelet(config, kubelet_configz(config))
 
 
-def follows_kubelet(config: Config) -> bool:
+def inherits_kubelet_settings(config: Config) -> bool:
     """Return whether the kubelet's settings apply to pinfold."""
     return config.sources.has_kubelet or config.has_kubelet_config
 
@@ -31,7 +31,11 @@ def follows_kubelet(config: Config) -> bool:
 def load_with_kubelet_defaults(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
     """Read the configuration, with the kubelet's values as defaults. Raises ConfigError."""
     loaded = load(path, flags)
-    return with_kubelet_defaults(loaded, node_kubelet(loaded.config)) if follows_kubelet(loaded.config) else loaded
+    return (
+        with_kubelet_defaults(loaded, node_kubelet(loaded.config))
+        if inherits_kubelet_settings(loaded.config)
+        else loaded
+    )
 
 
 def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:
@@ -53,7 +57,7 @@ def kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:
 
 
 def _values_inherited_from_kubelet(config: Config, kubelet: Kubelet) -> dict[str, Any]:
-    found = kubelet.settings.node if kubelet.settings is not None and follows_kubelet(config) else {}
+    found = kubelet.settings.node if kubelet.settings is not None and inherits_kubelet_settings(config) else {}
     taken: dict[str, Any] = {}
     if isinstance(quota := found.get("cpuCFSQuota"), bool) and "cpuCFSQuota" not in config.model_fields_set:
         taken["cpuCFSQuota"] = quota

@@ -23,7 +23,7 @@ from agent.daemon.source_settings import access, apiserver_access
 from agent.daemon.source_settings import sources as pod_sources
 from agent.errors import AgentError
 from agent.model.versions import NEWEST_MINOR, is_at_least, newer_options
-from agent.node.host.settings import services_unsupported
+from agent.node.host.settings import service_isolation_error
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates
@@ -111,7 +111,7 @@ def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
         return
     if not section.traits.enforces:
         yield f"{key} has no effect with enforcement.backend: none"
-    elif section.hostIsolation.services and (error := services_unsupported(Path(section.cgroupRoot))) is not None:
+    elif section.hostIsolation.services and (error := service_isolation_error(Path(section.cgroupRoot))) is not None:
         yield f"{key} cannot isolate services: {error}; {error.hint}"
 
 

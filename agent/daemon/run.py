@@ -32,7 +32,7 @@ from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.node_kubelet import (
     KubeletWatch,
-    follows_kubelet,
+    inherits_kubelet_settings,
     kubelet_cgroup_root_setting,
     kubelet_defaults,
     node_kubelet,
@@ -81,7 +81,11 @@ def run(
     config, inbox = loaded.config, Inbox()
     # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
     signal.signal(signal.SIGHUP, lambda *_: inbox.notify(Changed.CONFIGURATION))
-    found = node_kubelet(config) if follows_kubelet(config) or config.enforcement.traits.enforces else Kubelet(Path())
+    found = (
+        node_kubelet(config)
+        if inherits_kubelet_settings(config) or config.enforcement.traits.enforces
+        else Kubelet(Path())
+    )
 
     def kubelet_changed() -> None:
         inbox.notify(Changed.MACHINE)
@@ -160,7 +164,7 @@ def run(
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
         _connect_event_sources_to_inbox(inbox, sources, stack)
-        if follows_kubelet(config):
+        if inherits_kubelet_settings(config):
             watch.worker.start()
             stack.callback(watch.worker.stop)
         for target in senders:

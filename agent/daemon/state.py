@@ -62,11 +62,11 @@ class NodeRules:
     confirm_added: bool = False  # whether added CPUs need an administrator's confirmation
     options: LoopOptions = field(default_factory=LoopOptions)
 
-    def change_of(self, state: State) -> Change:
+    def policy_change_since(self, state: State) -> Change:
         """Return the policy change since `state` was saved. A new state has no previous policy."""
-        return self.change_from(state.policy if state.generation else None)
+        return self.policy_change_from(state.policy if state.generation else None)
 
-    def change_from(self, was: PolicyInForce | None) -> Change:
+    def policy_change_from(self, was: PolicyInForce | None) -> Change:
         """Return the change from a previous policy to the current one.
 
         was: the previous policy; None for kubelet checkpoints, which do not record it.
@@ -214,7 +214,7 @@ class StateManager:
         after = plan.state
         if repair.waiting and after.grants != fitted:  # the pod of a waiting step may have terminated
             repair = _plan_repair(self.rules, after)
-            after = with_safe_steps(after, repair, self.rules.change_of(after))
+            after = with_safe_steps(after, repair, self.rules.policy_change_since(after))
             steps += repair.steps
         if after is not self.state:
             after = replace(after, generation=self.state.generation + 1)
@@ -286,7 +286,9 @@ class StateManager:
                 say(_log, logging.WARNING, "repair applied", rule=step.rule, what=step.text)
             return ()
 
-        self._commit_state(with_all_steps(self.state, repair, self.rules.change_of(self.state)), self.rules, on_commit)
+        self._commit_state(
+            with_all_steps(self.state, repair, self.rules.policy_change_since(self.state)), self.rules, on_commit
+        )
         return repair.applied()
 
     def drain_repairs(self) -> tuple[RepairStep, ...]:
@@ -320,7 +322,9 @@ class StateManager:
     def _apply_safe_repairs(self, rules: NodeRules) -> tuple[State, RepairPlan]:
         """Return the state with the automatic repair steps applied, and the full repair plan."""
         repair = _plan_repair(rules, self.state)
-        after = with_safe_steps(replace(self.state, boot_id=rules.boot_id), repair, rules.change_of(self.state))
+        after = with_safe_steps(
+            replace(self.state, boot_id=rules.boot_id), repair, rules.policy_change_since(self.state)
+        )
         if after == self.state:
             return self.state, repair
         return replace(after, generation=self.state.generation + 1), repair
@@ -395,4 +399,4 @@ class StateManager:
 
 
 def _plan_repair(rules: NodeRules, state: State) -> RepairPlan:
-    return plan_repair(rules.managers, state.grants, state.pods, rules.change_of(state))
+    return plan_repair(rules.managers, state.grants, state.pods, rules.policy_change_since(state))

@@ -24,7 +24,7 @@ from agent.policy.admission.eligibility import requests_in_scope
 from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import main_reason, why_shared
+from agent.policy.admission.sharing import main_sharing_reason, why_shared
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
@@ -101,7 +101,7 @@ def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> 
     if not asks_for_a_place(managers, template) or (
         (scoped_requests.cpus or scoped_requests.pod_cpus) and why_nothing_is_pinned(managers)
     ):
-        why = main_reason(template, why_shared(template, managers))
+        why = main_sharing_reason(template, why_shared(template, managers))
         yield NodeFit(node.name, FitVerdict.NO, f"it would not be pinned: {why}", estimate)
         return
     for number in count():
@@ -194,5 +194,7 @@ def _build_admitted_result(
     cpus = verdict.grants.cpu.held_by(pod.uid)
     numa = node_mask(node for node, mask in inputs.managers.machine.topology.numa_masks.items() if mask & cpus.mask)
     numa |= nodes_of(charged_blocks(verdict.grants.memory, pod.uid))
-    reason = "" if cpus else f"only its memory would be pinned: {main_reason(pod, why_shared(pod, inputs.managers))}"
+    reason = (
+        "" if cpus else f"only its memory would be pinned: {main_sharing_reason(pod, why_shared(pod, inputs.managers))}"
+    )
     return NodeFit(name, FitVerdict.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))

@@ -16,7 +16,7 @@ from agent.formats.node_pods import MIRROR
 from agent.formats.pods import JSONObject, decode_pod
 from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.pod import QOSClass
-from agent.policy.admission.sharing import main_reason, why_shared
+from agent.policy.admission.sharing import main_sharing_reason, why_shared
 from agent.policy.pods.qos import pod_qos
 
 _NOT_PINNED = "pinfold.dev/not-pinned"  # written if `reports.kubernetes.unplacedAnnotations` is set
@@ -118,4 +118,4 @@ def _why_pod_uses_shared_pool(sizes: str) -> str:
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned
         return ""
-    return str(main_reason(pod, why_shared(pod)) or "")
+    return str(main_sharing_reason(pod, why_shared(pod)) or "")

@@ -24,10 +24,10 @@ from agent.model.pod import Pod, QOSClass, ResourceList
 from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
 from agent.policy.admission.eligibility import requests_in_scope
 from agent.policy.admission.placements import placements
-from agent.policy.admission.sharing import main_reason, why_shared
-from agent.policy.cgroups.late import late_message
+from agent.policy.admission.sharing import main_sharing_reason, why_shared
+from agent.policy.cgroups.late import describe_late_start
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
-from agent.policy.cpumanager.isolated import unbalanced_message
+from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import hold_back, holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
@@ -147,7 +147,7 @@ def _build_pinning_status(record: PodRecord, grants: Grants, managers: Managers,
     degraded = record.degraded.message if record.degraded is not None else ""
     no_cpus = ""
     if not allocation.cpus:
-        no_cpus = str(main_reason(pod, why_shared(pod, managers, (record, grants))) or "")
+        no_cpus = str(main_sharing_reason(pod, why_shared(pod, managers, (record, grants))) or "")
         if wants_cpus:
             return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus)
         if not has_allocation:
@@ -160,8 +160,8 @@ def _build_pinning_status(record: PodRecord, grants: Grants, managers: Managers,
     notes = (
         degraded,
         no_cpus and f"only its memory is pinned: {no_cpus}",
-        unbalanced_message(managers.cpu, grants.cpu, pod),
-        late_message(node.late_starts.get(pod.uid, ())),
+        describe_missing_load_balancing(managers.cpu, grants.cpu, pod),
+        describe_late_start(node.late_starts.get(pod.uid, ())),
         misaligned.message if misaligned is not None else "",
     )
     return replace(

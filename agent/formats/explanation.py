@@ -28,7 +28,7 @@ from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.admission.sharing import SharingCause, SharingReason, why_shared
-from agent.policy.cpumanager.isolated import unbalanced_message
+from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
 from agent.policy.grants import holds, remove
@@ -342,14 +342,14 @@ def _build_explanation(
 ) -> Explanation:
     grants, kind = with_shared_pool(managers, verdict.grants), "Pod" if template is None else template.kind
     outcome = "" if resize is None else f"resize {resize}"
-    if unbalanced := unbalanced_message(managers.cpu, grants.cpu, derivation.pod):
+    if unbalanced := describe_missing_load_balancing(managers.cpu, grants.cpu, derivation.pod):
         notes = [*notes, unbalanced]
     lines = [
-        *_render(derivation, grants, managers.gates, kind, outcome),
+        *_explanation_lines(derivation, grants, managers.gates, kind, outcome),
         *(f"  {note}" if note.startswith(_SEVERITY_PREFIXES) else f"  note: {note}" for note in notes),
     ]
     encoded = {
-        **_encode(derivation, grants, managers.gates, "" if template is None else template.manifest.prefix),
+        **_encode_explanation(derivation, grants, managers.gates, "" if template is None else template.manifest.prefix),
         "kind": kind,
         "replicas": 1 if template is None else template.replicas,
         "resize": resize and str(resize),
@@ -358,7 +358,7 @@ def _build_explanation(
     return Explanation(derivation.pod, verdict, "\n".join(map(visible, lines)), encoded)
 
 
-def _render(
+def _explanation_lines(
     derivation: Derivation, grants: Grants, gates: FeatureGates, kind: str = "Pod", outcome: str = ""
 ) -> Iterator[str]:
     """Yield the lines of the text output.
@@ -431,7 +431,9 @@ def _encode_shared_pool_reason(reason: SharingReason, prefix: str) -> dict[str, 
     return {"cause": str(reason.cause), "message": reason.message, "advice": reason.advice, "changes": changes}
 
 
-def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates, prefix: str = "") -> dict[str, Any]:
+def _encode_explanation(
+    derivation: Derivation, grants: Grants, gates: FeatureGates, prefix: str = ""
+) -> dict[str, Any]:
     """Return the JSON output, with CPU sets in kernel list format and memory in bytes.
 
     prefix: the field path of the pod's template in its workload.

@@ -29,7 +29,7 @@ from agent.model.pod import (
 )
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Resize, ResizeState
-from agent.policy.pods.read_back import limit_reads_as, request_reads_as
+from agent.policy.pods.read_back import limit_matches_after_rounding, request_matches_after_rounding
 from agent.policy.pods.requests import RESIZE_PENDING
 
 MIRROR = "kubernetes.io/config.mirror"  # on a mirror pod: the kubelet's UID for the static pod
@@ -223,7 +223,7 @@ def _infer_allocated_resources(
         return ResourceRequirements(requests, spec.limits)
     if pending and (not waiting or _find_active_condition(pod, _RESIZE_IN_PROGRESS) is None):
         waiting = set(spec.limits)
-    actual = _normalize_reported_amounts(spec.limits, reported, limit_reads_as, overhead)
+    actual = _normalize_reported_amounts(spec.limits, reported, limit_matches_after_rounding, overhead)
     limits = {
         name: max(actual[name], requests.get(name, ZERO)) if name in waiting else amount
         for name, amount in spec.limits.items()
@@ -284,8 +284,8 @@ def _actual_requests_and_limits(
     allocated: ResourceRequirements, reported: ResourceRequirements, overhead: ResourceList
 ) -> ResourceRequirements:
     return ResourceRequirements(
-        _normalize_reported_amounts(allocated.requests, reported.requests, request_reads_as, overhead),
-        _normalize_reported_amounts(allocated.limits, reported.limits, limit_reads_as, overhead),
+        _normalize_reported_amounts(allocated.requests, reported.requests, request_matches_after_rounding, overhead),
+        _normalize_reported_amounts(allocated.limits, reported.limits, limit_matches_after_rounding, overhead),
     )
 
 

@@ -405,11 +405,8 @@ def _pod_group_warnings(document: Mapping[str, object], group: PodGroup) -> Iter
     """
     spec = document.get("spec")
     for key in spec if isinstance(spec, Mapping) else ():
-        similar = [] if key in _GROUP_KEYS else get_close_matches(str(key), _GROUP_KEYS, 1, 0.8)
-        if similar:
-            text = (
-                f"PodGroup {group.name}: spec.{visible(str(key))} is not a PodGroup field; did you mean {similar[0]}?"
-            )
+        if key not in _GROUP_KEYS and (similar := _closest_pod_group_key(str(key))):
+            text = f"PodGroup {group.name}: spec.{visible(str(key))} is not a PodGroup field; did you mean {similar}?"
             yield UnknownKey("PodGroup", group.name, str(key), text)
     said = Field(spec).get("preemptibility").text(_MAX_TEXT)
     if said and group.preemptibility is Preemptibility.UNSET:

@@ -12,11 +12,17 @@ from agent.model.isolation import Isolation
 from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
-from agent.policy.admission.sharing import SharingCause, SharingReason, looks_exclusive, main_reason, why_shared
+from agent.policy.admission.sharing import (
+    SharingCause,
+    SharingReason,
+    appears_to_request_exclusive_cpus,
+    main_sharing_reason,
+    why_shared,
+)
 from agent.policy.cgroups.interference import Interference
-from agent.policy.cgroups.late import late_message
+from agent.policy.cgroups.late import describe_late_start
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
-from agent.policy.cpumanager.isolated import unbalanced_message
+from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
@@ -139,8 +145,8 @@ def _encode_pod(
         "unplaced": record.unplaced.message if record.unplaced else "",
         "degraded": record.degraded.message if record.degraded else "",
         "misaligned": misaligned.message if misaligned else "",
-        "unbalanced": unbalanced_message(managers.cpu, state.grants.cpu, pod),
-        "startedUnpinned": late_message(late),
+        "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
+        "startedUnpinned": describe_late_start(late),
         **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
             {
@@ -162,12 +168,12 @@ def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, Sha
     Reasons that appear elsewhere in the status are omitted.
     """
     pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
-    if record.phase is PodPhase.TERMINAL or (reason := main_reason(pod, reasons)) is None:
+    if record.phase is PodPhase.TERMINAL or (reason := main_sharing_reason(pod, reasons)) is None:
         return fields
     if earlier := [each for each in reasons.values() if each.cause is SharingCause.ADMITTED_EARLIER]:
         return {**fields, "notPinned": str(earlier[0])}
     resources = [*(each.resources for each in pod.containers), *([pod.resources] if pod.resources else [])]
-    if reason.cause in _SHOWN_ELSEWHERE or not any(map(looks_exclusive, resources)):
+    if reason.cause in _SHOWN_ELSEWHERE or not any(map(appears_to_request_exclusive_cpus, resources)):
         return fields
     return {**fields, "whyShared": str(reason)}
 

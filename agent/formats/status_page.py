@@ -112,8 +112,8 @@ def render_body(content: PageContent) -> str:
         _render_rejections(status),
         _render_resizes(status["pods"]),
         _render_topology(content),
-        _nodes(content),
-        _pods(content),
+        _render_numa_cards(content),
+        _render_pod_table(content),
         _render_drift(status.get("drift", ())),
     ]
     return "".join(parts)
@@ -192,7 +192,7 @@ def _render_rejection(each: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]
     return (
         f'<div class="refusal" {_render_search_attributes(each, "rejected")}><h3 class="wrap">{safe(_pod_name(each))} '
         f'<span class="pill bad">{safe(each["reason"])}</span></h3>'
-        f"{paragraphs}{hint}<p>{_why_link(each, 'Show the full explanation')}</p></div>"
+        f"{paragraphs}{hint}<p>{_render_explain_link(each, 'Show the full explanation')}</p></div>"
     )
 
 
@@ -306,7 +306,7 @@ def _render_legend_item(classes: str, text: str, cpus: CPUSet) -> str:
     return f"<li {_highlight_attributes('legend ' + text, cpus)}>{_swatch(classes)}<span>{safe(text)} ({len(cpus)})</span></li>"
 
 
-def _nodes(content: PageContent) -> str:
+def _render_numa_cards(content: PageContent) -> str:
     """Render one card per NUMA node, with its CPU and memory allocations by pod."""
     colours = {_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
     cards = "".join(_render_numa_card(node, colours) for node in content.status["numa"])
@@ -377,7 +377,7 @@ _OUTCOME_CLASSES = {"applied": "good", "not applied": "bad", "quiet": "good", "d
 _ISOLATION = {"host": "shared pool", "pod": "pod shared pool", "container": "exclusive"}
 
 
-def _pods(content: PageContent) -> str:
+def _render_pod_table(content: PageContent) -> str:
     """Render the pod table, with one row per container."""
     pods = content.status["pods"]
     if not pods:
@@ -406,7 +406,7 @@ def _render_pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
     for mark, word in POD_MARKS.items():
         if pod[mark] and mark != "notApplied":  # shown in its own section
             head += f'<br><span class="pill warn">{word}</span> <span class="wrap">{safe(pod[mark])}</span>'
-    head += f"<br>{_why_link(pod, 'Explain')}</th>"
+    head += f"<br>{_render_explain_link(pod, 'Explain')}</th>"
     if pod["cpus"] or pod["memory"]:
         pod_cpus = CPUSet.parse(pod["cpus"] or "")
         yield _render_table_row(
@@ -479,7 +479,7 @@ def _pod_name(pod: Mapping[str, Any]) -> str:
     return f"{pod['namespace']}/{pod['name']}"
 
 
-def _why_link(pod: Mapping[str, Any], text: str) -> str:
+def _render_explain_link(pod: Mapping[str, Any], text: str) -> str:
     """Render a link to the pod's explanation page."""
     return f'<a href="explain?{safe("pod=" + query_value(_pod_name(pod)))}">{text}</a>'
 

@@ -61,7 +61,7 @@ def topology_blocks(topology: Topology) -> tuple[Block, ...]:
         layers.append(
             (
                 TreeLevel.CACHE,
-                [_CPUGroup(_cache_name(cache), _cache_facts(cache), cache.cpus) for cache in topology.llc],
+                [_CPUGroup(_cache_name(cache), _cache_size_labels(cache), cache.cpus) for cache in topology.llc],
             )
         )
     layers.sort(key=lambda layer: (len(layer[1]), list(TreeLevel).index(layer[0])))
@@ -136,7 +136,7 @@ def _cache_name(cache: Cache) -> str:
     return "no cache reported" if cache.level is None else f"L{cache.level}"
 
 
-def _cache_facts(cache: Cache) -> tuple[str, ...]:
+def _cache_size_labels(cache: Cache) -> tuple[str, ...]:
     """Return the formatted cache size, if it is known."""
     return () if cache.size_kib is None else (format_bytes(cache.size_kib * 1024),)
 

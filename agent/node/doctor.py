@@ -133,7 +133,7 @@ def units(manager: Manager) -> Iterator[CheckResult]:
     yield CheckResult("systemd", Severity.WARNING if manager.odd else Severity.OK, text, hint if manager.odd else "")
 
 
-def unit_enabled(root: Path) -> Iterator[CheckResult]:
+def check_unit_enabled(root: Path) -> Iterator[CheckResult]:
     """Check that pinfold's systemd unit, if it is installed, starts at boot."""
     if not any(os.path.lexists(root / directory / _UNIT) for directory in _UNIT_DIRECTORIES):
         return

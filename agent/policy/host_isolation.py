@@ -184,6 +184,6 @@ def is_workload(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> b
     return group in workloads or _POD_CGROUP.search(group.name) is not None
 
 
-def contains_any(group: PurePosixPath, workloads: Iterable[PurePosixPath]) -> bool:
+def contains_workload_cgroup(group: PurePosixPath, workloads: Iterable[PurePosixPath]) -> bool:
     """Return whether this cgroup is one of the `workloads` cgroups, or an ancestor of one."""
     return any(each.is_relative_to(group) for each in workloads)

@@ -38,7 +38,7 @@ from agent.policy.cgroups.intents import has_slice
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.memorymanager.tables import PodSplits, Split, cut
+from agent.policy.memorymanager.tables import PodMemoryByNUMANode, Split, cut
 from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
@@ -83,7 +83,7 @@ class OccupancyMaker:
 
     def __init__(self, origin: NodeIdentity) -> None:
         self._origin = origin
-        self._splits = PodSplits()
+        self._splits = PodMemoryByNUMANode()
         self._pods: Derived[str, PodOccupancy] = Derived()
         self._totals = _PodRequestTotals()
 

@@ -59,7 +59,7 @@ _EXACT_KEY_MAPS = frozenset(
 _NESTED_EXACT_KEY_MAPS = frozenset({"cpu_entries", "memory_entries", "entries", "fairShare"})
 
 
-def _unsafe_pick(record_input: JSONObject, output: JSONObject) -> str | None:
+def _cpu_selection_violation(record_input: JSONObject, output: JSONObject) -> str | None:
     """Return a message if a CPU selection has the wrong size or uses unavailable CPUs. An error result is safe."""
     if output.get("error") is not None:
         return None
@@ -69,7 +69,7 @@ def _unsafe_pick(record_input: JSONObject, output: JSONObject) -> str | None:
     return None
 
 
-def _unsafe_ops(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
+def _first_safety_violation(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
     """Return the first safety violation in an admission scenario, or None.
 
     After each op, no CPU may have two owners, terminated pods must have no allocation, and running pods must keep theirs.
@@ -235,12 +235,12 @@ def _without_informational_fields(kind: object, want: Any) -> Any:
 def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
     match record.get("kind"):
         case "take_cpus":
-            return _unsafe_pick(record["input"], output)
+            return _cpu_selection_violation(record["input"], output)
         case "admission":
             ops = output.get("ops") or []
             if len(ops) != len(record["input"]["ops"]):
                 return f"{len(ops)} outcomes for {len(record['input']['ops'])} ops"
-            return _unsafe_ops(record["input"], ops)
+            return _first_safety_violation(record["input"], ops)
     return None
 
 
@@ -263,7 +263,7 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
             return difference
     if record["input"].keys() & {"before", "follows"}:
         return None  # the node starts with existing pods, so the ops do not show who may have allocations
-    return _unsafe_ops(record["input"], ops)
+    return _first_safety_violation(record["input"], ops)
 
 
 def _strip_legacy_message_suffix(outcome: Any) -> Any:

@@ -28,7 +28,7 @@ from agent.queues.rules.workloads import Directory
 from agent.replay.runner import Context, JSONObject
 
 
-def _quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:
+def _decode_quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:
     """Decode `{cpu, memory, gpu}`. An absent resource is 0."""
     record = record or {}
     return ResourceQuantities(*(float(record.get(resource) or 0) for resource in RESOURCES))
@@ -69,14 +69,14 @@ def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     shares = _queue_shares(record_input["queues"])
     tree, _ = build(share.queue for share in shares.values())
     options = QueueOptions(k_value=record_input.get("kValue", 1.0), profile=Profile.parse(context.profile))
-    answer = divide_cluster(tree, shares, _quantities(record_input["total"]), options)
+    answer = divide_cluster(tree, shares, _decode_quantities(record_input["total"]), options)
     return {"fairShare": {name: by_resource(share) for name, share in answer.shares.items()}}
 
 
 def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `queue_order` record. Return the order, the deciding rule, and the order with the queues swapped."""
     left, right = (_decode_compared_queue(record_input[side]) for side in ("left", "right"))
-    total = _quantities(record_input["total"])
+    total = _decode_quantities(record_input["total"])
     off = QueueOptions(profile=Profile.parse(context.profile))
     return {
         "off": _compare_in_both_orders(left, right, total, off),
@@ -85,8 +85,8 @@ def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]
 
 
 def _decode_compared_queue(record: JSONObject) -> Contender:
-    victims = tuple(map(_quantities, record.get("victims") or ()))
-    return Contender(_queue_share(record["queue"]), _quantities(record.get("job")), victims)
+    victims = tuple(map(_decode_quantities, record.get("victims") or ()))
+    return Contender(_queue_share(record["queue"]), _decode_quantities(record.get("job")), victims)
 
 
 def _compare_in_both_orders(
@@ -105,9 +105,9 @@ def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str,
     """Replay a `reclaimable` record with `queuePriorityInQuotaReclaim` disabled and enabled."""
     shares = _queue_shares(record_input["queues"])
     wanted = record_input["reclaimer"]
-    reclaimer = Reclaimer(wanted["queue"], _quantities(wanted["resources"]), wanted["preemptible"])
+    reclaimer = Reclaimer(wanted["queue"], _decode_quantities(wanted["resources"]), wanted["preemptible"])
     victims = [
-        Victims(group["queue"], tuple(map(_quantities, group["resources"]))) for group in record_input["victims"]
+        Victims(group["queue"], tuple(map(_decode_quantities, group["resources"]))) for group in record_input["victims"]
     ]
     off = QueueOptions(
         saturation_multiplier=record_input.get("saturationMultiplier", 1.0), profile=Profile.parse(context.profile)
@@ -145,7 +145,8 @@ def capacity_policy(record_input: JSONObject, context: Context) -> Mapping[str, 
     shares = _queue_shares(record_input["queues"])
     job = record_input["job"]
     tasks = [
-        Task(_quantities(task), task.get("gpuMemoryMiB") or 0, task.get("gpuDevices") or 0) for task in job["tasks"]
+        Task(_decode_quantities(task), task.get("gpuMemoryMiB") or 0, task.get("gpuDevices") or 0)
+        for task in job["tasks"]
     ]
     requested = requested_by(tasks, record_input.get("maxNodeGPUMemoryMiB"))
     options = QueueOptions(profile=Profile.parse(context.profile))

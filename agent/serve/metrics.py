@@ -25,7 +25,7 @@ from agent.model.state import PodPhase, ResizeState, State
 from agent.policy.cgroups.interference import WHOLE_POD, Amounts, Interference, Level, Reading
 from agent.policy.cgroups.verification import Outcome, Verification
 from agent.serve.health import SourceHealth
-from agent.serve.podresources import CallKind
+from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.routes import Request, Response, Route
 from agent.serve.series import Counters, Histogram, LabelValues, Series
 
@@ -285,7 +285,7 @@ class NodeCollector(Collector):
         self,
         observe: Callable[[], NodeMetricsInput],
         counters: Counters,
-        calls: Callable[[], Mapping[CallKind, int]],
+        calls: Callable[[], Mapping[PodResourcesCallLabels, int]],
         *,
         kubelet_names: bool,
         pod_names: bool = False,
@@ -308,7 +308,7 @@ class NodeCollector(Collector):
             yield from (family for family in counter_families(self._counters) if not family.name.startswith("pinfold_"))
 
 
-def _podresources_calls_counter(calls: Mapping[CallKind, int]) -> Metric:
+def _podresources_calls_counter(calls: Mapping[PodResourcesCallLabels, int]) -> Metric:
     samples = [
         (
             {
@@ -328,7 +328,7 @@ def _podresources_calls_counter(calls: Mapping[CallKind, int]) -> Metric:
     )
 
 
-def _kubelet_podresources_counters(calls: Mapping[CallKind, int]) -> Iterator[Metric]:
+def _kubelet_podresources_counters(calls: Mapping[PodResourcesCallLabels, int]) -> Iterator[Metric]:
     """Yield the kubelet's PodResources counters. As in the kubelet, rate-limited calls are not counted."""
     served = [(kind, count) for kind, count in calls.items() if kind.code != "RESOURCE_EXHAUSTED"]
 
@@ -408,26 +408,28 @@ def _format_family_lines(family: Metric) -> Iterator[str]:
             yield f"{sample.name}{_format_sample_labels(sample)} {_format_number(sample.value)}"
 
 
-def family_text(name: str, kind: str, text: str, samples: Iterable[tuple[str, float]]) -> str:
+def format_metric_family(name: str, kind: str, text: str, samples: Iterable[tuple[str, float]]) -> str:
     """Format a metric family from (formatted labels, value) pairs, without building an object per sample."""
-    return family_head(name, kind, text) + "".join([sample_text(name, labels, value) for labels, value in samples])
+    return format_family_header(name, kind, text) + "".join(
+        [format_sample_line(name, labels, value) for labels, value in samples]
+    )
 
 
-def family_head(name: str, kind: str, text: str) -> str:
+def format_family_header(name: str, kind: str, text: str) -> str:
     """Format the HELP and TYPE lines of a metric family."""
     return f"# HELP {name} {_escape_text(text)}\n# TYPE {name} {kind}\n"
 
 
-def sample_text(name: str, labels: str, value: float) -> str:
+def format_sample_line(name: str, labels: str, value: float) -> str:
     """Format one sample line, given its formatted labels."""
     return f"{name}{labels} {_format_number(value)}\n"
 
 
 def _format_sample_labels(sample: Sample) -> str:
-    return label_text(sample.labels)
+    return format_label_set(sample.labels)
 
 
-def label_text(labels: Mapping[str, str]) -> str:
+def format_label_set(labels: Mapping[str, str]) -> str:
     """Format a label set as {name="value",...}; an empty set gives an empty string."""
     if not labels:
         return ""

@@ -85,7 +85,7 @@ class Endpoint:
 
 
 @dataclass(frozen=True, slots=True)
-class CallKind:
+class PodResourcesCallLabels:
     """The labels by which PodResources calls are counted."""
 
     client_group: str
@@ -165,7 +165,7 @@ class PodResourcesServer:
         for serving in self._servers:
             self._loop.run(serving.stop())
 
-    def calls(self) -> Mapping[CallKind, int]:
+    def calls(self) -> Mapping[PodResourcesCallLabels, int]:
         """Return the number of calls since startup, by client group, API version, method and status code.
 
         The OK count of every method is always present, even if it is zero.
@@ -184,7 +184,7 @@ class _EndpointServer:
         self._bucket = TokenBucket(endpoint.limit) if endpoint.limit else None
         self._unread = UnreadResponses(endpoint.unread_bytes)
         self._server: grpc.aio.Server | None = None
-        self.calls: Counter[CallKind] = Counter(
+        self.calls: Counter[PodResourcesCallLabels] = Counter(
             {self._call_labels(method, grpc.StatusCode.OK): 0 for method in METHODS}
         )
 
@@ -245,5 +245,5 @@ class _EndpointServer:
             raise _CallRejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
         return response
 
-    def _call_labels(self, method: Method, code: grpc.StatusCode) -> CallKind:
-        return CallKind(self._endpoint.client_group, method.api_version, method.name, code.name)
+    def _call_labels(self, method: Method, code: grpc.StatusCode) -> PodResourcesCallLabels:
+        return PodResourcesCallLabels(self._endpoint.client_group, method.api_version, method.name, code.name)

@@ -92,7 +92,7 @@ def cpu_set(ids: Iterable[int]) -> CPUSet:
     return CPUSet.of(found)
 
 
-def block_nodes(memory: v1.ContainerMemory) -> CPUSet:
+def memory_numa_nodes(memory: v1.ContainerMemory) -> CPUSet:
     """Return the NUMA nodes of a memory entry, as a set that prints in cpuset list format. Raises PodResourcesCallError."""
     return CPUSet(node_mask(cpu_set(node.ID for node in memory.topology.nodes)))
 

@@ -121,8 +121,13 @@ class Accountant:
                 number = self.fleet.first_job_pod + turn % 200
                 body = review(self.fleet.pod(number), self.fleet.pod(number, 100 + turn))
                 time.sleep(max(0.0, (due := began + (turn + 1) / 20) - time.monotonic()))
-                response = post(connection, "/validate-resize", body)[1]["response"]
+                status, reply = post(connection, "/validate-resize", body)
                 took.append((time.monotonic() - due) * 1000)
+                if status != 200:
+                    raise WrongResultError(
+                        f"{self._tree}: review {turn} failed after {took[-1]:.0f} ms: HTTP {status}: {reply}"
+                    )
+                response = reply["response"]
                 if response.get("auditAnnotations", {}).get("reason") != "FITS":
                     raise WrongResultError(f"a review was not checked and admitted: {response}")
         return took

@@ -11,7 +11,7 @@ from prometheus_client import ProcessCollector
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.serve.metrics import NodeCollector, NodeMetricsInput, write_metrics
-from agent.serve.podresources import CallKind
+from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.series import Counters
 from release.reference import DOCS, samples
 from release.reference.markdown import code_list, table
@@ -82,7 +82,7 @@ def parse(text: str) -> list[Family]:
 def _agent_text() -> str:
     view = samples.node_view()
     node = NodeMetricsInput(view.state, view.managers.machine, ready=True)
-    calls = {CallKind("default", "v1", "List", "OK"): 1}
+    calls = {PodResourcesCallLabels("default", "v1", "List", "OK"): 1}
     return write_metrics(NodeCollector(lambda: node, Counters(), lambda: calls, kubelet_names=True).collect())
 
 

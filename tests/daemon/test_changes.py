@@ -29,7 +29,7 @@ from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.node_service import OccupancyFeed
 from tests.daemon.simulation import FAULTS, GIB, Simulation
 from tests.faults import crash_once
-from tests.node.machine.test_hotplug import Injected
+from tests.node.machine.test_hotplug import FakeEvents
 from tests.policy.nodes import pod
 from tests.waiting import wait_until
 
@@ -276,7 +276,7 @@ def test_nothing_is_allocated_while_the_machine_does_not_fit_the_configuration(n
 
 
 def test_hotplug_event_triggers_topology_rediscovery(node, monkeypatch):
-    events = Injected()
+    events = FakeEvents()
     monkeypatch.setattr(run, "KernelEvents", lambda: events)
     monkeypatch.setattr(run, "handle_signals", lambda actions: None)  # leave pytest's signal handlers alone
     with ExitStack() as stack:

@@ -136,4 +136,4 @@ def test_installed_unit_must_be_enabled(tmp_path, files, levels):
     for directory in files:
         (tmp_path / directory).mkdir(parents=True)
         (tmp_path / directory / "pinfold.service").touch()
-    assert [each.level for each in doctor.unit_enabled(tmp_path)] == levels
+    assert [each.level for each in doctor.check_unit_enabled(tmp_path)] == levels

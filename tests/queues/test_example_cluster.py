@@ -1,10 +1,13 @@
-"""Tests that the comment of examples/queues/cluster.yaml describes its contents."""
+"""Tests of examples/queues/cluster.yaml and of the output for it."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from agent.accountant.object_files import read_objects
+from agent.cli import main
 from agent.formats.queue_objects import decode_objects
 from agent.queues.rules.tree import build
 
@@ -16,3 +19,9 @@ def test_example_comment_matches_queue_tree() -> None:
     tree, _ = build(decode_objects(read_objects(text, EXAMPLE.name)).queues)
     assert tree.children == {"": ("research",), "research": ("language", "vision")}
     assert "one department (research), two teams (vision and language)" in text.splitlines()[0]
+
+
+def test_reclaim_output_shows_each_rule_check_once(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["queues", "reclaim", str(EXAMPLE), "--job", "vision/urgent", "--in-quota-priority"])
+    assert capsys.readouterr().out.count("in-quota queue priority") == 1

@@ -32,7 +32,7 @@ from agent.model.state import (
     State,
 )
 from agent.serve.metrics import CONTENT_TYPE, NodeCollector, NodeMetricsInput, gauge, metrics_route, write_metrics
-from agent.serve.podresources import CallKind
+from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.routes import Request
 from agent.serve.series import SERIES, Counters
 from tests.states import EPOCH
@@ -59,7 +59,7 @@ def state(default: str = "0-7", reserved: str = "0-1", pod_entries: dict[str, st
 def scrape(
     observed: State,
     counters: Counters | None = None,
-    calls: Mapping[CallKind, int] | None = None,
+    calls: Mapping[PodResourcesCallLabels, int] | None = None,
     *,
     kubelet_names: bool = True,
     machine: Machine = EIGHT,
@@ -227,12 +227,12 @@ def test_a_histogram_has_cumulative_buckets_with_inclusive_bounds() -> None:
 
 
 CALLS = {
-    CallKind("default", "v1", "List", "OK"): 5,
-    CallKind("dcgm", "v1", "List", "OK"): 2,
-    CallKind("dcgm", "v1", "List", "RESOURCE_EXHAUSTED"): 100,
-    CallKind("default", "v1", "Get", "OK"): 3,
-    CallKind("default", "v1", "Get", "UNKNOWN"): 1,
-    CallKind("default", "v1alpha1", "List", "OK"): 4,
+    PodResourcesCallLabels("default", "v1", "List", "OK"): 5,
+    PodResourcesCallLabels("dcgm", "v1", "List", "OK"): 2,
+    PodResourcesCallLabels("dcgm", "v1", "List", "RESOURCE_EXHAUSTED"): 100,
+    PodResourcesCallLabels("default", "v1", "Get", "OK"): 3,
+    PodResourcesCallLabels("default", "v1", "Get", "UNKNOWN"): 1,
+    PodResourcesCallLabels("default", "v1alpha1", "List", "OK"): 4,
 }
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.kubelet.merged import CONFIGZ, KubeletConfig, decode_configz, read_kubelet_config
-from agent.config.kubelet.start import KubeletStart, find_installed_kubelet, find_kubelet
+from agent.config.kubelet.start import KubeletCommandLine, find_installed_kubelet, find_kubelet
 from agent.config.kubelet.units import path_exists
 from agent.config.schema import Config
 from agent.config.yaml_file import ConfigError
@@ -28,9 +28,9 @@ class Kubelet:
     """The discovered process, paths and settings of this node's kubelet."""
 
     directory: Path  # its root directory, as this process sees it
-    start: KubeletStart | None = None  # None if neither a process nor a unit was found
+    start: KubeletCommandLine | None = None  # None if neither a process nor a unit was found
     file: Path | None = None  # its configuration file, if any
-    on_disk: KubeletConfig | None = None  # from its files and flags; may lack flags, see `KubeletStart.gap`
+    on_disk: KubeletConfig | None = None  # from its files and flags; may lack flags, see `KubeletCommandLine.gap`
     live: KubeletConfig | None = None  # from /configz
     problem: str = ""  # why its settings cannot be found on disk
     socket: str = ""  # a container runtime socket found at a well-known path
@@ -70,7 +70,7 @@ class Kubelet:
 
 
 def locate_kubelet(
-    config: Config, configz: bytes = b"", *, stopped: bool = False, earlier: KubeletStart | None = None
+    config: Config, configz: bytes = b"", *, stopped: bool = False, earlier: KubeletCommandLine | None = None
 ) -> Kubelet:
     """Discover this node's kubelet. Never raises; errors are reported in `Kubelet.problem`.
 
@@ -94,7 +94,7 @@ def locate_kubelet(
     return Kubelet(directory, start, file, on_disk, decode_configz(configz), problem, _find_runtime_socket(root, start))
 
 
-def _why_flags_are_incomplete(start: KubeletStart) -> str:
+def _why_flags_are_incomplete(start: KubeletCommandLine) -> str:
     """Return why the kubelet's flags or drop-ins may be incomplete, or "" if they are complete."""
     if start.gap or start.flags is None:
         return start.gap or f"the command line of {start.origin} cannot be read"
@@ -103,7 +103,7 @@ def _why_flags_are_incomplete(start: KubeletStart) -> str:
     return ""
 
 
-def _resolve_root_directory(configured: Path, start: KubeletStart | None, *, is_explicit: bool) -> Path:
+def _resolve_root_directory(configured: Path, start: KubeletCommandLine | None, *, is_explicit: bool) -> Path:
     """Return the kubelet's root directory.
 
     This is its --root-dir, unless `configured` is a mount of that directory or was set by the administrator.
@@ -121,7 +121,7 @@ def _resolve_root_directory(configured: Path, start: KubeletStart | None, *, is_
 
 
 def _resolve_config_paths(
-    config: Config, directory: Path, start: KubeletStart | None
+    config: Config, directory: Path, start: KubeletCommandLine | None
 ) -> tuple[Path | None, Path | None]:
     """Return the kubelet's config file, and the drop-in directory if one overrides its --config-dir flag."""
     flags, usual = start.flags if start is not None else None, directory / "config.yaml"
@@ -138,7 +138,7 @@ def _resolve_config_paths(
     return (None if flags is not None else usual), None
 
 
-def _find_runtime_socket(root: Path, start: KubeletStart | None) -> str:
+def _find_runtime_socket(root: Path, start: KubeletCommandLine | None) -> str:
     own = () if start is None or start.distribution is None else (start.distribution.runtime,)
     paths = dict.fromkeys((*own, *(each.runtime for each in DISTRIBUTIONS), *_CRI_O))
     return next((path for path in paths if path_exists(root / path.lstrip("/"))), "")

@@ -15,7 +15,7 @@ from typing import Any
 
 from agent.config.kubelet.flags import KubeletFlags
 from agent.config.kubelet.keys import ALL_KEYS, KUBELET_KEYS, NODE_KEYS
-from agent.config.kubelet.start import KubeletStart
+from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.kubelet.units import path_exists
 from agent.config.yaml_file import ConfigError, read_yaml
 from agent.errors import AgentError
@@ -62,7 +62,9 @@ def decode_configz(body: bytes) -> KubeletConfig | None:
     )
 
 
-def read_kubelet_config(file: Path | None, directory: Path | None, start: KubeletStart | None = None) -> KubeletConfig:
+def read_kubelet_config(
+    file: Path | None, directory: Path | None, start: KubeletCommandLine | None = None
+) -> KubeletConfig:
     """Merge the kubelet's --config file, --config-dir and flags.
 
     The default eviction thresholds are added to the file before the drop-ins are applied. Without a file there are none.
@@ -86,7 +88,7 @@ def read_kubelet_config(file: Path | None, directory: Path | None, start: Kubele
     return _select_used_keys(document, origins, warnings)
 
 
-def _existing_config_dir(start: KubeletStart | None) -> Path | None:
+def _existing_config_dir(start: KubeletCommandLine | None) -> Path | None:
     """Return the kubelet's --config-dir, if it exists."""
     if start is None or start.flags is None or not start.flags.config_dir:
         return None
@@ -94,7 +96,7 @@ def _existing_config_dir(start: KubeletStart | None) -> Path | None:
     return named if path_exists(named) and named.is_dir() else None
 
 
-def _drop_in_source_paths(start: KubeletStart | None) -> Mapping[str, Path]:
+def _drop_in_source_paths(start: KubeletCommandLine | None) -> Mapping[str, Path]:
     return {} if start is None else {name: start.path(text) for name, text in start.originals.items()}
 
 

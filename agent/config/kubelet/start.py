@@ -21,7 +21,7 @@ _NESTED_PID_NAMESPACE = re.compile(r"^NSpid:\s+\d+(\s+\d+)?", re.M)
 
 
 @dataclass(frozen=True, slots=True)
-class KubeletStart:
+class KubeletCommandLine:
     """The command line of a kubelet, and where it was found."""
 
     origin: str  # the process or the unit
@@ -48,7 +48,7 @@ class KubeletStart:
         return self.root / text.lstrip("/") if text.startswith("/") else self.cwd / text
 
 
-def find_kubelet(root: Path, directory: Path) -> KubeletStart | None:
+def find_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
     """Return this node's kubelet; None if there is neither a kubelet process nor a unit that starts one.
 
     root: the directory with proc/ and etc/.
@@ -57,7 +57,7 @@ def find_kubelet(root: Path, directory: Path) -> KubeletStart | None:
     return find_running_kubelet(root / "proc", directory) or find_installed_kubelet(root, directory)
 
 
-def find_running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
+def find_running_kubelet(proc: Path, directory: Path) -> KubeletCommandLine | None:
     """Return the running kubelet whose root directory is `directory`, or else the one in the host's PID namespace.
 
     Kubelets of other nodes may run on the same machine in separate PID namespaces, as with kind.
@@ -73,7 +73,7 @@ def find_running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
     return of_host
 
 
-def find_installed_kubelet(root: Path, directory: Path) -> KubeletStart | None:
+def find_installed_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
     """Return the kubelet that a systemd unit would start; None if there is no such unit.
 
     Enabled units are preferred, and then those whose kubelet has `directory` as its root directory.
@@ -119,13 +119,13 @@ def _is_same_file(one: Path, other: Path) -> bool | None:
         return None
 
 
-def _kubelet_from_process(process: Path, name: str) -> KubeletStart:
+def _kubelet_from_process(process: Path, name: str) -> KubeletCommandLine:
     proc, command = process.parent, read_text(process / "cmdline").split("\0")
     # Following these links requires CAP_SYS_PTRACE, which pinfold's unit lacks. The fallback paths also stay valid
     # after the process exits.
     root, cwd = (each if path_exists(each) else proc.parent for each in (process / "root", process / "cwd"))
     root = next((each for each in (proc.parent, proc / "1/root") if _is_same_file(each, root)), root)
-    start = KubeletStart(f"process {process.name}", root, cwd, True)
+    start = KubeletCommandLine(f"process {process.name}", root, cwd, True)
     if name == _KUBELET:
         flags = parse_kubelet_flags(command[1:]) if any(command) else None
         return replace(start, flags=flags, distribution=_detect_distribution(flags) if flags is not None else None)
@@ -143,9 +143,9 @@ def _distributions_with_distinct_units() -> Iterator[Distribution]:
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 
-def _kubelets_from_units(distribution: Distribution, root: Path) -> Iterator[KubeletStart]:
+def _kubelets_from_units(distribution: Distribution, root: Path) -> Iterator[KubeletCommandLine]:
     for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
-        start = KubeletStart(unit.name, root, root, False)
+        start = KubeletCommandLine(unit.name, root, root, False)
         if distribution.launcher is not Launcher.DIRECT:
             program = distribution.data.rpartition("/")[2]
             if any(program in word.rpartition("/")[2] for word in unit.command):
@@ -159,8 +159,8 @@ def _kubelets_from_units(distribution: Distribution, root: Path) -> Iterator[Kub
 
 
 def _add_distribution_flags(
-    start: KubeletStart, distribution: Distribution, command: Sequence[str], environment: Mapping[str, str]
-) -> KubeletStart | None:
+    start: KubeletCommandLine, distribution: Distribution, command: Sequence[str], environment: Mapping[str, str]
+) -> KubeletCommandLine | None:
     try:
         launch = kubelet_launch_arguments(distribution, start.root, command, environment)
     except ConfigError as error:

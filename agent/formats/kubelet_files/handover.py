@@ -263,7 +263,7 @@ def read_files(
     )
     cpu_policy = cpu.content()["policyName"] if cpu is not None else "none"
     memory_policy = memory.content()["policyName"] if memory is not None else "None"
-    notes = [*_collect_file_warnings(readings), *_pair_notes(grants, cpu_policy, memory_policy)]
+    notes = [*_collect_file_warnings(readings), *_checkpoint_mismatch_warnings(grants, cpu_policy, memory_policy)]
     notes += [
         f"{name}: {newer}, which will be ignored"
         for name, data in files.items()
@@ -320,7 +320,7 @@ def _collect_file_warnings(readings: Mapping[str, Reading]) -> Iterator[str]:
             yield f"{name}: the fields for older kubelets differ from `data`; using `data`"
 
 
-def _pair_notes(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator[str]:
+def _checkpoint_mismatch_warnings(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator[str]:
     """Yield warnings if the CPU and memory checkpoints appear to be from different times or nodes."""
     if cpu_policy != "static" or memory_policy != "Static":
         return

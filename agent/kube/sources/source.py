@@ -16,7 +16,7 @@ from agent.errors import AgentError
 from agent.model.pod import Pod
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.observation import DesiredPod
-from agent.worker import Follower
+from agent.worker import RetryLoop
 
 _log = logging.getLogger("pinfold")
 
@@ -64,7 +64,7 @@ class Feed:
         self._is_watching = False
         self._view = SourceView()
         self._changed: Callable[[], None] = lambda: None
-        self._follower = Follower(f"source-{name}", work, self._record_failure, wake, rng, eager=local)
+        self._follower = RetryLoop(f"source-{name}", work, self._record_failure, wake, rng, eager=local)
 
     def view(self) -> SourceView:
         """Return the latest view without blocking."""

@@ -23,11 +23,11 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Observed
 from agent.policy.cgroups.systemd_units import Property, cleared_cpuset_properties, properties_of
 from agent.policy.cgroups.tasks import TaskLocation, Tasks
-from agent.policy.cgroups.verification import outside_slice, restricted_in_slice
+from agent.policy.cgroups.verification import describe_service_outside_slice, describe_unit_restrictions
 from agent.policy.pods.host_workloads import (
     CONTAINER,
     is_host_workload,
-    service_of,
+    systemd_service_of,
     uid_of_workload_slice,
     workload_slice,
 )
@@ -125,7 +125,7 @@ class WorkloadSlices:
         found: dict[ContainerCgroup, Tasks] = {}
         for uid in filter(is_host_workload, records):
             key, record = ContainerCgroup(uid, CONTAINER), records[uid]
-            service = "" if record.phase is PodPhase.TERMINATING else service_of(record.pod)
+            service = "" if record.phase is PodPhase.TERMINATING else systemd_service_of(record.pod)
             try:
                 with suppress(CgroupGoneError):
                     if tasks := self._locate_tasks(self.group(uid), service):
@@ -162,7 +162,7 @@ class WorkloadSlices:
         for name in members:
             member = group / name
             affinity = _combined_affinity(self._list_pids(member), own.effective)
-            if problem := restricted_in_slice(name, own, self._read_settings(member), affinity):
+            if problem := describe_unit_restrictions(name, own, self._read_settings(member), affinity):
                 return Tasks(TaskLocation.OWN, problem=problem)
         return Tasks(TaskLocation.OWN)
 
@@ -181,7 +181,7 @@ class WorkloadSlices:
         if not has_tasks and not self._bus.unit_property(service, "Service", "MainPID"):
             return None
         configured, kill_mode = (self._bus.unit_property(service, "Service", name) for name in ("Slice", "KillMode"))
-        problem = outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
+        problem = describe_service_outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
         return Tasks(TaskLocation.ELSEWHERE, path, problem=problem)
 
     def _pod_uids_of_slices(self, units: Iterable[str]) -> Iterator[str]:

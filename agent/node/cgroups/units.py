@@ -141,7 +141,7 @@ class Manager:
     odd: bool = False
 
 
-def find_manager(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> Manager:
+def detect_systemd(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> Manager:
     """Detect whether cgroups can be written through systemd. Changes nothing and never raises.
 
     mount: `enforcement.cgroupRoot`.

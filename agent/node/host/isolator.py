@@ -77,7 +77,7 @@ class Isolator:
                 self._classify_setting(setting, goal, parts[setting.key[0]])
         return Result(parts, written, unsaved or self._damage)
 
-    def update_bans(self, goal: Goal) -> AgentError | None:
+    def update_irqbalance_bans(self, goal: Goal) -> AgentError | None:
         """Add the exclusive CPUs to irqbalance's own list of banned CPUs. Return the error, if any."""
         exclusive = goal.exclusive if Part.INTERRUPTS in goal.parts else CPUSet()
         try:

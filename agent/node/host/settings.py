@@ -18,7 +18,7 @@ from agent.model.cpuset import CPUListError, CPUSet
 from agent.node.cgroups.files import CgroupFiles, KernelFiles
 from agent.node.machine.sysfs import parse_mask
 from agent.own_pod import hint_for_deployment
-from agent.policy.host_isolation import DEFAULT_IRQ, Key, Part, Setting, contains_any, is_workload
+from agent.policy.host_isolation import DEFAULT_IRQ, Key, Part, Setting, contains_workload_cgroup, is_workload
 
 # The unit and the chart mount the host's directories here, because the usual paths are read-only for the agent.
 HOST_MOUNTS = "run/pinfold-host"
@@ -131,7 +131,7 @@ class HostSettings:
             elif error.errno not in _GONE:
                 raise _to_setting_error(path, error) from error
 
-    def cgroup_values(self, names: Collection[str]) -> dict[str, str]:
+    def read_raw_cpusets(self, names: Collection[str]) -> dict[str, str]:
         """Return the raw cpusets of these cgroups and the top-level ones, as a cheap check for changes."""
         values = {}
         for name in {*names, *self._child_cgroups(PurePosixPath())}:
@@ -157,7 +157,7 @@ class HostSettings:
             with _translate_read_errors(self._irqs):
                 numbers = [name for name in self._files.children(str(self._irqs)) if name.isdecimal()]
             return dict.fromkeys((DEFAULT_IRQ, *sorted(numbers, key=int)), False)
-        if (error := services_unsupported(self._cgroups)) is not None:
+        if (error := service_isolation_error(self._cgroups)) is not None:
             raise error
         top = PurePosixPath()
         found = {*workloads, *self._find_workloads(top, workloads)}
@@ -178,7 +178,7 @@ class HostSettings:
         for name in self._child_cgroups(parent):
             if (group := parent / name) in workloads:
                 continue
-            holds_pods = contains_any(group, workloads)
+            holds_pods = contains_workload_cgroup(group, workloads)
             if holds_pods and group.suffix not in (".service", ".scope"):
                 yield from self._host_cgroups(group, workloads)
             else:
@@ -225,7 +225,7 @@ class HostSettings:
             return parse(self._files.read(str(path)))
 
 
-def services_unsupported(cgroups: Path) -> HostSettingError | None:
+def service_isolation_error(cgroups: Path) -> HostSettingError | None:
     """Return an error if services cannot be isolated under this cgroup mount, as on cgroup v1; otherwise None."""
     if (cgroups / "cpuset.cpus.effective").exists():
         return None

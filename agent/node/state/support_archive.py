@@ -101,7 +101,7 @@ def is_support_archive(path: Path) -> bool:
         return False
 
 
-def open_decisions(path: Path) -> IO[bytes]:
+def open_decision_log(path: Path) -> IO[bytes]:
     """Return the decision log in a support archive. Raises SupportArchiveError."""
     wanted = f"{TOP}/{DECISIONS}"
     try:

@@ -101,7 +101,7 @@ def why_shared(
     )
 
 
-def main_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
+def main_sharing_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
     """Return the most relevant reason why a pod has no exclusive CPUs: that of the app container with the largest CPU request."""
     shared = [each for each in pod.containers if each.name in reasons]
     main = max(
@@ -110,7 +110,7 @@ def main_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason
     return None if main is None else reasons[main.name]
 
 
-def looks_exclusive(resources: ResourceRequirements) -> bool:
+def appears_to_request_exclusive_cpus(resources: ResourceRequirements) -> bool:
     """Return whether the resources appear intended for exclusive CPUs: request and limit are equal, and 1 CPU or more."""
     return _cpu_request(resources).number >= 1 and _cpu_request(resources) == resources.limits.get(CPU)
 
@@ -209,7 +209,12 @@ def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[st
     for container, holder in _container_resources_fields(pod):
         if container.name in asked.cpus:
             continue
-        if managers is not None and not pod_scope and asked.pod_cpus and not looks_exclusive(container.resources):
+        if (
+            managers is not None
+            and not pod_scope
+            and asked.pod_cpus
+            and not appears_to_request_exclusive_cpus(container.resources)
+        ):
             yield container.name, _container_scope_reason(managers)
             continue
         is_equal = container_equivalent_guaranteed(container)

@@ -153,7 +153,7 @@ class MeasurementHistory(NamedTuple):
         return Reading(cpus, Amounts(*shares), Amounts(*totals), seconds, self.reason)
 
 
-def sum_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
+def sum_cpu_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
     """Return the total idle and steal time of these CPUs; None if a CPU is not listed, for example because it is offline."""
     idle, steal, has_steal = 0.0, 0.0, True
     for cpu in cpus:
@@ -211,7 +211,7 @@ def exclusive_cpus(cpu: CPUState, pod: Pod) -> Iterator[tuple[str, CPUSet]]:
         yield from ((each.name, entries[each.name]) for each in pod.containers if has_slice(cpu, pod, each))
 
 
-def find_subjects(
+def find_measurement_targets(
     state: State,
     online: CPUSet,
     paths: Mapping[CgroupKey, PurePosixPath],

@@ -37,7 +37,7 @@ class LateStarts:
         return key.container in listed.restartable and not (listed.terminal or listed.pod.terminating)
 
 
-def without_restarts(state: State) -> LateStarts:
+def assume_all_containers_restarted(state: State) -> LateStarts:
     """Return a record that treats every container as already restarted once. It is used if the saved record is lost."""
     keys = (ContainerCgroup(uid, each.name) for uid, record in state.pods.items() for each in record.pod.containers)
     return LateStarts(restarted=frozenset(keys))
@@ -55,7 +55,7 @@ def was_never_pinned(
     return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))
 
 
-def late_message(containers: tuple[str, ...]) -> str:
+def describe_late_start(containers: tuple[str, ...]) -> str:
     """Describe a pod's containers that started unpinned; "" if there are none."""
     if not containers:
         return ""

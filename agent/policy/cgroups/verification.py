@@ -156,7 +156,7 @@ def _describe_child_cgroup_restrictions(container: Observed, child: Observed) ->
     return "; ".join(_describe_setting_mismatches(Intent(same), child))
 
 
-def restricted_in_slice(unit: str, own: Observed, child: Observed | None, affinity: CPUSet) -> str:
+def describe_unit_restrictions(unit: str, own: Observed, child: Observed | None, affinity: CPUSet) -> str:
     """Describe why a systemd unit cannot use all CPUs or memory nodes of its `pinfold pin` slice; "" if it can.
 
     own: the slice's cgroup.
@@ -172,7 +172,7 @@ def restricted_in_slice(unit: str, own: Observed, child: Observed | None, affini
     return ""
 
 
-def outside_slice(service: str, path: str, configured: str, wanted: str, kill_mode: str) -> str:
+def describe_service_outside_slice(service: str, path: str, configured: str, wanted: str, kill_mode: str) -> str:
     """Describe a service that runs outside its slice, and the remedy.
 
     path: the service's cgroup; "" if its processes have left it.
@@ -246,7 +246,7 @@ def _format_quota(quota_us: int | None) -> str:
     return "unlimited" if quota_us in (None, NO_LIMIT) else f"{(quota_us or 0) * 1000 // CFS_PERIOD_US}m"
 
 
-def on_released_node(
+def mark_unenforced_on_released_node(
     verdicts: Mapping[ContainerCgroup, Verdict], allocated: Intents
 ) -> Mapping[ContainerCgroup, Verdict]:
     """Mark the containers whose exclusive CPUs or memory nodes are not enforced because the node is released.

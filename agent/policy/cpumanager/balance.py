@@ -142,7 +142,9 @@ class _NUMACombinationSearch:
     def _cost_lower_bound(self, counts: Sequence[int]) -> int:
         """Return a lower bound for the balance cost of any distribution over NUMA nodes with these free CPU counts."""
         taken = self._share * self._size
-        return self._even_share_cost(counts) + _one_by_one([count - taken for count in counts], self._left, self._size)
+        return self._even_share_cost(counts) + _greedy_cost_bound(
+            [count - taken for count in counts], self._left, self._size
+        )
 
     def _create_remainder_search(self, chosen: Sequence[int]) -> tuple[list[int], _Remainder]:
         """Return the NUMA nodes that can provide more than the even share, and a search that assigns the remainder to them."""
@@ -172,7 +174,7 @@ class _NUMACombinationSearch:
         return dict(zip(able, remainder.first(self._scale.max_tied_cost(cost) - base), strict=True))
 
 
-def _one_by_one(spare: Sequence[int], left: int, group_size: int) -> int:
+def _greedy_cost_bound(spare: Sequence[int], left: int, group_size: int) -> int:
     """Return a lower bound for the remainder's cost, by taking each group from the node with the most free CPUs."""
     if not left:
         return 0

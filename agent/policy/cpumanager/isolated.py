@@ -135,7 +135,7 @@ def describe_free_ordinary_and_isolated_cpus(manager: CPUManager, free: CPUSet) 
     )
 
 
-def unbalanced_message(manager: CPUManager | None, cpu: CPUState, pod: Pod) -> str:
+def describe_missing_load_balancing(manager: CPUManager | None, cpu: CPUState, pod: Pod) -> str:
     """Describe the pod's containers whose threads the kernel does not spread over their CPUs; "" if there are none."""
     if manager is None or not manager.isolated:
         return ""

@@ -137,7 +137,7 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
     }
 
 
-class PodSplits:
+class PodMemoryByNUMANode:
     """An incremental calculator of each pod's memory per NUMA node (`pod_splits`). Unchanged results keep their identity.
 
     One pod's result depends on other pods only on NUMA nodes that a multi-node allocation spans.

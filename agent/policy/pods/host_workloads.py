@@ -44,7 +44,7 @@ def pod_uid(name: str) -> str:
     return f"pin.{name}"
 
 
-def service_of(pod: Pod) -> str:
+def systemd_service_of(pod: Pod) -> str:
     """Return the service that should run in the pod's slice; "" for containers."""
     return pod.annotations.get(UNIT_ANNOTATION, "")
 

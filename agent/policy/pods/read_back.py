@@ -12,7 +12,7 @@ from agent.policy.cgroups.settings import MAX_SHARES, MIN_SHARES, quota_of, shar
 _PAGE_BYTES = (1, 4 << 10, 16 << 10, 64 << 10)  # unrounded, and the base page sizes of Linux
 
 
-def request_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
+def request_matches_after_rounding(resource: str, written: Quantity, reported: Quantity) -> bool:
     """Return whether `reported` equals the request `written`, allowing for rounding through `cpu.shares` or `cpu.weight`."""
     if resource != CPU or written == reported:
         return written.value() == reported.value()
@@ -21,7 +21,7 @@ def request_reads_as(resource: str, written: Quantity, reported: Quantity) -> bo
     return any(abs(reported.milli_value() * 1024 - each * 1000) < 1024 for each in (shares, from_weight))
 
 
-def limit_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
+def limit_matches_after_rounding(resource: str, written: Quantity, reported: Quantity) -> bool:
     """Return whether `reported` equals the limit `written`, allowing for the minimum CFS quota and page rounding."""
     if resource == CPU:
         return quota_of(written.milli_value()) == quota_of(reported.milli_value())

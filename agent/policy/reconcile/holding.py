@@ -28,13 +28,13 @@ def may_hold(qos: QOSClass | None, managers: Managers) -> bool:
     return qos is QOSClass.GUARANTEED and (managers.cpu is not None or managers.memory is not None)
 
 
-def needs_pin(qos: QOSClass | None, managers: Managers, grants: Grants) -> bool:
+def needs_cpuset_before_start(qos: QOSClass | None, managers: Managers, grants: Grants) -> bool:
     """Return whether a container of this QoS class may need its cgroup written before it starts."""
     narrowed = managers.cpu is not None and grants.cpu.default != managers.machine.topology.all
     return qos is not None and (narrowed or may_hold(qos, managers))
 
 
-def hold_reason(
+def container_start_delay_reason(
     managers: Managers, record: PodRecord | None, listed: DesiredPod | None, default: str, *, is_restart: bool
 ) -> str:
     """Return why a container of this pod must not be created yet; "" if it may start.

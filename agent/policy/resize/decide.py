@@ -183,7 +183,7 @@ def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> l
     def key(record: PodRecord) -> tuple[bool, int, bool, bool, float]:
         desired = record.resize.desired or record.pod
         return (
-            _increases(record.pod, desired),
+            _increases_requests(record.pod, desired),
             -(record.pod.priority or 0),
             pod_qos(record.pod, pod_level_resources=pod_level_resources) is not QOSClass.GUARANTEED,
             record.resize.state is not ResizeState.DEFERRED,
@@ -193,7 +193,7 @@ def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> l
     return sorted((record for record in records if record.resize.desired is not None), key=key)
 
 
-def _increases(allocated: Pod, desired: Pod) -> bool:
+def _increases_requests(allocated: Pod, desired: Pod) -> bool:
     """Return whether the resize increases the pod's cpu or memory request."""
     before, after = pod_requests(allocated, SizingOptions()), pod_requests(desired, SizingOptions())
     return any(after.get(name, ZERO) > before.get(name, ZERO) for name in ("cpu", "memory"))

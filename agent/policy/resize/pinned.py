@@ -63,7 +63,7 @@ def resize_pinned(
     Raises PinnedResizeRefusal if the resize is deferred or infeasible.
     """
     asked = exclusive_requests(new, managers.gates)
-    floor = _floor_of(grants, first, new.uid)
+    floor = _minimum_allocation(grants, first, new.uid)
     if not keep_first:
         floor = _lower_minimum_to_new_request(floor, asked)
     _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
@@ -88,7 +88,7 @@ def _rejection_reason(refusal: Refusal | NotEnoughCPUs) -> str:
     return "OutOfcpu" if isinstance(refusal, NotEnoughCPUs) else refusal.reason
 
 
-def _floor_of(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
+def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
     """Return the minimum allocation that a resize must keep: the initial one or, if that is unknown, the current one."""
     return FirstGrant(
         {**grants.cpu.entries.get(uid, {}), **first.cpus},
@@ -129,7 +129,7 @@ def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
     )
 
 
-def _resizable(pod: Pod) -> list[Container]:
+def _resizable_containers(pod: Pod) -> list[Container]:
     """Return the pod's app containers and sidecars, which keep their initial allocation in a resize."""
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
@@ -149,7 +149,7 @@ def _check_against_initial_allocation(
             _validate_cpu_resize(
                 managers.cpu, f"pod {pod.name}", asked.pod_cpus, pod_cpus or CPUSet(), floor.pod_cpus or CPUSet()
             )
-        for container in _resizable(pod) if pod_cpus or not pod_level else ():
+        for container in _resizable_containers(pod) if pod_cpus or not pod_level else ():
             name = container.name
             held = entries.get(name, CPUSet()) if pod_cpus is None or name in was.cpus else CPUSet()
             target = asked.cpus.get(name, 0)
@@ -160,7 +160,7 @@ def _check_against_initial_allocation(
     if managers.memory is not None:
         if pod.uid in grants.memory.pod_entries:
             _validate_memory_resize(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
-        for container in _resizable(pod):
+        for container in _resizable_containers(pod):
             if container.name in was.memory:
                 wanted = asked.memory.get(container.name, {})
                 _validate_memory_resize(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))

@@ -251,13 +251,17 @@ def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
     yield f"{job} is eligible to reclaim: " + ("yes" if proposal.decision.gate.allowed else "no")
     yield from _format_steps(proposal.decision.gate.steps)
     gives = {name: _is_reclaimable(proposal, name) for name in proposal.candidates}
+    shown = set[str]()
     for name in sorted(gives, key=lambda each: not gives[each])[:_MAX_CANDIDATES]:
         refusal, steps = proposal.refusals.get(name), proposal.candidates[name].steps
         yield f"queue {name}: " + ("reclaimable" if gives[name] else "not reclaimable")
-        yield from _format_steps(steps if refusal is None else (*steps, refusal))
+        lines = list(_format_steps(steps if refusal is None else (*steps, refusal)))
+        shown.update(lines)
+        yield from lines
     if (more := len(gives) - _MAX_CANDIDATES) > 0:
         yield f"and {format_count(more, 'more queue')}; use -o json to list all"
-    yield from _format_steps(proposal.decision.steps[len(proposal.decision.gate.steps) :])
+    final_steps = proposal.decision.steps[len(proposal.decision.gate.steps) :]
+    yield from (line for line in _format_steps(final_steps) if line not in shown)
     for back in proposal.decision.take_backs:
         strategies = ", ".join(dict.fromkeys(back.by))
         yield f"warning: queue {back.queue} could immediately reclaim the resources back ({back.kind}, by {strategies})"

@@ -75,10 +75,10 @@ def level_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -
 
     If one path ends first, the last pair is used, so a queue and its ancestor yield the same queue twice.
     """
-    return _deepest_level(ancestry(shares, reclaimer_queue), ancestry(shares, victim_queue))
+    return _diverging_queues(ancestry(shares, reclaimer_queue), ancestry(shares, victim_queue))
 
 
-def _deepest_level(reclaimer_path: Sequence[QueueShare], victim_path: Sequence[QueueShare]) -> QueueLevel | None:
+def _diverging_queues(reclaimer_path: Sequence[QueueShare], victim_path: Sequence[QueueShare]) -> QueueLevel | None:
     """Return the pair of queues at which two leaf-to-root paths diverge, or None if a path is empty."""
     ours = theirs = None
     for ours, theirs in zip(reversed(reclaimer_path), reversed(victim_path), strict=False):
@@ -177,7 +177,7 @@ class ReclaimScenario:
     def take(self, group: Victims) -> QueueStep | None:
         """Add one queue's victims to the scenario. Return the failed check if a victim may not be evicted, or None."""
         path = ancestry(self._shares, group.queue)
-        level = _deepest_level(self._path, path)
+        level = _diverging_queues(self._path, path)
         if level is None:
             raise BadInputError(
                 f"the victims' queue {group.queue!r} does not exist",

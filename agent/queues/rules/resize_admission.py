@@ -121,7 +121,7 @@ def _limits_and_quotas(queue: Queue, charge: QueueCharge, *, preemptible: bool) 
     return [each for each in bounds if each.bound >= 0]
 
 
-def _checks(
+def _bound_checks(
     path: list[Queue],
     delta: Mapping[str, Quantity],
     charges: Mapping[str, QueueCharge] | None,
@@ -287,7 +287,7 @@ def decide_resize(
         return ResizeAnswer(True, reason, reason.value, delta, allocated, preemptible, group)
     path = [queue for queue in ancestry(directory.queues, group.queue) if queue.has_resources]
     strict, steps = options.block_upsize_on_bounded_queues, []
-    for step, bound in _checks(path, delta, charges, preemptible=preemptible, strict=strict):
+    for step, bound in _bound_checks(path, delta, charges, preemptible=preemptible, strict=strict):
         steps.append(step)
         if not step.holds:
             rejection = _build_rejection(step, bound, _headroom(path, step, charges, preemptible=preemptible))

@@ -17,7 +17,7 @@ from agent.node.cgroups.systemd import (
     SystemdUnreachableError,
     UnitExistsError,
 )
-from agent.node.cgroups.units import find_manager
+from agent.node.cgroups.units import detect_systemd
 from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.systemd_units import properties_of
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -149,7 +149,7 @@ def test_systemd_is_used_only_if_it_supports_cpusets(
     kernel = ScriptedV2(manager.root / "cgroup")
     manager.act = act
     with manager.listening():
-        found = find_manager(detect(kernel.root, kernel), kernel.root, SystemdBus(manager.root))
+        found = detect_systemd(detect(kernel.root, kernel), kernel.root, SystemdBus(manager.root))
     assert (found.bus is not None, found.odd) == (used, odd)
     assert text in found.text
 
@@ -158,16 +158,16 @@ def test_warns_if_the_systemd_socket_is_not_mounted(manager: ScriptedManager) ->
     kernel = ScriptedV2(manager.root / "cgroup")
     hierarchy = detect(kernel.root, kernel)
     hierarchy.create(PurePosixPath("init.scope"))
-    found = find_manager(hierarchy, kernel.root, SystemdBus(manager.root))
+    found = detect_systemd(hierarchy, kernel.root, SystemdBus(manager.root))
     assert (found.odd, found.text) == (True, "systemd manages the cgroups, but /run/systemd/private does not exist")
 
 
 def test_writes_directly_without_systemd_or_cgroup_v2(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
     hierarchy = detect(kernel.root, kernel)
-    assert find_manager(hierarchy, kernel.root, SystemdBus(manager.root)).text == "systemd is not running"
+    assert detect_systemd(hierarchy, kernel.root, SystemdBus(manager.root)).text == "systemd is not running"
     with manager.listening():
-        found = find_manager(hierarchy, kernel.root.parent, SystemdBus(manager.root))
+        found = detect_systemd(hierarchy, kernel.root.parent, SystemdBus(manager.root))
     assert (found.bus, found.odd) == (None, False)
     assert manager.calls == []
     assert hierarchy.directories(PurePosixPath()) == (kernel.root,)

@@ -321,7 +321,7 @@ def test_masks_of_large_machines_are_written_in_words_of_32_bits(host):
 
 
 def wait_for_bans(isolator, wanted, balancer, count):
-    wait_until(lambda: isolator.update_bans(wanted) is None and len(balancer.bans) >= count, "the ban")
+    wait_until(lambda: isolator.update_irqbalance_bans(wanted) is None and len(balancer.bans) >= count, "the ban")
     return balancer.bans
 
 
@@ -342,7 +342,7 @@ def test_banned_cpus_are_sent_again_after_irqbalance_restarts(host):
     for pid in (50, 51):
         with ScriptedIrqbalance(host, pid).running() as balancer:
             assert wait_for_bans(isolator, goal("2"), balancer, 1) == ["2"]
-    assert isolator.update_bans(goal("2")) is None
+    assert isolator.update_irqbalance_bans(goal("2")) is None
     assert not (host.state / NAME).exists()
 
 
@@ -351,7 +351,7 @@ def test_busy_irqbalance_is_queried_once_and_receives_banned_cpus_later(host):
     with ScriptedIrqbalance(host, 50).running() as balancer:
         balancer.accepting.clear()
         for _ in range(2):
-            assert isinstance(isolator.update_bans(goal("2")), IrqbalanceBusyError)
+            assert isinstance(isolator.update_irqbalance_bans(goal("2")), IrqbalanceBusyError)
         balancer.accepting.set()
         assert (wait_for_bans(isolator, goal("2"), balancer, 1), balancer.queries) == (["2"], 1)
 
@@ -359,7 +359,7 @@ def test_busy_irqbalance_is_queried_once_and_receives_banned_cpus_later(host):
 def test_banned_cpu_list_too_long_for_irqbalance_is_not_sent(host):
     isolator, every_other = host.isolator(), ",".join(map(str, range(0, 400, 2)))
     with ScriptedIrqbalance(host, 50).running() as balancer:
-        wait_until(lambda: "too long" in str(isolator.update_bans(goal(every_other))), "the error")
+        wait_until(lambda: "too long" in str(isolator.update_irqbalance_bans(goal(every_other))), "the error")
     assert balancer.bans == []
 
 

@@ -21,7 +21,7 @@ from agent.model.state import Epoch, Grants, PodProblem, PodRecord, State
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import Change, SharingCause, main_reason, why_shared
+from agent.policy.admission.sharing import Change, SharingCause, main_sharing_reason, why_shared
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers, start
 from tests.nodes import PODS_ON, admitted, machine, named, node
@@ -183,7 +183,7 @@ def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: 
     ],
 )  # fmt: skip
 def test_reason_names_the_field_or_setting(managers: Managers, pod: Pod, text: str) -> None:
-    assert text in str(main_reason(pod, why_shared(pod, managers)))
+    assert text in str(main_sharing_reason(pod, why_shared(pod, managers)))
 
 
 def test_pod_admitted_before_scope_change_is_advised_to_be_recreated() -> None:

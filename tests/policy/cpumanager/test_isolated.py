@@ -16,7 +16,7 @@ from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerKind, Pod
 from agent.model.state import FirstGrant, Grants, ResizeState, Shortfall
 from agent.policy.admission.pod import admit
 from agent.policy.available import available
-from agent.policy.cpumanager.isolated import unbalanced_message
+from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import fresh, init_containers_ended
 from agent.policy.managers import Managers, StartError, policy_in_force, start
 from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
@@ -126,14 +126,16 @@ def test_reservation_with_isolated_cpus() -> None:
 def test_resize_stays_on_isolated_cpus_and_reports_missing_load_balancing() -> None:
     host, small = resizable_node(managers_with_isolated_cpus()), pod(app=1)
     host.want(small, pod("q", {PREFER_ISOLATED: "true"}, app=3))
-    assert unbalanced_message(host.managers.cpu, host.state.grants.cpu, small) == ""
+    assert describe_missing_load_balancing(host.managers.cpu, host.state.grants.cpu, small) == ""
     host.want(sizes(small, cpu(2)))
     resize = host.record("p").resize
     assert (resize.state, resize.shortfall) == (ResizeState.DEFERRED, (Shortfall("cpu", 1000),))
     assert "3 ordinary and 0 isolated CPUs are free" in resize.message
     host.end("q")
     assert host.cpus("p") == "4-5"
-    assert "container app has isolated CPUs 4-5" in unbalanced_message(host.managers.cpu, host.state.grants.cpu, small)
+    assert "container app has isolated CPUs 4-5" in describe_missing_load_balancing(
+        host.managers.cpu, host.state.grants.cpu, small
+    )
     host.want(sizes(small, cpu(5)))
     assert host.record("p").resize.state is ResizeState.INFEASIBLE
 

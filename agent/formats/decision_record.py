@@ -53,7 +53,7 @@ _EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING}
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Return whether these decisions can all be replayed, so that the next record need not include the full state."""
+    """Return whether all of these decisions are replayable. If so, the next record can be incremental."""
     return all(
         each.event in _REPLAYABLE_KINDS
         and each.reason != DEVICES_AWAITED
@@ -75,7 +75,7 @@ def replay_differences(one: State, other: State) -> set[str]:
 
 
 def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> bool:
-    """Return whether these decisions account for every pod that differs between the two states."""
+    """Return whether every pod that changed between the two states has an admission or release decision."""
     replayed = {
         each.pod.uid for each in decisions if each.event in _ADMISSION_KINDS or each.event is DecisionKind.RELEASED
     }
@@ -157,6 +157,7 @@ def decision_record(
 def _encode_admit_op(decision: Decision, after: State) -> dict[str, Any]:
     """Encode an admission decision as the `admit` operation of a decision record.
 
+    Besides the pod, the operation has these fields:
     second: whether a kubelet has already admitted the pod.
     placed: set if the pod was already running without its allocation.
     devices: the NUMA nodes of the pod's devices, if known.

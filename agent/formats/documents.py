@@ -121,7 +121,9 @@ def decode_text(data: bytes | bytearray, max_bytes: int = MAX_BYTES) -> str:
         raise DocumentError(line, f"not {encoding.upper()} text: {_describe_decode_error(data, error)}") from error
     if "\0" in text:
         line = _count_line_breaks(text[: text.index("\0")]) + 1
-        raise DocumentError(line, "file contains NUL characters, possibly from a crash or a full disk; rewrite it")
+        raise DocumentError(
+            line, "file contains NUL characters, possibly from a crash or a full disk; recreate the file"
+        )
     return text
 
 
@@ -280,8 +282,8 @@ def read_yaml(
 def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> Iterator[Value]:
     """Yield the objects of one YAML document, streaming the items of a Kubernetes List.
 
-    kubectl exports a whole cluster as one List, so only one item is held in memory at a time. The List itself is
-    yielded last, with only the items that have no `kind`.
+    kubectl exports a whole cluster as one List, so only one item is held in memory at a time. The enclosing List is
+    yielded last. Items without a `kind` are not streamed and stay in the List.
 
     most: the maximum number of values per object.
 
@@ -318,7 +320,7 @@ def _parse_yaml_events(text: str, builder: _YamlValueBuilder, *, invisible: bool
         raise
     except DocumentError as error:
         if "{{" in "".join(text.splitlines()[error.line - first_line : error.line - first_line + 1]):
-            raise DocumentError(error.line, "found {{ }}; render the template first") from error
+            raise DocumentError(error.line, "found template syntax {{ }}; render the template first") from error
         raise
 
 
@@ -351,7 +353,7 @@ class _InvisibleCharacterCheck:
             self._raise_if_found(number, invisible_indentation(self._lines[number], separator=number == start))
 
     def syntax_error(self, line: int) -> None:
-        """Check the lines between the last scalar and a syntax error for an invisible character that caused it."""
+        """Raise InvisibleCharacterError if an invisible character after the last scalar caused a syntax error."""
         for number, text in enumerate(self._lines[self._parsed : line + 1], self._parsed):
             self._raise_if_found(number, invisible_before_value(text))
 
@@ -406,7 +408,7 @@ class _YamlValueBuilder:
 
     Expanded aliases count against the size and depth limits.
 
-    apart: append the top-level `items` that have a kind to `ready` instead, and do not record line numbers.
+    apart: streaming mode. Each List item with a `kind` is moved to `ready`, and line numbers are not recorded.
     """
 
     def __init__(self, first_line: int, most: int, *, apart: bool = False, twice: bool = False) -> None:

@@ -62,7 +62,7 @@ class Explanation:
     record: PodRecord | None = None  # the pod's new record; None keeps its current one
 
     def after(self, state: State) -> State:
-        """Return the state with this pod admitted, for explaining the next pod. Nothing is saved."""
+        """Return a simulated state with this pod admitted, as the input for explaining the next pod."""
         if not self.verdict.admitted:
             return state
         record = self.record or state.pods.get(self.pod.uid, PodRecord(self.pod))
@@ -106,10 +106,10 @@ def explain_each(
     *,
     is_paused: bool = False,
 ) -> Iterator[Explanation]:
-    """Explain pods in order, counting each admitted pod against the ones after it.
+    """Simulate admitting the pods in order, and explain each result. Admitted pods use up resources.
 
     The manifest of a running pod is checked as the agent would apply it: as a resize or as a replacement. For a
-    workload, one pod is checked. Helm hooks and idle workloads are not counted against later pods.
+    workload, one pod is checked. Helm hooks and idle workloads use up no resources.
     """
     for each in pods:
         node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused)
@@ -141,7 +141,7 @@ def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
 
 
 def _with_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
-    """Return the node with an unlimited amount of the pod's extended resources, which only the kubelet can check."""
+    """Return a node snapshot that treats unknown extended resources as unlimited. Only the kubelet can check them."""
     allocatable = node.capacity.allocatable
     requests = pod_requests(pod, SizingOptions())
     devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
@@ -206,7 +206,7 @@ def _explain_new_pod(
     verdict = admit_pod(managers, capacity, state, pod, hugepages, held_devices, amounts)
     verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
     if node.is_paused:
-        verdict = _reject_if_exclusive(verdict, pod)
+        verdict = _apply_pause_to_admission(verdict, pod)
     derivation = _analyze_admission(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
@@ -239,14 +239,14 @@ def _describe_workload(template: PodTemplate) -> Iterator[str]:
     elif (template.replicas or 0) > 1:
         yield f"this is one of its {template.replicas} pods; `kubectl pinfold fit` checks all of them in a cluster"
     if template.hook:
-        yield f"it is a Helm hook ({template.hook}), so its resources are not counted when later pods are checked"
+        yield f"Helm hook ({template.hook}): its resources are not counted when later pods are checked"
 
 
 def _format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
     return [f"{each}: {each.advice}" for each in findings]
 
 
-def _reject_if_exclusive(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
+def _apply_pause_to_admission(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
     return paused(verdict) if verdict.admitted and holds(verdict.grants, pod.uid) else verdict
 
 
@@ -300,11 +300,11 @@ def _analyze_admission(
     owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
 
     def try_admission(grants: Grants, changed: Pod) -> AdmissionResult:
-        """Run admission against hypothetical allocations. Pods whose allocation was removed do not count toward node capacity."""
+        """Dry-run admission against `grants`. A pod whose allocation is omitted from `grants` counts as deleted."""
         here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
         here_now = replace(state, grants=grants, pods=here)
         found = admit_pod(managers, capacity, here_now, changed, hugepages, devices, amounts)
-        return _reject_if_exclusive(found, changed) if is_paused else found
+        return _apply_pause_to_admission(found, changed) if is_paused else found
 
     return derive(
         managers, state.grants, pod, verdict, owners, try_admission, state.pods.values(), hugepages, is_paused=is_paused

@@ -68,7 +68,10 @@ def with_readings(status: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def is_disturbed(pod: Mapping[str, Any]) -> bool:
-    """Return whether interference was detected for a pod or any of its containers. The pod comes from `with_readings`."""
+    """Return whether a pod or any of its containers suffers CPU interference.
+
+    pod: a status entry from `with_readings`.
+    """
     return any(reading["level"] == Level.DISTURBED for reading in pod.get("readings", {}).values())
 
 

@@ -35,7 +35,7 @@ def invisible_indentation(line: str, *, separator: bool = False) -> str:
 
 
 def invisible_before_value(line: str) -> str:
-    """Return the invisible character that precedes a YAML line's value (in the indentation, or after `-` or `key:`), or ""."""
+    """Return the invisible character in a YAML line's indentation or after its `-` or `key:`; "" if there is none."""
     return _matched_character(_BEFORE_VALUE.match(line))
 
 

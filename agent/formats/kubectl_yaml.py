@@ -31,7 +31,7 @@ _ITEM_END = re.compile(r"\n(?=[^ \n])")
 
 
 def read_kubectl_list(text: str, first_line: int = 1) -> Iterator[Value]:
-    """Yield the items of a List, then the List itself with only the items that have no kind.
+    """Yield each item of a List, then the enclosing List. Items without a `kind` stay in the List instead.
 
     Raises DocumentError, possibly after some items have been yielded.
     """

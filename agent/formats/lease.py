@@ -91,9 +91,9 @@ def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[st
 
 
 def micro_time(seconds: float, unlike: str = "") -> str:
-    """Format a Unix time as a Kubernetes MicroTime, adding one microsecond if the result would equal `unlike`.
+    """Format a Unix time as a Kubernetes MicroTime that differs from `unlike`, adding one microsecond if needed.
 
-    An update that changes nothing gets no new resourceVersion, so other replicas would not notice it.
+    A no-op update gets no new resourceVersion, so other replicas would not notice the renewal.
     """
     moment = datetime.fromtimestamp(seconds, UTC)
     text = _format_micro_time(moment)

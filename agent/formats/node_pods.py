@@ -105,7 +105,7 @@ def _restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
 
 
 def _is_status_outdated(obj: JSONObject, pod: Pod) -> bool:
-    """Return whether the status describes an earlier spec, because the kubelet has not processed the last edit yet."""
+    """Return whether the pod's status is stale: `observedGeneration` is behind `generation`."""
     status = obj.get("status")
     observed = status.get("observedGeneration") if isinstance(status, dict) else None
     return isinstance(observed, int) and 0 < observed < pod.generation
@@ -178,7 +178,7 @@ def _container_with_allocated_resources(pod: Pod, container: Container, status: 
 
 
 def _is_completed_init_container(container: Container, status: ContainerStatus) -> bool:
-    """Return whether this is a completed init container, whose status the kubelet stops updating once it is removed."""
+    """Return whether this is a completed init container. The kubelet stops updating a removed container's status."""
     return container.kind is ContainerKind.INIT and status.state is ContainerState.TERMINATED
 
 
@@ -295,9 +295,9 @@ def _normalize_reported_amounts(
     reads_as: Callable[[str, Quantity, Quantity], bool],
     overhead: ResourceList,
 ) -> dict[str, Quantity]:
-    """Return the amounts from a pod's status, minus the pod overhead.
+    """Return the resource amounts from a pod's status, minus the pod overhead.
 
-    An amount that differs from the expected one only by rounding is replaced by the expected one.
+    Rounding differences from the expected amounts are ignored.
     """
     found = dict(expected)
     for name, amount in expected.items():

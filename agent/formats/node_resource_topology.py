@@ -190,10 +190,10 @@ def _pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> Iterabl
 
 
 def _with_shared_memory(report: Occupancy) -> Iterable[Zone]:
-    """Return the zones. With memoryManagerPolicy None, each zone reports the memory of the whole machine.
+    """Return the report's NUMA zones. With memoryManagerPolicy None, each zone reports the whole machine's memory.
 
-    A pod can then use memory from any NUMA node. Otherwise NodeResourceTopologyMatch would never schedule a pod that is
-    larger than one zone, and it rejects every Guaranteed pod if zones report no memory (filter.go).
+    With that policy, a pod can use memory from any NUMA node. Per-zone amounts would make NodeResourceTopologyMatch
+    reject pods larger than one zone. Omitting memory would make it reject every Guaranteed pod (filter.go).
     """
     if report.policies.memory != "None":
         return report.zones

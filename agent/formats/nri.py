@@ -335,9 +335,9 @@ class ContainerList:
 
 
 def listed(*, more: bool) -> nri.SynchronizeResponse:
-    """Return the response that acknowledges one chunk of the container list.
+    """Return the response that acknowledges one chunk of the runtime's container list.
 
-    more: the value of `more` in the runtime's request.
+    more: whether further chunks follow, echoed from the request.
     """
     return nri.SynchronizeResponse(more=more)
 

@@ -104,7 +104,7 @@ def decode_templates(
     except DocumentError as error:
         raise ManifestError(source, error.line, error.why, hint=_HINT) from error
     if is_empty:
-        raise NoPodError(source, "the input is empty", hint="check the command that wrote it")
+        raise NoPodError(source, "the input is empty", hint="check the command that produced the input")
     return Templates(tuple(reader.templates), tuple(reader.skipped), "".join(kept))
 
 
@@ -263,7 +263,7 @@ def template_owner(root: Field) -> Field:
 
 
 def pod_count(root: Field) -> tuple[int, str]:
-    """Return the number of a workload's concurrent pods, and the reason if it creates none now. Raises FieldError."""
+    """Return a workload's replica count, and the reason if it is idle (creates no pods now). Raises FieldError."""
     kind, spec = root.get("kind").value, template_owner(root).get("spec")
     is_job = kind in ("Job", "CronJob")
     wanted = spec.get("parallelism" if is_job else "replicas")

@@ -410,7 +410,7 @@ def _pod_group_warnings(document: Mapping[str, object], group: PodGroup) -> Iter
             yield UnknownKey("PodGroup", group.name, str(key), text)
     said = Field(spec).get("preemptibility").text(_MAX_TEXT)
     if said and group.preemptibility is Preemptibility.UNSET:
-        text = f"PodGroup {group.name}: preemptibility {visible(said)[:40]!r} is unknown, so the priority class determines it"
+        text = f"PodGroup {group.name}: preemptibility {visible(said)[:40]!r} is unknown; falling back to the priority class"
         yield UnknownKey("PodGroup", group.name, "preemptibility", text)
 
 
@@ -575,7 +575,7 @@ def _find_backoff_node_pool(root: Field) -> str:
 
 
 def _select_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
-    """Yield only the entries with these keys, because a PodGroup can have many long annotations."""
+    """Yield the map entries with these keys. Other entries are skipped, because annotations can be large."""
     return ((key, each) for key in keys if (each := field.get(key)).present)
 
 

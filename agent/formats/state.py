@@ -95,7 +95,7 @@ class GrantsEncoder:
         self._memory: Derived[str, str] = Derived()
 
     def encode(self, grants: Grants) -> dict[str, JSONText]:
-        """Return the same members as `encode_grants`, as JSON text."""
+        """Return the fields of `encode_grants` as pre-encoded JSON text."""
         cpu, memory = grants.cpu, grants.memory
         entries = {
             "cpu": self._cpus.update(lambda uid: member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
@@ -206,7 +206,7 @@ def _verify_and_parse(data: bytes) -> tuple[int, Any]:
 
 
 def _migrate_1_to_2(payload: object) -> None:
-    """Migrate to schema 2 by giving each pod an empty manifest fingerprint, as for pods that have no manifest."""
+    """Migrate a state payload to schema 2 by adding an empty manifest fingerprint to each pod."""
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict):
             pod.value.setdefault("fingerprint", "")
@@ -225,9 +225,9 @@ _MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _migrate_1_to_2, 2: _m
 
 
 def _decode_known_fields(payload: object) -> State | None:
-    """Decode as much as possible of a state file written by a newer pinfold version.
+    """Decode a state file from a newer pinfold version, on a best-effort basis.
 
-    Unknown fields of the state, its policy and its pods are ignored. Return None if anything else is unknown.
+    Unknown fields of the state, its policy and its pods are ignored. Any other unknown content returns None.
     """
     try:
         return _decode_state(payload, strict=False)

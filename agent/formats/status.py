@@ -162,10 +162,10 @@ def _encode_pod(
 
 
 def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
-    """Return the status fields that explain why a pod that appears to expect exclusive CPUs has none.
+    """Return the `notPinned` and `whyShared` status fields, which explain why a pod has no exclusive CPUs.
 
     `notPinned` is a problem: the pod would be pinned if it were recreated. `whyShared` is advice for a healthy pod.
-    Reasons that appear elsewhere in the status are omitted.
+    Both are empty if the pod does not seem to expect exclusive CPUs, or if the status already reports the reason.
     """
     pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
     if record.phase is PodPhase.TERMINAL or (reason := main_sharing_reason(pod, reasons)) is None:
@@ -205,7 +205,7 @@ def _with_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verific
 
 
 def _show_as_unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
-    """Return a pod's status entry with all pinning removed, for a node on which pinfold has released all containers."""
+    """Return a pod's status entry without CPU or memory pinning. Used when the node is released."""
     anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online), "memory": []}
     return {
         **pod,

@@ -42,7 +42,7 @@ def render_json(topology: Topology) -> str:
 
 
 def _serialize(value: JSON, depth: int) -> str:
-    """Serialize a value, with line breaks down to the level of rows. Anything deeper stays on one line."""
+    """Serialize a value as indented JSON, with one row per line."""
     inner = " " * (depth + 1)
     if isinstance(value, dict) and value and depth < 2:
         lines = [f"{inner}{json.dumps(name)}: {_serialize(item, depth + 1)}" for name, item in value.items()]
@@ -95,7 +95,7 @@ def _encode_last_level_caches(topology: Topology) -> dict[str, JSON]:
 
 
 def _unwrap_single_value(values: Sequence[JSON]) -> JSON:
-    """Return None for no values, the value itself for one, and a list for several."""
+    """Collapse a collection: None if it is empty, its only value if it has one, otherwise a list."""
     if len(values) < 2:
         return values[0] if values else None
     return list(values)

@@ -194,7 +194,12 @@ def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[
 
 def _block_tooltip(block: Block) -> str:
     return "\n".join(
-        [block.name, f"CPUs {block.cpus}", *block.facts, *([] if block.whole else ["also has CPUs in other groups"])]
+        [
+            block.name,
+            f"CPUs {block.cpus}",
+            *block.facts,
+            *([] if block.whole else ["partial: has more CPUs elsewhere in the diagram"]),
+        ]
     )
 
 
@@ -371,6 +376,6 @@ def _layout_cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore,
 
 
 def _cores_per_row(count: int, ideal: float) -> int:
-    """Return the number of cores per row that leaves the fewest empty cells, choosing from `ideal` to 1.7 times `ideal`."""
+    """Return the column count for a grid of cores that minimizes empty cells, between `ideal` and 1.7 * `ideal`."""
     least = max(1, round(ideal))
     return min(range(least, max(least + 1, ceil(ideal * 1.7) + 1)), key=lambda per_row: (-count % per_row, per_row))

@@ -71,7 +71,8 @@ def topology_blocks(topology: Topology) -> tuple[Block, ...]:
 def _should_show_caches(topology: Topology) -> bool:
     """Return whether the tree should show last-level caches.
 
-    They are shown if some cache is shared by several cores, unless one spans sockets, which means the kernel guessed.
+    At least one cache must be shared by several cores. If a cache spans sockets, the kernel's data is unreliable and
+    no caches are shown.
     """
     package = {cpu.id: cpu.package for cpu in topology.cpus}
     if any(len({package[cpu] for cpu in cache.cpus}) > 1 for cache in topology.llc):
@@ -80,7 +81,7 @@ def _should_show_caches(topology: Topology) -> bool:
 
 
 def _differs_from_sockets_and_cores(groups: Sequence[CPUSet], topology: Topology) -> bool:
-    """Return whether these groups differ from both the sockets and the cores."""
+    """Return whether these CPU groups form a topology level that is distinct from sockets and cores."""
     return tuple(groups) not in (tuple(package.cpus for package in topology.packages), topology.cores)
 
 
@@ -105,7 +106,7 @@ def _group_cpus_by_socket(topology: Topology) -> list[_CPUGroup]:
 
 
 def _group_cpus_by_numa_node(topology: Topology) -> list[_CPUGroup]:
-    """Return the NUMA nodes as groups. A CPU that several nodes list appears in only one."""
+    """Return the CPU group of each NUMA node. A CPU listed by several nodes is assigned to only one."""
     groups = []
     for node in topology.numa:
         cpus = CPUSet.of(cpu.id for cpu in topology.cpus if cpu.node == node.id)

@@ -61,7 +61,10 @@ class Workload:
 
 
 def is_workload_manifest(document: Mapping[str, object]) -> bool:
-    """Return whether the document is an unapplied workload of a supported kind, or an unapplied Pod with `generateName`."""
+    """Return whether the document is a supported workload that has not been applied to a cluster yet.
+
+    A Pod counts as a workload if it has `generateName` and no name.
+    """
     kind = document.get("apiVersion"), document.get("kind")
     if kind == ("v1", "Pod"):
         metadata = document.get("metadata")
@@ -102,7 +105,7 @@ def decode_workload(document: Mapping[str, object]) -> Workload:
 
 
 def min_member(text: str) -> int | None:
-    """Parse the value of MIN_MEMBER_ANNOTATION; None if it is invalid."""
+    """Parse the gang size in MIN_MEMBER_ANNOTATION. Return None if it is invalid."""
     return int(text) if _MIN_MEMBER.fullmatch(text) else None
 
 

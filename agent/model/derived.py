@@ -19,7 +19,7 @@ _ABSENT = object()
 
 
 def without(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
-    """Return the mapping without this key; the same object if it does not have it."""
+    """Return a copy of the mapping without `key`, or the original mapping if `key` is absent."""
     if key not in entries:
         return entries
     rest = dict(entries)
@@ -28,7 +28,7 @@ def without(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
 
 
 def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
-    """Return the keys that were added, removed, or map to another object."""
+    """Return the keys that were added, removed or changed. Values are compared by identity."""
     if before is after:
         return []
     # this runs over all pods a dozen times per event, so use itertools to keep the loop in C
@@ -39,7 +39,7 @@ def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[
 
 
 def changed_span(before: Sequence[object], after: Sequence[object]) -> tuple[slice, slice]:
-    """Return the part of `before` that was replaced, and the part of `after` that replaces it."""
+    """Return the slices of `before` and `after` that remain after trimming their common prefix and suffix."""
     shorter = min(len(before), len(after))
     head = next(compress(count(), map(is_not, before, after)), shorter)
     tail = next(compress(range(shorter - head), map(is_not, reversed(before), reversed(after))), shorter - head)
@@ -57,10 +57,12 @@ class Derived(Generic[K, V]):
     def update(
         self, compute: Callable[[K], V], keys: Mapping[K, object], *others: Mapping[K, object], context: object = None
     ) -> Mapping[K, V]:
-        """Return the result for each of `keys`, in their order. No argument may be modified afterwards.
+        """Return `{key: compute(key)}` in the order of `keys`, recomputing only the entries whose inputs changed.
 
-        compute: may read only `context` and its key's entries in `keys` and `others`.
-        context: what all results depend on, compared by equality.
+        The arguments are cached and must not be modified afterwards.
+
+        compute: may read only `context` and the given key's entries in `keys` and `others`.
+        context: an input shared by all results, compared by equality.
         """
         inputs = (keys, *others)
         if context is not self._context and context != self._context:

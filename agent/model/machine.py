@@ -72,7 +72,10 @@ class CPUTopology:
 
     @cached_property
     def without_uncore(self) -> frozenset[int]:
-        """The entries of `uncore_masks` whose CPUs have no uncore cache, on a machine where other CPUs have one."""
+        """The masks in `uncore_masks` that are placeholders for CPUs without an uncore cache.
+
+        Only a machine where some CPUs have an uncore cache and others do not has such placeholders.
+        """
         return frozenset(mask for uncore, mask in self.uncore_masks.items() if uncore < 0)
 
     @cached_property
@@ -96,7 +99,7 @@ class CPUTopology:
 
     @cached_property
     def inner_of(self) -> Mapping[int, tuple[int, ...]]:
-        """The CPU masks of the sockets in each NUMA node, or of the NUMA nodes in each socket if sockets are the outer level."""
+        """A map from each outer-level CPU mask to its inner-level masks: NUMA node to sockets, or socket to NUMA nodes."""
         inner = self.socket_masks if self.numa_is_outer else self.numa_masks
         return {outer: _find_overlapping_masks(outer, inner) for outer in self.outer_masks}
 

@@ -203,7 +203,7 @@ class Pod:
 
     @property
     def as_asked(self) -> Pod:
-        """The pod without the fields that do not affect allocation: labels, timestamps, node name and most of the status."""
+        """A copy of the pod reduced to its allocation inputs: no labels, timestamps or node name, and minimal status."""
         return replace(
             self,
             labels={},

@@ -247,9 +247,9 @@ class FirstGrant:
         )
 
     def within(self, grants: Grants, uid: str) -> FirstGrant:
-        """Return this original allocation, adjusted to what the pod still has.
+        """Return the original allocation, reconciled with the pod's current allocation in `grants`.
 
-        If the pod has lost part of an original CPU set or memory allocation, its current one is used instead.
+        An original CPU set or memory allocation that the pod has partly lost falls back to the current one.
         """
         now = FirstGrant.of(grants, uid)
         return FirstGrant(

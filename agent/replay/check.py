@@ -267,7 +267,7 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
 
 
 def _strip_legacy_message_suffix(outcome: Any) -> Any:
-    """Remove the amounts that earlier versions appended to a TopologyAffinityError message, so that old logs still match."""
+    """Strip the legacy suffix (resource amounts) from a TopologyAffinityError message, so that old logs still match."""
     if isinstance(outcome, Mapping) and outcome.get("reason") == "TopologyAffinityError" and "message" in outcome:
         return {**outcome, "message": _EARLIER_AMOUNTS.sub("", outcome["message"])}
     return outcome

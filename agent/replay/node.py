@@ -35,7 +35,7 @@ def decode_config(config: JSONObject) -> ManagerConfig:
 
 
 def start_or_error(machine: Machine, config: ManagerConfig) -> tuple[Managers | None, dict[str, Any]]:
-    """Return the started managers, or None and the `{"stage", "error"}` object that records use for a failed start."""
+    """Start the resource managers for a replay. On failure, return None and a `{"stage", "error"}` object."""
     try:
         return start(machine, config), {}
     except StartError as error:

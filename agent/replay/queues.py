@@ -114,13 +114,13 @@ def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str,
     )
     return {
         "canReclaimResources": can_reclaim(shares, reclaimer, off).allowed,
-        "leveled": [_encode_diverging_queues(shares, reclaimer.queue, group.queue) for group in victims],
+        "leveled": [_encode_reclaim_branches(shares, reclaimer.queue, group.queue) for group in victims],
         "off": _evaluate_reclaim(shares, reclaimer, victims, off),
         "on": _evaluate_reclaim(shares, reclaimer, victims, replace(off, queue_priority_in_quota_reclaim=True)),
     }
 
 
-def _encode_diverging_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Mapping[str, str | None]:
+def _encode_reclaim_branches(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Mapping[str, str | None]:
     level = level_queues(shares, reclaimer_queue, victim_queue)
     return {
         "victim": victim_queue,

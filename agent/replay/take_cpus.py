@@ -12,7 +12,7 @@ from agent.replay.runner import Context, JSONObject
 
 
 def _field_equals(record_input: JSONObject, field: str, word: str, other: str) -> bool:
-    """Return whether a two-valued field is set to `word` rather than its default, `other`.
+    """Return True if the field's value is `word`, and False if it is `other` (the default).
 
     Raises BadInputError for any other value.
     """

@@ -41,7 +41,7 @@ def parse_error(text: str) -> DocumentError:
         pytest.param(
             "a: |\n  ---\n----\n", [(1, "a: |\n  ---\n----\n")], id="only whole markers at the start of a line"
         ),
-        pytest.param("a: 1\r\n---\r\nb: 2\r\n", [(1, "a: 1\r\n"), (2, "\r\nb: 2\r\n")], id="line ends of Windows"),
+        pytest.param("a: 1\r\n---\r\nb: 2\r\n", [(1, "a: 1\r\n"), (2, "\r\nb: 2\r\n")], id="CRLF line endings"),
     ],
 )
 def test_splits_file_into_non_empty_documents(text: str, expected: list[tuple[int, str]]) -> None:
@@ -123,7 +123,7 @@ def _alias_bomb(levels: int) -> str:
     return "\n".join(lines)
 
 
-def _deep_by_aliases() -> str:
+def _yaml_nested_through_aliases() -> str:
     nested = "[" * 40 + "x" + "]" * 40
     return f"a: &a {nested}\nb: &b {nested.replace('x', '*a')}"
 
@@ -133,16 +133,16 @@ def _deep_by_aliases() -> str:
     [
         pytest.param("a: 1\nb: 2\na: 3", 3, "duplicate key 'a'", id="a key twice"),
         pytest.param("a: {<<: {b: 1}, <<: {c: 1}}", 1, "duplicate key", id="a merge twice"),
-        pytest.param("a: {<<: 1}", 1, "can merge only mappings", id="a merge of no mapping"),
-        pytest.param("a: {<<: [1]}", 1, "can merge only mappings", id="a merge of a list of no mappings"),
+        pytest.param("a: {<<: 1}", 1, "can merge only mappings", id="merge of a non-mapping"),
+        pytest.param("a: {<<: [1]}", 1, "can merge only mappings", id="merge of a list of non-mappings"),
         pytest.param("a: 1\n? [b]\n: 2", 2, "a key must be a string", id="a list as key"),
         pytest.param("a: !!python/object/apply:os.system [x]", 1, "the tag", id="an object's tag"),
-        pytest.param("a: !!binary aGk=", 1, "the tag", id="a tag without need"),
+        pytest.param("a: !!binary aGk=", 1, "the tag", id="unnecessary tag"),
         pytest.param("a: !x {}", 1, "the tag '!x' is not allowed", id="an own tag"),
-        pytest.param("a: *b", 1, "alias *b", id="an alias of nothing"),
-        pytest.param("a: &a [*a]", 1, "alias *a", id="an alias of itself"),
+        pytest.param("a: *b", 1, "alias *b", id="undefined alias"),
+        pytest.param("a: &a [*a]", 1, "alias *a", id="recursive alias"),
         pytest.param(_alias_bomb(12), 6, "expands to more than", id="a billion laughs"),
-        pytest.param(_deep_by_aliases(), 2, "nested more than", id="aliases that nest"),
+        pytest.param(_yaml_nested_through_aliases(), 2, "nested more than", id="aliases that nest"),
         pytest.param("[" * (MAX_DEPTH + 1) + "]" * (MAX_DEPTH + 1), 1, "nested more than", id="deep lists"),
         pytest.param("[" * 100_000, 1, "", id="very deep lists"),
         pytest.param("a: b\n c: d", 2, "invalid YAML: mapping values are not allowed", id="no YAML"),
@@ -237,15 +237,15 @@ MEANT = {"kind": "Pod", "spec": {"cpu": 2}}
 @pytest.mark.parametrize(
     "data",
     [
-        pytest.param(SAVED.encode(), id="as it should be"),
-        pytest.param(SAVED.encode("utf-8-sig"), id="a mark of UTF-8"),
+        pytest.param(SAVED.encode(), id="plain UTF-8"),
+        pytest.param(SAVED.encode("utf-8-sig"), id="UTF-8 with BOM"),
         pytest.param(SAVED.encode("utf-16"), id="Windows PowerShell"),
-        pytest.param(SAVED.encode("utf-16-le"), id="UTF-16 without a mark"),
-        pytest.param(SAVED.encode("utf-16-be"), id="the other UTF-16 without a mark"),
+        pytest.param(SAVED.encode("utf-16-le"), id="UTF-16 without BOM"),
+        pytest.param(SAVED.encode("utf-16-be"), id="byte-swapped UTF-16 without BOM"),
         pytest.param(SAVED.encode("utf-32"), id="UTF-32"),
-        pytest.param(SAVED.replace("\n", "\r\n").encode(), id="line ends of Windows"),
-        pytest.param(SAVED.replace("\n", "\r").encode(), id="line ends of old Macs"),
-        pytest.param(SAVED.rstrip().encode(), id="no last line end"),
+        pytest.param(SAVED.replace("\n", "\r\n").encode(), id="CRLF line endings"),
+        pytest.param(SAVED.replace("\n", "\r").encode(), id="CR line endings"),
+        pytest.param(SAVED.rstrip().encode(), id="no final newline"),
         pytest.param(f"---\n{SAVED}...\n".encode(), id="with markers"),
         pytest.param(b'{\n\t"kind": "Pod",\n\t"spec": {\t"cpu": 2}\n}', id="JSON with tabs"),
         pytest.param(b'{"kind": "\\u0050od", "spec": {"cpu": 2}}', id="JSON with escapes"),
@@ -263,7 +263,7 @@ def test_encoding_and_line_endings_do_not_change_the_value(data: bytes) -> None:
         ),
         pytest.param("a: é".encode()[:-1], 1, "the file may be truncated", id="half a character"),
         pytest.param(b"a: {b: 1,", 1, "the file may be truncated", id="half a file"),
-        pytest.param(b"a: 1\n\0\0\0\0\0\0", 2, "NUL characters", id="the rest of a crash"),
+        pytest.param(b"a: 1\n\0\0\0\0\0\0", 2, "NUL characters", id="NUL bytes after a crash"),
         pytest.param("a:\n  b: “c: d”\n".encode(), 2, "a curly quote in line 2", id="a word processor"),
         pytest.param("a:\n\u00a0 b: 1\n c: 2".encode(), 2, "invisible character U+00A0", id="a chat program"),
         pytest.param(b"a:\n\tb: 1\n", 2, "a tab; indent with spaces", id="a tab"),
@@ -292,7 +292,7 @@ def test_list_items_are_yielded_before_the_enclosing_list() -> None:
 
 
 def test_value_limit_applies_per_list_item() -> None:
-    """kubectl writes a whole cluster as one List."""
+    """The limit must apply per item, because kubectl exports a whole cluster as one List."""
     text = "items:\n" + "- {kind: A, b: [1, 2, 3]}\n" * 50
     assert len(list(read_yaml_objects(text, most=10))) == 51
     with pytest.raises(DocumentError, match="more than 10 values"):

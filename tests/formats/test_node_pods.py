@@ -43,7 +43,7 @@ TWO = {"requests": {"cpu": "2"}, "limits": {"cpu": "2"}}
         pytest.param(pod(TWO, {"cpu": "2"}), "cpu=2/cpu=2", id="accepted"),
         pytest.param(pod(TWO, {"cpu": "2000m"}), "cpu=2/cpu=2", id="accepted, spelt otherwise"),
         pytest.param(pod(TWO, {"cpu": "1"}, {"cpu": "1"}), "cpu=1/cpu=1", id="the resize waits"),
-        pytest.param(pod(TWO, {"cpu": "1"}), "cpu=1/cpu=2", id="the resize waits, and the limits are not told"),
+        pytest.param(pod(TWO, {"cpu": "1"}), "cpu=1/cpu=2", id="pending resize without reported limits"),
         pytest.param(pod(TWO, {"memory": "1Gi"}), "cpu=2/cpu=2", id="of another resource"),
     ],
 )
@@ -86,7 +86,7 @@ def condition(kind: str, reason: str, message: str = "") -> dict[str, str]:
         pytest.param("1", "1", [("PodResizePending", "Infeasible")], ResizeState.INFEASIBLE, "2 -", id="infeasible"),
         pytest.param("2", "1", [], ResizeState.IN_PROGRESS, "- 1", id="accepted"),
         pytest.param(
-            "2", "4", [("PodResizeInProgress", "Error", "no")], ResizeState.ERROR, "- 4", id="refused by the kernel"
+            "2", "4", [("PodResizeInProgress", "Error", "no")], ResizeState.ERROR, "- 4", id="rejected by the kernel"
         ),
         pytest.param("2", "2", [("PodResizeInProgress", "")], ResizeState.IN_PROGRESS, "- 2", id="of something else"),
         pytest.param(
@@ -151,7 +151,7 @@ def test_reports_last_running_container() -> None:
     [
         pytest.param([{"kind": "ReplicaSet", "controller": True}], "ReplicaSet", id="its controller"),
         pytest.param([{"kind": "A"}, {"kind": "Job", "controller": True}], "Job", id="one of several owners"),
-        pytest.param([{"kind": "A"}, {"kind": "B", "controller": False}], "", id="owners that do not manage it"),
+        pytest.param([{"kind": "A"}, {"kind": "B", "controller": False}], "", id="no owner is a controller"),
         pytest.param(None, "", id="no owner"),
         pytest.param([7, {"controller": True}, {"kind": 7, "controller": True}], "", id="nonsense"),
         pytest.param("DaemonSet", "", id="no list"),

@@ -30,7 +30,7 @@ from tests.shared import SHARED
 RECORDED = json.loads(Path(__file__).with_name("nri_messages.json").read_text(encoding="utf-8"))
 
 
-def call_of(name: str) -> Call:
+def recorded_call(name: str) -> Call:
     recorded = RECORDED["calls"][name]
     return Call(1, recorded["method"], base64.b64decode(recorded["request"]))
 
@@ -72,13 +72,13 @@ def test_long_response_starts_with_4096_byte_frame() -> None:
     [("configure", "containerd 2.1.9+unknown", 2.0), ("configure 1.7", "containerd", 2.0)],
 )
 def test_decodes_runtime_identity_and_request_timeout(name: str, runtime: str, seconds: float) -> None:
-    found = nri.read_configure(call_of(name).payload)
+    found = nri.read_configure(recorded_call(name).payload)
     assert str(found).startswith(runtime)
     assert found.request_seconds == seconds
 
 
 def test_decodes_container_events_from_state_change_and_dedicated_calls() -> None:
-    start = nri.read_event(call_of("start"))
+    start = nri.read_event(recorded_call("start"))
     web = NRIContainer(
         "b8f5f09f6b7809356ecbb79562a4283c17c89605d25868070f399cc0ff71dd15",
         "main",
@@ -89,16 +89,16 @@ def test_decodes_container_events_from_state_change_and_dedicated_calls() -> Non
         is_created=True,
     )
     assert start == nri.ContainerEvent(Event.START_CONTAINER, web.pod_uid, QOSClass.BURSTABLE, web)
-    change = nri_v1alpha1_pb2.StateChangeEvent.FromString(call_of("start").payload)
+    change = nri_v1alpha1_pb2.StateChangeEvent.FromString(recorded_call("start").payload)
     own_call = nri_v1alpha1_pb2.StartContainerRequest(pod=change.pod, container=change.container)
     assert nri.read_event(Call(1, "StartContainer", own_call.SerializeToString())) == start
-    stop = nri.read_event(call_of("stop"))
+    stop = nri.read_event(recorded_call("stop"))
     assert stop is not None
     assert stop.event is Event.STOP_CONTAINER
-    assert nri.read_event(call_of("post start")).event is Event.POST_START_CONTAINER
+    assert nri.read_event(recorded_call("post start")).event is Event.POST_START_CONTAINER
     change.event = 9  # POST_UPDATE_CONTAINER, which pinfold does not subscribe to
     assert nri.read_event(Call(1, "StateChange", change.SerializeToString())) is None
-    run = nri.read_event(call_of("run pod"))
+    run = nri.read_event(recorded_call("run pod"))
     assert run == nri.ContainerEvent(
         Event.RUN_POD_SANDBOX, "80fe1be88d73c88db0c473ccb00250f2", QOSClass.GUARANTEED, None
     )
@@ -115,14 +115,14 @@ def test_decodes_container_events_from_state_change_and_dedicated_calls() -> Non
     ],
 )
 def test_decodes_qos_class_and_cpu_request(name: str, qos: QOSClass, cpu_millis: int) -> None:
-    found = nri.read_event(call_of(name))
+    found = nri.read_event(recorded_call(name))
     assert found is not None
     assert found.container is not None
     assert (found.container.qos, found.container.cpu_millis) == (qos, cpu_millis)
 
 
 def test_derives_qos_class_from_systemd_slice() -> None:
-    request = nri_v1alpha1_pb2.StartContainerRequest.FromString(call_of("create guaranteed").payload)
+    request = nri_v1alpha1_pb2.StartContainerRequest.FromString(recorded_call("create guaranteed").payload)
     for parent, qos in (
         ("kubepods-podabc.slice", QOSClass.GUARANTEED),
         ("kubepods-burstable-podabc.slice", QOSClass.BURSTABLE),
@@ -138,7 +138,7 @@ def test_derives_qos_class_from_systemd_slice() -> None:
 
 
 def test_merges_container_list_from_chunks() -> None:
-    recorded = call_of("synchronize").payload
+    recorded = recorded_call("synchronize").payload
     whole = nri.ContainerList()
     assert whole.add(recorded) is False
     (early,) = whole.containers()
@@ -151,7 +151,7 @@ def test_merges_container_list_from_chunks() -> None:
 
 
 def test_ignores_containers_not_managed_by_kubelet() -> None:
-    request = nri_v1alpha1_pb2.StartContainerRequest.FromString(call_of("create guaranteed").payload)
+    request = nri_v1alpha1_pb2.StartContainerRequest.FromString(recorded_call("create guaranteed").payload)
     request.pod.uid = "../../etc"
     found = nri.read_event(Call(1, "StartContainer", request.SerializeToString()))
     assert found == nri.ContainerEvent(Event.START_CONTAINER, "../../etc", QOSClass.GUARANTEED, None)
@@ -218,9 +218,9 @@ def test_errors_never_include_received_data() -> None:
 
 
 def test_discards_environment_and_arguments() -> None:
-    request = nri_v1alpha1_pb2.StartContainerRequest.FromString(call_of("start").payload)
+    request = nri_v1alpha1_pb2.StartContainerRequest.FromString(recorded_call("start").payload)
     assert b"PATH=/bin" in request.SerializeToString()  # as unknown fields, until they are thrown away
-    found = nri.read_event(call_of("start"))
+    found = nri.read_event(recorded_call("start"))
     assert "PATH" not in repr(found)
 
 

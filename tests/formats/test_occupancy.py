@@ -43,15 +43,15 @@ def report_of(node_: Node) -> Occupancy:
     return OccupancyMaker(NodeIdentity("worker-1")).report(node_.state, node_.managers, node_.node, 1_700_000_000.25)
 
 
-def labelled() -> Any:
+def labelled_pod() -> Any:
     pod = named("db", guaranteed("2"))
     return replace(pod, labels={"kai.scheduler/queue": "team-a"}, annotations={"pod-group-name": "pg"}, priority=7)
 
 
 def test_report_has_documented_format() -> None:
     node_ = small_node()
-    node_.want(labelled(), named("web", app("cpu=500m", "cpu=1")))
-    node_.want(sizes(labelled(), "cpu=4 memory=1Gi"))
+    node_.want(labelled_pod(), named("web", app("cpu=500m", "cpu=1")))
+    node_.want(sizes(labelled_pod(), "cpu=4 memory=1Gi"))
     document = json.loads(encode_occupancy(report_of(node_)))
     assert document["time"] == "2023-11-14T22:13:20.250000+00:00"
     assert document["totals"] == {"cpu": "2500m", "memory": "1Gi"}
@@ -113,8 +113,8 @@ def test_incremental_report_decodes_to_same_result_as_full_report(history: list[
 @pytest.mark.parametrize(
     ("holdings", "expected"),
     [
-        pytest.param({}, None, id="nothing held: no annotation"),
-        pytest.param({0: Held()}, None, id="an empty zone says nothing"),
+        pytest.param({}, None, id="no allocation: no annotation"),
+        pytest.param({0: Held()}, None, id="an empty zone is omitted"),
         pytest.param(
             {0: Held(CPUSet.parse("0-7"), {"memory": 16 * GIB})},
             '[{"zone":"node-0","amount":{"cpu":"8","memory":"17179869184"}}]',

@@ -121,7 +121,7 @@ def test_page_is_well_formed_and_works_without_javascript() -> None:
     names = [tag for tag, _ in found.elements]
     assert names.count("main") == names.count("h1") == 1
     sources = [a[key] for _, a in found.elements for key in ("src", "href", "action", "data") if key in a]
-    assert all(not re.match(r"(?i)(https?:)?//", source) for source in sources), "nothing comes from elsewhere"
+    assert all(not re.match(r"(?i)(https?:)?//", source) for source in sources), "no external resources"
     assert not any(name.startswith("on") for _, a in found.elements for name in a), "no handlers in attributes"
 
 
@@ -157,7 +157,7 @@ def test_pod_names_are_escaped(name: str) -> None:
         found = Outline(render_body(PageContent(said, None, owners, pod_colours(each.state))))
         assert (found.wrong, found.open) == ([], [])
         shapes.append([(tag, sorted(attributes)) for tag, attributes in found.elements])
-    assert shapes[0] == shapes[1], "the same elements, whatever a pod is called"
+    assert shapes[0] == shapes[1], "pod names do not change the HTML structure"
 
 
 @given(st.text(st.characters()))

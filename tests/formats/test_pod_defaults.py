@@ -40,16 +40,20 @@ def test_amounts_finer_than_a_thousandth_are_rounded_up() -> None:
     ("containers", "resources", "requests", "limits"),
     [
         pytest.param([app()], sized("", "cpu=2 memory=1Gi"), "cpu=2 memory=1Gi", "cpu=2 memory=1Gi", id="as the limit"),
-        pytest.param([app("cpu=1")], sized("", "cpu=2"), "cpu=1", "cpu=2", id="as the containers ask, where they do"),
+        pytest.param([app("cpu=1")], sized("", "cpu=2"), "cpu=1", "cpu=2", id="defaults to the containers' requests"),
         pytest.param(
-            [app("", "cpu=1")], sized("", "cpu=2"), "cpu=1", "cpu=2", id="or would ask after their own defaults"
+            [app("", "cpu=1")],
+            sized("", "cpu=2"),
+            "cpu=1",
+            "cpu=2",
+            id="defaults to the containers' defaulted requests",
         ),
         pytest.param(
             [sidecar("cpu=1"), init("cpu=3"), app("cpu=1")],
             sized("", "cpu=8"),
             "cpu=4",
             "cpu=8",
-            id="at their busiest moment",
+            id="uses the containers' peak request",
         ),
         pytest.param(
             [app("memory=1Gi")],
@@ -58,12 +62,18 @@ def test_amounts_finer_than_a_thousandth_are_rounded_up() -> None:
             "cpu=2",
             id="resources without a pod-level limit too",
         ),
-        pytest.param([app("cpu=1")], sized("cpu=2", "cpu=2"), "cpu=2", "cpu=2", id="a given request stays"),
+        pytest.param([app("cpu=1")], sized("cpu=2", "cpu=2"), "cpu=2", "cpu=2", id="an explicit request is preserved"),
         pytest.param(
             [app("cpu=1 memory=1Gi")], sized("cpu=2"), "cpu=2", "", id="without any limit nothing is filled in"
         ),
         pytest.param([app("cpu=1", "cpu=1")], sized(), "", "", id="an empty object stays empty"),
-        pytest.param([app("ephemeral-storage=1Gi")], sized("", "cpu=1"), "cpu=1", "cpu=1", id="only what it can hold"),
+        pytest.param(
+            [app("ephemeral-storage=1Gi")],
+            sized("", "cpu=1"),
+            "cpu=1",
+            "cpu=1",
+            id="only resources supported at pod level",
+        ),
         pytest.param(
             [app("cpu=1", "hugepages-2Mi=4Mi"), app("", "hugepages-2Mi=2Mi", "b")],
             sized("cpu=2"),

@@ -169,10 +169,10 @@ def test_zero_time_decodes_as_empty() -> None:
     "data",
     [
         pytest.param(b'{"kind": "Pod"}', id="JSON"),
-        pytest.param(field(1, field(1, b"\xff\xfe")), id="a name that is no text"),
+        pytest.param(field(1, field(1, b"\xff\xfe")), id="name is not valid text"),
         pytest.param(field(1, field(1, "web"))[:-1], id="cut"),
-        pytest.param(field(1, field(8, field(1, 2**62))), id="a time beyond all calendars"),
-        pytest.param(field(2, "spec"), id="a text where an object belongs"),
+        pytest.param(field(1, field(8, field(1, 2**62))), id="timestamp out of range"),
+        pytest.param(field(2, "spec"), id="string instead of an object"),
     ],
 )
 def test_rejects_invalid_pod_message(data: bytes) -> None:

@@ -138,7 +138,7 @@ def test_init_and_app_container_paths_are_indexed_separately() -> None:
         ),
         pytest.param({"metadata": {"name": "Web"}}, "metadata.name: 'Web' is not a valid name", id="upper case"),
         pytest.param(
-            {"metadata": {"name": "web\n"}}, r"metadata.name: 'web\n' is not a valid name", id="a line break behind"
+            {"metadata": {"name": "web\n"}}, r"metadata.name: 'web\n' is not a valid name", id="trailing newline"
         ),
         pytest.param({"metadata": {"name": "a." * 127 + "a"}}, "metadata.name: ", id="a long name"),
         pytest.param(

@@ -82,7 +82,10 @@ def test_detects_truncation_at_any_offset() -> None:
         pytest.param(
             file_with_valid_checksum({}, schema=SCHEMA, inner_schema=SCHEMA + 1), id="header and payload of two schemas"
         ),
-        pytest.param(file_with_valid_checksum({}, schema=SCHEMA + 1, inner_schema=SCHEMA), id="header raised by hand"),
+        pytest.param(
+            file_with_valid_checksum({}, schema=SCHEMA + 1, inner_schema=SCHEMA),
+            id="header schema number increased manually",
+        ),
         pytest.param(b"x" * (MAX_BYTES + 1), id="larger than allowed"),
     ],
 )
@@ -110,7 +113,7 @@ def set_field(name: str, value: object) -> Callable[[dict[str, object]], None]:
     [
         pytest.param(drop_field("generation"), "generation", id="a field is missing"),
         pytest.param(set_field("comment", 1), "comment", id="a field is unknown"),
-        pytest.param(set_field("generation", True), "generation", id="true is no number"),
+        pytest.param(set_field("generation", True), "generation", id="boolean instead of a number"),
         pytest.param(set_field("generation", -1), "generation", id="negative"),
         pytest.param(set_field("epoch", "yesterday"), "yesterday", id="no epoch"),
         pytest.param(set_field("pods", {}), "pods", id="pods not a list"),

@@ -24,7 +24,7 @@ def cpu_squares(picture: str) -> list[ElementTree.Element]:
 
 
 @pytest.fixture(scope="module")
-def large(tmp_path_factory: pytest.TempPathFactory) -> Topology:
+def large_topology(tmp_path_factory: pytest.TempPathFactory) -> Topology:
     """Return a topology with 512 CPUs: 2 sockets of 4 NUMA nodes, each with 4 L3 caches of 8 two-thread cores."""
     return read_topology(write_tree(tmp_path_factory.mktemp("large"), regular(2, 4, 4, 8, 2, near_siblings=False)))
 
@@ -41,9 +41,9 @@ def test_every_online_cpu_has_one_square(machine: str) -> None:
     assert drawn == list(topology.lists.online)
 
 
-def test_diagram_of_512_cpus_fits_page_width_with_readable_ids(large: Topology) -> None:
-    picture = ElementTree.fromstring(render_svg(large))
-    assert len(cpu_squares(render_svg(large))) == 512
+def test_diagram_of_512_cpus_fits_page_width_with_readable_ids(large_topology: Topology) -> None:
+    picture = ElementTree.fromstring(render_svg(large_topology))
+    assert len(cpu_squares(render_svg(large_topology))) == 512
     assert int(picture.get("width", "")) <= MAX_WIDTH + 24
     assert int(picture.get("height", "")) <= 1000
     assert cell_size(512) >= 16

@@ -22,8 +22,8 @@ def names(blocks: tuple[Block, ...]) -> list[str]:
     return [blocks[0].name, *names(blocks[0].inner)] if blocks else []
 
 
-def innermost(blocks: tuple[Block, ...]) -> list[Block]:
-    return [leaf for block in blocks for leaf in (innermost(block.inner) if block.inner else [block])]
+def leaf_blocks(blocks: tuple[Block, ...]) -> list[Block]:
+    return [leaf for block in blocks for leaf in (leaf_blocks(block.inner) if block.inner else [block])]
 
 
 @pytest.mark.parametrize(
@@ -31,11 +31,9 @@ def innermost(blocks: tuple[Block, ...]) -> list[Block]:
     [
         pytest.param("two-socket-smt", ["socket 0", "NUMA node 0", "L3"], id="one of each"),
         pytest.param("q-numa-splits-l3", ["socket 0", "L3", "NUMA node 0"], id="two nodes in one cache"),
-        pytest.param(
-            "q-no-l3", ["NUMA node 0", "socket 0"], id="two sockets in one node; a cache per core is no layer"
-        ),
+        pytest.param("q-no-l3", ["NUMA node 0", "socket 0"], id="two sockets in one node; per-core caches are hidden"),
         pytest.param("q-l3-per-die-l2-per-module", ["socket 0", "NUMA node 0", "die 0", "L3"], id="several dies"),
-        pytest.param("q-arm64-2s2c3n", ["socket 0", "NUMA node 0"], id="a cache said to span sockets is no layer"),
+        pytest.param("q-arm64-2s2c3n", ["socket 0", "NUMA node 0"], id="a cache that spans sockets is hidden"),
     ],
 )
 def test_coarser_topology_level_is_outermost_in_tree(machine: str, order: list[str]) -> None:
@@ -45,7 +43,7 @@ def test_coarser_topology_level_is_outermost_in_tree(machine: str, order: list[s
 @pytest.mark.parametrize("machine", MACHINES)
 def test_tree_leaves_contain_every_cpu_exactly_once(machine: str) -> None:
     topology = read_topology(FIXTURES / machine)
-    leaves = innermost(topology_blocks(topology))
+    leaves = leaf_blocks(topology_blocks(topology))
     assert sum(len(leaf.cpus) for leaf in leaves) == len(topology.cpus)
     assert union(core for leaf in leaves for core in leaf.cores) == topology.lists.online
 
@@ -92,10 +90,10 @@ def test_summary_lists_hybrid_core_types(hybrid: Hybrid, line: str, tmp_path: Pa
 @pytest.mark.parametrize(
     ("lists", "line"),
     [
-        pytest.param({}, None, id="all that is there runs"),
+        pytest.param({}, None, id="all CPUs online"),
         pytest.param({"directories": "0-4"}, "CPUs online 0-3, offline 4", id="one is offline"),
         pytest.param({"possible": "0-7"}, "CPUs online 0-3, possible 0-7", id="room for more"),
-        pytest.param({"present": "0-3", "possible": "0-3"}, None, id="lists that say the same"),
+        pytest.param({"present": "0-3", "possible": "0-3"}, None, id="identical CPU lists"),
     ],
 )
 def test_summary_lists_offline_cpus(lists: dict[str, str], line: str | None, tmp_path: Path) -> None:

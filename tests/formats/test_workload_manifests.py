@@ -30,7 +30,7 @@ def workload(kind: str, api: str, metadata: dict[str, Any] | None = None, **spec
         (workload("Job", "batch/v1", parallelism=3, completions=2), 2),
         (workload("StatefulSet", "apps/v1", replicas=4), 4),
         (workload("Deployment", "apps/v1", replicas=0), 0),
-        (workload("Job", "batch/v1", {"uid": "from a cluster, with its pods beside it"}, parallelism=3), 0),
+        (workload("Job", "batch/v1", {"uid": "exported from a cluster with its pods"}, parallelism=3), 0),
     ],
 )
 def test_unapplied_workload_expands_to_its_pods(document: dict[str, Any], pods: int) -> None:

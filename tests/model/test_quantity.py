@@ -61,14 +61,14 @@ def test_quantity_parses_to_exact_number(text: str | int | float, number: int | 
 @pytest.mark.parametrize(
     ("text", "canonical"),
     [
-        pytest.param("0.9n", "1n", id="less than a nano is a nano"),
-        pytest.param("-0.9n", "-1n", id="away from zero, below it too"),
-        pytest.param("1.0000000001", "1000000001n", id="a rest below nano is rounded up"),
-        pytest.param("1e-999999999", "1e-9", id="however small, something stays something"),
+        pytest.param("0.9n", "1n", id="less than 1n rounds up to 1n"),
+        pytest.param("-0.9n", "-1n", id="negative amounts round away from zero"),
+        pytest.param("1.0000000001", "1000000001n", id="a remainder below 1n is rounded up"),
+        pytest.param("1e-999999999", "1e-9", id="a tiny amount never rounds to zero"),
         pytest.param("0.1Ki", "102400m", id="a binary suffix may give a fraction"),
-        pytest.param("8Ei", str(MAX_BINARY), id="binary amounts end at 2^63-1"),
+        pytest.param("8Ei", str(MAX_BINARY), id="binary amounts are capped at 2^63-1"),
         pytest.param("9999999Ei", str(MAX_BINARY), id="however large"),
-        pytest.param("18446744073709551616", "18446744073709551616", id="decimal ones do not"),
+        pytest.param("18446744073709551616", "18446744073709551616", id="decimal amounts are not capped"),
         pytest.param("1000E", "1e21", id="beyond E an exponent is written"),
     ],
 )

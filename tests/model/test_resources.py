@@ -21,14 +21,18 @@ def test_sum_and_maximum_include_resources_of_all_lists() -> None:
     [
         pytest.param([app("cpu=1"), app("cpu=2")], "cpu=3", id="apps run together"),
         pytest.param([init("cpu=5"), init("cpu=4"), app("cpu=1")], "cpu=5", id="init containers run one by one"),
-        pytest.param([init("cpu=2"), app("cpu=3")], "cpu=3", id="and before the apps"),
+        pytest.param([init("cpu=2"), app("cpu=3")], "cpu=3", id="init containers run before app containers"),
         pytest.param([sidecar("cpu=1"), app("cpu=2")], "cpu=3", id="sidecars stay"),
         pytest.param(
-            [sidecar("cpu=1"), init("cpu=4"), app("cpu=1")], "cpu=5", id="an init container runs beside earlier ones"
+            [sidecar("cpu=1"), init("cpu=4"), app("cpu=1")], "cpu=5", id="an init container overlaps earlier sidecars"
         ),
-        pytest.param([init("cpu=4"), sidecar("cpu=1"), app("cpu=1")], "cpu=4", id="but not beside later ones"),
         pytest.param(
-            [init("cpu=4 memory=1"), app("cpu=1 memory=2")], "cpu=4 memory=2", id="each resource has its moment"
+            [init("cpu=4"), sidecar("cpu=1"), app("cpu=1")],
+            "cpu=4",
+            id="an init container does not overlap later sidecars",
+        ),
+        pytest.param(
+            [init("cpu=4 memory=1"), app("cpu=1 memory=2")], "cpu=4 memory=2", id="the peak is computed per resource"
         ),
         pytest.param([init("cpu=0"), app()], "cpu=0", id="zero is not absent"),
         pytest.param([], "", id="no containers"),

@@ -1,4 +1,7 @@
-"""Selects fixtures/decisions from the full vectors: `python -m tests.replay.selection`. It never looks at pinfold's results."""
+"""Samples the full test vectors into fixtures/decisions: `python -m tests.replay.selection`.
+
+The sample does not depend on pinfold's results.
+"""
 
 from __future__ import annotations
 

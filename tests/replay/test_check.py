@@ -66,7 +66,7 @@ def check_output(record: dict[str, Any], output: Any) -> str | None:
 
 
 def records_with_full_want(name: str) -> list[tuple[dict[str, Any], Any]]:
-    """Return the project's records with `want` set to pinfold's full result, each paired with that result."""
+    """Return (record, result) pairs for the project's records, with `want` set to the full result."""
     found = []
     for record, line in answered(RECORDS / name):
         output = line["output"]
@@ -137,11 +137,11 @@ STATE = {
     [
         pytest.param(("cpu_entries", "b"), {"c": "3"}, id="a pod more"),
         pytest.param(("cpu_entries", "a", "d"), "3", id="a container more"),
-        pytest.param(("cpu_pod_entries", "b"), "3", id="a pod-level allocation more"),
-        pytest.param(("memory_entries", "b"), {"c": [["memory", 1, [0]]]}, id="a pod's memory more"),
-        pytest.param(("memory_entries", "a", "d"), [["memory", 1, [0]]], id="a container's memory more"),
-        pytest.param(("memory_pod_entries", "b"), [["memory", 1, [0]]], id="a pod's own memory more"),
-        pytest.param(("machine_state", "1"), {"assignments": 0, "cells": [1], "memory": {}}, id="a NUMA node more"),
+        pytest.param(("cpu_pod_entries", "b"), "3", id="extra pod-level allocation"),
+        pytest.param(("memory_entries", "b"), {"c": [["memory", 1, [0]]]}, id="extra memory entry for a pod"),
+        pytest.param(("memory_entries", "a", "d"), [["memory", 1, [0]]], id="extra memory entry for a container"),
+        pytest.param(("memory_pod_entries", "b"), [["memory", 1, [0]]], id="extra pod-level memory"),
+        pytest.param(("machine_state", "1"), {"assignments": 0, "cells": [1], "memory": {}}, id="extra NUMA node"),
         pytest.param(("machine_state", "0", "memory", "hugepages-1Gi"), {"free": 1}, id="a resource more"),
     ],
 )

@@ -35,10 +35,14 @@ def test_result_is_one_of_the_results_upstream_can_produce() -> None:
     assert decide is not None
     for record in records(SELECTED / "queues" / "fair_share_order_dependent.jsonl.gz"):
         ours = decide(record["input"], Context())["fairShare"]
-        assert any(_close(ours, outcome.get("fairShare", outcome)) for outcome in record["outcomes"]), record["id"]
+        assert any(
+            _shares_approximately_equal(ours, outcome.get("fairShare", outcome)) for outcome in record["outcomes"]
+        ), record["id"]
 
 
-def _close(ours: Mapping[str, Mapping[str, float]], theirs: Mapping[str, Mapping[str, float]]) -> bool:
+def _shares_approximately_equal(
+    ours: Mapping[str, Mapping[str, float]], theirs: Mapping[str, Mapping[str, float]]
+) -> bool:
     return all(
         amount == pytest.approx(theirs[queue][resource], rel=1e-9, abs=1e-9)
         for queue, amounts in ours.items()
@@ -107,7 +111,7 @@ def test_an_unknown_profile_is_an_error() -> None:
 def resize_record(cpu: str, *, group: bool = True, preemptible: bool = True) -> dict[str, Any]:
     """Return a record that resizes a one-CPU pod to `cpu`.
 
-    Its queue uses 2 CPUs of a limit of 4. One of them is non-preemptible, against a quota of 2.
+    The pod's queue uses 2 CPUs (limit 4), including 1 non-preemptible CPU (quota 2).
     """
 
     def pod(amount: str) -> dict[str, Any]:

@@ -74,13 +74,13 @@ def test_accepts_inline_topology() -> None:
 @pytest.mark.parametrize(
     "wrong",
     [
-        pytest.param({"topology": "nowhere"}, id="a machine that no record defined"),
-        pytest.param({"available": "3-1"}, id="a set that is none"),
+        pytest.param({"topology": "nowhere"}, id="undefined topology"),
+        pytest.param({"available": "3-1"}, id="invalid CPU set"),
         pytest.param({"n": "2"}, id="a number in quotes"),
         pytest.param({"n": None}, id="no number"),
         pytest.param({"algo": "random"}, id="an algorithm that does not exist"),
         pytest.param({"sort": "random"}, id="an order that does not exist"),
-        pytest.param({"cpu_group_size": -1}, id="a group of fewer than one"),
+        pytest.param({"cpu_group_size": -1}, id="group size below one"),
     ],
 )
 def test_rejects_invalid_record(wrong: dict[str, Any]) -> None:

@@ -15,7 +15,7 @@ from tests.shared import KUBELET, records
 TWO_NODES = {"cpus": [{"id": cpu, "core": cpu, "socket": cpu // 2, "numa": cpu // 2} for cpu in range(4)]}
 
 
-def one_node(free: int, assignments: int = 0, cells: tuple[int, ...] = (0,)) -> dict[str, Any]:
+def numa_node_state(free: int, assignments: int = 0, cells: tuple[int, ...] = (0,)) -> dict[str, Any]:
     table = {"total": 8, "systemReserved": 0, "allocatable": 8, "reserved": 8 - free, "free": free}
     return {"numberOfAssignments": assignments, "cells": list(cells), "memoryMap": {"memory": table}}
 
@@ -50,7 +50,7 @@ def one_node(free: int, assignments: int = 0, cells: tuple[int, ...] = (0,)) -> 
         pytest.param(
             {
                 "call": "memory_hints",
-                "machine_state": {"0": one_node(2, assignments=1), "1": one_node(8, cells=(1,))},
+                "machine_state": {"0": numa_node_state(2, assignments=1), "1": numa_node_state(8, cells=(1,))},
                 "request": {"memory": 4},
                 "reusable": {"0": {"memory": 2}},
             },
@@ -58,7 +58,7 @@ def one_node(free: int, assignments: int = 0, cells: tuple[int, ...] = (0,)) -> 
             id="memory_hints",
         ),
         pytest.param(
-            {"call": "memory_hints", "machine_state": {"0": one_node(2)}, "request": {"memory": 4}},
+            {"call": "memory_hints", "machine_state": {"0": numa_node_state(2)}, "request": {"memory": 4}},
             {"hints": {}},
             id="memory_hints, none",
         ),

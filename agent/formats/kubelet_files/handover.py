@@ -75,7 +75,9 @@ def forms_for(kubelet_version: str, *, pod_level_managers: bool) -> Forms:
     """
     minor = minor_of(kubelet_version)
     if minor is None:
-        raise CheckpointError(f"{kubelet_version!r} is not a kubelet version", hint="write it as 1.36 or v1.36.2")
+        raise CheckpointError(
+            f"{kubelet_version!r} is not a kubelet version", hint="use a version such as 1.36 or v1.36.2"
+        )
     if minor < 18:
         raise CheckpointError(
             f"kubelet {kubelet_version} identifies containers by ID in its checkpoint, and pinfold does not store container IDs",
@@ -139,7 +141,7 @@ def with_isolated_cpus_shared(state: State) -> State:
 
 
 def _without_pod_level_cpus(cpu: CPUState) -> CPUState:
-    """Move the pod-level CPUs that no container uses to the shared pool, so that the checkpoint accounts for every CPU."""
+    """Move unused pod-level CPUs to the shared pool, so that the checkpoint accounts for every CPU."""
     kept = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
     return CPUState(cpu.default | (union(cpu.pod_entries.values()) - kept), cpu.entries)
 
@@ -166,7 +168,7 @@ def _describe_export_losses(state: State, forms: Forms) -> Iterator[str]:
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
     if not forms.pod_entries:
         for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
-            yield f"pod {names.get(uid, uid)}: its pod-level allocation; that kubelet sees only the allocations of its containers"
+            yield f"pod {names.get(uid, uid)}: its pod-level allocation; the target kubelet supports only container-level allocations"
     if forms.memory is None and state.grants.memory.entries:
         yield "all memory allocations: that kubelet has no memory manager"
     for uid, record in state.pods.items():
@@ -336,10 +338,10 @@ def _checkpoint_mismatch_warnings(grants: Grants, cpu_policy: str, memory_policy
 
 
 def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the checkpoints that the same kubelet version writes with the CPU and memory manager policies set to none.
+    """Return empty checkpoints with CPU and memory manager policy none, in the same format versions as `files`.
 
-    The kubelet accepts them only with those policies. A kubelet that has not been reconfigured yet therefore fails to
-    start, instead of reallocating the CPUs of running pods.
+    A kubelet that still has its old policies rejects these checkpoints and fails to start, instead of reallocating
+    the CPUs of running pods.
     """
     found = {}
     if CPU_FILE in files:

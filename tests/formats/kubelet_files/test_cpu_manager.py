@@ -82,7 +82,7 @@ def test_any_state_round_trips_in_versions_that_support_it(
         pytest.param(
             checkpoint_file(CPUVersion.V2, dataChecksum=1),
             ChecksumResult.DAMAGED,
-            id="a checksum of data that is not there",
+            id="dataChecksum without data",
         ),
         pytest.param(checkpoint_file(CPUVersion.V2, defaultCpuSet="0,5-7"), ChecksumResult.DAMAGED, id="a set edited"),
         pytest.param(
@@ -94,12 +94,12 @@ def test_any_state_round_trips_in_versions_that_support_it(
         pytest.param(
             checkpoint_file(CPUVersion.V2, NO_POD_LEVEL, checksum=0, defaultCpuSet="0, 6-7"),
             ChecksumResult.DAMAGED,
-            id="a blank in a set",
+            id="space in a CPU set",
         ),
         pytest.param(
             checkpoint_file(CPUVersion.V3, checksum=0, podEntries={"u": {"cpuSet": "x"}}),
             ChecksumResult.DAMAGED,
-            id="pod-level allocation no set",
+            id="invalid pod-level CPU set",
         ),
         pytest.param(checkpoint_file(CPUVersion.V2, checksum=-1), ChecksumResult.UNREADABLE, id="checksum negative"),
         pytest.param(checkpoint_file(CPUVersion.V2, checksum="1"), ChecksumResult.UNREADABLE, id="checksum a string"),
@@ -119,7 +119,7 @@ def test_any_state_round_trips_in_versions_that_support_it(
             id="data cut off",
         ),
         pytest.param(
-            checkpoint_file(CPUVersion.V4, data="{"), ChecksumResult.DAMAGED, id="data cut off and its checksum says so"
+            checkpoint_file(CPUVersion.V4, data="{"), ChecksumResult.DAMAGED, id="truncated data with matching checksum"
         ),
         pytest.param(b"{}", ChecksumResult.UNREADABLE, id="neither policy nor checksum"),
         pytest.param(b'{"checksum":0}', ChecksumResult.UNVERIFIED, id="a checksum alone"),

@@ -91,7 +91,7 @@ def test_any_memory_state_round_trips(state: MemoryState) -> None:
         pytest.param(
             checkpoint_file(MemoryVersion.V2, machineState={"a": {}}),
             ChecksumResult.UNREADABLE,
-            id="a node that is no number",
+            id="non-numeric NUMA node ID",
         ),
         pytest.param(
             checkpoint_file(MemoryVersion.V2, machineState=[]), ChecksumResult.UNREADABLE, id="machine state a list"

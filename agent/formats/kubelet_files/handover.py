@@ -168,7 +168,7 @@ def _describe_export_losses(state: State, forms: Forms) -> Iterator[str]:
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
     if not forms.pod_entries:
         for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
-            yield f"pod {names.get(uid, uid)}: its pod-level allocation; the target kubelet supports only container-level allocations"
+            yield f"pod {names.get(uid, uid)}: its pod-level allocation; the target kubelet supports only per-container ones"
     if forms.memory is None and state.grants.memory.entries:
         yield "all memory allocations: that kubelet has no memory manager"
     for uid, record in state.pods.items():

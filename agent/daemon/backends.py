@@ -54,9 +54,9 @@ def conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyConflict, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """An enforcement backend that has been built but has not written anything yet.
+    """An enforcement backend, built but not yet opened for writing.
 
-    conflicts: the kubelet policies that conflict with pinfold; if there are any, the backend is observe-only.
+    conflicts: the conflicting kubelet policies; any conflict makes the backend observe-only.
     manager: the result of probing systemd; None if it was not probed.
     """
 
@@ -105,7 +105,7 @@ def build_backend(
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
     slices = WorkloadSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
 
-    def find() -> Mapping[CgroupKey, PurePosixPath]:
+    def find_cgroups() -> Mapping[CgroupKey, PurePosixPath]:
         return {
             key: group for each in (cgroups, slices, kubelet) if each is not None for key, group in each.find().items()
         }
@@ -115,7 +115,7 @@ def build_backend(
         from agent.node.cgroups.runtime import StoredCpusets
 
         hold = StoredCpusets(runtime).hold
-    enforcer = CgroupEnforcer(units or hierarchy, find, time.monotonic, hold=hold)
+    enforcer = CgroupEnforcer(units or hierarchy, find_cgroups, time.monotonic, hold=hold)
     enforcement = Enforcement(
         enforcer=enforcer,
         exec_cgroups=cgroups,
@@ -196,8 +196,8 @@ def _build_cri_backend(
             hint="for pods from manifests, set enforcement.backend: cgroup",
         )
 
-    def containers() -> Mapping[CgroupKey, PurePosixPath]:
-        """Return the container cgroups that the runtime writes; for a crun container, this is the inner cgroup."""
+    def find_container_cgroups() -> Mapping[CgroupKey, PurePosixPath]:
+        """Return each container's cgroup path; for crun, the path of the inner cgroup."""
         found = kubelet.find()
         return {
             key: group
@@ -205,18 +205,18 @@ def _build_cri_backend(
             if isinstance(key, ContainerCgroup) and (key.inner or replace(key, inner=True) not in found)
         }
 
-    find = containers if section.containersOnly else kubelet.find
+    find = find_container_cgroups if section.containersOnly else kubelet.find
     manager = systemd(section, hierarchy)
     units, _ = _build_systemd_writers(manager, hierarchy, files)
 
-    def hold(settings: Mapping[PurePosixPath, Settings]) -> None:
+    def set_slice_properties(settings: Mapping[PurePosixPath, Settings]) -> None:
         if units is not None:  # the runtime writes the scopes of containers
             units.hold({group: each for group, each in settings.items() if group.suffix == ".slice"})
 
     from agent.node.cgroups.runtime import RuntimeWriter
 
     writer = RuntimeWriter(hierarchy, runtime, units, files.is_migrating)
-    enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", hold=hold)
+    enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", hold=set_slice_properties)
     enforcement = Enforcement(
         enforcer=enforcer,
         hierarchy=hierarchy,

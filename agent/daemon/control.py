@@ -48,7 +48,7 @@ class UnknownPodError(BadInputError):
     hint = "see `pinfold status` for the admitted and the rejected pods"
 
 
-class Reconcile(Protocol):
+class ReconcileCallback(Protocol):
     """A callable that runs one iteration of the reconcile loop."""
 
     def __call__(self, *, resync: bool = False) -> None: ...
@@ -63,7 +63,7 @@ class ControlMethods:
     enforcement: Enforcement
     health_checks: HealthChecks
     problems: Callable[[], Sequence[str]]  # problems that do not affect readiness, one sentence each
-    reconcile: Reconcile
+    reconcile: ReconcileCallback
     meter: InterferenceMeter
     page: str = ""  # the URL of the status page; empty if disabled
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
@@ -159,7 +159,7 @@ class ControlMethods:
             raise self.desired.pending_error()
 
     def _release_node(self, *, apply: bool) -> Mapping[str, Any]:
-        """Return the cgroup writes that `pinfold release` needs. With `apply`, save the mode and perform them."""
+        """Handle `pinfold release`: return the planned cgroup writes and, with `apply`, save the mode and perform the writes."""
         pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
         changes = [encode_cgroup_write(pin, self.state_manager.state.pods) for pin in pins]
         host = self.host.plan_release() if self.host is not None else HostRestoreResult([], {})
@@ -236,7 +236,7 @@ class ControlMethods:
     # --- pin ---
 
     def _verify_host_workloads(self) -> None:
-        """Verify the pods of `pinfold pin` now, because systemd restarts them without notifying the agent."""
+        """Verify the `pinfold pin` workloads now, because systemd can restart a workload without notifying the agent."""
         if any(map(is_host_workload, self.state_manager.state.pods)):
             self.enforcement.invalidate()
             self.reconcile()

@@ -1,7 +1,7 @@
-"""The desired configuration, machine topology and mode, reconciled against what is applied.
+"""Tracks the desired configuration, machine topology and mode until they are applied.
 
-A reload, a hotplug event, `pause` and `release` only change what is desired. Every iteration of the loop calls `apply` until the
-snapshot matches. Meanwhile the agent is not ready and makes no decision, because it would use outdated rules.
+A reload, a hotplug event, `pause` and `release` only change the desired values. Every loop iteration calls `apply` until the
+snapshot matches. Meanwhile the agent is not ready and makes no decisions, because its rules are outdated.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class DesiredSettings:
         self._machine_stale = False
 
     def reload(self) -> None:
-        """Reload the configuration. If it is invalid, keep the previous one, report the error and raise AgentError."""
+        """Reload the configuration. On error, keep the previous configuration, report the error and raise AgentError."""
         if self._source is None:
             return
         try:
@@ -94,7 +94,7 @@ class DesiredSettings:
 
     @property
     def rules_pending(self) -> bool:
-        """Whether the applied rules may differ from the configuration or the machine."""
+        """Whether the rules must be rebuilt or applied after a configuration or topology change."""
         return self._machine_stale or self._rules is not self._state_manager.rules
 
     @property

@@ -35,7 +35,7 @@ from agent.policy.resize.state import Actuation, in_progress
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Everything that determines the desired cgroup settings."""
+    """The inputs from which the desired cgroup settings are computed."""
 
     state: State
     machine: Machine
@@ -59,7 +59,7 @@ class Target:
         )
 
     def options(self, owned: frozenset[str] = frozenset()) -> CgroupOptions:
-        """Return the options that, with the grants and pods, determine the desired cgroup settings.
+        """Return the node-level options for computing the desired cgroup settings.
 
         owned: UIDs of the pods that are not managed by a kubelet.
         """
@@ -90,7 +90,7 @@ class EnforcementResult:
 
 @dataclass(frozen=True, slots=True)
 class _CachedApplyResult:
-    """The cached result of an enforcement pass that wrote no cgroup; valid while its inputs are unchanged."""
+    """The cached result of a no-op enforcement pass, reused until the inputs change."""
 
     target: Target
     seen: CgroupSnapshot
@@ -139,7 +139,7 @@ class Enforcement:
         return started or not target.same_as(self._applied)
 
     def invalidate(self) -> None:
-        """Force the next enforcement pass, because a write that timed out may have overwritten the applied settings."""
+        """Invalidate the cached result, because a delayed cgroup write may have overwritten newer settings."""
         self._applied = None
 
     def pin(self, target: Target, container_id: str, key: ContainerCgroup) -> Settings:
@@ -243,7 +243,7 @@ class Enforcement:
         written: Collection[CgroupKey],
         faults: Mapping[CgroupKey, AgentError],
     ) -> Mapping[ContainerCgroup, Verdict]:
-        """Re-read the cgroups written since `seen`, and return the verification result of each container."""
+        """Re-read the cgroups in `written`, and return each container's verification result."""
         groups, intents = seen.groups, self._get_cached_intents(target)
         if written:
             groups = {key: each for key, each in groups.items() if key not in written}
@@ -326,7 +326,7 @@ class Enforcement:
     def alive(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's running containers.
 
-        An empty name is added if the pod's cgroup under kubepods has tasks.
+        The result also contains "" (meaning the pod itself) if the pod's kubepods cgroup has tasks.
         Raises CgroupError.
         """
         containers = self.running(uid)
@@ -340,16 +340,16 @@ class Enforcement:
             self.exec_cgroups.open()
 
     def parent_cpuset_error(self, cpus: CPUSet) -> AgentError | None:
-        """Return an error if a parent cgroup excludes some of these CPUs. Raises CgroupError."""
+        """Return an error if a parent cgroup's cpuset lacks any of the given CPUs. Raises CgroupError."""
         return self.exec_cgroups.parent_cpuset_error(cpus) if self.exec_cgroups is not None else None
 
     def plan(self, target: Target) -> tuple[Pin, ...]:
-        """Return the cgroup writes that `apply` would perform, without changing anything. Raises CgroupError."""
+        """Dry-run `apply` and return the planned cgroup writes. Raises CgroupError."""
         seen, tasks = self._read_cgroups_and_tasks(target)
         return pins_of(adjust_intents(self._get_cached_intents(target), seen.groups, tasks), seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
-        """Return the reasons why grants are not applied or may be overwritten, one sentence each."""
+        """Return one message for each problem that prevents or may undo pinning."""
         observing = (f"observe-only mode, no pod is pinned: {self.observe_reason}",) if self.observe_reason else ()
         conflict = (found,) if (found := self.conflicting_manager()) else ()
         units = self.units.problems() if self.units is not None else ()

@@ -13,7 +13,7 @@ from functools import partial
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import EnforcementResult
-from agent.daemon.first_state import APPLY, describe_waiting_steps, log_repair_steps
+from agent.daemon.first_state import APPLY, describe_pending_repairs, log_repair_steps
 from agent.daemon.problems import Problems
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
@@ -92,9 +92,9 @@ class EventRecorder:
             self._announce(event)
 
     def record_repair(self) -> None:
-        """Log the state repairs that were applied automatically, and fail readiness while others need confirmation."""
+        """Log the automatic state repairs, and fail readiness while any repair awaits confirmation."""
         log_repair_steps(self._state_manager.drain_repairs())
-        waiting = describe_waiting_steps(self._state_manager.repair)
+        waiting = describe_pending_repairs(self._state_manager.repair)
         if waiting:
             self._problems.report("repair", AgentError(waiting, hint=APPLY))
         else:
@@ -146,7 +146,9 @@ class EventRecorder:
             self._problems.clear("enforcement")
 
     def _record_admission_durations(self, decisions: tuple[Decision, ...], seconds: float) -> None:
-        """Record an equal share of the iteration's duration for each admission, because the kubelet's histogram is per pod."""
+        """Record each admission's latency as the iteration's duration divided evenly, because the kubelet's histogram
+        is per pod.
+        """
         pods = sum(decision.event in (DecisionKind.ADMITTED, DecisionKind.REFUSED) for decision in decisions)
         for _ in range(pods):
             self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * seconds / pods)

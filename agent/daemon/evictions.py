@@ -1,4 +1,4 @@
-"""Evicts pods that have been unplaced for too long, one at a time, each with an Event. Disabled by default."""
+"""Evicts pods that stay unplaced beyond a timeout, one at a time, and emits an Event for each. Disabled by default."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction fail
 
 
 class Evictions:
-    """Schedules the eviction of unplaced pods. The reconcile loop calls `update`; any thread may call `ended`.
+    """Schedules the eviction of unplaced pods. The reconcile loop calls `update`; any thread may call `submit_result`.
 
     evict: starts an eviction without blocking.
     announce: writes a Kubernetes Event.
@@ -52,12 +52,12 @@ class Evictions:
         self._due = clock()
         self._in_flight: tuple[Pod, str] | None = None  # the pod being evicted, and the reason
 
-    def ended(self, result: EvictionResult) -> None:
+    def submit_result(self, result: EvictionResult) -> None:
         """Queue the result of an eviction."""
         self._results.put(result)
 
     def update(self, state: State, seen: Observation, *, ready: bool) -> None:
-        """Process results, and evict the next pod if it is due and the agent is ready."""
+        """Process finished evictions, then start the next due eviction if the agent is ready."""
         now = self._clock()
         while not self._results.empty():
             self._record_result(self._results.get(), now)
@@ -124,11 +124,11 @@ def start_evictions(
     if section is None:
         return None
 
-    def ended(result: EvictionResult) -> None:
-        evictions.ended(result)
+    def on_result(result: EvictionResult) -> None:
+        evictions.submit_result(result)
         changed()
 
-    evictor = Evictor(Server(apiserver_access(config)), ended)
+    evictor = Evictor(Server(apiserver_access(config)), on_result)
     evictions = Evictions(
         EvictionRule(section.afterSeconds, section.intervalSeconds), evictor.evict, counters, announce
     )

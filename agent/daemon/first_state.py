@@ -88,7 +88,7 @@ def log_repair_steps(steps: Iterable[RepairStep]) -> None:
         say(_log, logging.WARNING, "repaired", rule=step.rule, what=step.text)
 
 
-def describe_waiting_steps(repair: RepairPlan) -> str:
+def describe_pending_repairs(repair: RepairPlan) -> str:
     """Describe the repair steps that need an administrator's confirmation; empty if there are none."""
     return "; ".join(f"{step.rule}: {step.text}" for step in repair.waiting)
 

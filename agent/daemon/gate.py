@@ -85,7 +85,7 @@ class StartGate:
         self.starting: frozenset[str] = frozenset()
         """IDs of the created containers that the gate can still pin before they start."""
         self.created: frozenset[str] = frozenset()
-        """UIDs of the pods that had no allocation yet when the runtime began to create one of their containers."""
+        """UIDs of the pods that were still unallocated at CreateContainer."""
         self.is_connected = False
         self.problem = "NRI: not connected yet"
         """The reason why containers may start unpinned; empty if the gate is working."""
@@ -166,7 +166,9 @@ class StartGate:
 
     @property
     def _sets_cpuset_in_spec(self) -> bool:
-        """Whether the cpuset is set in the container's spec at creation, so that the runtime rewrites it at every resize."""
+        """Whether the cpuset goes into the container's spec at creation. If so, the runtime reapplies the cpuset on
+        every resize.
+        """
         return self.options.required or (self._runtime is not None and self._runtime.wants_cpusets_at_creation)
 
     def _handle_create_container(self, container: NRIContainer) -> Settings | None:

@@ -118,9 +118,9 @@ class HostIsolation:
             self._request_goal(goal)
 
     def wait(self, seconds: float = inf) -> None:
-        """Wait until the desired host isolation is applied, so that a container can start.
+        """Block a container start until host isolation is applied, or until a timeout.
 
-        If a write hangs, only the first containers wait for the timeout.
+        The timeout is shared: if a write hangs, containers that start after the deadline do not wait.
         """
         with self._changed:
             if self._completed != self._requested:
@@ -128,7 +128,7 @@ class HostIsolation:
                 self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
 
     def plan_release(self) -> HostRestoreResult:
-        """Return the host settings that `pinfold release` would restore, according to their saved original values."""
+        """Dry-run `release`: return the host settings to restore, with their saved original values."""
         result = Isolator(self._isolator.settings, self._isolator.file).apply(Goal(), dry_run=True)
         return HostRestoreResult(_encode_changed_settings(result), {})
 
@@ -143,7 +143,7 @@ class HostIsolation:
             return _collect_failure_messages(self._report.result, self._report.ban_error)
 
     def status(self) -> Mapping[str, Any] | None:
-        """Return the host isolation status of each enabled part (such as IRQs), as last read; None if none is enabled."""
+        """Return the last observed status of each isolated part of the host (such as IRQs); None if isolation is disabled."""
         if not self._goal.parts:
             return None
         report, parts = self._report, dict[str, Any]()
@@ -161,7 +161,7 @@ class HostIsolation:
         return {"cpus": str(self._goal.exclusive), "parts": parts}
 
     def problems(self) -> tuple[str, ...]:
-        """Return one problem message for each part of the host that is not isolated or not restored."""
+        """Return one message for each part of the host (such as IRQs) that could not be isolated or restored."""
         stalled = (
             ("host isolation: a write to a host setting or to the state directory is hanging",)
             if self._is_stalled()

@@ -47,7 +47,7 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
 
 
 def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]:
-    """Return the UIDs of the pods whose slice has processes for the first time. Raises CgroupError."""
+    """Return the UIDs of the pods whose slice became populated for the first time. Raises CgroupError."""
     waiting = (uid for uid in filter(is_host_workload, state.pods) if state.pods[uid].phase is PodPhase.ADMITTED)
     return [uid for uid in waiting if enforcement.running(uid)]
 

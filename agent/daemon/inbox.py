@@ -1,4 +1,4 @@
-"""The only way for other threads and signal handlers to reach the reconcile loop."""
+"""The reconcile loop's inbox, which receives notifications and requests from other threads and signal handlers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from agent.errors import AgentError
 
 
 class Changed(enum.Enum):
-    """An input that the loop must read again. A flag carries no data, so repeated notifications merge."""
+    """A flag that marks one input of the reconcile loop as changed. Repeated notifications are coalesced."""
 
     PODS = enum.auto()
     """A pod source, the runtime or the kubelet's devices changed, or a disk access that had timed out completed."""
@@ -77,11 +77,11 @@ class Inbox:
 
     @property
     def has_changes(self) -> bool:
-        """Whether a flag is set."""
+        """Whether any change flag is set."""
         return bool(self._changed)
 
     def take_changes(self) -> set[Changed]:
-        """Return and clear the flags. Read the inputs afterwards, so that no change is missed."""
+        """Return and clear the change flags. Call this before reading the inputs, so that no change is missed."""
         taken = self._changed.copy()
         self._changed.difference_update(taken)
         return taken

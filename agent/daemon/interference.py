@@ -59,7 +59,9 @@ class InterferenceMeter:
         self.interference = Interference()
 
     def update(self, target: Target, *, sample: bool) -> None:
-        """Update the set of measured containers and pods, and read their CPU counters if `sample` is set and it is time to."""
+        """Update the set of measured containers and pods. With `sample`, also read the CPU counters once per sampling
+        interval.
+        """
         if self._enforcement.verdicts is not self._verdicts:
             self._verdicts = self._enforcement.verdicts
             self._update_measurement_targets(target)

@@ -1,4 +1,4 @@
-"""Detects whether the kubelet also pins CPUs or memory, in which case the two would overwrite each other."""
+"""Detects an enabled kubelet CPU or Memory Manager, whose cgroup writes would conflict with pinfold's."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class PolicyConflict:
 
 @dataclass(frozen=True, slots=True)
 class LeftoverStateFile:
-    """A kubelet state file that was written under a different policy and prevents the kubelet from starting."""
+    """A stale kubelet state file whose policy differs from the configured policy, which prevents the kubelet from starting."""
 
     path: Path
     written: str
@@ -82,7 +82,7 @@ class KubeletPolicy:
     is_known: bool = True  # False if neither its settings nor a state file were found
 
     def conflicts(self) -> Iterator[PolicyConflict]:
-        """Yield the kubelet policies that conflict with pinfold now, or will after the kubelet's next start."""
+        """Yield each active or configured kubelet policy that conflicts with pinfold."""
         for key, (pinning, off) in _KEYS.items():
             written, origin = self.configured.get(key, ("", ""))
             active, edited = self.configz.get(key) or self.active[key], self.edited[key]
@@ -161,7 +161,7 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
     )
 
 
-def has_stopped_pinning(kubelet: Kubelet) -> bool:
+def is_kubelet_pinning_disabled(kubelet: Kubelet) -> bool:
     """Return whether the kubelet is known to be running with its CPU and Memory Manager policies set to none."""
     policy = kubelet_policy(kubelet)
     return policy.runs and policy.is_known and not any(policy.conflicts())

@@ -94,7 +94,7 @@ class UnpinnedStartTracker:
         return self._late.by_pod()
 
     def _may_restart(self, key: ContainerCgroup) -> bool:
-        """Return whether the kubelet will start the container again, and the gate will then pin it."""
+        """Return whether a restart would pin the container: the kubelet must restart it, and the start gate must be connected."""
         if self._restart is None or self._gate is None or not self._gate.is_connected:
             return False
         is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None
@@ -120,7 +120,7 @@ class UnpinnedStartTracker:
 
 
 def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
-    """Start a worker that stops containers through the runtime, one at a time; return the function that queues them."""
+    """Start a worker thread that stops containers through the runtime, and return its enqueue function."""
     from agent.node.cgroups.runtime import CRIClient
 
     client, due = CRIClient(endpoint), queue.SimpleQueue[ContainerCgroup | None]()

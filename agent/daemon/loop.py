@@ -312,7 +312,10 @@ class Daemon:
 
     @contextlib.contextmanager
     def _catch_and_report_errors(self, subject: str = "decision") -> Iterator[None]:
-        """Turn the failure of a step into a failed health check; an unexpected error fails the check named `subject`."""
+        """Catch an error in a reconcile step and report it as a failed health check.
+
+        subject: the name of the check that fails on an unexpected exception.
+        """
         try:
             yield
         except StateWriteError as error:

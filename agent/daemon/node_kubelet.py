@@ -1,4 +1,4 @@
-"""Reads the settings that pinfold inherits from the node's kubelet, even without `kubeletConfig`, and tracks changes."""
+"""Reads and watches the kubelet settings that pinfold inherits, even if `kubeletConfig` is not set."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
 
 
 def kubelet_cgroup_root(config: Config) -> str:
-    """Return the kubelet's `cgroupRoot`: as configured, or else from its files and flags."""
+    """Return the kubelet's `cgroupRoot` from pinfold's configuration, falling back to the kubelet's files and flags."""
     if (configured := config.enforcement.kubeletCgroupRoot).strip("/"):
         return configured
     return kubelet_cgroup_root_setting(locate_kubelet(config))

@@ -208,7 +208,9 @@ def any_pod_awaits_devices(state: State) -> bool:
 
 
 def _devices_by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
-    """Key devices by pod UID. A pod admitted after the request has none, even if its name matches."""
+    """Index the kubelet's devices by pod UID. Pods admitted after the devices were fetched are skipped, even if the
+    name matches.
+    """
     if not passed.nodes:
         return {}
     return {
@@ -289,7 +291,7 @@ class Observer:
         self._idle_inputs = None
 
     def is_unchanged(self, listing: Listing) -> bool:
-        """Return whether all inputs are unchanged since the last iteration that made no decision. Runs in constant time."""
+        """Return whether the inputs are unchanged since the last idle iteration. Runs in constant time."""
         if self._idle_inputs is None or self._state_manager.needs_reconcile:
             return False
         if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
@@ -381,7 +383,7 @@ class Observer:
     def _find_running_containers_of_terminating_pods(
         self, listed: MergedPods, state: State, wanted: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
-        """Return (UID, container) for each container of a terminating pod that is running or may run again.
+        """Return (pod UID, container name) for the live or restartable containers of terminating pods.
 
         An empty container name stands for the pod itself.
         """
@@ -400,9 +402,10 @@ class Observer:
         return frozenset(alive)
 
     def _pods_of_unreadable_manifests(self, listing: Listing, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
-        """Return the pods from the saved state whose manifest may have been unreadable since the agent started.
+        """Return the saved pods to retain because their manifest may be unreadable.
 
-        A file that became invalid while the agent was down must not terminate its pods.
+        This covers only pods not listed since startup: a file that became invalid while the agent was down must not
+        terminate its pods.
         """
         if not self._unlisted:
             return ()

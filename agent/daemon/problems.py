@@ -58,7 +58,7 @@ class Problems:
             self.update_status()
 
     def warn(self, subject: str, problem: str, event: str) -> None:
-        """Log a problem that does not affect readiness, unless it was already logged.
+        """Log a warning once for a problem, without affecting readiness.
 
         problem: the description; empty once the problem is resolved.
         """
@@ -67,7 +67,7 @@ class Problems:
         self._logged[subject] = problem
 
     def pending(self, changes: str) -> None:
-        """Fail readiness while desired changes are not applied; `changes` is empty once they are."""
+        """Fail readiness while `changes`, the description of the pending changes, is not empty."""
         reason = f"not applied yet: {changes} (the agent retries automatically and admits no pod meanwhile)"
         self._health_checks.set("pending", Check(False, reason) if changes else Check(True))
 
@@ -95,7 +95,7 @@ class Problems:
             self._service.status(status)
 
     def write_failed(self, error: StateWriteError) -> None:
-        """Report a failed state write, unless the write is still in progress and only slow."""
+        """Report a failed state write. A slow write that is still in progress is not reported."""
         if self._state_manager.is_writing:
             return
         if error is not self._write_error:  # a hung write is reported by every iteration

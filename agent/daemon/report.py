@@ -82,7 +82,7 @@ class DeliveryStatus:
         self._since: deque[float] = deque(maxlen=1)  # when the oldest undelivered change was observed
 
     def queued(self, since: float) -> None:
-        """Record a queued report. Only the newest report is sent, so the delay is measured from the oldest change."""
+        """Record that a report was queued. If reports are coalesced, the delivery delay is measured from the oldest change."""
         if not self._since:
             self._since.append(since)
 
@@ -172,7 +172,7 @@ class Reporter:
                 self._deliver(target, report, since)
 
     def _update_status_annotations(self, view: NodeView, report: Occupancy) -> bool:
-        """Update the copy of the report that has the status annotations; return whether they changed."""
+        """Refresh the status annotations on a copy of the report; return whether any annotation changed."""
         before = self._annotated
         if self._status_maker is None or (before is not None and view.same_as(before[0])):
             return False
@@ -260,13 +260,13 @@ def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent],
 
     logged: list[str] = [""]
 
-    def failed(error: AgentError | None) -> None:
+    def log_error_once(error: AgentError | None) -> None:
         text = str(error) if error is not None else ""
         if text and text != logged[0]:
             say(_log, logging.WARNING, "event not written", error=text, hint=error.hint if error is not None else "")
         logged[0] = text
 
-    writer = EventWriter(Server(apiserver_access(config)), node_name(config), failed)
+    writer = EventWriter(Server(apiserver_access(config)), node_name(config), log_error_once)
     writer.worker.start()
     stack.callback(writer.worker.stop)
     return writer.enqueue
@@ -297,10 +297,10 @@ def _build_report_writer(
         resync_seconds=section.resyncSeconds,
     )
 
-    def omitted(reason: AgentError) -> None:
+    def log_object_skipped(reason: AgentError) -> None:
         say(_log, logging.WARNING, "topology object not written", reason=reason, hint=reason.hint)
 
-    def rewritten(what: AgentError) -> None:
+    def log_object_restored(what: AgentError) -> None:
         say(_log, logging.WARNING, "topology object written again", why=what, hint=what.hint)
 
     return ReportWriter(
@@ -308,8 +308,8 @@ def _build_report_writer(
         options,
         status.failed,
         status.delivered,
-        omitted=omitted,
+        omitted=log_object_skipped,
         foreign=status.skipped,
-        rewritten=rewritten,
+        rewritten=log_object_restored,
         stalled=lambda: [check.reason for check in health_checks.live().values() if not check.ok],
     )

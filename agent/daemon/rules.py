@@ -82,7 +82,7 @@ class ConfiguredRules:
 
 
 def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
-    """Return `loaded`, but keep the running value of every key that requires a restart."""
+    """Return the `loaded` configuration, with every non-reloadable key reset to its running value."""
     sections = {
         name: getattr(running, name).model_copy(update={key: getattr(getattr(loaded, name), key) for key in keys})
         for name, keys in RELOADABLE_KEYS.items()

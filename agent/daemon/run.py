@@ -1,7 +1,7 @@
-"""Builds the agent from its configuration, starts its parts in order, and shuts them down.
+"""Builds the agent from its configuration, starts its components in order, and shuts them down.
 
-Disabled parts are not imported, here and in `servers`, `report`, `source_settings` and `backends`: the function that builds a
-part imports it.
+Optional components are imported lazily, so disabled ones are never loaded. The modules `servers`, `report`,
+`source_settings` and `backends` do the same.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from agent.daemon.first_state import resume
 from agent.daemon.host_isolation import HostIsolation, build_isolator
 from agent.daemon.inbox import Changed, Inbox
 from agent.daemon.interference import InterferenceMeter
-from agent.daemon.kubelet_policy import has_stopped_pinning
+from agent.daemon.kubelet_policy import is_kubelet_pinning_disabled
 from agent.daemon.kubelet_reservation import reservation_problem
 from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, Inputs, Outputs
@@ -89,7 +89,7 @@ def run(
 
     def kubelet_changed() -> None:
         inbox.notify(Changed.MACHINE)
-        if backend.conflicts and own_pod() is not None and has_stopped_pinning(watch.kubelet):
+        if backend.conflicts and own_pod() is not None and is_kubelet_pinning_disabled(watch.kubelet):
             say(_log, logging.INFO, "the kubelet no longer pins; restarting to take over")
             inbox.stop()
 
@@ -191,7 +191,7 @@ def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kube
 
 
 def _build_observe_only_backend(backend: Backend, health_checks: HealthChecks) -> Enforcement:
-    """Return the observe-only backend, used if the kubelet also pins or a newer pinfold wrote the state."""
+    """Return the observe-only backend, used if a kubelet policy conflicts or the state file has a newer version."""
     conflicts = "; ".join(map(str, backend.conflicts))
     if conflicts:
         health_checks.set("kubelet", Check(True, f"observe-only mode: {conflicts}"))
@@ -202,15 +202,15 @@ def _build_observe_only_backend(backend: Backend, health_checks: HealthChecks) -
 def _build_host_isolation(
     config: Config, enforcement: Enforcement, watch: KubeletWatch, stack: ExitStack
 ) -> HostIsolation:
-    """Build host isolation even if it is disabled, because a reload may enable it and old changes must be restored."""
+    """Build host isolation, even if disabled: a reload may enable it, and earlier host changes may need to be reverted."""
 
-    def workloads() -> frozenset[PurePosixPath]:
+    def find_workload_cgroups() -> frozenset[PurePosixPath]:
         roots = (config.enforcement.kubeletCgroupRoot, kubelet_cgroup_root_setting(watch.kubelet))
         found = enforcement.kubelet.top if enforcement.kubelet is not None else None
         expected = workload_cgroups(group_path(config.enforcement.parent), roots)
         return expected if found is None else expected | {found.path}
 
-    host = HostIsolation(build_isolator(config), workloads, enforces=enforcement.hierarchy is not None)
+    host = HostIsolation(build_isolator(config), find_workload_cgroups, enforces=enforcement.hierarchy is not None)
     stack.callback(host.stop)
     return host
 

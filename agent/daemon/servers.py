@@ -207,7 +207,7 @@ class AgentServers:
 
 
 def _lazy_routes(paths: Iterable[str], build: Callable[[], Mapping[str, Route]]) -> Mapping[str, Route]:
-    """Return routes that are built at the first request for one of them."""
+    """Return routes that are built lazily, on the first request."""
     routes = cache(build)
     return dict.fromkeys(paths, lambda request: routes()[request.path](request))
 
@@ -228,7 +228,7 @@ def _bind_if_enabled(section: HTTPSection | MetricsSection, stack: ExitStack) ->
 def _build_upstream_client(
     config: Config, loop: ServingLoop, snapshot: Callable[[], Snapshot], changed: Callable[[], None]
 ) -> Upstream | None:
-    """Return the client of the upstream PodResources server whose devices are passed through, if configured."""
+    """Return a client for the upstream PodResources server, the source of device data; None if not configured."""
     section = config.podResources.upstream
     if section is None:
         return None

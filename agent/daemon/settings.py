@@ -152,7 +152,7 @@ def _supported_options(options: Mapping[str, str], config: Config) -> Mapping[st
 
 
 def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepages | None:
-    """Read the free hugepage counts, with the configured action on a shortage; None if `node.freeHugepages` is `ignore`.
+    """Return the free hugepage counts and the `node.freeHugepages` rule; None if the rule is `ignore` or sysfs is unreadable.
 
     root: overrides `node.root`.
     """
@@ -172,5 +172,5 @@ def _warn_hugepages_unknown(error: str) -> None:
 
 
 def hugepages_for_report(config: Config) -> FreeHugepages | None:
-    """Return the free hugepages for an occupancy report; None unless `node.freeHugepages` is `refuse`, to save reads."""
+    """Read the free hugepages for an occupancy report. Returns None without reading unless `node.freeHugepages` is `refuse`."""
     return read_free_hugepages(config) if config.node.freeHugepages == "refuse" else None

@@ -70,17 +70,17 @@ def access(section: ServerSource, url: str = "", account: Path | None = None) ->
     """
     from agent.kube.access import Access
 
-    def file(name: str, default: str = "") -> Path | None:
+    def resolve_path(name: str, default: str = "") -> Path | None:
         if name:
             return Path(name)
         return account / default if account is not None and default else None
 
     return Access(
         section.url or url,
-        ca_file=file(section.caFile, "ca.crt"),
-        token_file=file(section.tokenFile, "" if section.clientCertificateFile else "token"),
-        client_certificate=file(section.clientCertificateFile),
-        client_key=file(section.clientKeyFile),
+        ca_file=resolve_path(section.caFile, "ca.crt"),
+        token_file=resolve_path(section.tokenFile, "" if section.clientCertificateFile else "token"),
+        client_certificate=resolve_path(section.clientCertificateFile),
+        client_key=resolve_path(section.clientKeyFile),
         tls_server_name=section.tlsServerName,
         verify=not section.insecureSkipTLSVerify,
         timeout_seconds=section.timeoutSeconds,

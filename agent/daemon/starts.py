@@ -56,7 +56,7 @@ class StartRequest:
     pin: bool = True
     """Whether the container's cgroup exists and must be written."""
     needs_decision: bool = True
-    """False if its QoS class shows that it belongs in the shared pool, whether its pod is known or not."""
+    """Whether to wait for the pod's allocation decision; False if the QoS class implies the shared pool."""
     response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
     """Whether the loop has looked for the pod and not found it yet."""
@@ -138,7 +138,8 @@ def exclusive_cgroup_settings(
 ) -> Settings | None:
     """Return a container's CPUs, memory nodes and quota; None if it has no exclusive resources or the node is released.
 
-    shared_too: also return them for a shared container in a pod with exclusive resources, whose cgroup spans those CPUs.
+    shared_too: also return settings for the shared containers of a pod with exclusive resources. Such a container would
+        otherwise inherit the exclusive CPUs from the pod's cgroup.
     """
     state = snapshot.state
     record = state.pods.get(container.pod)

@@ -37,7 +37,7 @@ _SLOW_WRITE_SECONDS = 10.0  # a busy disk may take this long before it counts as
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopOptions:
-    """The reloadable settings of the reconcile loop that do not affect allocations already saved in the state."""
+    """The reloadable options of the reconcile loop. Changing them does not affect existing allocations."""
 
     manifests: Path | None = None  # the directory of static pods, if configured
     poll_seconds: float = 3600.0  # interval between reads of the manifest directory
@@ -52,7 +52,7 @@ class LoopOptions:
 
 @dataclass(frozen=True, slots=True)
 class NodeRules:
-    """The configuration as it applies to this machine. A reload or a hotplug event replaces it."""
+    """The configuration resolved against this machine's topology; rebuilt after a reload or a hotplug event."""
 
     managers: Managers
     node: NodeCapacity
@@ -194,7 +194,7 @@ class StateManager:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a write is in progress and not yet slow enough to count as an error."""
+        """Whether a state write is in progress and below the threshold for reporting it as hung."""
         return self._write is not None and self._write.call.seconds < _SLOW_WRITE_SECONDS
 
     def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
@@ -237,15 +237,12 @@ class StateManager:
         return () if plan.state is self.state else self._commit_state(plan.state, self.rules, lambda: plan.decisions)
 
     def started(self, uid: str, container: str) -> None:
-        """Record a container start in the state. If this raises, the container must not start."""
+        """Record a container start in the state. If this method raises, the caller must not start the container."""
         self._check_state_writable()
         self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, tuple)
 
     def apply_rules(self, rules: NodeRules) -> None:
-        """Save and apply new rules, together with the automatic state repairs that they need.
-
-        Running pods keep their allocations.
-        """
+        """Save and apply new rules, with any automatic state repairs. Running pods keep their allocations."""
         state, repair = self._apply_safe_repairs(rules)
 
         def on_commit() -> tuple[Decision, ...]:
@@ -303,7 +300,7 @@ class StateManager:
             self.saved_mode = None
 
     def complete_write(self) -> tuple[tuple[Decision, ...], float] | None:
-        """Finish the commit whose write timed out, if any; return its decisions and its duration in seconds.
+        """Finish a timed-out commit, if there is one, and return its decisions and its duration in seconds.
 
         Raises StateWriteError if the write has failed or is still in progress.
         """
@@ -349,9 +346,9 @@ class StateManager:
     def _commit(
         self, snapshot: Snapshot, path: Path, write: Callable[[], None] | None, on_commit: _OnCommit
     ) -> tuple[Decision, ...]:
-        """Save a change to disk, make `snapshot` the current one, and return the result of `on_commit`.
+        """Save a change to disk, install `snapshot`, and return the result of `on_commit`.
 
-        Whatever belongs to a change must be in `snapshot` or `on_commit`: code after this call is skipped by a timeout.
+        Put all effects of the change in `snapshot` or `on_commit`, because a timeout skips the caller's remaining code.
         write: saves the change to `path`; None if no file changes.
         """
         if write is None:

@@ -83,7 +83,7 @@ class Access:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The host names that are accepted in the server's certificate."""
+        """The host names to verify against the server's certificate; any one may match."""
         if self.tls_server_name:
             return (self.tls_server_name,)
         return tuple(filter(None, (urlsplit(self.url).hostname, self.other_name)))

@@ -38,7 +38,7 @@ def unready_nodes(server: Server, namespace: str) -> Mapping[str, str]:
 
 
 def _node_name_of_pod(pod: Object) -> str:
-    """Return the node of a DaemonSet pod, which is only in its node affinity until the pod is scheduled."""
+    """Return a DaemonSet pod's node name, falling back to the node affinity if the pod is not scheduled yet."""
     spec = pod["spec"]
     required = (
         spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution", {})
@@ -57,7 +57,7 @@ def _unready_reason(pod: Object) -> str:
 
 
 def remove_reports(server: Server, node: str) -> Iterator[str]:
-    """Remove the node's topology object and its pods' annotations, if pinfold wrote them; yield what was removed.
+    """Delete the NodeResourceTopology object and pod annotations that pinfold wrote for a node; yield a description of each.
 
     Raises AccessError.
     """

@@ -341,7 +341,7 @@ class Server:
 
 
 class _ResponseReader(io.RawIOBase):
-    """A raw stream over a response body, whose reads return the bytes received so far."""
+    """An unbuffered reader for an HTTP response body; a read returns as soon as any bytes are available."""
 
     def __init__(self, response: HTTPResponse) -> None:
         self._response = response
@@ -357,7 +357,7 @@ class _ResponseReader(io.RawIOBase):
 
 
 def _build_status_error(where: str, response: HTTPResponse) -> StatusError:
-    """Build a StatusError from the message of a Kubernetes Status, or else from the start of the response body."""
+    """Build a StatusError from a Kubernetes Status message, falling back to the start of the response body."""
     body = response.read(_MAX_ERROR_TEXT)
     text = body.decode("utf-8", "replace").strip()
     with contextlib.suppress(ValueError, RecursionError):  # not JSON, such as a proxy's error page

@@ -61,7 +61,7 @@ class Credentials:
         return (*self._access.headers, *([("Authorization", f"Bearer {token}")] if token else []))
 
     def certificates(self) -> object:
-        """Return a value that changes when a new connection would use other certificates."""
+        """Return a fingerprint of the certificates, used to detect renewal."""
         access = self._access
         files = (access.ca_file, access.client_certificate, access.client_key)
         return self._issued.certificate, [_file_signature(path) for path in files if path is not None]
@@ -112,7 +112,7 @@ class Credentials:
         return ""
 
     def invalidate(self) -> bool:
-        """Discard the plugin's credentials after a 401 response; return whether running it again may help."""
+        """Discard the exec plugin's cached credentials after a 401 response; return whether the request is worth retrying."""
         had_credentials, self._issued = self._issued is not _NO_CREDENTIALS, _NO_CREDENTIALS
         return had_credentials
 

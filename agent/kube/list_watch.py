@@ -100,13 +100,13 @@ class ListWatch:
 
     @property
     def version(self) -> str:
-        """The resourceVersion up to which all changes have been delivered; empty while a list is needed."""
+        """The last processed resourceVersion; empty if a list is needed."""
         return self._version
 
     def silent_seconds(self) -> float:
-        """Return for how many seconds the server has been out of contact, during which changes may have been missed.
+        """Return the seconds since the last contact with the API server.
 
-        It is 0 while a watch is open, because TCP keepalive breaks the watch within a minute if the server is gone.
+        The result is 0 while a watch is open, because TCP keepalive detects a dead server within a minute.
         """
         return 0.0 if self._is_watching else time.monotonic() - self._last
 

@@ -139,7 +139,7 @@ class PodAnnotations:
     def _record_change_by_other_writer(self, uid: str, what: str, managers: str) -> None:
         """Record that another program changed the annotation.
 
-        The first change is reverted. After a second change within ten minutes, the annotation is left to that program.
+        The first change is reverted. After a second change within ten minutes, pinfold stops reverting.
         """
         now = self._clock()
         again = now - self._changed.get(uid, -inf) < _FOREIGN_WINDOW_SECONDS
@@ -183,7 +183,7 @@ class PodAnnotations:
         self._ours.add(uid)
 
     def _schedule_retry_after_denial(self, uid: str, error: StatusError, tries: int) -> None:
-        """Schedule a retry with backoff for this pod only, and report the first of consecutive denials."""
+        """Schedule a retry with per-pod backoff after an admission policy denied a patch. Repeated denials are reported once."""
         if not self._denied:
             error.hint = f"allow the annotation {self._annotation.key} in that policy"
             self._foreign(error)
@@ -196,7 +196,7 @@ def _status_annotations_by_uid(report: Occupancy) -> Mapping[str, str | None]:
 
 
 def _pod_may_still_exist(report: Occupancy, namespace: str, name: str) -> bool:
-    """Return whether the pod may still exist in the API server: a terminated pod stays bound, a deleted one does not."""
+    """Return whether the Pod object may still exist in the API server: true for a terminated pod, false for a deleted pod."""
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 

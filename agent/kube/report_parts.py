@@ -14,7 +14,7 @@ MAX_LIST = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class WriterOptions:
-    """The parts of the report that are written to Kubernetes, and the rate limits of those writes."""
+    """Options that select what is written to Kubernetes, and limit the write rate."""
 
     topology: bool = True
     placement: bool = True

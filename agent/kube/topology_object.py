@@ -106,7 +106,7 @@ class TopologyObject:
         return min(self._settle_at, self._owner_at if waits_for_owner else inf)
 
     def check(self, node: str) -> None:
-        """Make the next `write` apply the object even if the report is unchanged. Applying it again is harmless."""
+        """Force the next `write` to apply the object even if the report is unchanged. The apply is idempotent."""
         self._needs_write = True
 
     def write(self, report: Occupancy) -> None:
@@ -189,7 +189,9 @@ class TopologyObject:
         self._uid = uid or self._uid
 
     def _may_take_ownership(self, node: str, conflict: StatusError) -> bool:
-        """Return whether to take ownership of the object after a conflict. A possible exporter is reported once."""
+        """Return whether to force ownership of the object after an apply conflict. A suspected competing exporter is
+        reported once.
+        """
         owners = _OWNERS.findall(str(conflict))
         if owners and all(owner.startswith(_MANUAL_EDIT_PREFIX) for owner in owners):
             self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} was changed by {', '.join(owners)}"))
@@ -224,9 +226,8 @@ class TopologyObject:
         self._owner_attempts += 1
 
     def _skip_and_delete_object(self, node: str, reason: AgentError) -> None:
-        """Skip writing the NodeResourceTopology object, and delete it if pinfold wrote it earlier.
-
-        Another exporter's object is kept.
+        """Skip the NodeResourceTopology write, and delete any object that pinfold wrote earlier. Another exporter's
+        object is kept.
         """
         if self._needs_write or self._written is not None:
             try:

@@ -37,7 +37,7 @@ class ConnectionBudget:
     share: Fraction = Fraction(1)
 
     def allowed(self, usual: int) -> int:
-        """Return the effective connection limit of a listener whose default limit is `usual`."""
+        """Scale a listener's default connection limit, `usual`, to this budget."""
         return max(1, int(usual * self.share))
 
 

@@ -67,9 +67,10 @@ class UnreadResponses:
         self._bytes = 0
 
     def take(self, size: int, call: Context) -> bool:
-        """Reserve `size` bytes for the response to `call`, and return whether they fit within the limit.
+        """Reserve `size` bytes for the response to `call`; return False if that would exceed the limit.
 
-        The bytes are released when the response is read or the client disconnects. A single response is always allowed.
+        The bytes are released when the response is read or the client disconnects.
+        If nothing is reserved, a response of any size is allowed.
         """
         if self._bytes and self._bytes + size > self._max_bytes:
             return False

@@ -65,7 +65,7 @@ class Limits:
 
 
 class _RequestRejectedError(Exception):
-    """A request is rejected with an error response, after which its connection is closed."""
+    """Raised to reject a request with an error response and close the connection."""
 
     def __init__(self, status: int, text: str, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(text)
@@ -206,7 +206,7 @@ class _Connection:
             self._http.start_next_cycle()
 
     async def _serve_one_request(self) -> bool:
-        """Serve one request, and return whether another may follow. No request data is retained while idle."""
+        """Serve one request, and return whether to keep the connection alive. No request data is retained while idle."""
         try:
             if (head := await self._read_request_head()) is None:
                 return False

@@ -1,7 +1,7 @@
-"""Accepts connections up to a limit; beyond it, a new connection replaces the oldest.
+"""Accepts connections up to a limit. At the limit, the oldest connection is closed to make room for a new one.
 
-asyncio's own server has no limit, and reports a connection only after its TLS handshake. Here a connection counts for as long as
-it holds a descriptor, and further ones wait in the kernel's backlog.
+asyncio's own server has no limit, and reports a connection only after the TLS handshake. This listener counts every
+connection that has a file descriptor; other connections wait in the kernel's backlog.
 """
 
 from __future__ import annotations

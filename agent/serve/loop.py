@@ -1,4 +1,4 @@
-"""The event loop of all local servers, in a thread that sleeps until a client or a caller wakes it."""
+"""Runs the event loop of all local servers in a background thread, without periodic wakeups."""
 
 from __future__ import annotations
 

@@ -332,7 +332,7 @@ def _kubelet_podresources_counters(calls: Mapping[PodResourcesCallLabels, int]) 
     """Yield the kubelet's PodResources counters. As in the kubelet, rate-limited calls are not counted."""
     served = [(kind, count) for kind, count in calls.items() if kind.code != "RESOURCE_EXHAUSTED"]
 
-    def total(version: str, method: str = "", *, errors: bool = False) -> int:
+    def count_calls(version: str, method: str = "", *, errors: bool = False) -> int:
         return sum(
             count
             for kind, count in served
@@ -340,11 +340,14 @@ def _kubelet_podresources_counters(calls: Mapping[PodResourcesCallLabels, int]) 
         )
 
     name = "kubelet_pod_resources_endpoint_requests_total"
-    by_version = [({"server_api_version": version}, total(version)) for version in ("v1", "v1alpha1")]
+    by_version = [({"server_api_version": version}, count_calls(version)) for version in ("v1", "v1alpha1")]
     yield counter(name, "PodResources requests, by API version.", by_version)
     suffixes = {"List": "list", "Get": "get", "GetAllocatableResources": "get_allocatable"}
     for method, suffix in suffixes.items():
-        for what, count in (("requests", total("v1", method)), ("errors", total("v1", method, errors=True))):
+        for what, count in (
+            ("requests", count_calls("v1", method)),
+            ("errors", count_calls("v1", method, errors=True)),
+        ):
             name = f"kubelet_pod_resources_endpoint_{what}_{suffix}"
             yield counter(name, f"Number of PodResources {method} {what}.", [({"server_api_version": "v1"}, count)])
 

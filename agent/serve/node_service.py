@@ -49,7 +49,7 @@ KEPT_BYTES = 256 << 10
 
 @dataclass(frozen=True, slots=True)
 class _RetainedChange:
-    """A node change event, stored for watchers that have not received it yet."""
+    """A node change event, buffered for watchers that are behind."""
 
     number: int  # counts from 1 in this process
     position: tuple[str, int]
@@ -147,14 +147,14 @@ class NodeFeed:
         return v1.State(position=self._position, node=self._node)
 
     def find(self, position: tuple[str, int]) -> int | None:
-        """Return the number of the first retained change at `position`; None if later changes may have been dropped."""
+        """Return the sequence number of the first buffered change at `position`; None if a watch cannot resume there."""
         self._build_pending_event()
         return next((change.number for change in self._changes if change.position == position), None)
 
     def after(self, number: int) -> _RetainedChange | None:
-        """Return the change that follows sequence number `number`; None if it is no longer retained.
+        """Return the change after sequence number `number`; None if that change was dropped from the buffer.
 
-        `number` must be lower than that of the newest change.
+        `number` must be lower than the newest sequence number.
         """
         self._build_pending_event()
         first = self._changes[0].number

@@ -96,14 +96,14 @@ def health_routes(health_checks: HealthChecks, *, reasons: bool = True) -> Mappi
     reasons: include the reason of each check, which can contain pod and file names.
     """
 
-    def shown(checks: Mapping[str, Check]) -> Mapping[str, Check]:
+    def redact_reasons(checks: Mapping[str, Check]) -> Mapping[str, Check]:
         return checks if reasons else {name: Check(check.ok) for name, check in checks.items()}
 
     def live(request: Request) -> Response:
-        return _health_response(request, shown(health_checks.live()))
+        return _health_response(request, redact_reasons(health_checks.live()))
 
     def ready(request: Request) -> Response:
-        return _health_response(request, shown(health_checks.ready()))
+        return _health_response(request, redact_reasons(health_checks.ready()))
 
     return {"/livez": InlineRoute(live), "/healthz": InlineRoute(live), "/readyz": InlineRoute(ready)}
 

@@ -51,7 +51,7 @@ class ServerTLS:
 
     @property
     def problem(self) -> str:
-        """The error that prevents changed certificate files from being loaded; empty if there is none."""
+        """The last certificate reload error; empty if there is none."""
         return self._problem
 
     def context(self) -> ssl.SSLContext:
@@ -168,7 +168,7 @@ class GRPCCertificates:
 
     @property
     def problem(self) -> str:
-        """The error that prevents changed certificate files from being loaded; empty if there is none."""
+        """The last certificate reload error; empty if there is none."""
         return self._tls.problem
 
     def credentials(self) -> grpc.ServerCredentials:

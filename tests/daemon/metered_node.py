@@ -1,4 +1,4 @@
-"""The real loop and meter on a scripted cgroup v2 kernel whose counters and clock the test advances."""
+"""Runs the real reconcile loop and interference meter on a fake cgroup v2 kernel with test-controlled counters and clock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class MeteredNode(Node):
         (folder / "proc").mkdir()
 
     def elapse(self, *, own=0.0, others=0.0, full=0.0, steal=0.0, throttled=0, pod_throttled=0):
-        """Let one period pass with these seconds on the two CPUs of `db`, and have the agent take a sample."""
+        """Advance one period, add the given seconds to the CPU counters of pod `db`, and make the agent take a sample."""
         self.now += PERIOD
         idle = PERIOD - (own + others + steal) / 2
         now = self.counters

@@ -78,7 +78,7 @@ class Disk(FileOps):
 
 
 class Calls(BoundedCalls):
-    """Times out when the disk blocks a call, however busy the test machine is."""
+    """A call runner that times out only when the fake disk blocks, independent of real time."""
 
     def __init__(self, disk: Disk, ended) -> None:
         super().__init__(0.0, ended)
@@ -178,7 +178,7 @@ class Simulation:
         self.start()
 
     def run(self) -> None:
-        """Step the loop until a step commits nothing."""
+        """Run the reconcile loop until an iteration commits nothing."""
         for _ in range(20):
             before = self.state
             self.daemon.run_once()
@@ -249,7 +249,7 @@ class Simulation:
         self.run()
 
     def run_containers(self) -> None:
-        """Run exactly the containers of the admitted pods."""
+        """Start and stop containers to match the admitted pods."""
         if {key.pod for key in self.groups.find()} != self.state.pods.keys():
             self.groups.run(self.state.pods)
             self.notify(Changed.CGROUPS)
@@ -297,7 +297,7 @@ class Simulation:
         assert applied() == before
 
     def assert_reports_ordered(self) -> None:
-        """Check the reports since the last call, and that the last one is up to date."""
+        """Assert that the reports since the last call are ordered and that the newest is up to date."""
         for earlier, later in pairwise(self.reports):
             assert later.stamp > earlier.stamp
         del self.reports[:-1]

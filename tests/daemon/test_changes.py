@@ -38,7 +38,7 @@ def failing_checks(node: Simulation) -> list[str]:
     return [name for name, check in node.health.ready().items() if not check.ok]
 
 
-def logged_facts(caplog, event: str) -> list[dict]:
+def logged_fields(caplog, event: str) -> list[dict]:
     return [record.facts for record in caplog.records if record.message == event]
 
 
@@ -121,7 +121,7 @@ def test_delayed_state_write_is_repaired_to_match_newer_configuration(node, name
     node.heal()
     assert node.granted()["web"] == "2"
     assert node.state.pods["web"].degraded.reason == {"sighup": "CPUsReserved", "hotplug": "CPUsOffline"}[name]
-    assert [each["uid"] for each in logged_facts(caplog, "admitted")] == ["web"]
+    assert [each["uid"] for each in logged_fields(caplog, "admitted")] == ["web"]
 
 
 @pytest.mark.parametrize("fault", ["", *FAULTS])
@@ -230,10 +230,10 @@ def test_reload_logs_only_sections_that_need_a_restart(node, caplog):
     assert (rules.confirm_added, rules.tolerance_bytes, rules.options.resync_seconds) == (True, GIB, 99.0)
     assert node.manager.snapshot.target.strict_pod_quota
     assert node.views.read()[1].hugepages is not None
-    assert logged_facts(caplog, "needs a restart") == []
+    assert logged_fields(caplog, "needs a restart") == []
     for _ in range(2):
         node.sighup(node={"name": "other"}, http={"port": 1})
-    assert [each["section"] for each in logged_facts(caplog, "needs a restart")] == ["node", "http"] * 2
+    assert [each["section"] for each in logged_fields(caplog, "needs a restart")] == ["node", "http"] * 2
 
 
 def test_reload_switches_to_new_manifest_directory(node):

@@ -140,7 +140,7 @@ def test_error_at_any_file_operation_rolls_back_and_recovers(tmp_path: Path, cas
     origin = set_up(tmp_path / "origin", case)
     refused = 0
     # errors of reading: tests/node/state/test_store.py
-    for place in range(operations_of_a_load(case, origin, tmp_path / "load"), counting.count):
+    for place in range(count_startup_file_operations(case, origin, tmp_path / "load"), counting.count):
         directory = shutil.copytree(origin, tmp_path / str(place))
         struck = StruckOps(fail_at(place, ERRORS[(place + turn) % len(ERRORS)]))
         with started(directory, case.under(), struck) as state_manager:
@@ -166,14 +166,14 @@ def refusal(state_manager: StateManager, case: Case) -> StateWriteError | None:
     return None
 
 
-def operations_of_a_load(case: Case, origin: Path, copy: Path) -> int:
+def count_startup_file_operations(case: Case, origin: Path, copy: Path) -> int:
     counting = StruckOps(nothing)
     with started(shutil.copytree(origin, copy), case.under(), counting):
         return counting.count
 
 
 def state_on_disk(directory: Path, copy: Path) -> State:
-    """Return the state that a restart would load now, although the directory itself is locked."""
+    """Return the state that a restart would load, without needing the state directory's lock."""
     return stored(shutil.copytree(directory, copy))
 
 

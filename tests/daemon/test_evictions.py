@@ -53,7 +53,7 @@ class EvictionHarness:
         return self.evicted
 
     def answer(self, name: str, outcome: EvictionOutcome, retry_after: float | None = None) -> None:
-        self.evictions.ended(EvictionResult(pod(name), outcome, "said so", retry_after=retry_after))
+        self.evictions.submit_result(EvictionResult(pod(name), outcome, "said so", retry_after=retry_after))
 
 
 def test_pods_are_evicted_one_after_another() -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.first_state import describe_waiting_steps, resume
+from agent.daemon.first_state import describe_pending_repairs, resume
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
 from agent.model.state import Grants
@@ -49,11 +49,11 @@ def create_initial_state(directory: Path, *pods: Pod, under: NodeRules | None = 
 
 @dataclass(frozen=True)
 class RestartScenario:
-    """One change made while pods a and b are running.
+    """A machine or configuration change made while pods a and b are running.
 
-    made: the rules of the safe steps.
-    waits: the rules of the steps that need confirmation.
-    after: the allocations after the safe steps.
+    made: the rule names of the automatic repair steps.
+    waits: the rule names of the repair steps that need confirmation.
+    after: the allocations after the automatic steps.
     applied: the allocations after all steps.
     marks: the reason for each marked pod, by UID.
     """
@@ -136,7 +136,7 @@ def test_state_is_repaired_after_machine_or_config_change_with_running_pods(
             assert format_cpu_allocations(state_manager) == row.after
             assert [step.rule for step in state_manager.repair.waiting] == list(row.waits)
             assert marks(state_manager) == list(row.marks)
-            assert bool(describe_waiting_steps(state_manager.repair)) == bool(row.waits)
+            assert bool(describe_pending_repairs(state_manager.repair)) == bool(row.waits)
             made = [step.rule for step in state_manager.drain_repairs()]
         assert made == list(row.made)
         row = replace(row, made=())
@@ -246,7 +246,7 @@ def put(directory: Path, state: object) -> None:
 # --- memory ---
 
 
-def memory_held(state_manager: StateManager) -> dict[str, int]:
+def allocated_memory_by_pod(state_manager: StateManager) -> dict[str, int]:
     return {
         uid: sum(b.size for each in e.values() for b in each)
         for uid, e in state_manager.state.grants.memory.entries.items()
@@ -277,11 +277,11 @@ def test_missing_memory_degrades_pod_until_repair_is_applied(tmp_path: Path) -> 
             (step,) = state_manager.repair.waiting
             assert all(text in step.text for text in ("test/pod-big", "NUMA node 0", str(missing)))
             assert marks(state_manager) == [("big", "MemoryMissing")]
-            assert memory_held(state_manager) == {"big": 10 * GIB}
+            assert allocated_memory_by_pod(state_manager) == {"big": 10 * GIB}
     with started(tmp_path, memory_rules(8 * GIB, 64 * GIB)) as state_manager:
         reconcile(state_manager, big)
         state_manager.apply_repair()
-        assert memory_held(state_manager) == {"big": 7 * GIB}
+        assert allocated_memory_by_pod(state_manager) == {"big": 7 * GIB}
         assert marks(state_manager) == [("big", "MemoryShortened")]
     with started(tmp_path, memory_rules(8 * GIB, 64 * GIB)) as state_manager:
         reconcile(state_manager, big)
@@ -321,11 +321,11 @@ def test_removal_of_numa_node_in_use_needs_confirmation(tmp_path: Path) -> None:
         reconcile(state_manager, big)
         assert RepairRule.NUMA_NODE_GONE in [step.rule for step in state_manager.repair.waiting]
         assert [uid for uid, _ in marks(state_manager)] == ["big"]
-        assert memory_held(state_manager) == {"big": 5 * GIB}
+        assert allocated_memory_by_pod(state_manager) == {"big": 5 * GIB}
 
 
 def test_memory_blocks_keep_their_numa_split_across_restart(tmp_path: Path) -> None:
-    """kubernetes#113130: pods that were added and removed meanwhile do not change the amounts restored at startup."""
+    """kubernetes#113130: a restart restores the same per-NUMA memory amounts, even after other pods were added and removed."""
     nodes = machine({0: "0-3", 1: "4-7"}, {node: {"memory": 22 * GIB} for node in (0, 1)})
     kept = {node: {"memory": GIB // 2} for node in (0, 1)}
     under = rules(managers(nodes, memory_policy="Static", reserved_memory=kept, topology_policy="best-effort"))

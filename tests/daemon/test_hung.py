@@ -115,7 +115,7 @@ def test_hung_disk_fails_readiness_until_it_responds(
 
 
 def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Path, disk: CallGate) -> None:
-    """Otherwise its late write could land after the first write of its successor."""
+    """If the lock were released, the delayed write could overwrite the next agent's first write."""
     calls = BoundedCalls(SOON)
     with started(tmp_path, files=StruckOps(disk.pass_through), calls=calls) as state_manager:
         disk.open.clear()

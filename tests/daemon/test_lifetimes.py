@@ -26,7 +26,7 @@ def cpus_of(state: State, uid: str) -> str:
     return " ".join(f"{name}={cpus}" for name, cpus in state.grants.cpu.entries.get(uid, {}).items())
 
 
-def with_init(uid: str, cpu: str = "1", memory: str = "2Gi") -> Pod:
+def pod_with_init_container(uid: str, cpu: str = "1", memory: str = "2Gi") -> Pod:
     """Return a pod whose app container reuses the resources of its init container."""
     main = pod(uid, cpu="2", memory=memory)
     before = Container("init", ContainerKind.INIT, pod("x", cpu=cpu, memory=memory).containers[0].resources)
@@ -37,20 +37,20 @@ def test_pod_lifecycle_from_admission_to_release(tmp_path: Path) -> None:
     steps: list[tuple[PodPhase | None, str]] = []
     with started(tmp_path) as state_manager:
 
-        def note() -> None:
+        def record_step() -> None:
             record = state_manager.state.pods.get("a")
             steps.append((record.phase if record else None, str(state_manager.state.grants.cpu.default)))
 
         reconcile(state_manager, A)
-        note()
+        record_step()
         state_manager.started("a", "app")
-        note()
+        record_step()
         reconcile(state_manager, alive=[("a", "app")])
-        note()
+        record_step()
         reconcile(state_manager, alive=[("a", "app")])
-        note()
+        record_step()
         reconcile(state_manager)
-        note()
+        record_step()
     assert steps == [
         (PodPhase.ADMITTED, "0,3-7"),
         (PodPhase.RUNNING, "0,3-7"),
@@ -117,11 +117,11 @@ def test_container_crash_loop_causes_no_state_write(tmp_path: Path) -> None:
 def test_finished_init_container_does_not_release_reused_cpus(tmp_path: Path) -> None:
     """kubernetes#107906: both containers have the same CPUs, which are released when the pod terminates."""
     with started(tmp_path) as state_manager:
-        reconcile(state_manager, with_init("a"))
+        reconcile(state_manager, pod_with_init_container("a"))
         assert cpus_of(state_manager.state, "a") == "init=1 app=1-2"
         state_manager.started("a", "init")
         state_manager.started("a", "app")
-        reconcile(state_manager, with_init("a"))
+        reconcile(state_manager, pod_with_init_container("a"))
         assert str(state_manager.state.grants.cpu.default) == "0,3-7"
         reconcile(state_manager)
         assert str(state_manager.state.grants.cpu.default) == "0-7"
@@ -130,14 +130,14 @@ def test_finished_init_container_does_not_release_reused_cpus(tmp_path: Path) ->
 def test_memory_of_finished_init_container_is_counted_once_across_restarts(tmp_path: Path) -> None:
     under = rules(managers(machine({0: "0-7"}), memory_policy="Static"))
     with started(tmp_path, under) as state_manager:
-        reconcile(state_manager, with_init("a"))
+        reconcile(state_manager, pod_with_init_container("a"))
         for name in ("init", "app"):
             state_manager.started("a", name)
         before = state_manager.state.grants.memory
         assert before.machine[0].memory["memory"].reserved == 2 * GIB
     for _ in range(3):
         with started(tmp_path, under) as state_manager:
-            reconcile(state_manager, with_init("a"))
+            reconcile(state_manager, pod_with_init_container("a"))
             state_manager.started("a", "app")
             assert state_manager.state.grants.memory == before
     with started(tmp_path, under) as state_manager:
@@ -171,7 +171,7 @@ def test_recreated_manifest_without_uid_is_a_new_pod(tmp_path: Path) -> None:
     assert first != second
 
 
-def seen_beside(
+def reconcile_kubelet_pods(
     state_manager: StateManager,
     *wanted: DesiredPod,
     silent: bool = False,
@@ -190,8 +190,8 @@ def test_finished_job_releases_its_cpus_and_is_no_longer_listed(tmp_path: Path) 
         DesiredPod(replace(B, uid="next"), "apiserver", running="app"),
     )
     with started(tmp_path) as state_manager:
-        seen_beside(state_manager, job)
-        seen_beside(state_manager, replace(job, terminal=True), running)
+        reconcile_kubelet_pods(state_manager, job)
+        reconcile_kubelet_pods(state_manager, replace(job, terminal=True), running)
         assert list(state_manager.state.pods) == ["next"]
         pods = [record.pod for record in state_manager.state.pods.values()]
         view = podresources_view(pods, state_manager.state.grants, CPUSet.parse("1-7"), Shape.V1_37)
@@ -200,27 +200,27 @@ def test_finished_job_releases_its_cpus_and_is_no_longer_listed(tmp_path: Path) 
 
 def test_completed_job_keeps_its_cpus_until_its_containers_have_stopped(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
-        seen_beside(state_manager, DesiredPod(A, "apiserver"))
+        reconcile_kubelet_pods(state_manager, DesiredPod(A, "apiserver"))
         done = DesiredPod(A, "apiserver", terminal=True)
-        seen_beside(state_manager, done, alive=frozenset({("a", "app")}))
+        reconcile_kubelet_pods(state_manager, done, alive=frozenset({("a", "app")}))
         assert cpus_of(state_manager.state, "a") == "app=1-2"
-        seen_beside(state_manager, done)
+        reconcile_kubelet_pods(state_manager, done)
         assert not state_manager.state.pods
 
 
 def test_unreachable_source_never_releases_allocations(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
-        seen_beside(state_manager, DesiredPod(A, "apiserver"))
+        reconcile_kubelet_pods(state_manager, DesiredPod(A, "apiserver"))
         before = state_manager.state
     for _ in range(3):
         with started(tmp_path) as state_manager:
-            seen_beside(state_manager, silent=True)
+            reconcile_kubelet_pods(state_manager, silent=True)
             assert state_manager.state == before
 
 
 def test_removed_source_releases_nothing_without_proof_of_termination(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
-        seen_beside(state_manager, DesiredPod(A, "apiserver"))
+        reconcile_kubelet_pods(state_manager, DesiredPod(A, "apiserver"))
     with started(tmp_path) as state_manager:
         reconcile(state_manager, sources=frozenset({"manifests"}))
         assert list(state_manager.state.pods) == ["a"], "backend none sees no cgroups"
@@ -232,7 +232,7 @@ def test_removed_source_releases_nothing_without_proof_of_termination(tmp_path: 
 
 def test_pod_moves_to_another_source_that_lists_it(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
-        seen_beside(state_manager, DesiredPod(A, "apiserver"))
+        reconcile_kubelet_pods(state_manager, DesiredPod(A, "apiserver"))
         before = cpus_of(state_manager.state, "a")
         kubelet = frozenset({"kubelet"})
         state_manager.reconcile(Observation([DesiredPod(A, "kubelet")], sources=kubelet))
@@ -242,7 +242,7 @@ def test_pod_moves_to_another_source_that_lists_it(tmp_path: Path) -> None:
 
 
 def test_allocation_without_pod_record_is_kept_while_pod_has_processes(tmp_path: Path) -> None:
-    """This is the state after an import without the kubelet's pod list."""
+    """Importing kubelet checkpoints without a pod list leaves allocations that have no pod record."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         state_manager.snapshot = replace(

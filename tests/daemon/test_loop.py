@@ -45,7 +45,7 @@ def test_stalled_loop_fails_liveness_until_it_continues(tmp_path, monkeypatch):
 
 
 def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
-    """Under constant churn there is always a new wakeup, so a backlog of wakeups would never drain."""
+    """Wakeups must not queue ahead of requests, because under constant pod churn that backlog would never drain."""
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, observe_only(), source) as daemon:
         assert daemon.inbox.call("status", {})["ready"]

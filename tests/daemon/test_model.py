@@ -73,7 +73,9 @@ class NodeModel(RuleBasedStateMachine):
         }
 
     def use_disk(self, fault: str) -> None:
-        """Change the disk without stepping the loop, so that a late write and the next operation meet in one iteration."""
+        """Set the disk fault without running the loop, so that one iteration handles both a delayed write and the next
+        operation.
+        """
         self.node.disk.fault = fault
         if fault != "slow":
             self.node.complete_writes()
@@ -87,7 +89,7 @@ class NodeModel(RuleBasedStateMachine):
         return list(self.manifests)[index % len(self.manifests)]
 
     def before_request(self, disk: str) -> None:
-        """Change the disk and handle its wakeup, which would be ahead of a control request in the inbox."""
+        """Set the disk fault and process the resulting wakeup, so that the next control request is first in the inbox."""
         self.use_disk(disk)
         self.node.run()
         self.check_writes()

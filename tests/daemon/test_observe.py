@@ -96,7 +96,7 @@ class WatchedNode:
         self.observations += 1  # every observation reads the time
         return 0.0
 
-    def decides_after(self, obj) -> bool:
+    def update_triggers_reconcile(self, obj) -> bool:
         before = self.observations
         self.pods.put(obj)
         self.feed.publish(self.pods.view(0.0))
@@ -115,7 +115,7 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
         node = WatchedNode(state_manager)
         node.feed.start(node.daemon.inbox.notify)
         try:
-            assert node.decides_after(pod("db", cpu="1", status=container()))
+            assert node.update_triggers_reconcile(pod("db", cpu="1", status=container()))
             node.daemon.prepare()
             yield node
         finally:
@@ -140,9 +140,11 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
     ids=str,
 )
 def test_only_relevant_pod_update_triggers_reconcile(watched: WatchedNode, update, decides: bool) -> None:
-    assert watched.decides_after(pod("db", **{"cpu": "1", "status": container(), **update})) is decides
+    assert watched.update_triggers_reconcile(pod("db", **{"cpu": "1", "status": container(), **update})) is decides
 
 
 def test_ignored_pod_update_is_seen_by_next_reconcile(watched: WatchedNode) -> None:
-    assert not watched.decides_after(pod("db", cpu="1", status=container(), metadata={"labels": {"version": "2"}}))
+    assert not watched.update_triggers_reconcile(
+        pod("db", cpu="1", status=container(), metadata={"labels": {"version": "2"}})
+    )
     assert watched.feed.view().wanted[0].pod.labels == {"version": "2"}

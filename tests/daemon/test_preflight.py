@@ -310,7 +310,7 @@ def cgroup_v1(directory: Path) -> Path:
     return directory
 
 
-def with_runtime(place: AgentDirectory) -> Config:
+def cri_backend_config(place: AgentDirectory) -> Config:
     place.values["sources"] = {"kubelet": {"url": "http://127.0.0.1:9"}}
     place.values["enforcement"] = {
         "backend": "cri",
@@ -322,7 +322,7 @@ def with_runtime(place: AgentDirectory) -> Config:
 
 def test_runtime_client_is_closed_with_its_backend(place: AgentDirectory) -> None:
     with ExitStack() as stack:
-        kubelet = build_backend(with_runtime(place), stack).enforcement.kubelet
+        kubelet = build_backend(cri_backend_config(place), stack).enforcement.kubelet
         assert kubelet is not None
         kubelet.find()  # the runtime is away: what was known holds
     with pytest.raises(ValueError, match="closed channel"):

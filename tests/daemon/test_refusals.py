@@ -18,7 +18,7 @@ def logged_rejection_reasons(agent: Agent) -> list[str]:
     return [each["reason"] for each in lines if each["event"] == "refused" and each["pod"] == "default/c"]
 
 
-def until_refused(agent: Agent, reasons: list[str]) -> None:
+def wait_for_rejection(agent: Agent, reasons: list[str]) -> None:
     wait_until(lambda: logged_rejection_reasons(agent) == reasons, lambda: logged_rejection_reasons(agent))
 
 
@@ -31,7 +31,7 @@ def rejection_counts(agent: Agent) -> dict[str, float]:
     return {reason: float(value) for reason, value in found if float(value)}
 
 
-def until_reason(agent: Agent, reason: str) -> str:
+def wait_for_rejection_reason(agent: Agent, reason: str) -> str:
     """Wait until pod c is the only rejected pod and has this reason, then return its UID."""
     (refused,) = agent.until(lambda status: [each["reason"] for each in status["refused"]] == [reason])["refused"]
     uid: str = refused["uid"]
@@ -39,28 +39,28 @@ def until_reason(agent: Agent, reason: str) -> str:
 
 
 def test_alternating_rejection_reasons_are_logged_once_and_status_shows_newest(tmp_path: Path) -> None:
-    """Pod c requests 20 of 31 CPUs. With pod `own` they are not free; with pod `mixed` they are, but allocatable is too low."""
+    """Pod c requests 20 of 31 CPUs. Pod `own` leaves too few free CPUs; pod `mixed` leaves too little allocatable CPU."""
     with running(tmp_path, http={"port": free_port()}) as agent:
         agent.manifest("own", pod_text("own", "12"))
         agent.until_pod("own")
         agent.manifest("c", pod_text("c", "20"))
-        uids = {until_reason(agent, "UnexpectedAdmissionError")}
+        uids = {wait_for_rejection_reason(agent, "UnexpectedAdmissionError")}
         for _ in range(3):
             agent.manifest("mixed", pod_text("mixed", "12500m"))
             agent.until_pod("mixed")
             agent.remove("own")
-            uids.add(until_reason(agent, "OutOfcpu"))
+            uids.add(wait_for_rejection_reason(agent, "OutOfcpu"))
             agent.manifest("own", pod_text("own", "12"))
             agent.until_pod("own")
             agent.remove("mixed")
             agent.until(lambda status: [pod["name"] for pod in status["pods"]] == ["own"])
-            uids.add(until_reason(agent, "UnexpectedAdmissionError"))
-        until_refused(agent, ["UnexpectedAdmissionError", "OutOfcpu"])
+            uids.add(wait_for_rejection_reason(agent, "UnexpectedAdmissionError"))
+        wait_for_rejection(agent, ["UnexpectedAdmissionError", "OutOfcpu"])
         assert rejection_counts(agent) == {"UnexpectedAdmissionError": 1, "OutOfcpu": 1}
         assert len(uids) == 1
 
         agent.manifest("c", pod_text("c", "21"))
         agent.until(lambda status: status["refused"][0]["uid"] not in uids)
-        until_refused(agent, ["UnexpectedAdmissionError", "OutOfcpu", "UnexpectedAdmissionError"])
+        wait_for_rejection(agent, ["UnexpectedAdmissionError", "OutOfcpu", "UnexpectedAdmissionError"])
         agent.remove("own")
         agent.until_pod("c")

@@ -12,13 +12,13 @@ from tests.agents import Agent, pod_text, running
 EXCLUSIVE: dict[str, Any] = {"resize": {"exclusive": True}}
 
 
-def sized_text(name: str, requests: dict[str, str], limits: dict[str, str]) -> str:
+def sized_manifest(name: str, requests: dict[str, str], limits: dict[str, str]) -> str:
     pod = yaml.safe_load(pod_text(name))
     pod["spec"]["containers"][0]["resources"] = {"requests": requests, "limits": limits}
     return yaml.safe_dump(pod)
 
 
-def resize_of(agent: Agent, name: str) -> tuple[str, str]:
+def resize_status(agent: Agent, name: str) -> tuple[str, str]:
     (pod,) = (pod for pod in agent.status()["pods"] if pod["name"] == name)
     return pod["resize"], pod["resizeMessage"]
 
@@ -32,7 +32,7 @@ def test_a_pinned_pod_keeps_its_size_unless_exclusive_resize_is_on(tmp_path: Pat
         assert agent.cpus() == {"db": "1,17"}
         agent.kill()
         agent.start()
-        assert resize_of(agent, "db") == (
+        assert resize_status(agent, "db") == (
             "infeasible",
             'Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static"',
         )
@@ -70,7 +70,7 @@ def test_deferred_resize_survives_restart_and_is_retried(tmp_path: Path) -> None
         agent.until(lambda status: any(pod["resize"] == "deferred" for pod in status["pods"]))
         agent.kill()
         agent.start()
-        assert resize_of(agent, "b")[0] == "deferred"
+        assert resize_status(agent, "b")[0] == "deferred"
         agent.remove("a")
         agent.until(lambda status: [pod["resize"] for pod in status["pods"]] == ["none"])
         assert agent.status()["pods"][0]["conditions"] == []

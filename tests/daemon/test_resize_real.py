@@ -107,7 +107,7 @@ def test_running_process_follows_container_scale_up_and_scale_down(
         enforcement.apply(Target(state_manager.state, managers.machine))
 
 
-def burstable_text(memory: str, cpu: str = "200m") -> str:
+def burstable_manifest(memory: str, cpu: str = "200m") -> str:
     manifest = yaml.safe_load(pod_text("b"))
     manifest["spec"]["containers"][0]["resources"] = {
         "requests": {"cpu": "100m", "memory": "8Mi"},
@@ -116,7 +116,7 @@ def burstable_text(memory: str, cpu: str = "200m") -> str:
     return yaml.safe_dump(manifest)
 
 
-def limit_of(pid: int) -> int:
+def read_memory_limit(pid: int) -> int:
     """Return the memory limit of the process's cgroup, in bytes."""
     for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
         _, controllers, group = line.split(":", 2)
@@ -128,7 +128,7 @@ def limit_of(pid: int) -> int:
 
 
 def test_memory_limit_below_usage_is_reported_and_applied_once_usage_falls(agent: Agent, tmp_path: Path) -> None:
-    agent.manifest("b", burstable_text("128Mi"))
+    agent.manifest("b", burstable_manifest("128Mi"))
     agent.until_pod("b")
     release, script = tmp_path / "release", tmp_path / "hold.py"
     script.write_text(
@@ -140,18 +140,18 @@ def test_memory_limit_below_usage_is_reported_and_applied_once_usage_falls(agent
         "time.sleep(120)\n"
     )
     process, pid = agent.run_in("b", f"exec {sys.executable} {script} {release}")
-    assert limit_of(pid) == 128 << 20
+    assert read_memory_limit(pid) == 128 << 20
     wait_until(lambda: int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") >= 48 << 20)
-    agent.manifest("b", burstable_text("32Mi", cpu="100m"))
+    agent.manifest("b", burstable_manifest("32Mi", cpu="100m"))
     status = agent.until(lambda status: status["pods"][0]["resize"] == "error")
     (condition,) = status["pods"][0]["conditions"]
     assert (condition["type"], condition["reason"]) == ("PodResizeInProgress", "Error")
     assert condition["message"].startswith("cannot decrease memory limits: attempting to set ")
-    assert limit_of(pid) == 128 << 20
+    assert read_memory_limit(pid) == 128 << 20
     assert process.poll() is None
     release.touch()
     agent.until(lambda status: status["pods"][0]["resize"] == "none")
-    assert limit_of(pid) == 32 << 20
+    assert read_memory_limit(pid) == 32 << 20
     agent.until_logged("resize-completed")
     process.terminate()
     process.wait(PATIENCE_SECONDS)

@@ -52,7 +52,7 @@ def test_restarts_with_200_running_pods_change_nothing(tmp_path: Path, restarts:
         before = state_manager.state
     stored = (tmp_path / "pinfold_state").read_bytes()
     for number in range(restarts):
-        files = StruckOps(no_writes)
+        files = StruckOps(assert_not_a_write)
         with started(tmp_path, under, files) as state_manager:
             decisions = reconcile(state_manager, *pods)
             reconcile(state_manager, *pods)
@@ -60,7 +60,7 @@ def test_restarts_with_200_running_pods_change_nothing(tmp_path: Path, restarts:
     assert (tmp_path / "pinfold_state").read_bytes() == stored
 
 
-def no_writes(name: str, number: int) -> None:
+def assert_not_a_write(name: str, number: int) -> None:
     assert name in ("open", "close"), name
 
 
@@ -117,7 +117,7 @@ def test_agent_restart_leaves_state_file_unchanged(tmp_path: Path, restarts: int
 
 
 class Reader:
-    """Tracks the highest stamp among the published states, as a monitoring agent or a scheduler does."""
+    """Tracks the highest published epoch and generation, as a monitoring agent or a scheduler does."""
 
     def __init__(self) -> None:
         self.seen: State | None = None

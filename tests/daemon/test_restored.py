@@ -1,4 +1,4 @@
-"""Running pods are restored before free resources are counted: checkpoints are imported, loaded and admitted again."""
+"""Imports kubelet checkpoints and checks that running pods get their allocations back before free resources are counted."""
 
 from __future__ import annotations
 

@@ -199,12 +199,12 @@ def test_sighup_applies_reloadable_keys_and_logs_those_that_need_restart(tmp_pat
 
 
 def test_shorter_periods_take_effect_on_reload(tmp_path: Path) -> None:
-    def looking_every(seconds: float) -> dict[str, Any]:
+    def config_with_period(seconds: float) -> dict[str, Any]:
         manifests = {"path": str(tmp_path / "manifests"), "periodSeconds": seconds}
         return {"sources": {"manifests": manifests}, "enforcement": {"backend": "none", "periodSeconds": seconds}}
 
-    with running(tmp_path, **looking_every(3600.0)) as agent:
-        agent.config |= looking_every(0.05)
+    with running(tmp_path, **config_with_period(3600.0)) as agent:
+        agent.config |= config_with_period(0.05)
         agent.write_config()
         agent.control.call("reload", {})
         agent.manifest("a", pod_text("a", "2"))

@@ -184,15 +184,15 @@ def test_kubelet_format_files_are_written_but_never_read(tmp_path: Path) -> None
             agent.manifest(name, pod_text(name, "2"))
             agent.until_pod(name)
             agent.control.call("look", {})
-            assert same_as_state(agent)
+            assert cpu_checkpoint_matches_state(agent)
         agent.remove("a")
         agent.until(lambda status: len(status["pods"]) == 1)
-        assert same_as_state(agent)
+        assert cpu_checkpoint_matches_state(agent)
         agent.kill()
         (directory / CPU_FILE).write_text("nonsense")
         agent.start()
         agent.control.call("look", {})
-        assert same_as_state(agent)
+        assert cpu_checkpoint_matches_state(agent)
         memory = read_memory_checkpoint((directory / MEMORY_FILE).read_bytes())
         allocated = read_allocated_pods((directory / ALLOCATED_FILE).read_bytes())
         assert (memory.verdict, memory.version) == (ChecksumResult.VALID, MemoryVersion.V3)
@@ -200,7 +200,7 @@ def test_kubelet_format_files_are_written_but_never_read(tmp_path: Path) -> None
         assert pinfold("checkpoint", "verify", directory).returncode == 0
 
 
-def same_as_state(agent: Agent) -> bool:
+def cpu_checkpoint_matches_state(agent: Agent) -> bool:
     reading = read_cpu_checkpoint((agent.state / CPU_FILE).read_bytes())
     assert (reading.verdict, reading.version) == (ChecksumResult.VALID, CPUVersion.V4)
     return cpu_state(reading) == decode((agent.state / "pinfold_state").read_bytes()).grants.cpu

@@ -179,9 +179,9 @@ def proxy_to(part: HTTPPart, scheme: str = "http") -> Iterator[Proxy]:
                 found.targets.append(f"{host}:{int.from_bytes(self.rfile.read(2))}")
                 self.wfile.write(b"\x05\x00\x00\x01" + bytes(6))
             with socket.create_connection(("127.0.0.1", urlsplit(part.url).port or 0)) as server:
-                back = threading.Thread(target=_pass_on, args=(server, self.connection), daemon=True)
+                back = threading.Thread(target=_forward_bytes, args=(server, self.connection), daemon=True)
                 back.start()
-                _pass_on(self.connection, server)
+                _forward_bytes(self.connection, server)
                 back.join()
 
     class Server(socketserver.ThreadingTCPServer):
@@ -198,7 +198,7 @@ def proxy_to(part: HTTPPart, scheme: str = "http") -> Iterator[Proxy]:
             thread.join()
 
 
-def _pass_on(source: socket.socket, to: socket.socket) -> None:
+def _forward_bytes(source: socket.socket, to: socket.socket) -> None:
     with suppress(OSError):
         while data := source.recv(65536):
             to.sendall(data)

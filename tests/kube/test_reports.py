@@ -35,7 +35,7 @@ TOPOLOGIES = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/"
 
 
 class Cluster:
-    """A Node, pods, topology objects; it merges annotations and applies objects as an API server does."""
+    """A fake API server with a Node, pods and topology objects; supports annotation merge patches and server-side apply."""
 
     def __init__(self, *pods: str) -> None:
         self.pods: dict[str, dict[str, Any]] = {name: {"uid": name, "annotations": {}, "managers": []} for name in pods}
@@ -91,7 +91,7 @@ class Cluster:
             return (200, found) if found else (404, {"message": "not found"})
         if method == "GET":
             assert query["fieldSelector"] == "spec.nodeName=worker-1"
-            return 200, {"items": [self._shown(name) for name in self.pods]}
+            return 200, {"items": [self._pod_object(name) for name in self.pods]}
         if path.startswith(TOPOLOGIES):
             if self.topology_owner and query["force"] == "false":
                 return 409, {"message": f'Apply failed with 1 conflict: conflict with "{self.topology_owner}": .zones'}
@@ -121,7 +121,7 @@ class Cluster:
                 self.pods[name]["annotations"][key] = value
         return 200, {}
 
-    def _shown(self, name: str) -> Any:
+    def _pod_object(self, name: str) -> Any:
         pod = self.pods[name]
         return {
             "metadata": {
@@ -300,7 +300,7 @@ def test_burst_of_changes_is_written_without_rate_limit_delay() -> None:
 
 
 def test_topology_object_is_rewritten_once_after_changes_stop() -> None:
-    """A caching scheduler retries pending pods only after such a change."""
+    """A scheduler with a topology cache retries pending pods only after the cache is invalidated."""
     cluster, node = Cluster(), small_node()
     with writing(cluster, pods_fingerprint=True, settled_seconds=0.05, placement=False) as running:
         running.show(node)
@@ -382,7 +382,7 @@ def test_topology_object_is_not_written_for_sparse_numa_ids(manager: str, left: 
 
 
 def test_backs_off_while_api_server_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The Node lookup and the extra write are both due, and both must wait for the backoff of the failed part."""
+    """A due Node lookup and a due extra write must both wait for the backoff after a failed write."""
     cluster = Cluster("db")
     cluster.fail = 3
     with writing(cluster, settled_seconds=0.0) as running:

@@ -55,7 +55,7 @@ class Browser:
         """Run the function body `script` in the page and return its result."""
         return self.call("POST", "/execute/sync", {"script": script, "args": list(arguments)})
 
-    def point_at(self, selector: str) -> None:
+    def hover(self, selector: str) -> None:
         """Move the mouse over an element."""
         found = self.call("POST", "/element", {"using": "css selector", "value": selector})
         self.run("arguments[0].scrollIntoView({block: 'center'})", found)

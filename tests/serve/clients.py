@@ -39,7 +39,7 @@ def names(stub: PodResourcesListerStub) -> list[str]:
     return [pod.name for pod in stub.List(v1.ListPodResourcesRequest(), timeout=SECONDS).pod_resources]
 
 
-def code_of(stub: PodResourcesListerStub) -> str:
+def list_status_code(stub: PodResourcesListerStub) -> str:
     """Call List and return its status code."""
     try:
         stub.List(v1.ListPodResourcesRequest(), timeout=SECONDS)

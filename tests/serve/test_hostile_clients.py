@@ -18,7 +18,7 @@ from agent.model.podresources import PodView
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources import BOUNDS, Endpoint, PodResourcesServer
 from agent.serve.sockets import SocketAccess
-from tests.serve.clients import SECONDS, channel, client, code_of, names, raw_call
+from tests.serve.clients import SECONDS, channel, client, list_status_code, names, raw_call
 from tests.serve.raw_http2 import PREFACE, RawClient
 from tests.waiting import wait_until
 
@@ -134,11 +134,11 @@ def test_client_that_never_reads_uses_bounded_memory_and_affects_only_its_group(
         for _ in range(120):
             stranger.call(LIST)
     with client(path) as stub, client(path.with_name("calm.sock")) as calm:
-        wait_until(lambda: code_of(stub) != "OK")  # the strangers' calls are still coming in
-        assert code_of(stub) == "RESOURCE_EXHAUSTED"
+        wait_until(lambda: list_status_code(stub) != "OK")  # the strangers' calls are still coming in
+        assert list_status_code(stub) == "RESOURCE_EXHAUSTED"
         assert len(names(calm)) == 4000
         assert resident_kib() - before < 32 * 1024  # 960 answers are 60 MiB
         for stranger in strangers:
             stranger.close()
-        wait_until(lambda: code_of(stub) == "OK")
+        wait_until(lambda: list_status_code(stub) == "OK")
     assert responds_normally(path)

@@ -62,11 +62,11 @@ def test_hovering_container_highlights_its_cpus(agent: Agent, browser: Browser) 
     agent.until_pod("db")
     browser.open(address(agent))
     held = list(CPUSet.parse(agent.cpus()["db"]))
-    browser.point_at(".pods tr[data-cpus] td")
+    browser.hover(".pods tr[data-cpus] td")
     assert browser.run(_LIT) == held
-    browser.point_at("h1")
+    browser.hover("h1")
     assert browser.run(_LIT) == []
-    browser.point_at(f"rect.cpu[data-cpu='{held[0]}']")
+    browser.hover(f"rect.cpu[data-cpu='{held[0]}']")
     assert browser.run(_LIT) == held
     browser.run("document.querySelector('.pods tr[data-cpus]').focus()")
     assert browser.run(_LIT) == held

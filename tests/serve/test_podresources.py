@@ -24,7 +24,7 @@ from agent.proto.podresources_v1alpha1_pb2_grpc import PodResourcesListerStub as
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources import KUBELET_LIMIT, Endpoint, PodResourcesServer, RateLimit
 from agent.serve.sockets import SocketAccess, SocketInUseError
-from tests.serve.clients import SECONDS, channel, client, code_of, names, raw_call
+from tests.serve.clients import SECONDS, channel, client, list_status_code, names, raw_call
 from tests.threads import woken
 
 VIEW = PodResourcesView(
@@ -161,7 +161,7 @@ def test_default_rate_limit_matches_kubelet() -> None:
 def test_rate_limited_calls_get_kubelets_code_and_message(start: Start, path: Path) -> None:
     start(Endpoint(SocketAccess(path), limit=RateLimit(per_second=0.0001, burst=3)))
     with client(path) as stub:
-        codes = [code_of(stub) for _ in range(5)]
+        codes = [list_status_code(stub) for _ in range(5)]
         # One bucket for all methods.
         with pytest.raises(grpc.RpcError) as refusal:
             stub.GetAllocatableResources(v1.AllocatableResourcesRequest(), timeout=SECONDS)
@@ -179,8 +179,8 @@ def test_each_client_group_has_its_own_socket_and_rate_limit(start: Start, path:
         Endpoint(SocketAccess(path), limit=tight), Endpoint(SocketAccess(other), client_group="dcgm", limit=tight)
     )
     with client(path) as stub, client(other) as dcgm:
-        assert [code_of(stub), code_of(stub)] == ["OK", "RESOURCE_EXHAUSTED"]
-        assert code_of(dcgm) == "OK"
+        assert [list_status_code(stub), list_status_code(stub)] == ["OK", "RESOURCE_EXHAUSTED"]
+        assert list_status_code(dcgm) == "OK"
         server.publish(pods("new"))
     calls = {(kind.client_group, kind.code): count for kind, count in server.calls().items() if kind.method == "List"
              and kind.api_version == "v1"}  # fmt: skip

@@ -111,9 +111,9 @@ class ListedPods:
         self._deleted = (*self._deleted[1 - MAX_DELETED :], uid)
 
     def replace(self, objects: Sequence[object], unreadable: Sequence[AgentError] = ()) -> None:
-        """Replace all pods with the listed objects.
+        """Replace all stored pods with a new list.
 
-        An object without a UID, or an `unreadable` one, could be any known pod, so in that case no known pod is removed.
+        No pod is removed if any object is `unreadable` or has no UID, because that object could be any stored pod.
         Raises AccessError if there are too many pods.
         """
         if len(objects) > MAX_PODS:

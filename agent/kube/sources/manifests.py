@@ -121,9 +121,9 @@ class ManifestDirectory:
         return found
 
     def _ignored_file_warnings(self, entries: Iterable[os.DirEntry[str]]) -> Iterable[str]:
-        """Yield warnings about pod files with an unsupported extension, and about subdirectories with manifests.
+        """Yield warnings about ignored manifests: files with an unsupported extension, and files in subdirectories.
 
-        Users may expect these to be read; a kubelet does read such files.
+        Users may expect these files to be read, because the kubelet accepts any extension.
         """
         known, self._others = self._others, {}
         for each in entries:

@@ -85,7 +85,7 @@ def _check_socket(path: Path) -> None:
 
 
 def _channel_options(max_bytes: int = MAX_POD_BYTES) -> list[tuple[str, int]]:
-    """Return the options of a gRPC channel that shares no connection state with earlier channels.
+    """Return the options for a gRPC channel with its own connection state, not shared with earlier channels.
 
     max_bytes: the maximum size of a received message.
     """
@@ -218,7 +218,7 @@ class PodsSource:
             stream.cancel()
 
     def _watch_pods(self) -> float:
-        """Process one WatchPods stream until it closes, then raise PodsError, because the kubelet should never close it."""
+        """Process one WatchPods stream. The stream should stay open, so its closure raises PodsError."""
         path = self._access.path
         _check_socket(path)
         with _PodsStream(self._loop, path) as stream:  # a new channel, because the kubelet may have restarted

@@ -36,7 +36,7 @@ class SourceView:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the source is unsynced or unreachable, so that a pod it does not list may still be running."""
+        """Whether the pod list may be outdated, because the source has not synced yet or is unreachable."""
         return not self.synced or bool(self.fault)
 
 
@@ -77,15 +77,15 @@ class Feed:
             self._changed()
 
     def record_contact(self) -> None:
-        """Record a successful contact with the server that changed no pod."""
+        """Update the time of the last successful contact with the server, leaving the pods unchanged."""
         self._follower.record_response()
         self.publish(replace(self._view, fault="", heard=time.monotonic()))
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Mark the source as up to date for the duration of a `with` block in which a watch is open.
+        """Return a context manager that marks the source as up to date while a watch is open.
 
-        The watch would break if the server became unreachable.
+        An open watch proves that the server is reachable.
         """
         self._is_watching = True
         try:
@@ -102,7 +102,7 @@ class Feed:
     def refresh(self) -> None:
         """Poll the source now.
 
-        A kubelet source also skips its retry backoff, which may have grown long between boot and the first pod.
+        A kubelet source also skips its retry backoff, which can grow long while the node boots.
         """
         self._follower.refresh()
 
@@ -122,7 +122,9 @@ def _view_change_needs_reconcile(before: SourceView, now: SourceView) -> bool:
 
 
 def _without_metadata(wanted: DesiredPod) -> DesiredPod:
-    """Return the pod without labels and annotations, whose changes alone never trigger admission, resize or eviction."""
+    """Return the pod without labels and annotations. Changes to those fields alone never trigger admission, resize or
+    eviction.
+    """
 
     def strip_metadata(pod: Pod) -> Pod:
         return replace(pod, labels={}, annotations={}, generation=0)

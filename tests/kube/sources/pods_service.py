@@ -146,7 +146,7 @@ def follow(events: Events, context: grpc.ServicerContext) -> Iterator[Event]:
         yield event
 
 
-def tells(*events: Event, then: grpc.StatusCode | None = None, text: str = "") -> Watch:
+def scripted_stream(*events: Event, then: grpc.StatusCode | None = None, text: str = "") -> Watch:
     """Return a scripted stream that sends these events, then fails with an error or stays open."""
 
     def watch(context: grpc.ServicerContext) -> Iterator[Event]:

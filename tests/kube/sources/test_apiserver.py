@@ -71,7 +71,7 @@ def error_response(status: int, **headers: str) -> Callable[[Answer, str], None]
     return lambda to, version: to.json({"kind": "Status", "message": f"no: {status}"}, status, **headers)
 
 
-def lists_of(part: HTTPPart) -> int:
+def count_list_requests(part: HTTPPart) -> int:
     return sum(not asked.watch for asked in part.asked)
 
 
@@ -83,7 +83,7 @@ def test_lists_once_then_watches_only_this_node() -> None:
         assert first.query == {"fieldSelector": "spec.nodeName=n1", "limit": "250"}
         assert (second.query["resourceVersion"], second.query["allowWatchBookmarks"]) == ("10", "true")
         assert second.query["fieldSelector"] == "spec.nodeName=n1"
-        assert lists_of(part) == 1
+        assert count_list_requests(part) == 1
         assert source.view().wanted[0].source == "apiserver"
 
 
@@ -106,7 +106,7 @@ def test_closed_watch_resumes_from_last_version_without_relist() -> None:
         part.until(lambda: len(part.asked) == 5)
         assert [asked.query["resourceVersion"] for asked in part.asked if asked.watch] == ["10", "12", "40", "41"]
         assert pod_names(source) == ["a", "b", "c"]
-        assert lists_of(part) == 1
+        assert count_list_requests(part) == 1
 
 
 def test_truncated_event_is_neither_lost_nor_duplicated() -> None:
@@ -155,7 +155,7 @@ def test_retries_busy_or_failing_server_and_keeps_pods() -> None:
     with running_source([pod_list(pod("a", 9), version=10)], list(bad)) as (source, part):
         part.until(lambda: not source.view().fault and len(part.asked) == 5)
         assert pod_names(source) == ["a"]
-        assert lists_of(part) == 1
+        assert count_list_requests(part) == 1
 
 
 def test_server_outage_is_reported_and_releases_nothing() -> None:
@@ -275,7 +275,7 @@ def test_server_is_considered_dead_if_watch_outlasts_its_timeout() -> None:
         source.start(lambda: None)
         try:
             part.until(lambda: sum(asked.watch for asked in part.asked) > 1)
-            assert lists_of(part) == 1
+            assert count_list_requests(part) == 1
         finally:
             source.stop()
 

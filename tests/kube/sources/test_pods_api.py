@@ -40,8 +40,8 @@ from tests.kube.sources.pods_service import (
     follow,
     modified,
     pod_bytes,
+    scripted_stream,
     serving,
-    tells,
 )
 from tests.shared import SHARED
 from tests.threads import woken
@@ -73,27 +73,27 @@ def pod_names(feed: Feed) -> list[str]:
     return [each.pod.name for each in feed.view().wanted]
 
 
-def until_names(feed: Feed, *wanted: str) -> None:
+def wait_for_pod_names(feed: Feed, *wanted: str) -> None:
     wait_until(lambda: pod_names(feed) == list(wanted), feed.view)
 
 
-def until_fault(feed: Feed, text: str) -> None:
+def wait_for_source_error(feed: Feed, text: str) -> None:
     wait_until(lambda: text in feed.view().fault, feed.view)
 
 
-def kubelet_of(*pods: Any) -> Kubelet:
+def kubelet_with_pods(*pods: Any) -> Kubelet:
     return Kubelet(pods={each["metadata"]["uid"]: each for each in pods})
 
 
 def test_watch_stream_alone_provides_initial_list_and_changes(tmp_path: Path) -> None:
-    kubelet = kubelet_of(A, B)
+    kubelet = kubelet_with_pods(A, B)
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a", "b")
+        wait_for_pod_names(feed, "a", "b")
         assert (feed.view().synced, feed.view().fault, feed.view().problems) == (True, "", ())
         kubelet.add(C)
-        until_names(feed, "a", "b", "c")
+        wait_for_pod_names(feed, "a", "b", "c")
         kubelet.remove("uid-b")
-        until_names(feed, "a", "c")
+        wait_for_pod_names(feed, "a", "c")
         kubelet.add(pod("a", 1, "2", status={"phase": "Succeeded"}))
         wait_until(lambda: feed.view().wanted[0].terminal)
         assert (kubelet.watched, kubelet.asked) == (1, [])
@@ -117,24 +117,24 @@ def test_list_applies_only_when_complete(tmp_path: Path) -> None:
         time.sleep(0.1)
         assert (feed.view().synced, feed.view().wanted) == (False, ())
         rest.put(SYNCED)
-        until_names(feed, "a", "b")
+        wait_for_pod_names(feed, "a", "b")
 
 
 def test_partial_list_removes_no_pod_and_complete_list_replaces_all(tmp_path: Path) -> None:
-    first = tells(added(A), added(B), SYNCED, then=CUT, text="shutting down")
-    half = tells(added(A), then=CUT, text="half")
+    first = scripted_stream(added(A), added(B), SYNCED, then=CUT, text="shutting down")
+    half = scripted_stream(added(A), then=CUT, text="half")
     gate: Events = queue.SimpleQueue()
 
     def late(context: grpc.ServicerContext) -> Iterator[Event]:
         yield from follow(gate, context)
 
     with running_source(tmp_path, Kubelet(first, half, late)) as feed:
-        until_fault(feed, "half")
+        wait_for_source_error(feed, "half")
         assert pod_names(feed) == ["a", "b"]
         assert feed.view().is_stale
         for event in (added(A), added(C), SYNCED):
             gate.put(event)
-        until_names(feed, "a", "c")
+        wait_for_pod_names(feed, "a", "c")
         assert not feed.view().is_stale
 
 
@@ -182,40 +182,42 @@ def test_pods_match_kubelet_after_any_event_sequence(tmp_path: Path, seed: int) 
 )
 def test_error_is_reported_with_hint_and_cleared_by_retry(tmp_path: Path, code: str, text: str, said: str) -> None:
     kubelet = Kubelet(
-        tells(added(A), SYNCED, then=grpc.StatusCode[code], text=text),
-        tells(then=grpc.StatusCode[code], text=text),
+        scripted_stream(added(A), SYNCED, then=grpc.StatusCode[code], text=text),
+        scripted_stream(then=grpc.StatusCode[code], text=text),
         pods={"uid-b": B},
     )
     with running_source(tmp_path, kubelet) as feed:
-        until_fault(feed, f"{code}: {text}")
+        wait_for_source_error(feed, f"{code}: {text}")
         assert said in feed.view().fault
         assert pod_names(feed) == ["a"]
-        until_names(feed, "b")
+        wait_for_pod_names(feed, "b")
         assert feed.view().fault == ""
 
 
 def test_missing_service_reports_required_feature_gate(tmp_path: Path) -> None:
     with serving(tmp_path / "pods.sock", None), watching(tmp_path / "pods.sock") as feed:
-        until_fault(feed, "UNIMPLEMENTED")
+        wait_for_source_error(feed, "UNIMPLEMENTED")
         assert "PodsAPI" in feed.view().fault
         assert not feed.view().synced
 
 
 def test_duplicate_events_change_nothing(tmp_path: Path) -> None:
-    kubelet = Kubelet(tells(added(A), added(A), added(B), SYNCED, added(A), SYNCED, modified(B), deleted(C), added(C)))
+    kubelet = Kubelet(
+        scripted_stream(added(A), added(A), added(B), SYNCED, added(A), SYNCED, modified(B), deleted(C), added(C))
+    )
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a", "b", "c")
+        wait_for_pod_names(feed, "a", "b", "c")
         assert kubelet.watched == 1
 
 
 def test_deferred_resize_shows_desired_size(tmp_path: Path) -> None:
     """Recorded from kubelet 1.36.2: the list and GetPod have the desired size, but a change event has the allocated one."""
-    kubelet = kubelet_of(A, B)
+    kubelet = kubelet_with_pods(A, B)
     pending = {"type": "PodResizePending", "status": "True", "reason": "Deferred", "message": "not enough cpu"}
     main = {"name": "main", "allocatedResources": {"cpu": "2", "memory": "64Mi"}}
     status = {"conditions": [pending], "containerStatuses": [main]}
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a", "b")
+        wait_for_pod_names(feed, "a", "b")
         kubelet.pods["uid-a"] = pod("a", 1, "4", status=status)
         kubelet.tell(modified(pod("a", 1, "2", status=status)))
         wait_until(lambda: feed.view().wanted[0].resize.state is ResizeState.DEFERRED, feed.view)
@@ -226,32 +228,32 @@ def test_deferred_resize_shows_desired_size(tmp_path: Path) -> None:
 
 
 def test_update_after_deletion_does_not_restore_pod(tmp_path: Path) -> None:
-    kubelet = kubelet_of(A, B)
+    kubelet = kubelet_with_pods(A, B)
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a", "b")
+        wait_for_pod_names(feed, "a", "b")
         kubelet.remove("uid-a")
         kubelet.tell(modified(A))
         kubelet.add(C)
-        until_names(feed, "b", "c")
+        wait_for_pod_names(feed, "b", "c")
         assert kubelet.asked == ["uid-a"]
 
 
 def test_update_of_unknown_pod_adds_it(tmp_path: Path) -> None:
-    kubelet = kubelet_of(A)
+    kubelet = kubelet_with_pods(A)
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a")
+        wait_for_pod_names(feed, "a")
         kubelet.pods["uid-b"] = B
         kubelet.tell(modified(B))
-        until_names(feed, "a", "b")
+        wait_for_pod_names(feed, "a", "b")
 
 
 def test_unknown_event_type_triggers_relist(tmp_path: Path) -> None:
     later = Event(type=9, pod=pod_bytes(B))  # type: ignore[arg-type] # what a later release may bring
-    kubelet = Kubelet(tells(added(A), SYNCED, later), pods={"uid-c": C})
+    kubelet = Kubelet(scripted_stream(added(A), SYNCED, later), pods={"uid-c": C})
     with running_source(tmp_path, kubelet) as feed:
-        until_fault(feed, "unknown type 9")
+        wait_for_source_error(feed, "unknown type 9")
         assert pod_names(feed) == ["a"]
-        until_names(feed, "c")
+        wait_for_pod_names(feed, "c")
 
 
 @pytest.mark.parametrize(
@@ -268,10 +270,12 @@ def test_unknown_event_type_triggers_relist(tmp_path: Path) -> None:
 )
 def test_undecodable_pod_is_reported_and_removes_no_pod(tmp_path: Path, data: bytes, said: str) -> None:
     bad = Event(type=v1alpha1.ADDED, pod=data)
-    whole = tells(added(A), SYNCED, then=CUT)
-    kubelet = Kubelet(whole, tells(bad, added(B), SYNCED), pods={})  # `a` is not listed, but may be the unreadable one
+    whole = scripted_stream(added(A), SYNCED, then=CUT)
+    kubelet = Kubelet(
+        whole, scripted_stream(bad, added(B), SYNCED), pods={}
+    )  # `a` is not listed, but may be the unreadable one
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a", "b")
+        wait_for_pod_names(feed, "a", "b")
         assert said in feed.view().problems[0]
         assert feed.view().fault == ""
 
@@ -279,15 +283,15 @@ def test_undecodable_pod_is_reported_and_removes_no_pod(tmp_path: Path, data: by
 @pytest.mark.parametrize("kind", ["ADDED", "MODIFIED", "DELETED"])
 def test_undecodable_event_is_reported_and_removes_no_pod(tmp_path: Path, kind: str) -> None:
     bad = Event(type=v1alpha1.EventType.Value(kind), pod=b"\xff")
-    with running_source(tmp_path, Kubelet(tells(added(A), added(B), SYNCED, bad, added(C)))) as feed:
-        until_names(feed, "a", "b", "c")
+    with running_source(tmp_path, Kubelet(scripted_stream(added(A), added(B), SYNCED, bad, added(C)))) as feed:
+        wait_for_pod_names(feed, "a", "b", "c")
         assert len(feed.view().problems) == 1
 
 
 def test_invalid_pod_keeps_last_version_and_others_are_updated(tmp_path: Path) -> None:
     broken = pod("a", 1, "two")
-    with running_source(tmp_path, Kubelet(tells(added(A), SYNCED, modified(broken), added(B)))) as feed:
-        until_names(feed, "a", "b")
+    with running_source(tmp_path, Kubelet(scripted_stream(added(A), SYNCED, modified(broken), added(B)))) as feed:
+        wait_for_pod_names(feed, "a", "b")
         (problem,) = feed.view().problems
         assert "invalid quantity 'two'" in problem
         assert "its last valid version is used" in problem
@@ -295,54 +299,56 @@ def test_invalid_pod_keeps_last_version_and_others_are_updated(tmp_path: Path) -
 
 def test_rejects_oversized_message(tmp_path: Path) -> None:
     huge = pod("b", metadata={"annotations": {"x": "x" * (MAX_POD_BYTES + 1)}})
-    with running_source(tmp_path, Kubelet(tells(added(A), SYNCED, added(huge)), tells(added(A), SYNCED))) as feed:
-        until_fault(feed, "RESOURCE_EXHAUSTED")
+    with running_source(
+        tmp_path, Kubelet(scripted_stream(added(A), SYNCED, added(huge)), scripted_stream(added(A), SYNCED))
+    ) as feed:
+        wait_for_source_error(feed, "RESOURCE_EXHAUSTED")
         assert pod_names(feed) == ["a"]
 
 
 def test_rejects_too_many_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pods_source, "MAX_PODS", 2)
     with running_source(
-        tmp_path, Kubelet(tells(added(A), SYNCED, then=CUT), tells(added(A), added(B), added(C)))
+        tmp_path, Kubelet(scripted_stream(added(A), SYNCED, then=CUT), scripted_stream(added(A), added(B), added(C)))
     ) as feed:
-        until_fault(feed, "more than 2 pods")
+        wait_for_source_error(feed, "more than 2 pods")
         assert pod_names(feed) == ["a"]
 
 
 def test_incomplete_initial_list_times_out(tmp_path: Path) -> None:
-    kubelet = Kubelet(tells(added(A)), pods={"uid-b": B})
+    kubelet = Kubelet(scripted_stream(added(A)), pods={"uid-b": B})
     with running_source(tmp_path, kubelet, timeout=0.3) as feed:
-        until_fault(feed, "timed out after 0.3 s waiting for the initial pod list")
-        until_names(feed, "b")
+        wait_for_source_error(feed, "timed out after 0.3 s waiting for the initial pod list")
+        wait_for_pod_names(feed, "b")
 
 
 def test_idle_kubelet_is_healthy_while_stream_is_open(tmp_path: Path) -> None:
     kubelet = Kubelet(pods={"uid-a": A})
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a")
+        wait_for_pod_names(feed, "a")
         before = feed.view()
         wait_until(lambda: feed.view().heard > before.heard + 0.1)
         assert feed.view().wanted is before.wanted
-        kubelet.watches.append(tells(then=CUT, text="gone"))
+        kubelet.watches.append(scripted_stream(then=CUT, text="gone"))
         kubelet.cut()
-        until_fault(feed, "the kubelet closed the pod watch")
+        wait_for_source_error(feed, "the kubelet closed the pod watch")
         lost = feed.view()
         assert before.heard + 0.1 < lost.heard  # its age counts from the end of the stream, not from the last event
-        until_fault(feed, "gone")
+        wait_for_source_error(feed, "gone")
         assert feed.view().heard == lost.heard
 
 
 def test_no_thread_wakes_between_events(tmp_path: Path) -> None:
-    kubelet = kubelet_of(A)
+    kubelet = kubelet_with_pods(A)
     with running_source(tmp_path, kubelet) as feed:
-        until_names(feed, "a")
+        wait_for_pod_names(feed, "a")
         assert (woken("source-pods", 0.7), woken("serving", 0.7)) == (0, 0)
         kubelet.add(B)
-        until_names(feed, "a", "b")
+        wait_for_pod_names(feed, "a", "b")
 
 
 def test_source_can_stop_while_waiting_for_initial_list(tmp_path: Path) -> None:
-    kubelet = Kubelet(tells(added(A)))
+    kubelet = Kubelet(scripted_stream(added(A)))
     with running_source(tmp_path, kubelet, timeout=3600.0) as feed:
         wait_until(lambda: kubelet.watched == 1)
         feed.stop()
@@ -370,7 +376,7 @@ def test_keepalive_detects_frozen_kubelet(tmp_path: Path, monkeypatch: pytest.Mo
         process.stdout.readline()
         try:
             with watching(path, timeout=1.0) as feed:
-                until_names(feed, "a")
+                wait_for_pod_names(feed, "a")
                 process.send_signal(signal.SIGSTOP)
                 wait_until(lambda: feed.view().is_stale, feed.view)
                 assert pod_names(feed) == ["a"]
@@ -382,29 +388,29 @@ def test_keepalive_detects_frozen_kubelet(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_reconnects_to_restarted_kubelet_on_new_socket(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
-    with serving(path, kubelet_of(A)), watching(path) as feed:
-        until_names(feed, "a")
+    with serving(path, kubelet_with_pods(A)), watching(path) as feed:
+        wait_for_pod_names(feed, "a")
         path.unlink()
-        with serving(path, kubelet_of(A, B)):
+        with serving(path, kubelet_with_pods(A, B)):
             assert pod_names(feed) == ["a"]  # the old one still stands
     with watching(path) as feed:
-        with serving(path, kubelet_of(A)):
-            until_names(feed, "a")
+        with serving(path, kubelet_with_pods(A)):
+            wait_for_pod_names(feed, "a")
         wait_until(lambda: feed.view().is_stale, feed.view)
         assert pod_names(feed) == ["a"]
-        with serving(path, kubelet_of(A, B)):
-            until_names(feed, "a", "b")
+        with serving(path, kubelet_with_pods(A, B)):
+            wait_for_pod_names(feed, "a", "b")
             assert not feed.view().is_stale
 
 
 def test_source_stops_immediately_in_every_state(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
-    with serving(path, Kubelet(tells(added(A)))), watching(path):
+    with serving(path, Kubelet(scripted_stream(added(A)))), watching(path):
         time.sleep(0.1)  # in the middle of the list
-    with serving(path, kubelet_of(A)), watching(path) as feed:
-        until_names(feed, "a")
+    with serving(path, kubelet_with_pods(A)), watching(path) as feed:
+        wait_for_pod_names(feed, "a")
     with watching(path) as feed:
-        until_fault(feed, "no such socket")
+        wait_for_source_error(feed, "no such socket")
 
 
 # --- the socket ---
@@ -435,13 +441,13 @@ def test_reports_socket_without_server(tmp_path: Path) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a socket away")
 def test_rejects_socket_owned_by_another_user(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
-    with serving(path, kubelet_of(A)):
+    with serving(path, kubelet_with_pods(A)):
         assert probe(path, 5.0) == 1
         os.chown(path, 12345, -1)
         with pytest.raises(PodsError, match="owned by user 12345, not by root"):
             probe(path, 5.0)
         with watching(path) as feed:
-            until_fault(feed, "owned by user 12345")
+            wait_for_source_error(feed, "owned by user 12345")
             assert not feed.view().synced
 
 
@@ -461,7 +467,7 @@ def test_pods_api_matches_http_endpoint_of_real_kubelet(shared_dir: Path, tmp_pa
     with served(lambda asked, to: to.json(pod_list(*listed["items"]))) as part:
         source = KubeletSource(Access(part.url)).feed
         source.start(lambda: None)
-        with running_source(tmp_path, kubelet_of(*listed["items"])) as feed:
+        with running_source(tmp_path, kubelet_with_pods(*listed["items"])) as feed:
             wait_until(lambda: feed.view().synced and source.view().synced)
             theirs = source.view()
             assert theirs.wanted

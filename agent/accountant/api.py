@@ -50,8 +50,7 @@ _UNAVAILABLE = (StandbyError, NotInSyncError, BusyError)
 class QueueAPI:
     """The HTTP routes of one accountant.
 
-    Python runs one thread at a time, and every busy thread delays admission reviews. So one thread serves all reads, and
-    two threads serve all reports.
+    Busy threads compete with admission reviews for the GIL, so reads are limited to one thread and reports to two.
 
     forward: sends a standby's request to the Lease holder; None if forwarding is disabled.
     """
@@ -194,7 +193,7 @@ def _may_report_for_node(peer: str, node: str) -> bool:
 
 
 def with_error_responses(route: Route) -> Route:
-    """Wrap a route so that an AgentError becomes a response."""
+    """Wrap a route to convert an AgentError to an HTTP error response."""
 
     def handle(request: Request) -> Response:
         try:

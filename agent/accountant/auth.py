@@ -52,7 +52,7 @@ class Authorizer:
     async def guard(self, request: Request) -> Request | Response:
         """Authorize an HTTP request, and return either the request or an error response.
 
-        In the returned request, `peer` names the only node that the caller may report for, if there is such a limit.
+        If the caller is restricted to one node, the returned request's `peer` names that node.
         """
         protected = self._section is not None and self._section.protectMetrics
         if request.path in PROBES or (request.path == "/metrics" and not protected):
@@ -65,10 +65,9 @@ class Authorizer:
         return replace(request, peer=node and f"{NODE_PREFIX}{node}")
 
     async def check(self, request: Request, permission: Permission) -> str:
-        """Check that the caller has a permission.
+        """Check that the caller has a permission. Raises CallerError if not.
 
-        Returns the only node that the caller may report for, or "" if there is no such limit. Raises CallerError if the
-        caller is rejected.
+        Returns the node that the caller is restricted to, or "" if the caller is unrestricted.
         """
         try:
             user = await self._authenticate(request, permission)

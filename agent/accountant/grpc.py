@@ -133,7 +133,7 @@ def _field_converter(field: FieldDescriptor) -> _Convert | None:
 
 
 def _has_only_scalars(descriptor: Descriptor) -> bool:
-    """Return whether a message has only scalar fields whose JSON names equal their field names."""
+    """Return whether a message has only scalar fields and none needs renaming for JSON."""
     own = not descriptor.full_name.startswith(_WELL_KNOWN)
     return own and all(each.message_type is None and each.json_name == each.name for each in descriptor.fields)
 

@@ -130,7 +130,7 @@ class KindWatch:
         return self._source.silent_seconds()
 
     def version(self) -> int:
-        """Return the resourceVersion up to which all changes are known; 0 if there is none or it is not a number."""
+        """Return the resourceVersion that the cache is synced to; 0 if it is missing or not a number."""
         return max(self.last_event, _parse_resource_version(self._source.version))
 
     def objects(self) -> QueueObjects:
@@ -147,7 +147,7 @@ class KindWatch:
         return self._joined[1]
 
     def uids(self) -> Sequence[str]:
-        """Return the UIDs of all cached objects, and of those deleted since the last `drain`."""
+        """Return the UIDs of cached objects and of objects deleted since the last `drain`."""
         with self._lock:
             return (*self._objects, *self._dirty)
 
@@ -209,7 +209,7 @@ class KindWatch:
             self._notify()
 
     def _decode_or_cached(self, item: object) -> tuple[str, _Decoded]:
-        """Decode an object and return it with its UID. If it is invalid, return its cached version."""
+        """Decode an object and return it with its UID. Fall back to the cached version if decoding fails."""
         uid = uid_of(item)
         before = self._objects.get(uid)  # no lock needed: only this thread writes
         decoded = self._decode(item)

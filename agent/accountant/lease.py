@@ -112,7 +112,7 @@ class LeaseCandidate:
         self._server.abort()
 
     def holder(self) -> str:
-        """Return the identity of the replica that held the Lease at the last read, or "" if it was none or this one."""
+        """Return the last observed Lease holder; empty if the Lease is unheld or held by this replica."""
         found = self._standing.seen
         return "" if found is None or found.holder == self.identity else found.holder
 

@@ -274,7 +274,7 @@ class QueueMetrics:
 
 
 def _merge_shards(views: Sequence[AccountantView]) -> AccountantView:
-    """Merge the views of all shards, so that each queue has the fair share computed in its own shard."""
+    """Merge the views of all shards, taking each queue's fair share from the queue's own shard."""
     whole = views[0]
     if len(views) == 1:
         return whole

@@ -258,7 +258,7 @@ class ObjectFiles:
         return [document for _, documents in self.read_each(list) for document in documents]
 
     def read_each(self, take: Callable[[Iterable[object]], _Taken]) -> Sequence[tuple[Path, _Taken]]:
-        """Read the files as `read` does, and return each path with the result of `take` for its objects."""
+        """Read the files as `read` does, and return each path with the result of calling `take` on the file's objects."""
         self._failed = True
         signatures = self._stat_files()
         found: list[tuple[Path, _Taken]] = []

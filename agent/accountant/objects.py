@@ -67,10 +67,10 @@ class ClusterObjects:
         return {watch.kind.name: watch.problem for watch in self._all_watches if watch.problem}
 
     def silent_seconds(self) -> float:
-        """Return the longest time, in seconds, that any required watch has gone without confirming that it is in sync."""
+        """Return the staleness of the most out-of-date required watch, in seconds."""
         return max(watch.silent_seconds() for watch in self._all_watches if not watch.kind.optional)
 
-    def is_listed(self) -> bool:
+    def has_synced(self) -> bool:
         """Return whether the initial list of every object kind is complete."""
         return all(watch.progress()[0] for watch in self._all_watches)
 
@@ -100,7 +100,7 @@ class ClusterObjects:
         return objects
 
     def _relist_with_labels(self, more: Set[str]) -> None:
-        """Restart the pod and pod group watches so that their caches also retain the label keys in `more`."""
+        """Restart the pod and pod group watches to also cache the label keys in `more`."""
         self._labels |= more
         self._seen = []
         self._watches = [
@@ -125,11 +125,11 @@ class ClusterObjects:
         return 0 if self._pods is None else self._pods.last_event
 
     def pods_version(self) -> int:
-        """Return the resourceVersion up to which all pod events were received."""
+        """Return the resourceVersion that the pod cache is synced to."""
         return 0 if self._pods is None else self._pods.version()
 
     def requeue(self, changes: PodChanges) -> None:
-        """Requeue pod changes that could not be applied, so that `pods` returns their latest state again."""
+        """Requeue pod changes that could not be applied, for the next call of `pods`."""
         if self._pods is not None:
             self._pods.requeue(changes)
         self._seen = []
@@ -174,21 +174,21 @@ class QueueIntake:
     def poll(self) -> None:
         """Apply changes from the files and the cluster.
 
-        Nothing is applied until the files have been read once, because their queues would be missing.
+        Does nothing until the first successful read of the files, because the queues defined there would be missing.
         """
         with self._polling:
             silent = None if self._cluster is None else self._cluster.silent_seconds()
             version = 0 if self._cluster is None else self._cluster.pods_version()
             self._apply_changes()
-            if self._cluster is not None and self._cluster.is_listed():
+            if self._cluster is not None and self._cluster.has_synced():
                 self.pods_version = version
             if silent is not None and self._service.has_objects:
-                self._service.mark_objects_seen(silent)
+                self._service.record_objects_synced(silent)
 
     def poll_pods(self) -> None:
         """Apply pod changes immediately. Changes to other objects are more expensive and wait for `poll`."""
         with self._polling:
-            if self._cluster is not None and self._applied is not None and self._cluster.is_listed():
+            if self._cluster is not None and self._applied is not None and self._cluster.has_synced():
                 version = self._cluster.pods_version()
                 self._apply_objects_and_pods(None)
                 self.pods_version = version

@@ -88,11 +88,11 @@ class Replica:
         if self._lease is None:
             return ""
         if self._lease.term() not in (0, self._term):
-            return "it has just acquired the lease and is rebuilding the reservation ledger"
+            return "the new lease holder is rebuilding the reservation ledger"
         if why := self._lease.reason():
             return why
         return (
-            "it has just acquired the lease and is waiting for resizes that the previous holder admitted"
+            "the new lease holder is waiting for resizes that the previous holder admitted"
             if self._is_catching_up()
             else ""
         )
@@ -106,9 +106,9 @@ class Replica:
         return Check(True, "" if self._lease is None else f"lease {self._lease.name} is held")
 
     def handover(self) -> Handover:
-        """Return the reservations and the last pod resourceVersion, to hand over to the next leader.
+        """Return the reservations and the last pod resourceVersion for the next leader.
 
-        Raises StandbyError unless this replica completed a takeover and has since released the Lease.
+        Raises StandbyError if this replica has not completed a takeover or has not released the Lease.
         """
         if self._lease is None or self._forwarding is None or self._lease.term():
             raise StandbyError("this replica has not released the lease")

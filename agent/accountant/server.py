@@ -177,7 +177,7 @@ class QueueServer:
         self._stack.callback(self._worker.stop, math.inf)
 
     def drain(self) -> None:
-        """Before shutdown, release the Lease and continue forwarding until the Service removes this replica.
+        """Prepare for shutdown: release the Lease, and forward requests until the Service removes this replica.
 
         Does nothing unless `lease.forward` is set.
         """

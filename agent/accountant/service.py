@@ -115,10 +115,10 @@ class AccountantService:
             self._accountant.resume(report, now)
 
     def take_over(self) -> bool:
-        """Rebuild the ledger after this replica has become the leader.
+        """Rebuild the ledger after this replica becomes the leader.
 
-        Any requests in the API server's pods that exceed the reported allocations are reserved again. Returns False if the
-        pods are not known; upsizes then cannot be checked until they are, or until every reservation has expired.
+        Pod requests that exceed the reported allocations are reserved again. Returns False if the pods have not been
+        listed yet. Upsizes then cannot be checked until the pods are listed or all earlier reservations have expired.
         """
         with self._lock:
             done = self._accountant.rebuild_ledger(self._clock())
@@ -165,8 +165,8 @@ class AccountantService:
                     self._save_node(node)
                 time.sleep(_YIELD_SECONDS)
 
-    def mark_objects_seen(self, silent_seconds: float) -> None:
-        """Record that the applied objects were in sync with the API server `silent_seconds` ago."""
+    def record_objects_synced(self, silent_seconds: float) -> None:
+        """Record that the objects were last in sync with the API server `silent_seconds` ago."""
         with self._lock:
             self._accountant.objects_seen = self._clock() - silent_seconds
 
@@ -186,9 +186,9 @@ class AccountantService:
         return self._accountant.heartbeat_seconds()
 
     def record_heartbeat(self, report: NodeReport) -> bool:
-        """Record a report as a heartbeat if it repeats the last report of a node that is not stale.
+        """Handle a repeated report from a live node as a heartbeat, without blocking.
 
-        Never blocks. Returns False if the report was not recorded; call `take_report` in that case.
+        Returns False if this fast path does not apply; call `take_report` in that case.
         """
         if not self._lock.acquire(blocking=False):
             return False
@@ -249,11 +249,11 @@ class AccountantService:
         return pods
 
     def begin_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> tuple[ReviewResult, Future[None] | None]:
-        """Decide a resize, and return the result with a future for its ledger write, if there is one.
+        """Decide a resize, and return the result with a future for the ledger write, if any.
 
-        The increase is reserved in memory at once and written after `commit`; wait for the future before responding. If it
-        fails with StoreError, the reservation is rolled back and the resize must be rejected. Resizes that are written
-        together share one future.
+        The growth is reserved in memory immediately and written after `commit`. Wait for the future before responding.
+        If the future raises StoreError, the reservation is rolled back and the resize must be rejected. Batched resizes
+        share one future.
         """
         with self._lock:
             accountant = self._accountant
@@ -281,7 +281,7 @@ class AccountantService:
     def _on_write_done(
         self, done: Future[None], uid: str, reservation: Reservation, before: Reservation | None
     ) -> None:
-        """Roll back a reservation if its write failed. Until then it could only cause rejections, never excess admissions."""
+        """Roll back a reservation whose write failed. The delay is safe: an extra reservation can only cause rejections."""
         if done.exception() is None:
             return
         with self._lock:
@@ -363,6 +363,6 @@ def steady_clock(
     wall: Callable[[], float] = time.time,
     elapsed: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
 ) -> Callable[[], float]:
-    """Return a monotonic clock in Unix seconds that starts at `wall` and advances with `elapsed`, even in suspend."""
+    """Return a monotonic, suspend-aware clock in Unix seconds, starting at `wall` and advancing with `elapsed`."""
     began = wall() - elapsed()
     return lambda: began + elapsed()

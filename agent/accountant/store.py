@@ -300,8 +300,8 @@ class _WriteBatch:
 class LedgerJournal:
     """The single writer of a store's journal, active between `start` and `stop`.
 
-    Write errors are logged when they start and when they clear. The writer retries automatically, because reviews may
-    have moved to another replica in the meantime and would not trigger a write.
+    A write error is logged once, and again on recovery. The writer retries automatically, because after a failover no
+    review would trigger another write.
     """
 
     def __init__(self, store: AccountantStore) -> None:
@@ -363,7 +363,7 @@ class LedgerJournal:
         self._wakeup.set()
 
     def write_differences(self, reservations: Mapping[str, Reservation]) -> Future[None] | None:
-        """Queue the differences between these reservations and the journal. Return None if there are none."""
+        """Queue the entries needed to sync the journal with these reservations. Return None if it is already in sync."""
         with self._guard:
             changed: dict[str, Reservation | None] = {
                 uid: each for uid, each in reservations.items() if self._expected.get(uid) is not each

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 from tests.accountant.api_server import APIServer, token
 from tests.accountant.clusters import node, pod, pod_group, queue, review, trusting
-from tests.accountant.test_server import Served, free_port, serving
+from tests.accountant.test_server import RunningAccountant, free_port, serving
 from tests.certificates import make_ca, make_pair
 from tests.waiting import wait_until
 
@@ -33,7 +33,7 @@ class Deployment:
         (directory / "token").write_text(token("pinfold-queues"))
         api.rules |= {"pinfold-queues": {"*"}, "agent": {"create selfreports"}, "reader": {"get queues"}}
 
-    def start(self, name, *, duration=3600, api=(), **section) -> Served:
+    def start(self, name, *, duration=3600, api=(), **section) -> RunningAccountant:
         """Start a replica and wait until it is ready. `duration=None` runs it without a Lease."""
         (folder := self.directory / name).mkdir(exist_ok=True)
         forward = {"address": "127.0.0.1", "tokenFile": str(self.directory / "token"), "drainSeconds": 3}

@@ -19,16 +19,16 @@ class LeaseStore:
     """The Lease storage of a fake API server.
 
     objects: the Leases by path.
-    trouble: a fault hook that returns True if it handled the request itself.
+    fault_hook: a callback that returns True if it handled the request itself.
     """
 
     objects: dict[str, dict[str, Any]] = field(default_factory=dict)
-    trouble: Callable[[Asked, Answer], bool] = lambda asked, to: False
+    fault_hook: Callable[[Asked, Answer], bool] = lambda asked, to: False
     versions: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def answer(self, asked: Asked, to: Answer) -> None:
-        if self.trouble(asked, to):
+        if self.fault_hook(asked, to):
             return
         to.json(*self.apply(asked))
 
@@ -81,6 +81,6 @@ def _status_response(code: int, message: str) -> tuple[dict[str, Any], int]:
 
 
 @contextmanager
-def keeping(store: LeaseStore) -> Iterator[HTTPPart]:
+def serve_leases(store: LeaseStore) -> Iterator[HTTPPart]:
     with served(store.answer) as part:
         yield part

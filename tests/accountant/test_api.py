@@ -32,7 +32,7 @@ from tests.certificates import Pair, make_ca, make_pair
 from tests.queues.node_reports import changes
 
 
-class Site:
+class AccountantUnderTest:
     """One accountant on a unix socket, which needs no authorization."""
 
     def __init__(self, loop: ServingLoop, path: Path, found: AccountantService) -> None:
@@ -55,18 +55,20 @@ class Site:
 
 
 @pytest.fixture
-def site(loop: ServingLoop, tmp_path: Path) -> Iterator[Site]:
-    found = Site(loop, tmp_path / "run" / "queues.sock", service(AccountantOptions(ledger=LedgerOptions())))
+def site(loop: ServingLoop, tmp_path: Path) -> Iterator[AccountantUnderTest]:
+    found = AccountantUnderTest(
+        loop, tmp_path / "run" / "queues.sock", service(AccountantOptions(ledger=LedgerOptions()))
+    )
     yield found
     found.server.stop()
 
 
-def queue_share(site: Site, name: str) -> dict[str, Any]:
+def queue_share(site: AccountantUnderTest, name: str) -> dict[str, Any]:
     found: dict[str, Any] = next(each for each in site.get("/v1/queues")["queues"] if each["name"] == name)
     return found
 
 
-def test_report_is_acknowledged_and_charged_immediately(site: Site) -> None:
+def test_report_is_acknowledged_and_charged_immediately(site: AccountantUnderTest) -> None:
     first = report(1, {"p1": 2.0, "p2": 1.0})
     second = report(2, {"p1": 3.0})
     assert site.post("/v1/reports", json.loads(encode_report(first))) == {
@@ -80,7 +82,7 @@ def test_report_is_acknowledged_and_charged_immediately(site: Site) -> None:
     assert site.get("/v1/nodes")["nodes"]["n1"]["generation"] == 2
 
 
-def test_duplicate_report_is_ignored_and_missed_report_triggers_full_resync(site: Site) -> None:
+def test_duplicate_report_is_ignored_and_missed_report_triggers_full_resync(site: AccountantUnderTest) -> None:
     first, second, third = (report(number, {"p1": float(number)}) for number in (1, 2, 3))
     assert site.send(encode_report(changes(first, second))) == "gap"
     assert site.send(encode_report(first)) == "applied"
@@ -94,11 +96,11 @@ def test_duplicate_report_is_ignored_and_missed_report_triggers_full_resync(site
 def test_reporting_resumes_after_accountant_restart(loop: ServingLoop, tmp_path: Path) -> None:
     sent = [report(number, {"p1": float(number)}) for number in (1, 2, 3)]
     with AccountantStore(tmp_path / "state") as store:
-        site = Site(loop, tmp_path / "q.sock", service(store=store))
+        site = AccountantUnderTest(loop, tmp_path / "q.sock", service(store=store))
         assert site.send(encode_report(sent[0])) == "applied"
         site.server.stop()
     with AccountantStore(tmp_path / "state") as store:
-        site = Site(loop, tmp_path / "q.sock", service(store=store))
+        site = AccountantUnderTest(loop, tmp_path / "q.sock", service(store=store))
         assert site.get("/v1/queues")["staleNodes"] == ["n1"]
         assert queue_share(site, "leaf")["allocated"]["cpu"] == 1000
         assert queue_share(site, "leaf")["stale"]["cpu"] == 1000
@@ -107,7 +109,7 @@ def test_reporting_resumes_after_accountant_restart(loop: ServingLoop, tmp_path:
         site.server.stop()
 
 
-def test_administrator_can_release_a_node(site: Site) -> None:
+def test_administrator_can_release_a_node(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     assert site.post("/v1/release", {"node": "n1"}) == {"released": "n1"}
     assert queue_share(site, "leaf")["allocated"]["cpu"] == 0
@@ -115,7 +117,7 @@ def test_administrator_can_release_a_node(site: Site) -> None:
         site.post("/v1/release", {"node": "n9"})
 
 
-def test_queue_response_includes_ancestors_fair_share_explanation_and_jobs(site: Site) -> None:
+def test_queue_response_includes_ancestors_fair_share_explanation_and_jobs(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     found = site.get("/v1/queue", name="leaf")
     assert [each["name"] for each in found["path"]] == ["leaf", "dept"]
@@ -126,7 +128,7 @@ def test_queue_response_includes_ancestors_fair_share_explanation_and_jobs(site:
         site.get("/v1/queue", name="other")
 
 
-def test_what_if_resize_does_not_reserve_quota(site: Site) -> None:
+def test_what_if_resize_does_not_reserve_quota(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 4.0})))
     question = {"oldPod": pod("p1", "4"), "newPod": pod("p1", "20")}
     answer = site.post("/v1/check-resize", question)
@@ -135,7 +137,7 @@ def test_what_if_resize_does_not_reserve_quota(site: Site) -> None:
     assert site.get("/v1/reservations")["reservations"] == []
 
 
-def test_pending_reservations_are_shown(site: Site) -> None:
+def test_pending_reservations_are_shown(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 4.0})))
     site.service.resize(decode_pod(pod("p1", "4")), decode_pod(pod("p1", "6")))
     found = site.get("/v1/reservations")
@@ -148,11 +150,11 @@ def test_what_if_reclaim_returns_victims(loop: ServingLoop, tmp_path: Path) -> N
     objects = decode_objects(
         [queue("mine", cpu_quota=40_000), queue("theirs", cpu_quota=10_000), pod_group("pg", "theirs"), node("n1")]
     )
-    site = Site(loop, tmp_path / "q.sock", service(objects=objects))
+    site = AccountantUnderTest(loop, tmp_path / "q.sock", service(objects=objects))
     site.send(encode_report(report(1, {"p1": 30.0, "p2": 30.0})))
     asked = {"queue": "mine", "preemptible": True, "resources": {"cpu": 20_000}}
     answer = site.post("/v1/reclaim", asked)
-    assert answer["possible"] is False, "a made-up request is in no queue's request, so it has no fair share yet"
+    assert answer["possible"] is False, "a hypothetical job is not in its queue's request, so it has no fair share yet"
     assert answer["canReclaim"]["allowed"] is False
     with pytest.raises(QueueRequestError, match="prod/none has no pending or running pods"):
         site.post("/v1/reclaim", {"job": "prod/none"})
@@ -161,7 +163,7 @@ def test_what_if_reclaim_returns_victims(loop: ServingLoop, tmp_path: Path) -> N
     site.server.stop()
 
 
-def test_simulation_starts_from_running_jobs(site: Site) -> None:
+def test_simulation_starts_from_running_jobs(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 4.0})))
     outcome = site.post("/v1/simulate", {"rounds": 5})
     assert (outcome["looped"], outcome["events"], outcome["waiting"]) == (False, [], {})
@@ -180,7 +182,7 @@ def test_simulation_starts_from_running_jobs(site: Site) -> None:
         ("/v1/release", [], "must be an object"),
     ],
 )
-def test_invalid_request_error_names_the_field(site: Site, path: str, document: Any, why: str) -> None:
+def test_invalid_request_error_names_the_field(site: AccountantUnderTest, path: str, document: Any, why: str) -> None:
     with pytest.raises(QueueRequestError, match=why):
         site.post(path, document)
 
@@ -196,7 +198,7 @@ def test_page_shows_queue_tree_and_escapes_object_names(loop: ServingLoop, tmp_p
     named = queue("leaf", "dept", 1000)
     named["spec"]["displayName"] = evil
     objects = decode_objects([queue("dept"), named, pod_group("pg", "leaf"), node("n1"), queue(evil, "nowhere")])
-    site = Site(loop, tmp_path / "q.sock", service(objects=objects))
+    site = AccountantUnderTest(loop, tmp_path / "q.sock", service(objects=objects))
     site.send(encode_report(report(1, {"p1": 2.0})))
     page = site.client.get("/")
     assert "<script" not in page
@@ -211,7 +213,7 @@ def test_page_shows_queue_tree_and_escapes_object_names(loop: ServingLoop, tmp_p
     site.server.stop()
 
 
-def test_text_response_matches_command_output(site: Site) -> None:
+def test_text_response_matches_command_output(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     assert "QUEUE" in site.client.get("/v1/queues", output="text")
     both = site.get("/v1/queues", output="both")

@@ -14,7 +14,7 @@ from agent.serve.health import HealthChecks
 from tests.accountant.clusters import Clock
 from tests.queues.manifests import Document, gpu_shares, usage
 from tests.queues.test_past_usage import FLAT
-from tests.queues.test_quota_by_priority import contended
+from tests.queues.test_quota_by_priority import contended_cluster
 
 
 class FileAccountant:
@@ -48,5 +48,5 @@ def test_fair_shares_follow_the_usage_file(tmp_path: Path) -> None:
 
 def test_quota_by_priority_is_off_unless_configured(tmp_path: Path) -> None:
     for section, low in ((QueuesSection(), 8), (QueuesSection(quotaByPriority=True), 0)):
-        status = FileAccountant(tmp_path, section).status_with("cluster.json", contended())
+        status = FileAccountant(tmp_path, section).status_with("cluster.json", contended_cluster())
         assert gpu_shares(status) == {"high": 8, "low": low}

@@ -47,7 +47,7 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster
 
 
 @dataclass
-class Site:
+class AccountantUnderTest:
     """One accountant that serves both HTTP and gRPC.
 
     why: the value that `standby` returns.
@@ -61,14 +61,14 @@ class Site:
     why: list[str]
 
 
-Start = Callable[[AccountantService], Site]
+Start = Callable[[AccountantService], AccountantUnderTest]
 
 
 @pytest.fixture
 def start(loop: ServingLoop, tmp_path: Path) -> Iterator[Start]:
     ends: list[Callable[[], None]] = []
 
-    def start(accounts: AccountantService) -> Site:
+    def start(accounts: AccountantService) -> AccountantUnderTest:
         why = [""]
         questions = QueueQueries(accounts, lambda: why[0])
         api = QueueAPI(questions, accounts, Counters(QUEUE_SERIES))
@@ -80,7 +80,7 @@ def start(loop: ServingLoop, tmp_path: Path) -> Iterator[Start]:
         channel = grpc.insecure_channel(f"unix:{tmp_path}/g/grpc.sock")
         ends.extend((channel.close, served.stop, server.stop))
         client = QueueClient(ServerAddress(str(tmp_path / "h" / "http.sock")))
-        return Site(accounts, client, QueuesStub(channel), channel, served, why)
+        return AccountantUnderTest(accounts, client, QueuesStub(channel), channel, served, why)
 
     yield start
     for end in ends:
@@ -325,7 +325,7 @@ def test_serves_health_and_reflection(start: Start) -> None:
 
 
 @pytest.fixture(scope="module")
-def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair, Path]:
+def key_pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair, Path]:
     directory = tmp_path_factory.mktemp("tls")
     ca = make_ca(directory)
     return ca, make_pair(ca, directory, "client", "monitor"), directory
@@ -340,9 +340,9 @@ def count_queues_over_tls(port: int, ca: Pair, client: Pair | None) -> int:
 
 
 def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
-    loop: ServingLoop, pairs: tuple[Pair, Pair, Path], tmp_path: Path
+    loop: ServingLoop, key_pairs: tuple[Pair, Pair, Path], tmp_path: Path
 ) -> None:
-    ca, client, _ = pairs
+    ca, client, _ = key_pairs
     pair, other_ca = make_pair(ca, tmp_path, "server", "accountant"), make_ca(tmp_path, "other")
     stranger = make_pair(other_ca, tmp_path, "stranger", "monitor")
     certificates = GRPCCertificates(pair.certificate, pair.key, ca.certificate)
@@ -369,8 +369,8 @@ def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
         served.stop()
 
 
-def test_non_loopback_address_requires_certificates(loop: ServingLoop, pairs: tuple[Pair, Pair, Path]) -> None:
-    _, pair, _ = pairs
+def test_non_loopback_address_requires_certificates(loop: ServingLoop, key_pairs: tuple[Pair, Pair, Path]) -> None:
+    _, pair, _ = key_pairs
     for tls in (None, GRPCCertificates(pair.certificate, pair.key)):
         served = QueueService(loop, QueueQueries(service()), None, "0.0.0.0", 0, tls)
         with pytest.raises(HTTPAddressError, match="not a loopback address"):

@@ -29,7 +29,7 @@ from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from tests.accountant.clusters import node, pod, pod_group, queue, upsize
-from tests.accountant.leases import LeaseStore, keeping
+from tests.accountant.leases import LeaseStore, serve_leases
 from tests.kube.servers import HTTPPart
 from tests.waiting import wait_until
 
@@ -105,7 +105,7 @@ def test_handover_never_admits_the_same_quota_twice(tmp_path: Path, seed: int) -
     lease.put("", 1)
     admitted: list[str] = []
     with (
-        keeping(lease) as part,
+        serve_leases(lease) as part,
         ServingLoop() as one,
         ServingLoop() as other,
         AccountantStore(tmp_path / "a") as store_a,

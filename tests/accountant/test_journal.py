@@ -96,13 +96,15 @@ def test_concurrent_resizes_are_admitted_up_to_the_limit_with_few_writes(
         wanting = threading.Event()
         while sum(each.done() for each in racing) < RACERS - ROOM:
             wanting.wait(0.01)  # rejected resizes do not write to disk
-        assert not any(each.result() for each in racing if each.done()), "no yes was answered before it was durable"
+        assert not any(each.result() for each in racing if each.done()), (
+            "no resize is admitted before its reservation is on disk"
+        )
         disk.gate.set()
         answers = [each.result() for each in racing]
     assert not before
     assert sum(answers) == ROOM
     assert persisted_reservations(store) == {f"u{number}" for number, admitted in enumerate(answers) if admitted}
-    assert disk.syncs < ROOM, "many shared one write"
+    assert disk.syncs < ROOM, "writes are batched"
 
 
 def test_failed_write_rejects_resize_and_releases_reservation(
@@ -164,7 +166,7 @@ def test_client_disconnect_does_not_cancel_reservation_write(
     """The API server closes the connection when a webhook times out, which cancels the task that waits for the disk."""
     disk.gate.clear()
 
-    async def give_up() -> None:
+    async def cancel_wait() -> None:
         verdict, done = service.begin_resize(decode_pod(pod("p0", "1")), decode_pod(pod("p0", "2")))
         assert verdict.answer.allowed
         assert done is not None
@@ -175,40 +177,40 @@ def test_client_disconnect_does_not_cancel_reservation_write(
         with pytest.raises(asyncio.CancelledError):
             await waiting
 
-    asyncio.run(give_up())
+    asyncio.run(cancel_wait())
     disk.gate.set()
     assert service.resize(decode_pod(pod("p1", "1")), decode_pod(pod("p1", "2"))).answer.allowed
-    assert store.reservations.keys() == {"p0", "p1"}, "what was reserved for no pod ends by its time, or when it shows"
+    assert store.reservations.keys() == {"p0", "p1"}, "the reservation remains until it expires or is reported"
 
 
 def make_webhook(service: AccountantService) -> ResizeWebhook:
     return ResizeWebhook(service, Counters(QUEUE_SERIES))
 
 
-async def ask(hook: ResizeWebhook, number: int) -> dict[str, Any]:
+async def send_upsize(hook: ResizeWebhook, number: int) -> dict[str, Any]:
     answer = await hook.answer(Request("/validate-resize", method="POST", body=upsize(f"u{number}", "1", "2")))
     response: dict[str, Any] = json.loads(answer.body)["response"]
     return response
 
 
 def test_concurrent_reviews_share_one_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
-    async def all_at_once() -> list[dict[str, Any]]:
+    async def send_concurrently() -> list[dict[str, Any]]:
         hook = make_webhook(service)
-        return await asyncio.gather(*(ask(hook, number) for number in range(20)))
+        return await asyncio.gather(*(send_upsize(hook, number) for number in range(20)))
 
-    answers = asyncio.run(all_at_once())
+    answers = asyncio.run(send_concurrently())
     assert all(answer["allowed"] for answer in answers)
     assert persisted_reservations(store) == {f"u{number}" for number in range(20)}
     assert disk.syncs == 1
 
 
 def test_failed_shared_write_rejects_all_its_reviews(service: AccountantService, disk: Disk) -> None:
-    async def all_at_once() -> list[dict[str, Any]]:
+    async def send_concurrently() -> list[dict[str, Any]]:
         hook = make_webhook(service)
-        return await asyncio.gather(*(ask(hook, number) for number in range(20)))
+        return await asyncio.gather(*(send_upsize(hook, number) for number in range(20)))
 
     disk.full = True
-    answers = asyncio.run(all_at_once())
+    answers = asyncio.run(send_concurrently())
     assert {answer["status"]["message"].rpartition(": ")[2] for answer in answers} == {
         "the reservation ledger cannot be written; try again later"
     }
@@ -218,10 +220,10 @@ def test_failed_shared_write_rejects_all_its_reviews(service: AccountantService,
 def test_client_disconnect_does_not_affect_others_in_shared_write(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
-    async def one_leaves() -> dict[str, Any]:
+    async def disconnect_one_client() -> dict[str, Any]:
         hook = make_webhook(service)
         disk.gate.clear()
-        leaving, staying = (asyncio.ensure_future(ask(hook, number)) for number in range(2))
+        leaving, staying = (asyncio.ensure_future(send_upsize(hook, number)) for number in range(2))
         await asyncio.sleep(0.01)
         leaving.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -229,7 +231,7 @@ def test_client_disconnect_does_not_affect_others_in_shared_write(
         disk.gate.set()
         return await staying
 
-    assert asyncio.run(one_leaves())["allowed"]
+    assert asyncio.run(disconnect_one_client())["allowed"]
     assert persisted_reservations(store) == {"u0", "u1"}
 
 
@@ -241,7 +243,7 @@ def test_hung_disk_times_out_upsizes_without_blocking_node_reports(
         monkeypatch.setattr(f"agent.accountant.{module}.SLOW_SECONDS", 0.1)
     hook = ResizeWebhook(service, Counters(QUEUE_SERIES))
     disk.gate.clear()
-    answer = asyncio.run(ask(hook, 1))
+    answer = asyncio.run(send_upsize(hook, 1))
     assert not answer["allowed"]
     assert "cannot be written" in answer["status"]["message"]
     assert wait_until(lambda: "timed out waiting for the disk" in service.store_problem)
@@ -249,4 +251,4 @@ def test_hung_disk_times_out_upsizes_without_blocking_node_reports(
     service.tick()
     disk.gate.set()
     assert wait_until(lambda: not service.store_problem)
-    assert asyncio.run(ask(hook, 1))["allowed"]
+    assert asyncio.run(send_upsize(hook, 1))["allowed"]

@@ -19,7 +19,7 @@ from agent.accountant.webhook import PATH
 from agent.queues.accounting.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, post, queue, report, trusting, upsize
 from tests.accountant.test_objects import KINDS, Cluster, stored
-from tests.accountant.test_server import Served, serving, write_objects
+from tests.accountant.test_server import RunningAccountant, serving, write_objects
 from tests.certificates import Pair, make_ca, make_pair
 from tests.kube.servers import HTTPPart, served
 from tests.waiting import wait_until
@@ -31,18 +31,18 @@ RACERS, ROOM = 120, 17
 
 
 @pytest.fixture(scope="module")
-def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
+def key_pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     directory = tmp_path_factory.mktemp("tls")
     ca = make_ca(directory)
     return ca, make_pair(ca, directory, "server", "accountant")
 
 
-def kill(site: Served) -> None:
+def kill(site: RunningAccountant) -> None:
     site.process.send_signal(signal.SIGKILL)
     site.process.wait()
 
 
-def has_read_all_objects(site: Served) -> bool:
+def has_read_all_objects(site: RunningAccountant) -> bool:
     """Return whether the accountant has read all objects from the API server."""
     try:
         return bool(site.get("/v1/queues")["complete"])
@@ -72,16 +72,16 @@ def running_pod(name: str, cores: str, version: int) -> dict[str, Any]:
     return stored(pod(name, cores, nodeName="n1"), name, version)
 
 
-def serving_with_api_server(tmp_path: Path, part: HTTPPart, pairs: tuple[Pair, Pair]) -> Any:
+def serving_with_api_server(tmp_path: Path, part: HTTPPart, key_pairs: tuple[Pair, Pair]) -> Any:
     sources = {"apiserver": {"url": part.url}}
-    return serving(tmp_path, *pairs, sources=sources, objects=[], apiserver=True)
+    return serving(tmp_path, *key_pairs, sources=sources, objects=[], apiserver=True)
 
 
 def test_upsize_admitted_before_crash_is_counted_even_if_ledger_is_lost(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
+    tmp_path: Path, key_pairs: tuple[Pair, Pair]
 ) -> None:
     with api_server() as (cluster, part):
-        with serving_with_api_server(tmp_path, part, pairs) as site:
+        with serving_with_api_server(tmp_path, part, key_pairs) as site:
             wait_until(lambda: has_read_all_objects(site))
             assert site.send(FULL) == "applied"
             assert site.admits(upsize("p1", "4", "6"))
@@ -90,7 +90,7 @@ def test_upsize_admitted_before_crash_is_counted_even_if_ledger_is_lost(
         for kind in KINDS:
             cluster.stream(kind).put(None)  # close its watches, or they would consume the next process's events
         rmtree(tmp_path / "state")  # as when the pod restarts on another node
-        with serving_with_api_server(tmp_path, part, pairs) as site:
+        with serving_with_api_server(tmp_path, part, key_pairs) as site:
             wait_until(lambda: has_read_all_objects(site))
             assert site.send(FULL) == "applied"
             assert not site.admits(upsize("p2", "4", "5"))
@@ -103,16 +103,16 @@ def test_upsize_admitted_before_crash_is_counted_even_if_ledger_is_lost(
 
 
 def test_upsize_that_api_server_stores_after_accountant_restart_is_counted(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
+    tmp_path: Path, key_pairs: tuple[Pair, Pair]
 ) -> None:
-    with api_server() as (cluster, part), serving_with_api_server(tmp_path, part, pairs) as site:
+    with api_server() as (cluster, part), serving_with_api_server(tmp_path, part, key_pairs) as site:
         wait_until(lambda: has_read_all_objects(site))
         assert site.send(FULL) == "applied"
         cluster.stream("pods").put({"type": "MODIFIED", "object": running_pod("p1", "6", 11)})
         wait_until(lambda: not site.admits(upsize("p2", "4", "5", dryRun=True)))
 
 
-def test_kill_during_concurrent_resizes_never_exceeds_the_limit(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_kill_during_concurrent_resizes_never_exceeds_the_limit(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
     limit = 1000 * (RACERS + ROOM)
     write_objects(
         tmp_path / "objects.yaml", [queue("dept"), queue("leaf", "dept", limit), pod_group("pg", "leaf"), node("n1")]
@@ -121,7 +121,7 @@ def test_kill_during_concurrent_resizes_never_exceeds_the_limit(tmp_path: Path, 
     admitted: set[int] = set()
     some = threading.Event()
 
-    def ask(site: Served, number: int) -> None:
+    def send_upsize(site: RunningAccountant, number: int) -> None:
         try:
             connection = http.client.HTTPSConnection(
                 "127.0.0.1", site.webhook_port, timeout=30, context=trusting(site.ca.certificate)
@@ -136,9 +136,9 @@ def test_kill_during_concurrent_resizes_never_exceeds_the_limit(tmp_path: Path, 
 
     for killed in (True, True, False):
         some.clear()
-        with serving(tmp_path, *pairs) as site, ThreadPoolExecutor(24) as pool:
+        with serving(tmp_path, *key_pairs) as site, ThreadPoolExecutor(24) as pool:
             site.send(reported)
-            racing = [pool.submit(ask, site, number) for number in range(RACERS) if number not in admitted]
+            racing = [pool.submit(send_upsize, site, number) for number in range(RACERS) if number not in admitted]
             if killed:
                 some.wait(5)
                 kill(site)
@@ -147,7 +147,5 @@ def test_kill_during_concurrent_resizes_never_exceeds_the_limit(tmp_path: Path, 
             if not killed:
                 held = site.get("/v1/reservations")["byQueue"]["leaf"]["cpu"]
         assert len(admitted) <= ROOM
-    assert held == ROOM * 1000, (
-        "all the room is given away in the end, some of it perhaps to a pod whose answer was lost"
-    )
+    assert held == ROOM * 1000, "all headroom is eventually admitted, possibly to a pod whose response was lost"
     assert admitted

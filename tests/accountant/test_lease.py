@@ -11,7 +11,7 @@ import pytest
 from agent.accountant.lease import LeaseCandidate, LeaseName, boot_seconds
 from agent.kube.access import Access
 from agent.queues.accounting.election import ElectionOptions
-from tests.accountant.leases import PATH, LeaseStore, keeping
+from tests.accountant.leases import PATH, LeaseStore, serve_leases
 from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, HTTPPart
 from tests.waiting import wait_until
@@ -30,7 +30,7 @@ class Clock:
 
 
 @contextmanager
-def standing(
+def make_candidate(
     part: HTTPPart,
     identity: str = "a",
     *,
@@ -55,12 +55,12 @@ def store() -> LeaseStore:
 
 def test_candidate_acquires_renews_and_releases_free_lease(store: LeaseStore) -> None:
     store.put("", 1, leaseTransitions=4, strategy="OldestEmulationVersion")
-    with keeping(store) as part:
-        with standing(part) as candidate:
+    with serve_leases(store) as part:
+        with make_candidate(part) as candidate:
             wait_until(lambda: candidate.term() == 1)
             first = store.spec()
             assert (first["holderIdentity"], first["leaseDurationSeconds"], first["leaseTransitions"]) == ("a", 15, 5)
-            assert first["strategy"] == "OldestEmulationVersion", "what we do not know of stays"
+            assert first["strategy"] == "OldestEmulationVersion", "unknown fields are preserved"
             wait_until(lambda: store.spec()["renewTime"] != first["renewTime"])
             assert store.spec()["acquireTime"] == first["acquireTime"]
             assert candidate.reason() == ""
@@ -70,7 +70,7 @@ def test_candidate_acquires_renews_and_releases_free_lease(store: LeaseStore) ->
 
 def test_missing_lease_is_created_without_holder_and_acquired_after_wait(store: LeaseStore) -> None:
     clock = Clock()
-    with keeping(store) as part, standing(part, clock=clock) as candidate:
+    with serve_leases(store) as part, make_candidate(part, clock=clock) as candidate:
         wait_until(lambda: "has no holder" in candidate.reason())
         assert candidate.reason() == "lease pinfold/queues has no holder and can be acquired in 15 s"
         assert store.spec().keys() == {"holderIdentity", "leaseDurationSeconds", "renewTime", "leaseTransitions"}
@@ -84,13 +84,13 @@ def test_missing_lease_is_created_without_holder_and_acquired_after_wait(store: 
 
 
 def test_failure_to_create_lease_is_reported(store: LeaseStore) -> None:
-    def trouble(asked: Asked, to: Answer) -> bool:
+    def fault_hook(asked: Asked, to: Answer) -> bool:
         if asked.method == "POST":
             forbidden(asked, to)
         return asked.method == "POST"
 
-    store.trouble = trouble
-    with keeping(store) as part, standing(part) as candidate:
+    store.fault_hook = fault_hook
+    with serve_leases(store) as part, make_candidate(part) as candidate:
         wait_until(lambda: "403" in candidate.reason())
         assert candidate.reason().startswith("lease pinfold/queues does not exist yet; ")
 
@@ -98,7 +98,7 @@ def test_failure_to_create_lease_is_reported(store: LeaseStore) -> None:
 def test_lease_of_another_holder_expires_by_local_clock(store: LeaseStore) -> None:
     store.put("b", 15, renewTime="1999-01-01T00:00:00.000000Z")
     clock = Clock()
-    with keeping(store) as part, standing(part, clock=clock) as candidate:
+    with serve_leases(store) as part, make_candidate(part, clock=clock) as candidate:
         wait_until(lambda: "held by b" in candidate.reason())
         clock.now += 14
         part.asked.clear()
@@ -117,8 +117,8 @@ def test_lease_of_another_holder_expires_by_local_clock(store: LeaseStore) -> No
 
 def test_only_one_candidate_leads_at_a_time(store: LeaseStore) -> None:
     store.put("")
-    with keeping(store) as part:
-        holds = [standing(part, name) for name in "abcd"]
+    with serve_leases(store) as part:
+        holds = [make_candidate(part, name) for name in "abcd"]
         candidates = [each.__enter__() for each in holds]
         for left in range(4, 0, -1):
             wait_until(lambda: any(each.term() for each in candidates))
@@ -164,21 +164,21 @@ def test_leader_steps_down_when_renewal_fails_and_resumes_later(
     clock, terms = Clock(), list[int]()
     wrong = threading.Event()
 
-    def trouble(asked: Asked, to: Answer) -> bool:
+    def fault_hook(asked: Asked, to: Answer) -> bool:
         if wrong.is_set() and asked.method == method:
             answer(asked, to)
             return True
         return False
 
-    store.trouble = trouble
-    with keeping(store) as part, standing(part, clock=clock, began=lambda: terms.append(1)) as candidate:
+    store.fault_hook = fault_hook
+    with serve_leases(store) as part, make_candidate(part, clock=clock, began=lambda: terms.append(1)) as candidate:
         wait_until(lambda: candidate.term() == 1)
         wrong.set()
         part.asked.clear()
         wait_until(lambda: [each.method for each in part.asked].count(method) > 2)
         assert candidate.term() == 1
         clock.now += 10
-        assert candidate.term() == 0, "by time alone, whatever the thread does"
+        assert candidate.term() == 0, "leadership expires by the clock, even if the thread is blocked"
         assert "not renewed within 10 s" in candidate.reason()
         wrong.clear()
         wait_until(lambda: candidate.term() == 2)
@@ -190,13 +190,13 @@ def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> No
     slow = threading.Event()
     go_on = threading.Event()
 
-    def trouble(asked: Asked, to: Answer) -> bool:
+    def fault_hook(asked: Asked, to: Answer) -> bool:
         if slow.is_set() and asked.method == "PUT":
             go_on.wait(20)
         return False
 
-    store.trouble = trouble
-    with keeping(store) as part, standing(part, lease_seconds=2, renew_seconds=0.6) as candidate:
+    store.fault_hook = fault_hook
+    with serve_leases(store) as part, make_candidate(part, lease_seconds=2, renew_seconds=0.6) as candidate:
         wait_until(lambda: candidate.term() == 1)
         slow.set()
         wait_until(lambda: candidate.term() == 0)
@@ -210,15 +210,15 @@ def test_lost_response_does_not_grant_leadership(store: LeaseStore) -> None:
     store.put("")
     lost = threading.Event()
 
-    def trouble(asked: Asked, to: Answer) -> bool:
+    def fault_hook(asked: Asked, to: Answer) -> bool:
         if asked.method == "PUT" and not lost.is_set():
             store.apply(asked)
             lost.set()
             return True
         return False
 
-    store.trouble = trouble
-    with keeping(store) as part, standing(part) as candidate:
+    store.fault_hook = fault_hook
+    with serve_leases(store) as part, make_candidate(part) as candidate:
         wait_until(lambda: candidate.term() == 1)
         assert [each.method for each in part.asked].count("PUT") >= 2
         assert store.holder() == "a"
@@ -226,24 +226,24 @@ def test_lost_response_does_not_grant_leadership(store: LeaseStore) -> None:
 
 def test_leadership_is_lost_when_another_candidate_acquires_lease(store: LeaseStore) -> None:
     store.put("")
-    with keeping(store) as part, standing(part) as candidate:
+    with serve_leases(store) as part, make_candidate(part) as candidate:
         wait_until(lambda: candidate.term() == 1)
         store.put("b", 3600)
         wait_until(lambda: candidate.term() == 0)
         assert "held by b" in candidate.reason()
-    assert store.holder() == "b", "it does not give back what is another's"
+    assert store.holder() == "b", "another holder's lease is not released"
 
 
 def test_stop_does_not_wait_long_for_unresponsive_server(store: LeaseStore) -> None:
     store.put("")
     dead, end = threading.Event(), threading.Event()
 
-    def trouble(asked: Asked, to: Answer) -> bool:
+    def fault_hook(asked: Asked, to: Answer) -> bool:
         return dead.is_set() and not end.wait(20)
 
-    store.trouble = trouble
-    with keeping(store) as part:
-        with standing(part, renew_seconds=0.6) as candidate:
+    store.fault_hook = fault_hook
+    with serve_leases(store) as part:
+        with make_candidate(part, renew_seconds=0.6) as candidate:
             wait_until(lambda: candidate.term() == 1)
             dead.set()
         assert store.holder() == "a", "it runs out"
@@ -257,6 +257,9 @@ def test_lease_api_paths() -> None:
 def test_leadership_callback_is_retried_after_it_raises(store: LeaseStore) -> None:
     store.put("", 1)
     calls = []
-    with keeping(store) as part, standing(part, began=crash_once(lambda: calls.append("began"))) as candidate:
+    with (
+        serve_leases(store) as part,
+        make_candidate(part, began=crash_once(lambda: calls.append("began"))) as candidate,
+    ):
         wait_until(lambda: calls)
         assert (calls, candidate.term()) == (["began"], 1)

@@ -177,11 +177,11 @@ def test_only_changed_pods_are_returned() -> None:
         part.until(found.changed)
         told = dict[str, Pod | None]()
 
-        def all_told() -> bool:
+        def received_all_changes() -> bool:
             told.update(found.pods() or {})
             return "p3" in told
 
-        part.until(all_told)
+        part.until(received_all_changes)
         assert told.keys() == {"p1", "p3"}, "the event about p2 changed nothing"
         assert told["p1"] is None
         found.read()
@@ -244,7 +244,7 @@ def test_expired_watch_triggers_immediate_relist(inside: bool) -> None:
     with watching_cluster(cluster) as (found, part):
         read(found, part)
         part.until(lambda: len(read_all(found)) == 2)
-        assert not found.problems(), "an expired watch is an ordinary thing"
+        assert not found.problems(), "an expired watch is not an error"
 
 
 def read_all(found: ClusterObjects) -> tuple[object, ...]:

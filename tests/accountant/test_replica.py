@@ -19,7 +19,7 @@ from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.election import ElectionOptions
 from agent.queues.accounting.ledger import LedgerOptions
 from tests.accountant.clusters import Clock
-from tests.accountant.leases import LeaseStore, keeping
+from tests.accountant.leases import LeaseStore, serve_leases
 from tests.waiting import wait_until
 
 LEDGER = AccountantOptions(ledger=LedgerOptions())
@@ -41,7 +41,7 @@ class BlockingTakeoverService(AccountantService):
 def test_replica_serves_only_after_rebuilding_ledger_on_each_election_win() -> None:
     store, accounts = LeaseStore(), BlockingTakeoverService()
     store.put("", 1)
-    with keeping(store) as part:
+    with serve_leases(store) as part:
         options = ElectionOptions("a", retry_seconds=0.02)
         replica = Replica(accounts, LeaseCandidate(Access(part.url), LeaseName("pinfold", "queues"), options))
         assert replica.standby() == "lease pinfold/queues has not been read yet"

@@ -18,8 +18,8 @@ from agent.proto import queues_v1_pb2 as v1
 from agent.proto.queues_v1_pb2_grpc import QueuesStub
 from agent.queues.accounting.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, queue, report, upsize
-from tests.accountant.leases import LeaseStore, keeping
-from tests.accountant.test_server import Served, serving, write_objects
+from tests.accountant.leases import LeaseStore, serve_leases
+from tests.accountant.test_server import RunningAccountant, serving, write_objects
 from tests.certificates import Pair, make_ca, make_pair
 from tests.kube.servers import Answer, Asked, HTTPPart
 from tests.waiting import wait_until
@@ -31,7 +31,7 @@ REPORT = encode_report(report(1, {"p1": 4.0, "p2": 4.0}))
 
 
 @pytest.fixture(scope="module")
-def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
+def key_pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     directory = tmp_path_factory.mktemp("tls")
     ca = make_ca(directory)
     return ca, make_pair(ca, directory, "server", "accountant")
@@ -41,10 +41,10 @@ class Replicas:
     """A set of replicas with their shared API server and object files."""
 
     def __init__(
-        self, directory: Path, pairs: tuple[Pair, Pair], part: HTTPPart, store: LeaseStore, stack: ExitStack
+        self, directory: Path, key_pairs: tuple[Pair, Pair], part: HTTPPart, store: LeaseStore, stack: ExitStack
     ) -> None:
         self.store = store
-        self._directory, self._pairs, self._part, self._stack = directory, pairs, part, stack
+        self._directory, self._pairs, self._part, self._stack = directory, key_pairs, part, stack
         self.apply(p1="4", p2="4")
 
     def apply(self, **cores: str) -> None:
@@ -59,7 +59,7 @@ class Replicas:
         found["status"] = {"phase": "Running", "containerStatuses": [given]}
         return found
 
-    def start(self, name: str, duration: int, deadline: float, **section: Any) -> Served:
+    def start(self, name: str, duration: int, deadline: float, **section: Any) -> RunningAccountant:
         folder = self._directory / name
         folder.mkdir(exist_ok=True)
         lease = {"name": "queues", "namespace": "pinfold", "durationSeconds": duration, "retrySeconds": 0.1}
@@ -77,26 +77,26 @@ class Replicas:
 
 
 @contextmanager
-def cluster(directory: Path, pairs: tuple[Pair, Pair]) -> Iterator[Replicas]:
+def cluster(directory: Path, key_pairs: tuple[Pair, Pair]) -> Iterator[Replicas]:
     store = LeaseStore()
     store.put("", 1)
-    with keeping(store) as part, ExitStack() as stack:
-        yield Replicas(directory, pairs, part, store, stack)
+    with serve_leases(store) as part, ExitStack() as stack:
+        yield Replicas(directory, key_pairs, part, store, stack)
 
 
-def ready(served: Served) -> bool:
+def ready(served: RunningAccountant) -> bool:
     return served.readiness() == ""
 
 
-def health(served: Served) -> int:
+def health(served: RunningAccountant) -> int:
     """Return the status that the accountant's gRPC health service reports."""
     with grpc.insecure_channel(f"unix:{served.directory}/g.sock") as channel:
         request = health_pb2.HealthCheckRequest(service=SERVICE)
         return int(health_pb2_grpc.HealthStub(channel).Check(request, timeout=30).status)
 
 
-def test_standby_counts_admitted_upsizes_after_leader_dies(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
-    with cluster(tmp_path, pairs) as site:
+def test_standby_counts_admitted_upsizes_after_leader_dies(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
+    with cluster(tmp_path, key_pairs) as site:
         first = site.start("a", 8, 6.0)
         wait_until(lambda: ready(first))
         second = site.start("b", 8, 6.0)
@@ -138,9 +138,9 @@ def test_standby_counts_admitted_upsizes_after_leader_dies(tmp_path: Path, pairs
         assert second.admits(upsize("p2", "4", "3"))
 
 
-def test_graceful_shutdown_hands_over_immediately(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_graceful_shutdown_hands_over_immediately(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
     """Without a release, the Lease would last an hour."""
-    with cluster(tmp_path, pairs) as site:
+    with cluster(tmp_path, key_pairs) as site:
         first = site.start("a", 3600, 1800.0)
         wait_until(lambda: ready(first))
         wait_until(lambda: health(first) == SERVING)
@@ -148,7 +148,7 @@ def test_graceful_shutdown_hands_over_immediately(tmp_path: Path, pairs: tuple[P
         closed = second.review(upsize("p2", "4", "5"))
         assert (closed["allowed"], closed["status"]["code"]) == (False, 503)
         assert "cannot be checked: lease pinfold/queues is held by" in closed["status"]["message"]
-        assert second.admits(upsize("p2", "4", "3")), "what does not grow needs no judgement"
+        assert second.admits(upsize("p2", "4", "3")), "a resize without growth needs no check"
         assert [health(each) for each in (first, second)] == [SERVING, NOT_SERVING]
         first.process.send_signal(signal.SIGTERM)
         wait_until(lambda: ready(second))
@@ -156,22 +156,24 @@ def test_graceful_shutdown_hands_over_immediately(tmp_path: Path, pairs: tuple[P
         assert first.process.wait(30) == 0
 
 
-def test_leader_that_cannot_renew_stops_serving_before_another_starts(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
-    with cluster(tmp_path, pairs) as site:
+def test_leader_that_cannot_renew_stops_serving_before_another_starts(
+    tmp_path: Path, key_pairs: tuple[Pair, Pair]
+) -> None:
+    with cluster(tmp_path, key_pairs) as site:
         first = site.start("a", 4, 1.0)
         wait_until(lambda: ready(first))
         second = site.start("b", 4, 1.0)
         cut_off = site.store.holder()
 
-        def trouble(asked: Asked, to: Answer) -> bool:
+        def fault_hook(asked: Asked, to: Answer) -> bool:
             if asked.method == "PUT" and asked.body["spec"]["holderIdentity"] == cut_off:
                 to.json({"kind": "Status", "message": "etcdserver: request timed out"}, 500)
                 return True
             return False
 
-        site.store.trouble = trouble
+        site.store.fault_hook = fault_hook
         wait_until(lambda: not ready(first))
-        assert site.store.holder() == cut_off, "no replica answers until it has run out"
+        assert site.store.holder() == cut_off, "no replica responds until the lease has expired"
         assert not ready(second)
         said = first.readiness()
         assert "was not renewed within 1 s" in said

@@ -42,7 +42,7 @@ def write_objects(path: Path, objects: list[dict[str, Any]]) -> None:
     new.rename(path)
 
 
-class Served:
+class RunningAccountant:
     """A running accountant process with its clients."""
 
     def __init__(self, directory: Path, ca: Pair, process: subprocess.Popen[str], started: dict[str, str]) -> None:
@@ -90,7 +90,7 @@ def serving(
     sources: dict[str, Any] | None = None,
     launcher: tuple[str, ...] = ("-m", "agent"),
     **section: Any,
-) -> Iterator[Served]:
+) -> Iterator[RunningAccountant]:
     """Run `pinfold queues serve` with a webhook, an API, a socket and a ledger."""
     values = {
         "objects": [str(directory / "objects.yaml")],
@@ -117,8 +117,8 @@ def serving(
             if '"queue accounting started"' in line:
                 break
         else:
-            pytest.fail("it did not start")
-        yield Served(directory, ca, process, json.loads(line))
+            pytest.fail("the accountant did not start")
+        yield RunningAccountant(directory, ca, process, json.loads(line))
     finally:
         process.kill()
         process.wait()
@@ -126,24 +126,24 @@ def serving(
 
 
 @pytest.fixture(scope="module")
-def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
+def key_pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     directory = tmp_path_factory.mktemp("tls")
     ca = make_ca(directory)
     return ca, make_pair(ca, directory, "server", "accountant")
 
 
 def test_server_handles_node_reports_object_edits_and_restart_after_kill(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
+    tmp_path: Path, key_pairs: tuple[Pair, Pair]
 ) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     first = report(1, {"p1": 4.0, "p2": 4.0})
-    with serving(tmp_path, *pairs) as served:
+    with serving(tmp_path, *key_pairs) as served:
         assert served.send(encode_report(first)) == "applied"
         assert served.admits(upsize("p1", "4", "6"))
         assert not served.admits(upsize("p2", "4", "5"))
         served.process.send_signal(signal.SIGKILL)
         served.process.wait()
-    with serving(tmp_path, *pairs) as served:
+    with serving(tmp_path, *key_pairs) as served:
         assert not served.admits(upsize("p2", "4", "5")), "the reservation outlived a kill"
         grown = report(2, {"p1": 5.0, "p2": 4.0})
         assert served.send(encode_report(changes(first, grown))) == "applied"
@@ -173,21 +173,21 @@ def test_rejected_object_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptur
     write_objects(path, [*CLUSTER, broken])
     section = QueuesSection(objects=[str(path)], objectsPeriodSeconds=0.02, api={"port": 0})  # type: ignore[arg-type]
 
-    def told() -> list[str]:
+    def rejection_logs() -> list[str]:
         return [record.getMessage() for record in caplog.records if record.getMessage() == "queue object refused"]
 
     caplog.set_level("INFO")
     with ServingLoop() as loop, QueueServer(section, loop) as server:
-        wait_until(lambda: bool(told()))
+        wait_until(lambda: bool(rejection_logs()))
         for number in range(3):
             write_objects(path, [*CLUSTER, broken, queue(f"another-{number}", "dept")])
             name = f"another-{number}"
             wait_until(lambda name=name: name in server.service.view().tree.queues)  # type: ignore[misc]
-        assert len(told()) == 1
+        assert len(rejection_logs()) == 1
         write_objects(path, [*CLUSTER, queue("other")])
         wait_until(lambda: "other" in server.service.view().tree.queues)
         write_objects(path, [*CLUSTER, broken])
-        wait_until(lambda: len(told()) == 2)
+        wait_until(lambda: len(rejection_logs()) == 2)
 
 
 def test_two_replicas_without_ledger_return_same_results(tmp_path: Path) -> None:
@@ -257,8 +257,8 @@ def test_total_is_parsed_and_invalid_total_is_rejected() -> None:
             configured_total(QueuesSection(total=text))
 
 
-def test_non_loopback_api_requires_certificates(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
-    pair = pairs[1]
+def test_non_loopback_api_requires_certificates(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
+    pair = key_pairs[1]
     bare = QueuesSection.model_validate({"api": {"address": "0.0.0.0", "port": 19999}})
     half = QueuesSection.model_validate(
         {"api": {"address": "0.0.0.0", "port": 19999, "certificate": str(pair.certificate), "key": str(pair.key)}}
@@ -285,13 +285,13 @@ def test_the_agent_hosts_the_accountant_for_its_own_node(tmp_path: Path) -> None
         (agent.manifests / "web.yaml").write_text(text)
         client = QueueClient(ServerAddress(path))
 
-        def held() -> float:
+        def allocated_cpu() -> float:
             shown = json.loads(client.get("/v1/queue?name=leaf"))
             return float(shown["queue"]["allocated"]["cpu"])
 
-        wait_until(lambda: held() == 2000)
+        wait_until(lambda: allocated_cpu() == 2000)
         (agent.manifests / "web.yaml").unlink()
-        wait_until(lambda: held() == 0)
+        wait_until(lambda: allocated_cpu() == 0)
         assert json.loads(client.get("/v1/queues"))["complete"] is True
 
 
@@ -301,22 +301,22 @@ def test_manifest_pod_cannot_grow_beyond_queue_limit(tmp_path: Path) -> None:
     section = {"enabled": True, "objects": [str(objects)], "socket": path, "api": {"port": 0}, "settleSeconds": 0}
     with running(tmp_path / "agent", queues=section) as agent:
 
-        def wants(cpu: str) -> None:
+        def request_cpu(cpu: str) -> None:
             text = pod_text("web", cpu, uid="u1").replace(
                 "metadata:", "metadata:\n  labels: {kai.scheduler/queue: leaf}"
             )
             (agent.manifests / "web.yaml").write_text(text)
 
-        def held() -> float:
+        def allocated_cpu() -> float:
             shown = json.loads(QueueClient(ServerAddress(path)).get("/v1/queue?name=leaf"))
             return float(shown["queue"]["allocated"]["cpu"])
 
-        wants("2")
-        wait_until(lambda: held() == 2000)
-        wants("4")
+        request_cpu("2")
+        wait_until(lambda: allocated_cpu() == 2000)
+        request_cpu("4")
         wait_until(lambda: "exceeds limit 3 cores" in agent.log())
-        assert held() == 2000
-        wants("3")  # fits the queue, so the node decides
+        assert allocated_cpu() == 2000
+        request_cpu("3")  # fits the queue, so the node decides
         wait_until(lambda: "guaranteed_pod_cpu_manager_static_policy" in agent.log())
 
 

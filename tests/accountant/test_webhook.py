@@ -60,7 +60,7 @@ def server_pair(ca: Pair, tmp_path_factory: pytest.TempPathFactory) -> Pair:
 
 
 @dataclass
-class Hook:
+class WebhookUnderTest:
     server: HTTPServer
     service: AccountantService
     counters: Counters
@@ -82,21 +82,23 @@ class Hook:
         return bool(self.ask(body)["allowed"])
 
 
-Start = Callable[..., Hook]
+Start = Callable[..., WebhookUnderTest]
 
 
 @pytest.fixture
 def start(loop: ServingLoop, ca: Pair, server_pair: Pair) -> Iterator[Start]:
-    hooks: list[Hook] = []
+    hooks: list[WebhookUnderTest] = []
 
-    def start(found: AccountantService | None = None, *, fail_open: bool = True, pair: Pair = server_pair) -> Hook:
+    def start(
+        found: AccountantService | None = None, *, fail_open: bool = True, pair: Pair = server_pair
+    ) -> WebhookUnderTest:
         counters, accounts = Counters(QUEUE_SERIES), found or service()
         webhook = ResizeWebhook(accounts, counters, fail_open=fail_open)
         tls = ServerTLS(pair.certificate, pair.key)
         posts = {PATH: webhook.post_route()}
         server = HTTPServer(loop, "127.0.0.1", 0, {}, WEBHOOK_LIMITS, posts=posts, tls=tls)
         server.start()
-        hooks.append(Hook(server, accounts, counters, ca))
+        hooks.append(WebhookUnderTest(server, accounts, counters, ca))
         return hooks[-1]
 
     yield start
@@ -273,8 +275,8 @@ def test_recorded_reviews_are_checked_when_pods_use_kai_scheduler(start: Start, 
         request[name]["spec"]["schedulerName"] = "kai-scheduler"
         request[name]["metadata"]["annotations"] = {"pod-group-name": "pg"}
         cpu.append(request[name]["spec"]["containers"][0]["resources"]["requests"]["cpu"])
-    full = decode_objects([queue("team-a", cpu_limit=0), pod_group("pg", "team-a", "team-a"), node("n1")])
-    found = service(objects=full)
+    fail_with_enospc = decode_objects([queue("team-a", cpu_limit=0), pod_group("pg", "team-a", "team-a"), node("n1")])
+    found = service(objects=fail_with_enospc)
     found.take_report(report(1, {}))
     grows = decode_quantity(cpu[1]) > decode_quantity(cpu[0])
     response = start(found, fail_open=False).ask(json.dumps(document).encode())
@@ -339,7 +341,7 @@ def test_reservations_survive_a_restart_of_the_accountant(start: Start, tmp_path
 def test_growth_that_cannot_be_recorded_is_not_admitted(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(descriptor: int) -> None:
+    def fail_with_enospc(descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with AccountantStore(tmp_path) as store:
@@ -347,13 +349,13 @@ def test_growth_that_cannot_be_recorded_is_not_admitted(
         found.take_report(report(1, {"p1": 4}))
         hook = start(found)
         with monkeypatch.context() as patched:
-            patched.setattr(os, "fdatasync", full)
+            patched.setattr(os, "fdatasync", fail_with_enospc)
             response = hook.ask(upsize("p1", "4", "6"))
             assert (response["allowed"], response["status"]["code"]) == (False, 500)
         assert hook.allows(upsize("p1", "4", "6"))
 
 
-def served_certificate(hook: Hook, ca: Pair) -> bytes:
+def served_certificate(hook: WebhookUnderTest, ca: Pair) -> bytes:
     context = trusting(ca.certificate)
     connection = http.client.HTTPSConnection("127.0.0.1", hook.server.port, timeout=30, context=context)
     connection.connect()
@@ -375,7 +377,7 @@ def test_renewed_certificate_is_served_and_invalid_one_is_ignored(
     assert post(kept, PATH, upsize("p1", "2", "1"))[0] == 200
     renewed = make_pair(ca, tmp_path, "renewed", "accountant")
     renewed.certificate.rename(used.certificate)
-    assert served_certificate(hook, ca) == first, "half of a new pair is not used"
+    assert served_certificate(hook, ca) == first, "a partially renewed key pair is ignored"
     renewed.key.rename(used.key)
     assert served_certificate(hook, ca) != first
     used.certificate.write_text("nonsense")
@@ -407,7 +409,7 @@ def test_missing_request_body_times_out(loop: ServingLoop, ca: Pair, server_pair
     limits = replace(WEBHOOK_LIMITS, body_seconds=0.2)
     server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.post_route()}, tls=tls)
     server.start()
-    hook = Hook(server, service(), Counters(QUEUE_SERIES), ca)
+    hook = WebhookUnderTest(server, service(), Counters(QUEUE_SERIES), ca)
     connection = hook.connect()
     connection.putrequest("POST", PATH)
     connection.putheader("Content-Length", "100")
@@ -428,7 +430,7 @@ def test_idle_connection_stays_open(loop: ServingLoop, ca: Pair, server_pair: Pa
     limits = replace(WEBHOOK_LIMITS, response_seconds=0.2)
     server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.post_route()}, tls=tls)
     server.start()
-    connection = Hook(server, service(), Counters(QUEUE_SERIES), ca).connect()
+    connection = WebhookUnderTest(server, service(), Counters(QUEUE_SERIES), ca).connect()
     for _ in range(4):
         connection.request("POST", PATH, upsize("p1", "1", "2"))
         assert connection.getresponse().read()

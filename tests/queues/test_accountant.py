@@ -100,7 +100,7 @@ def test_pod_of_another_scheduler_is_not_charged_despite_queue_label() -> None:
         assert allocated_millicores(found, "leaf") == 0
         found.take_report(full("n0", 2, x=reported(8, "web", group="", label="leaf")), 2)
         assert allocated_millicores(found, "leaf") == 0
-    assert view(found).total.cpu == 3 * 64_000 - 8000, "queues do not divide it either"
+    assert view(found).total.cpu == 3 * 64_000 - 8000, "its resources are also excluded from the queues' total"
 
 
 def test_pod_group_change_moves_reported_charges_to_new_queue() -> None:
@@ -315,7 +315,7 @@ def test_pods_bound_to_released_node_are_charged_from_api_server() -> None:
     assert allocated_millicores(found) == 5000
     found.take_objects(objects(nodes=NODES[1:]), 3, {"u0": None})
     assert allocated_millicores(found) == 0
-    assert "n0" not in found.accounting.nodes(), "and nothing of the node is left"
+    assert "n0" not in found.accounting.nodes(), "no state of the node remains"
 
 
 def test_bound_pod_is_charged_on_its_node_and_no_longer_pending() -> None:
@@ -335,7 +335,7 @@ def test_charges_of_deleted_queue_are_shown_and_restored_on_recreation() -> None
     found.take_objects(objects(*(each for each in QUEUES if each.name != "leaf")), 1)
     assert allocated_millicores(found) == 0
     assert view(found).unknown["leaf"].allocated.cpu == 6 * NANO
-    assert resize(found, "u0", 2, 200)[0] is ResizeReason.FITS, "as upstream: a queue that is not there bounds nothing"
+    assert resize(found, "u0", 2, 200)[0] is ResizeReason.FITS, "as upstream: a missing queue has no limit or quota"
     found.take_objects(objects(), 2)
     assert allocated_millicores(found) == 6000
 

@@ -47,7 +47,7 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
 
 
 @dataclass
-class World:
+class ViewFixture:
     """An accountant and its latest incrementally computed view."""
 
     found: Accountant = field(default_factory=lambda: report_all_nodes(accountant(ledger=True)))
@@ -83,7 +83,7 @@ class World:
 
 @given(st.data(), st.sampled_from([None, ResourceQuantities(9000, 1e10, 2)]))
 def test_incremental_view_equals_full_view(data: st.DataObject, total: ResourceQuantities | None) -> None:
-    world = World()
+    world = ViewFixture()
     world.update(total)
     for _ in range(data.draw(st.integers(1, 12), "steps")):
         world.step(data)
@@ -126,7 +126,9 @@ def test_changed_options_disable_reuse_of_earlier_view() -> None:
     before = with_marker_fair_shares(view_of(capture(found, 1)))
     other = replace(capture(found, 1), options=QueueOptions(k_value=3))
     assert view_of(other, None, before) == view_of(other)
-    assert view_of(capture(found, 1), None, before) != view_of(capture(found, 1)), "nor would this test see it"
+    assert view_of(capture(found, 1), None, before) != view_of(capture(found, 1)), (
+        "control: reuse is visible to this test"
+    )
 
 
 def test_queue_status_field_is_ignored_once_nodes_report() -> None:

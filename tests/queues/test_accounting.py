@@ -232,7 +232,7 @@ def test_api_server_pod_is_charged_its_current_size() -> None:
     assert charge is not None
     assert (charge.pod, charge.queue, charge.preemptible) == ("ns/p", "a", False)
     assert charge.allocated.cpu_memory() == CPUMemory(3100, 2**30)
-    assert charge.requested == charge.allocated, "a resize that has not come yet takes no fair share"
+    assert charge.requested == charge.allocated, "a pending resize does not count toward the fair share"
     assert charge.allocated.quantities().gpu == 0.26
     loose = pod_charge(running_pod(), directory, options)
     assert loose is not None

@@ -291,13 +291,13 @@ def test_minimum_runtime_protects_gang_but_not_elastic_pods() -> None:
     runs = job("runs", "a", 4, on="n1", spec={"minMember": 3}, gpu=1)
     runs[0]["metadata"]["annotations"] = {"kai.scheduler/last-start-timestamp": "2026-01-01T00:00:00Z"}
 
-    def takes(gpus: int, now: float) -> list[str]:
+    def victims_for(gpus: int, now: float) -> list[str]:
         new = job("new", "b", gpu=gpus)
         return victims(answer(read(node(gpu=4), holder, queue("b", gpu=(4, -1)), runs, new), "new", now=now))
 
-    assert takes(1, made + 60) == ["t/runs-3"]
-    assert takes(2, made + 60) == []
-    assert len(takes(2, made + 3600)) == 4
+    assert victims_for(1, made + 60) == ["t/runs-3"]
+    assert victims_for(2, made + 60) == []
+    assert len(victims_for(2, made + 3600)) == 4
 
 
 def test_subgroups_start_with_their_minimum_pods() -> None:
@@ -382,7 +382,9 @@ def test_steady_fair_share_reclaims_despite_unusable_free_gpus() -> None:
     assert {piece.job.queue for piece in found.victims} == {"a"}
     assert found.reason == "the steady fair share of queue c is 10 GPUs"
     above = fragmented_cluster(job("more", "c", on="n0", gpu=1), job("new", "c", gpu=2))
-    assert answer(above, "new", steady_fair_share_reclaim=True, **without).event is None, "it holds its share already"
+    assert answer(above, "new", steady_fair_share_reclaim=True, **without).event is None, (
+        "the queue already has its share"
+    )
 
 
 def with_deferred_resize(objects: list[dict[str, Any]], cpu: int) -> list[dict[str, Any]]:

@@ -308,7 +308,7 @@ def test_stable_leader_emerges_after_network_recovers(
 
 
 def test_election_simulation_detects_deliberately_broken_rule() -> None:
-    """The simulation can fail: it catches machines whose leadership lasts longer than the others wait."""
+    """A control: the simulation detects a leadership term that outlasts the other candidates' wait."""
     chance = Random(1)
     overlaps = takeovers = 0
     for renew_seconds in (10.0, 30.0):

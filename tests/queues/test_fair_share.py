@@ -25,7 +25,7 @@ def gpus(total: float, *shares: QueueShare, options: QueueOptions = DEFAULTS) ->
     return {name: quantities.gpu for name, quantities in answer.shares.items()}
 
 
-def wants(
+def requesting_queue(
     name: str,
     request: float,
     quota: float = 0,
@@ -46,71 +46,121 @@ def wants(
     ("total", "shares", "expected"),
     [
         pytest.param(
-            10, [wants("a", 4, 4), wants("b", 9, 4)], {"a": 4, "b": 6}, id="quota first, then the surplus by request"
-        ),
-        pytest.param(4, [wants("a", 9, 4), wants("b", 9, 4)], {"a": 4, "b": 4}, id="quotas are never scaled down"),
-        pytest.param(9, [wants("a", 9, weight=2), wants("b", 9)], {"a": 6, "b": 3}, id="over-quota by weight"),
-        pytest.param(
-            9, [wants("a", 1, weight=2), wants("b", 9)], {"a": 1, "b": 8}, id="a satisfied queue leaves more for others"
-        ),
-        pytest.param(9, [wants("a", 9, limit=2), wants("b", 9)], {"a": 2, "b": 7}, id="limit caps the fair share"),
-        pytest.param(
-            9, [wants("a", 9, quota=-1), wants("b", 9)], {"a": 9, "b": 0}, id="an unlimited quota is the whole amount"
+            10,
+            [requesting_queue("a", 4, 4), requesting_queue("b", 9, 4)],
+            {"a": 4, "b": 6},
+            id="quota first, then the surplus by request",
         ),
         pytest.param(
-            9, [wants("a", 9, weight=0), wants("b", 2)], {"a": 0, "b": 2}, id="weight 0 gets nothing over quota"
+            4,
+            [requesting_queue("a", 9, 4), requesting_queue("b", 9, 4)],
+            {"a": 4, "b": 4},
+            id="quotas are never scaled down",
         ),
         pytest.param(
-            5, [wants("a", 9, priority=200), wants("b", 9)], {"a": 5, "b": 0}, id="higher priority is served first"
+            9,
+            [requesting_queue("a", 9, weight=2), requesting_queue("b", 9)],
+            {"a": 6, "b": 3},
+            id="over-quota by weight",
         ),
-        pytest.param(3, [wants("b", 9), wants("a", 9)], {"a": 2, "b": 1}, id="equal fractions are ordered by name"),
-        pytest.param(3, [wants("b", 9), wants("a", 9, created=5)], {"a": 1, "b": 2}, id="age precedes name"),
+        pytest.param(
+            9,
+            [requesting_queue("a", 1, weight=2), requesting_queue("b", 9)],
+            {"a": 1, "b": 8},
+            id="a satisfied queue leaves more for others",
+        ),
+        pytest.param(
+            9,
+            [requesting_queue("a", 9, limit=2), requesting_queue("b", 9)],
+            {"a": 2, "b": 7},
+            id="limit caps the fair share",
+        ),
+        pytest.param(
+            9,
+            [requesting_queue("a", 9, quota=-1), requesting_queue("b", 9)],
+            {"a": 9, "b": 0},
+            id="an unlimited quota is the whole amount",
+        ),
+        pytest.param(
+            9,
+            [requesting_queue("a", 9, weight=0), requesting_queue("b", 2)],
+            {"a": 0, "b": 2},
+            id="weight 0 gets nothing over quota",
+        ),
+        pytest.param(
+            5,
+            [requesting_queue("a", 9, priority=200), requesting_queue("b", 9)],
+            {"a": 5, "b": 0},
+            id="higher priority is served first",
+        ),
+        pytest.param(
+            3,
+            [requesting_queue("b", 9), requesting_queue("a", 9)],
+            {"a": 2, "b": 1},
+            id="equal fractions are ordered by name",
+        ),
+        pytest.param(
+            3, [requesting_queue("b", 9), requesting_queue("a", 9, created=5)], {"a": 1, "b": 2}, id="age precedes name"
+        ),
         pytest.param(
             1,
-            [wants("a", 0.5), wants("b", 0.5), wants("c", 0.5)],
+            [requesting_queue("a", 0.5), requesting_queue("b", 0.5), requesting_queue("c", 0.5)],
             {"a": 1, "b": 0, "c": 0},
-            id="a left-over unit may exceed the request",
+            id="a rounding remainder may exceed the request",
         ),
         pytest.param(
             8,
-            [wants("a", 8, usage=0.9), wants("b", 8, usage=0.1)],
+            [requesting_queue("a", 8, usage=0.9), requesting_queue("b", 8, usage=0.1)],
             {"a": 1, "b": 7},
             id="past usage counts against a queue",
         ),
         pytest.param(
             8,
-            [wants("a", 8, weight=3, usage=0.9), wants("b", 5, 1), wants("c", 2, 2, weight=3)],
+            [
+                requesting_queue("a", 8, weight=3, usage=0.9),
+                requesting_queue("b", 5, 1),
+                requesting_queue("c", 2, 2, weight=3),
+            ],
             {"a": 3, "b": 3, "c": 2},
             id="the weight of a satisfied queue does not count",
         ),
         pytest.param(
             16,
-            [wants("a", 2, weight=3), wants("b", 8, weight=2)],
+            [requesting_queue("a", 2, weight=3), requesting_queue("b", 8, weight=2)],
             {"a": 2, "b": 8},
             id="fraction is dropped once its queue is satisfied",
         ),
         pytest.param(
-            1, [wants("a", 2, weight=0.5), wants("b", 2, weight=3)], {"a": 0, "b": 1}, id="the larger fraction"
+            1,
+            [requesting_queue("a", 2, weight=0.5), requesting_queue("b", 2, weight=3)],
+            {"a": 0, "b": 1},
+            id="the larger fraction",
         ),
         pytest.param(
             5,
-            [wants("a", 2, weight=2), wants("b", 5, weight=3), wants("c", 1, weight=0.5)],
+            [
+                requesting_queue("a", 2, weight=2),
+                requesting_queue("b", 5, weight=3),
+                requesting_queue("c", 1, weight=0.5),
+            ],
             {"a": 2, "b": 3, "c": 0},
-            id="left-overs go one by one",
+            id="rounding remainder is assigned one unit at a time",
         ),
         pytest.param(
             4.75,
-            [wants("a", 5), wants("b", 5), wants("c", 5)],
+            [requesting_queue("a", 5), requesting_queue("b", 5), requesting_queue("c", 5)],
             {"a": 2, "b": 1.75, "c": 1},
-            id="last left-over is a fraction",
+            id="last rounding remainder is a fraction",
         ),
         pytest.param(
             2.5,
-            [wants("a", 0.5), wants("b", 9), wants("c", 9, weight=3)],
+            [requesting_queue("a", 0.5), requesting_queue("b", 9), requesting_queue("c", 9, weight=3)],
             {"a": 0.5, "b": 1, "c": 1},
             id="exactly satisfied queue leaves no surplus",
         ),
-        pytest.param(8, [wants("a", 8, usage=5.0)], {"a": 0}, id="with too much usage capacity stays unassigned"),
+        pytest.param(
+            8, [requesting_queue("a", 8, usage=5.0)], {"a": 0}, id="with too much usage capacity stays unassigned"
+        ),
     ],
 )
 def test_gpu_fair_shares_match_expected_values(
@@ -120,24 +170,35 @@ def test_gpu_fair_shares_match_expected_values(
 
 
 def test_children_divide_fair_share_of_parent() -> None:
-    tree = (wants("top", 9, 6), wants("other", 9, 4), wants("a", 9, parent="top"), wants("b", 9, 1, parent="top"))
+    tree = (
+        requesting_queue("top", 9, 6),
+        requesting_queue("other", 9, 4),
+        requesting_queue("a", 9, parent="top"),
+        requesting_queue("b", 9, 1, parent="top"),
+    )
     assert gpus(10, *tree) == {"top": 6, "other": 4, "a": 3, "b": 3}
 
 
 def test_main_profile_assigns_rounding_remainder_before_next_priority_level() -> None:
-    shares = [wants("a", 9, priority=200), wants("b", 9, priority=200), wants("c", 1)]
+    shares = [requesting_queue("a", 9, priority=200), requesting_queue("b", 9, priority=200), requesting_queue("c", 1)]
     assert gpus(5, *shares) == {"a": 2, "b": 2, "c": 1}
     assert gpus(5, *shares, options=QueueOptions(profile=Profile.MAIN)) == {"a": 3, "b": 2, "c": 0}
 
 
 def test_the_k_value_is_irrelevant_without_usage_and_never_negative() -> None:
-    shares = [wants("a", 9, weight=3), wants("b", 9)]
+    shares = [requesting_queue("a", 9, weight=3), requesting_queue("b", 9)]
     assert gpus(8, *shares) == gpus(8, *shares, options=QueueOptions(k_value=100.0)) == {"a": 6, "b": 2}
     assert QueueOptions(k_value=-3.0).k_value == 0.0
 
 
 def test_fair_share_explanation_lists_three_phases_for_each_ancestor() -> None:
-    shares = by_name([wants("top", 9, 6), wants("a", 9, 2, parent="top"), wants("b", 9, parent="top")])
+    shares = by_name(
+        [
+            requesting_queue("top", 9, 6),
+            requesting_queue("a", 9, 2, parent="top"),
+            requesting_queue("b", 9, parent="top"),
+        ]
+    )
     tree, _ = build(each.queue for each in shares.values())
     answer: FairShares = divide_cluster(tree, shares, amounts(gpu=7), QueueOptions())
     steps = [step for step in answer.derivation(tree, "a") if step.resource == "gpu"]
@@ -154,7 +215,7 @@ def test_fair_share_explanation_lists_three_phases_for_each_ancestor() -> None:
 
 
 def test_explanation_and_unassigned_amount_include_fractional_gpus() -> None:
-    shares = by_name([wants("a", 0.5, 4), wants("b", 1)])
+    shares = by_name([requesting_queue("a", 0.5, 4), requesting_queue("b", 1)])
     tree, _ = build(each.queue for each in shares.values())
     answer = divide_cluster(tree, shares, amounts(gpu=7), QueueOptions())
     assert [step.holds for step in answer.derivation(tree, "a") if step.resource == "gpu"] == [True, False, False]
@@ -171,7 +232,7 @@ def groups(draw: st.DrawFn) -> list[QueueShare]:
     """Generate a flat group of sibling queues with random GPU amounts."""
     names = draw(st.lists(st.sampled_from("abcdefgh"), min_size=1, max_size=8, unique=True))
     return [
-        wants(
+        requesting_queue(
             name,
             draw(numbers),
             draw(bounds),
@@ -193,7 +254,7 @@ def test_over_quota_phase_never_exceeds_total(shares: list[QueueShare], total: i
     assert over_quota <= max(0.0, total - sum(division.deserved)) + 1e-9
     for each in shares:
         most = requestable(each.request.gpu, each.queue.limit.gpu)
-        assert answer.shares[each.queue.name].gpu < most + 1  # at most one left-over unit above
+        assert answer.shares[each.queue.name].gpu < most + 1  # at most one unit of rounding remainder above
 
 
 @given(groups(), st.integers(0, 60), st.randoms())

@@ -155,10 +155,15 @@ def test_a_full_ledger_admits_no_further_growth() -> None:
 
 
 def test_rebuilt_ledger_reserves_requests_that_are_not_charged_yet() -> None:
-    def wanting(target: int, seen: int) -> Reservation:
+    def make_reservation(target: int, seen: int) -> Reservation:
         return Reservation("prod/p", "leaf", True, cores(target), cores(seen), 100)
 
-    wanted = {"grows": wanting(4, 2), "there": wanting(4, 4), "smaller": wanting(2, 4), "most": wanting(9, 1)}
+    wanted = {
+        "grows": make_reservation(4, 2),
+        "there": make_reservation(4, 4),
+        "smaller": make_reservation(2, 4),
+        "most": make_reservation(9, 1),
+    }
     assert set(rebuild(Ledger(), wanted).reservations) == {"grows", "most"}
 
 

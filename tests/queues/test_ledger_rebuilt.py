@@ -83,7 +83,7 @@ def test_unreported_pod_is_reserved_in_full() -> None:
     found = restarted_accountant(api_server_pod("u0", 6), reports=(full("n0", 1),))
     assert reserved(found) == {"u0": 6000}
     list_pods(found, 2, as_pod_changes(replace(api_server_pod("u0", 6), priority=7)))
-    assert reserved(found) == {"u0": 6000}, "another event about the pod ends nothing"
+    assert reserved(found) == {"u0": 6000}, "another pod event does not release the reservation"
     list_pods(found, 3, {"u0": None})
     assert not found.ledger.reservations
 
@@ -121,7 +121,7 @@ def test_reservations_survive_reacquiring_the_lease() -> None:
     assert reserved(found) == {"u0": 2000, "u1": 1000}
 
 
-class World:
+class SimulatedCluster:
     """The pod sizes of one node as admitted by the accountant, stored by the API server and reported by the agent."""
 
     def __init__(self, chance: Random, pods: int) -> None:
@@ -176,7 +176,7 @@ class World:
 
 @given(st.integers(0, 2**32), st.integers(1, 6), st.integers(1, 60))
 def test_repeated_ledger_loss_never_exceeds_the_limit(seed: int, pods: int, steps: int) -> None:
-    world = World(Random(seed), pods)
+    world = SimulatedCluster(Random(seed), pods)
     for _ in range(steps):
         world.step()
         assert sum(world.spec.values()) <= ROOM

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from agent.model.queue import QueueShare
 from agent.queues.rules.options import QueueOptions
 from tests.queues.manifests import QUEUE, Document, answer, gpu_shares, node, pod, queue, run, template
-from tests.queues.test_fair_share import gpus, wants
+from tests.queues.test_fair_share import gpus, requesting_queue
 
 ORDERED = QueueOptions(quota_by_priority=True)
 DESIGN = ("--quota-by-priority", "--in-quota-priority")
@@ -21,47 +21,56 @@ DESIGN = ("--quota-by-priority", "--in-quota-priority")
     [
         pytest.param(
             8,
-            [wants("high", 6, 6, priority=200), wants("low", 6, 6), wants("last", 6, 6, priority=1)],
+            [
+                requesting_queue("high", 6, 6, priority=200),
+                requesting_queue("low", 6, 6),
+                requesting_queue("last", 6, 6, priority=1),
+            ],
             {"high": 6, "low": 2, "last": 0},
             id="high priority in quota, then low priority in quota",
         ),
         pytest.param(
             10,
-            [wants("high", 10, 4, priority=200), wants("low", 10, 4)],
+            [requesting_queue("high", 10, 4, priority=200), requesting_queue("low", 10, 4)],
             {"high": 6, "low": 4},
             id="low priority in quota comes before high priority over quota",
         ),
         pytest.param(
             8,
-            [wants("high", 3, 8, priority=200), wants("low", 8, 8)],
+            [requesting_queue("high", 3, 8, priority=200), requesting_queue("low", 8, 8)],
             {"high": 3, "low": 5},
             id="quota that is not requested goes to the next priority",
         ),
         pytest.param(
             8,
-            [wants("high", 9, -1, 5, priority=200), wants("low", 8, 8)],
+            [requesting_queue("high", 9, -1, 5, priority=200), requesting_queue("low", 8, 8)],
             {"high": 5, "low": 3},
             id="an unlimited quota is bounded by the limit",
         ),
         pytest.param(
             8,
-            [wants("high", 2, 2, priority=200), wants("a", 8, 8), wants("b", 4, 4)],
+            [requesting_queue("high", 2, 2, priority=200), requesting_queue("a", 8, 8), requesting_queue("b", 4, 4)],
             {"high": 2, "a": 4, "b": 2},
             id="equal priorities share in proportion",
         ),
         pytest.param(
             8,
             [
-                wants("high", 6, 6, priority=200),
-                wants("low", 6, 6),
-                wants("humble", 6, 6, parent="high", priority=1),
-                wants("proud", 3, 3, parent="low", priority=999),
-                wants("other", 3, 3, parent="low"),
+                requesting_queue("high", 6, 6, priority=200),
+                requesting_queue("low", 6, 6),
+                requesting_queue("humble", 6, 6, parent="high", priority=1),
+                requesting_queue("proud", 3, 3, parent="low", priority=999),
+                requesting_queue("other", 3, 3, parent="low"),
             ],
             {"high": 6, "low": 2, "humble": 6, "proud": 2, "other": 0},
             id="priorities are compared among siblings",
         ),
-        pytest.param(0, [wants("high", 1, 1, priority=200), wants("idle", 0)], {"high": 0, "idle": 0}, id="no GPUs"),
+        pytest.param(
+            0,
+            [requesting_queue("high", 1, 1, priority=200), requesting_queue("idle", 0)],
+            {"high": 0, "idle": 0},
+            id="no GPUs",
+        ),
     ],
 )
 def test_quota_is_granted_in_priority_order(total: float, shares: list[QueueShare], expected: dict[str, float]) -> None:
@@ -72,7 +81,9 @@ def test_quota_is_granted_in_priority_order(total: float, shares: list[QueueShar
 def test_quota_by_priority_changes_shares_only_if_quotas_exceed_capacity(
     total: int, queues: list[tuple[int, int, int]]
 ) -> None:
-    shares = [wants(f"q{n}", request, quota, priority=rank) for n, (request, quota, rank) in enumerate(queues)]
+    shares = [
+        requesting_queue(f"q{n}", request, quota, priority=rank) for n, (request, quota, rank) in enumerate(queues)
+    ]
     ordered = gpus(total, *shares, options=ORDERED)
     if sum(min(request, quota) for request, quota, _ in queues) <= total:
         assert ordered == gpus(total, *shares)
@@ -80,7 +91,9 @@ def test_quota_by_priority_changes_shares_only_if_quotas_exceed_capacity(
         assert sum(ordered.values()) == pytest.approx(total)
 
 
-def contended(high_quota: int = 8, high_priority: int = 200, preemptibility: str = "preemptible") -> list[Document]:
+def contended_cluster(
+    high_quota: int = 8, high_priority: int = 200, preemptibility: str = "preemptible"
+) -> list[Document]:
     """Return a cluster in which `low` fills the only node within its quota, and `high` has a pending job for all of it."""
     return [
         node("n1"),
@@ -97,17 +110,19 @@ def contended(high_quota: int = 8, high_priority: int = 200, preemptibility: str
 def test_quota_by_priority_is_off_by_default_and_independent_of_in_quota_reclaim(
     options: tuple[str, ...], low: int
 ) -> None:
-    assert gpu_shares(answer(contended(), "status", *options)[1]) == {"high": 8, "low": low}
+    assert gpu_shares(answer(contended_cluster(), "status", *options)[1]) == {"high": 8, "low": low}
 
 
 @pytest.mark.parametrize(
     ("cluster", "options", "victims"),
     [
-        pytest.param(contended(), DESIGN, ["default/running"], id="higher priority reclaims in-quota work"),
-        pytest.param(contended(), DESIGN[:1], [], id="the order alone leaves the quota protected"),
-        pytest.param(contended(high_quota=7), DESIGN, [], id="the reclaimer must stay in quota"),
-        pytest.param(contended(high_priority=100), DESIGN, [], id="the priority must be strictly higher"),
-        pytest.param(contended(preemptibility="non-preemptible"), DESIGN, [], id="the victim must be preemptible"),
+        pytest.param(contended_cluster(), DESIGN, ["default/running"], id="higher priority reclaims in-quota work"),
+        pytest.param(contended_cluster(), DESIGN[:1], [], id="the order alone leaves the quota protected"),
+        pytest.param(contended_cluster(high_quota=7), DESIGN, [], id="the reclaimer must stay in quota"),
+        pytest.param(contended_cluster(high_priority=100), DESIGN, [], id="the priority must be strictly higher"),
+        pytest.param(
+            contended_cluster(preemptibility="non-preemptible"), DESIGN, [], id="the victim must be preemptible"
+        ),
     ],
 )
 def test_reclaim_follows_kai_design_examples(
@@ -118,7 +133,7 @@ def test_reclaim_follows_kai_design_examples(
 
 
 def test_evicted_job_cannot_reclaim_its_resources_back() -> None:
-    status, output = answer(contended(), "simulate", *DESIGN)
+    status, output = answer(contended_cluster(), "simulate", *DESIGN)
     assert (status, [each["job"] for each in output["events"]]) == (0, ["default/urgent"])
     assert list(output["waiting"]) == ["default/running"]
 
@@ -126,8 +141,8 @@ def test_evicted_job_cannot_reclaim_its_resources_back() -> None:
 def test_fair_share_explanation_shows_reduced_quota() -> None:
     for name, reduced in (("low", True), ("high", False)):
         options = ("--queue", name, "--quota-by-priority")
-        assert ("assigned by priority" in run(contended(), "status", *options).stdout) is reduced
-        rules = [step["rule"] for step in answer(contended(), "status", *options)[1]]
+        assert ("assigned by priority" in run(contended_cluster(), "status", *options).stdout) is reduced
+        rules = [step["rule"] for step in answer(contended_cluster(), "status", *options)[1]]
         assert ("DESERVED_BY_PRIORITY" in rules) is reduced
 
 

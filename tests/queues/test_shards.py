@@ -101,7 +101,7 @@ def test_job_is_looked_up_in_its_shard() -> None:
 def test_ignored_setting_is_reported() -> None:
     spec = {"args": {"full-hierarchy-fairness": "false", "allow-consolidating-reclaim": "true"}, "kValue": 2}
     assert list(part_of(decode_objects([shard("s", **spec)])).remarks()) == [
-        "SchedulingShard s sets full-hierarchy-fairness, which this result does not take into account"
+        "SchedulingShard s sets full-hierarchy-fairness, which this result ignores"
     ]
 
 

@@ -117,7 +117,7 @@ def test_departments_with_zero_fair_share_can_reclaim_from_each_other() -> None:
 
 
 @dataclass(frozen=True)
-class Scene:
+class ReclaimCase:
     """A queue tree with fair shares, one pending job, and the running preemptible jobs that it would evict."""
 
     shares: QueueShares
@@ -128,7 +128,7 @@ class Scene:
 SIZES = (0.0, 1.0, 2.0, 4.0, 8.0)
 
 
-def scene(random: Random, *, sane_limits: bool) -> Scene:
+def scene(random: Random, *, sane_limits: bool) -> ReclaimCase:
     """Generate a random scene. With `sane_limits`, no limit is below a quota."""
     queues: list[Queue] = []
     for top in range(random.randint(1, 3)):
@@ -148,7 +148,7 @@ def scene(random: Random, *, sane_limits: bool) -> Scene:
     groups: dict[str, list[ResourceQuantities]] = {}
     for name, gpus in random.sample(others, min(len(others), random.randint(1, 4))):
         groups.setdefault(name, []).append(amounts(gpu=gpus))
-    return Scene(shares, reclaimer, [Victims(name, tuple(taken)) for name, taken in groups.items()])
+    return ReclaimCase(shares, reclaimer, [Victims(name, tuple(taken)) for name, taken in groups.items()])
 
 
 def charged(queues: list[Queue], running: list[tuple[str, float]], reclaimer: Reclaimer, total: int) -> QueueShares:
@@ -173,7 +173,7 @@ arbitrary = st.builds(partial(scene, sane_limits=False), st.randoms(use_true_ran
 
 
 @given(sane, st.sampled_from(Profile))
-def test_in_quota_priority_reclaim_cannot_be_reversed(found: Scene, profile: Profile) -> None:
+def test_in_quota_priority_reclaim_cannot_be_reversed(found: ReclaimCase, profile: Profile) -> None:
     options = replace(ON, profile=profile)
     for back in decide_reclaim(found.shares, found.reclaimer, found.victims, options).take_backs:
         assert set(back.released_by) != {Strategy.IN_QUOTA_QUEUE_PRIORITY}
@@ -189,7 +189,7 @@ def limit_below_quota(share: QueueShare) -> bool:
 
 
 @given(arbitrary)
-def test_in_quota_reclaim_is_reversible_only_if_limit_is_below_quota(found: Scene) -> None:
+def test_in_quota_reclaim_is_reversible_only_if_limit_is_below_quota(found: ReclaimCase) -> None:
     for back in decide_reclaim(found.shares, found.reclaimer, found.victims, ON).take_backs:
         if back.kind is TakeBackKind.LIMIT_BELOW_QUOTA:
             level = level_queues(found.shares, found.reclaimer.queue, back.queue)
@@ -198,13 +198,13 @@ def test_in_quota_reclaim_is_reversible_only_if_limit_is_below_quota(found: Scen
 
 
 @given(arbitrary)
-def test_enabling_in_quota_priority_never_rejects_an_allowed_reclaim(found: Scene) -> None:
+def test_enabling_in_quota_priority_never_rejects_an_allowed_reclaim(found: ReclaimCase) -> None:
     if reclaimable(found.shares, found.reclaimer, found.victims, QueueOptions()).allowed:
         assert reclaimable(found.shares, found.reclaimer, found.victims, ON).allowed
 
 
 @given(arbitrary, st.booleans())
-def test_accepted_reclaim_is_irreversible_with_forbid_take_back(found: Scene, flag: bool) -> None:
+def test_accepted_reclaim_is_irreversible_with_forbid_take_back(found: ReclaimCase, flag: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, forbid_take_back=True)
     decision = decide_reclaim(found.shares, found.reclaimer, found.victims, options)
     if decision.allowed and decision.scenario is not None:

@@ -70,7 +70,9 @@ def test_reserved_column_appears_only_with_reservations() -> None:
     head, cpu, gpu = (" ".join(line.split()) for line in tree_lines(tree, shares, {"leaf": CPUMemory(500, 0)}))
     assert head == "QUEUE PRIORITY RESOURCE ALLOCATED NON-PREEMPTIBLE RESERVED REQUESTED QUOTA FAIR SHARE LIMIT"
     assert cpu.endswith(" 1 core 0 cores 0.5 cores 0 cores 1 core 0 cores 2 cores")
-    assert gpu.endswith(" 1 GPU 0 GPUs 0 GPUs 1 GPU 0 GPUs 1 GPU"), "no resize changes GPUs: nothing stands for them"
+    assert gpu.endswith(" 1 GPU 0 GPUs 0 GPUs 1 GPU 0 GPUs 1 GPU"), (
+        "the RESERVED cell is blank for GPUs, which cannot be resized"
+    )
     assert "RESERVED" not in next(iter(tree_lines(tree, shares)))
 
 
@@ -82,11 +84,11 @@ def test_a_fair_share_is_explained_by_its_phases_from_the_top_down() -> None:
     fair = divide_cluster(tree, shares, amounts(cpu=1000, gpu=10), QueueOptions())
     lines = list(fair_share_lines(tree, shares, fair, "a"))
     assert lines[2] == (
-        "queue org, gpu: fair share 8 GPUs of 10 GPUs in the cluster = quota 8 GPUs + over-quota 0 GPUs + left-over 0 GPUs"
+        "queue org, gpu: fair share 8 GPUs of 10 GPUs in the cluster = quota 8 GPUs + over-quota 0 GPUs + rounding remainder 0 GPUs"
         " (requested 9 GPUs, quota 8 GPUs, limit 8 GPUs, over-quota weight 1)"
     )
     assert lines[5] == (
-        "queue a, gpu: fair share 7 GPUs of 8 GPUs in org = quota 3 GPUs + over-quota 4 GPUs + left-over 0 GPUs"
+        "queue a, gpu: fair share 7 GPUs of 8 GPUs in org = quota 3 GPUs + over-quota 4 GPUs + rounding remainder 0 GPUs"
         " (requested 8 GPUs, quota 3 GPUs, limit unlimited, over-quota weight 1)"
     )
     assert len(lines) == 6

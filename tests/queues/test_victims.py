@@ -80,7 +80,7 @@ def test_explicit_total_capacity_allows_victims_on_any_node():
 
 def test_capacity_freed_for_another_job_is_used_in_next_cycle():
     objects = cluster_with_borrowed_gpus(job("first", "b", gpu=2), job("second", "b", gpu=2, day=2))
-    assert "the victims of t/first free enough resources" in answer(objects, "second").reason
+    assert "evictions for t/first free enough resources" in answer(objects, "second").reason
     assert [(event.round, event.job) for event in play(objects).events] == [(1, "t/first"), (2, "t/second")]
 
 

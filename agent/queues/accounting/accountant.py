@@ -55,7 +55,7 @@ class AccountantOptions:
     untrusted_reports: bool = False  # nodes report over the network, so their reports are limited to their capacity
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
-        """Return these options with the charge and resize settings of KAI's Config applied, unless they are `fixed`."""
+        """Return these options merged with the charge and resize settings of KAI's Config, except for `fixed` options."""
         found = {key: value for key, value in settings.items() if key not in self.fixed}
         resize = replace(
             self.resize,
@@ -195,7 +195,7 @@ class Accountant:
         return with_core(charge, self.cores.get((pod.namespace, pod.pod_group)))
 
     def _has_other_scheduler(self, uid: str) -> bool:
-        """Return whether the API server shows that another scheduler owns the pod. Its queue label is then ignored."""
+        """Return whether another scheduler owns the pod, in which case the pod's queue label is ignored."""
         pod = self.observed.pods.get(uid)
         return pod is not None and pod.scheduler_name not in ("", self.options.resize.scheduler_name)
 
@@ -392,11 +392,11 @@ class Accountant:
         return self._registry.allocatable()
 
     def missing_nodes(self) -> frozenset[str]:
-        """Return the nodes that exist, or existed before the restart, but have no accounting data."""
+        """Return the known nodes that have no accounting data, including nodes known from before a restart."""
         return self._registry.missing(self.accounting.nodes)
 
     def is_outdated(self, now: float) -> bool:
-        """Return whether the API server has been unreachable for so long that queues and pods may have changed."""
+        """Return whether the cached queues and pods are stale because the API server has been unreachable too long."""
         return self.objects_seen is not None and now - self.objects_seen > self.options.silent_seconds
 
     def is_complete(self, now: float) -> bool:

@@ -200,11 +200,11 @@ class NodeRegistry:
         self._last_heartbeat[node] = now
 
     def mark_stale(self, node: str) -> None:
-        """Mark a node as stale because its report was restored at startup and it has sent nothing since."""
+        """Mark a node as stale until the first message after its saved report was restored."""
         del self._last_heartbeat[node]
 
     def silent(self, now: float, seconds: float) -> Iterator[tuple[str, float]]:
-        """Yield each node that has sent nothing for more than `seconds`, with the time of its last message."""
+        """Yield each node whose last message is more than `seconds` old, with the time of that message."""
         return ((node, heard) for node, heard in self._last_heartbeat.items() if now - heard > seconds)
 
     def strike(self, node: str) -> bool:
@@ -219,7 +219,7 @@ class NodeRegistry:
     def deleted(self, stale: Collection[str]) -> list[str]:
         """Return the stale nodes that have no Node object.
 
-        They were deleted while the accountant was down, or sent one more report after their deletion.
+        This happens if a node is deleted while the accountant is down, or sends a late report after deletion.
         """
         return [node for node in stale if node not in self.listed] if self.listed else []
 

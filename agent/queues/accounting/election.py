@@ -82,7 +82,7 @@ def remaining(standing: Standing, options: ElectionOptions, now: float) -> float
 
 
 def claim(standing: Standing, options: ElectionOptions, now: float, wall: float) -> LeaseRecord | None:
-    """Return the record that acquires or renews the Lease, or None while another candidate may hold it.
+    """Return the record to write to acquire or renew the Lease, or None if another candidate may still hold the Lease.
 
     wall: the Unix time, used only for the informational timestamps.
     """

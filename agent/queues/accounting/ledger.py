@@ -60,7 +60,7 @@ class Reservation:
 
     @property
     def held(self) -> CPUMemory:
-        """The amount that is still reserved: the admitted size minus the size that the pod is already charged for."""
+        """The outstanding reservation: the admitted size minus the pod's charged size."""
         return _subtract_clamped(self.target, self.seen)
 
 
@@ -216,12 +216,12 @@ def settle(
     decided: Mapping[str, CPUMemory] | None = None,
     kept: Collection[str] = (),
 ) -> Ledger:
-    """Update reservations from the pods' current charges, and release those that are complete or whose pod is deleted.
+    """Update reservations from the pods' current charges. Release those of completed resizes and deleted pods.
 
     occupied: the charged size by pod UID.
     gone: the UIDs of deleted pods.
-    decided: the sizes of pods whose resize the API server has stored; they replace the admitted targets.
-    kept: pods whose charge may predate the resize, so that a matching size does not release their reservation.
+    decided: the target sizes that the API server has stored, which replace the admitted targets.
+    kept: pods whose charge may predate the resize; a matching size does not release their reservations.
     """
     concerned = ledger.reservations.keys() & (occupied.keys() | set(gone))
     if not concerned:
@@ -290,7 +290,7 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 
 
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
-    """Reserve the difference for every pod that requests more at the API server than it is charged for.
+    """Reserve each pod's uncharged growth: its requests at the API server minus its charge.
 
     wanted: by pod UID; `target` is the size of the API server's pod, and `seen` is its charge.
 

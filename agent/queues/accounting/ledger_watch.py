@@ -58,7 +58,7 @@ class LedgerWatch:
         return now < max(self._lost_until, self.unreadable_at + wait)
 
     def inherit(self, reservations: Mapping[str, Reservation], now: float) -> None:
-        """Add the reservations of another replica. Their expiry is reset, because its clock may differ."""
+        """Import another replica's reservations, resetting their expiry to allow for clock skew."""
         if self._limits is None:
             return
         merged = {}
@@ -74,7 +74,7 @@ class LedgerWatch:
         self.settle([uid for uid in merged if uid in self._observed.pods])  # the watch may not have the others yet
 
     def settle(self, uids: Iterable[str]) -> None:
-        """Release the reservations of these pods if their growth is now charged, or if they no longer exist."""
+        """Release the reservations of pods that were deleted or whose growth is now charged."""
         concerned = [uid for uid in uids if uid in self.ledger.reservations] if self.ledger.reservations else []
         if concerned:
             charges = {uid: self._accounting.charge_of(uid) for uid in concerned}
@@ -96,7 +96,7 @@ class LedgerWatch:
         return {uid: size for uid, size in sizes.items() if size is not None}
 
     def _may_predate_resize(self, uid: str, decided: Collection[str]) -> bool:
-        """Return whether a pod may still be charged for the size that it had before its resize."""
+        """Return whether a pod may still be charged at its pre-resize size."""
         reservation = self.ledger.reservations[uid]
         if not reservation.generation or uid not in self._observed.charges:
             return False
@@ -125,7 +125,7 @@ class LedgerWatch:
             self.ledger = end_unstored(self.ledger, found | reported, pods_seen, self._limits)
 
     def begin_empty(self) -> None:
-        """Record a first start. Nothing was ever reserved, so there are no lost reservations to wait for."""
+        """Record that this is the first start, so no reservations can have been lost."""
         self._lost_until = 0.0
 
     def rebuild(self, now: float, *, pods_known: bool) -> bool:
@@ -144,15 +144,15 @@ class LedgerWatch:
         return True
 
     def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
-        """Reserve growth of these pods that became visible only after the ledger was rebuilt.
+        """Reserve pod growth that appeared after the ledger was rebuilt.
 
-        first: the pods are from a node's first report, which is handled however late it arrives.
+        first: the pods come from a node's first report, so the time limit does not apply.
         """
         if now < self._catching_up_until or (first and self._rebuilt):
             self._reserve_uncharged_growth(uids, now)
 
     def _reserve_uncharged_growth(self, uids: Iterable[str], now: float) -> None:
-        """Reserve the amounts that these pods request at the API server but are not charged for yet."""
+        """Reserve the uncharged growth of these pods: their requests at the API server minus their charges."""
         if self._limits is None or self._accounting.watched:  # watched pods are charged in full
             return
         found: dict[str, Reservation] = {}

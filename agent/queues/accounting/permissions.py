@@ -35,7 +35,7 @@ ACTIONS: Mapping[Permission, Action] = {
 
 
 def node_name_of_user(user: User) -> str:
-    """Return the node of a kubelet's identity or of a pod's token; empty for other users."""
+    """Return the node name of a kubelet user or a pod-bound token, or "" for other users."""
     if user.name.startswith(NODE_PREFIX):
         return user.name.removeprefix(NODE_PREFIX)
     nodes = dict(user.extra).get(_NODE_NAME, ()) if user.name.startswith(_SERVICE_ACCOUNT_PREFIX) else ()

@@ -1,6 +1,6 @@
-"""Comparison of the accountant's own sums with `Queue.status`, which KAI's controller computes from the pods.
+"""Comparison of the accountant's sums with `Queue.status`, which KAI's controller computes from the pods.
 
-The larger of the two is used while some node is not accounted for, or when they have differed for too long.
+The resize check falls back to the larger value if node data is missing or a mismatch persists.
 """
 
 from __future__ import annotations

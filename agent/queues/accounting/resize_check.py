@@ -106,7 +106,7 @@ def _without_outdated_status(accountant: Accountant, old: Pod) -> Pod:
 
 
 def _is_resize_superseded(accountant: Accountant, old: Pod, new: Pod) -> bool:
-    """Return whether a concurrent update of the pod was stored first. The API server then retries this one."""
+    """Return whether the resize lost a race with another pod update. The API server retries such a resize."""
     stored = accountant.observed.pods.get(uid_of(old))
     return stored is not None and old.generation < new.generation <= stored.generation
 
@@ -147,7 +147,7 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
 
 
 def _freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
-    """Return the amount by which a pod's charge exceeds its current size, after a downsize that is not reported yet.
+    """Return the resources that an unreported downsize has freed: the pod's charge minus its current size.
 
     New growth of the pod uses this amount first.
     """
@@ -202,6 +202,6 @@ def _depends_on_charges(accountant: Accountant, answer: ResizeAnswer) -> bool:
 
 
 def _charged_size(accountant: Accountant, old: Pod) -> CPUMemory:
-    """Return the size that a pod is charged for, or the size in its object if the accountant has no charge for it."""
+    """Return a pod's charged size, falling back to the size in the Pod object."""
     charge = accountant.accounting.charge_of(uid_of(old))
     return occupies(old) if charge is None else charge.allocated.cpu_memory()

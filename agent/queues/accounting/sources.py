@@ -181,7 +181,7 @@ class Accounting:
             self._recount_differing_pods(state)
 
     def _recount_differing_pods(self, state: _NodeState) -> None:
-        """Recompute the charges on which a node's report and the watched pods differ, after the node's staleness changed."""
+        """Recompute the charges of pods whose reported and watched sizes differ, after a node goes stale or recovers."""
         if self.watched and state.differs:
             self._recount_pods(state.name, list(state.differs), max(state.differs.values()))
 
@@ -205,7 +205,7 @@ class Accounting:
             self._stamps.pop(node, None)
 
     def tick(self, now: float) -> None:
-        """Charge the larger size for pods on which the node report and the API server have differed for too long."""
+        """Charge the larger size for pods with a persistent mismatch between the node report and the API server."""
         while self._waiting and self._waiting[0][0] + self._grace_seconds <= now:
             since, node, uid = self._waiting.popleft()
             state = self._nodes.get(node)
@@ -230,7 +230,7 @@ class Accounting:
         return self._stale.copy()
 
     def disagreements(self) -> Mapping[str, Mapping[str, float]]:
-        """Return, by node and pod UID, since when the node's report has differed from the API server."""
+        """Return the start time of each mismatch between a node report and the API server, by node and pod UID."""
         return {node: self._nodes[node].differs.copy() for node in sorted(self._differing)}
 
     def unpaid(self) -> Mapping[str, QueueAmounts]:
@@ -273,7 +273,7 @@ class Accounting:
         """Return the node and charge of every charged pod by UID, as a copy that can be read without the lock."""
         return self._counted.copy()
 
-    def counted_in(self, queue: str) -> Mapping[str, tuple[str, PodCharge]]:
+    def charges_in_queue(self, queue: str) -> Mapping[str, tuple[str, PodCharge]]:
         """Return the node and charge of every pod that is directly in one queue, by UID."""
         return {uid: self._counted[uid] for uid in self._of_queue.get(queue, ())}
 
@@ -380,10 +380,10 @@ class Accounting:
 
 
 def _select_claims_to_charge(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
-    """Select the charges that count when several nodes report the same pod, largest first.
+    """Deduplicate the charges of a pod that several nodes report, and return them largest first.
 
-    A smaller charge counts too unless the largest one covers it. Otherwise one node could cancel the charge of another
-    node's pod. The result does not depend on the order in which the reports arrived.
+    A smaller charge is dropped only if the largest charge covers it, so that one node cannot cancel the charge of another
+    node's pod. The result does not depend on the order of the reports.
     """
     if len(claims) < 2:
         return claims
@@ -402,9 +402,9 @@ def _charge_covers(charge: PodCharge, other: PodCharge) -> bool:
 def _capped_to_capacity(
     views: Mapping[str, PodCharge | None], api: PodCharges, capacity: QueueAmounts
 ) -> dict[str, PodCharge]:
-    """Return reduced charges for the pods of one node, if its report raises their sum above the node's capacity.
+    """Scale down a node's reported pod charges to fit the node's capacity, and return the reduced charges.
 
-    Only the part above the API server's size is reduced, by the same factor for all pods.
+    Only the excess over each pod's size at the API server is scaled, by the same factor for all pods.
     """
     pods = {uid: view for uid, view in views.items() if view is not None}
     excess = [sum(view.allocated[index] for view in pods.values()) - most for index, most in enumerate(capacity)]
@@ -430,7 +430,7 @@ def _capped_to_capacity(
 
 
 def discard(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
-    """Remove a UID from an index, and delete the key if that was its last UID."""
+    """Remove a UID from an index, and delete the key if no UIDs remain."""
     members = index[key]
     members.discard(uid)
     if not members:

@@ -138,7 +138,7 @@ class AccountantView:
                 *taken.objects.others,
                 *tree_remarks(self.tree),
                 *self.part.remarks(taken.options.profile),
-                *self.part.usage_remarks(taken.options),
+                *self.part.past_usage_notes(taken.options),
             ),
             part=self.part,
         )
@@ -266,7 +266,7 @@ def _find_violations(
 
 
 def _shared_capacity(taken: Capture) -> ResourceQuantities:
-    """Return the capacity that the queues share: that of the ready nodes, minus pods that belong to no queue.
+    """Return the capacity available to queues: the ready nodes' capacity minus the pods without a queue.
 
     Nodes are added in name order, so that the float sums are reproducible.
     """
@@ -298,7 +298,7 @@ def captured_jobs(accountant: Accountant, queue: str | None = None) -> CapturedJ
     if queue is None:
         counted, groups, pods = accountant.accounting.counted(), groups.copy(), pods.copy()
     else:
-        counted = accountant.accounting.counted_in(queue)
+        counted = accountant.accounting.charges_in_queue(queue)
         groups = {uid: groups[uid] for uid in counted if uid in groups}
         pods = {uid: pods[uid] for uid in counted if uid in pods}
         keys = ((namespace, name) for namespace, _, name in (job.partition("/") for job in set(groups.values())))

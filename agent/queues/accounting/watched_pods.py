@@ -57,7 +57,7 @@ class WatchedPods:
         )
 
     def _without_unused_fields(self, document: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Remove the fields that queue accounting ignores and that differ among the pods of one template."""
+        """Strip unused per-pod fields, so that pods of one template can share a cache entry."""
         metadata, spec = document["metadata"], document["spec"]
         labels = queue_labels(metadata.get("labels") or {}, self._labels)
         annotations = queue_annotations(metadata.get("annotations") or {})

@@ -207,7 +207,7 @@ def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
 
 
 def _encode_take_back(found: TakeBack) -> dict[str, Any]:
-    """Encode a case in which evicted jobs could immediately reclaim their resources back."""
+    """Encode a take-back: a reclaim that the evicted jobs could immediately reverse."""
     return {
         "kind": found.kind.value,
         "queue": found.queue,
@@ -298,7 +298,7 @@ def encode_queue(view: AccountantView, name: str, jobs: Iterable[Job]) -> dict[s
 
 
 def _encode_job(job: Job) -> dict[str, Any]:
-    """Encode a job, which is a pod group or a pod without one."""
+    """Encode a job: a pod group or an ungrouped pod."""
     return {
         "name": job.name,
         "queue": job.queue,

@@ -103,7 +103,7 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
             reduced = steps[0].rule is QueueRule.DESERVED_BY_PRIORITY
             yield (
                 f"queue {queue.name}, {resource}: fair share {fair_share} of {of} {divided}"
-                f" = quota {quota} + over-quota {over_quota} + left-over {left_over}"
+                f" = quota {quota} + over-quota {over_quota} + rounding remainder {left_over}"
                 f" (requested {amount(share.request[position])}, quota {amount(queue.deserved[position])},"
                 f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g}{usage})"
                 + ("; quotas exceed the capacity and are assigned by priority" if reduced else "")
@@ -264,7 +264,7 @@ def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
     yield from (line for line in _format_steps(final_steps) if line not in shown)
     for back in proposal.decision.take_backs:
         strategies = ", ".join(dict.fromkeys(back.by))
-        yield f"warning: queue {back.queue} could immediately reclaim the resources back ({back.kind}, by {strategies})"
+        yield f"warning: queue {back.queue} could immediately reverse this reclaim ({back.kind}, by {strategies})"
 
 
 def _is_reclaimable(proposal: ReclaimProposal, queue: str) -> bool:
@@ -284,7 +284,7 @@ def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Ma
         yield SHORTENED
     yield from (f"not checked: {each}" for each in outcome.ignored)
     for kind, count in take_backs.items():
-        yield f"could be reclaimed back immediately: {count} x {kind}"
+        yield f"reclaims that could be reversed immediately: {count} x {kind}"
     waiting = [job for job in outcome.jobs if job.waiting and job.queue]
     if waiting:
         yield f"still pending: {', '.join(job.name for job in waiting)}"

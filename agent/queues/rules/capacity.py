@@ -1,6 +1,8 @@
-"""Queue limits and quotas: which ones a queue exceeds, and whether it can start a job without exceeding one.
+"""Checks of queue limits and quotas, for current allocations and for starting a job.
 
-The quota applies only to non-preemptible workloads. Source: KAI-Scheduler plugins/proportion/capacity_policy.
+The quota applies only to non-preemptible workloads.
+
+Source: KAI-Scheduler plugins/proportion/capacity_policy.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from agent.queues.rules.resize_admission import BoundKind
 from agent.queues.rules.tree import ancestry
 
 NOT_SET = "not set"
-UNSET_LIMIT = "the limit is not set, which counts as 0: write -1 for no limit"
+UNSET_LIMIT = "the limit is not set, which counts as 0: set it to -1 for no limit"
 OVER_LIMIT = "OverLimit"
 NON_PREEMPTIBLE_OVER_QUOTA = "NonPreemptibleOverQuota"
 

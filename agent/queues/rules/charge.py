@@ -79,7 +79,8 @@ class PodCharge(NamedTuple):
 def larger(a: PodCharge, b: PodCharge) -> PodCharge:
     """Merge two sources' charges for one pod.
 
-    The result has the larger amounts and `a`'s queue unless that is empty. It is non-preemptible if either charge is.
+    The result has the larger amounts, and the queue of `a`, falling back to the queue of `b`. It is non-preemptible if
+    either charge is.
     """
     return PodCharge(
         a.pod,
@@ -273,7 +274,7 @@ class Totals:
         return self._sums.keys() & self._tree.queues.keys()
 
     def unknown(self) -> Mapping[str, QueueTotals]:
-        """Return the totals of queues that pods name but that are not in the tree. The key "" is for pods without a queue."""
+        """Return the totals of unknown queues that pods refer to. The key "" is for pods without a queue."""
         return {name: _to_totals(own) for name, own in self._own.items() if name not in self._tree.queues}
 
     def changed_since(self, before: Totals) -> set[str]:

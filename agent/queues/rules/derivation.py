@@ -16,14 +16,14 @@ class QueueRule(StrEnum):
 
     CAN_RECLAIM_FAIR_SHARE = "allocated + request fits the fair share"
     CAN_RECLAIM_QUOTA = "non-preemptible allocated + request fits the quota"
-    UNDER_QUOTA = "the reclaimer's side stays within its quota"
-    MAINTAIN_FAIR_SHARE = "maintain fair share: the victim's side is over its allocatable share"
-    GUARANTEE_QUOTA = "guarantee deserved quota: the reclaimer's side stays in quota, the victim's is over quota"
-    IN_QUOTA_PRIORITY = "in-quota queue priority: the reclaimer's side stays in quota and has the higher priority"
-    QUOTA_CANDIDATE = "the victim's side is over quota in a requested resource, or is not under quota in any"
-    SATURATION = "the reclaimer's side is not more saturated than a victim's sibling queue"
-    NON_PREEMPTIBLE_QUOTA = "non-preemptible allocated + request fits the quota on every level"
-    NO_TAKE_BACK = "no victim could immediately reclaim the resources back"
+    UNDER_QUOTA = "the reclaiming queue's branch stays within its quota"
+    MAINTAIN_FAIR_SHARE = "maintain fair share: the victim queue's branch is over its allocatable share"
+    GUARANTEE_QUOTA = "guarantee deserved quota: the reclaiming branch stays in quota, the victim branch is over quota"
+    IN_QUOTA_PRIORITY = "in-quota queue priority: the reclaiming branch stays in quota and has the higher priority"
+    QUOTA_CANDIDATE = "the victim queue's branch is over quota in a requested resource, or under quota in none"
+    SATURATION = "the reclaiming queue's branch is no more saturated than a sibling queue that loses resources"
+    NON_PREEMPTIBLE_QUOTA = "non-preemptible allocated + request fits the quota of the queue and its ancestors"
+    NO_TAKE_BACK = "no victim could immediately reverse the reclaim"
     LIMIT = "allocated + request fits the limit"
     QUOTA = "non-preemptible allocated + request fits the quota"
     STRICT_LIMIT = "strict mode: no growth if the queue has a limit"
@@ -33,7 +33,7 @@ class QueueRule(StrEnum):
     DESERVED = "deserved quota: capped at the request and the limit"
     DESERVED_BY_PRIORITY = "deserved quota, assigned by priority: reduced because quotas exceed the capacity"
     OVER_QUOTA = "over-quota: by priority level, weight and past usage, in whole units"
-    LEFT_OVER = "left-over: one unit each to the queues with the largest remainders in the priority level"
+    LEFT_OVER = "rounding remainder: one unit per queue, largest fraction first, within each priority level"
 
 
 @dataclass(frozen=True, slots=True)

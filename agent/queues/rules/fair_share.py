@@ -28,7 +28,7 @@ class Division:
     amount: float  # the total to divide
     names: tuple[str, ...]
     deserved: Sequence[float]  # the result of the deserved quota phase
-    left_over: Mapping[int, float]  # the result of the left-over phase, by position
+    left_over: Mapping[int, float]  # the assigned rounding remainders, by position
     fair_share: Sequence[float]  # the sum of all three phases
     unassigned: float  # the remainder; negative if the quotas alone exceed the amount
     reduced: Collection[int] = ()  # positions that got less than their quota under `quota_by_priority`
@@ -51,7 +51,7 @@ class FairShares:
         return tuple(step for queue in path for phases in self.phases(tree, queue.name) for step in phases)
 
     def phases(self, tree: QueueTree, name: str) -> tuple[tuple[QueueStep, QueueStep, QueueStep], ...]:
-        """Return the queue's deserved, over-quota and left-over steps for each resource."""
+        """Return the queue's deserved quota, over-quota and rounding remainder steps for each resource."""
         return tuple(_derivation_steps(division, name) for division in self.divisions[tree.queues[name].parent])
 
 
@@ -77,8 +77,8 @@ def divide_cluster(
     """
     result = {} if before is None else dict(before.shares)
     divisions = {} if before is None else dict(before.divisions)
-    due = _parents_to_divide(tree, total, before, changed)
-    usage = _usage_with_parents(tree, options.past_usage) if options.past_usage else {}
+    due = _parents_to_recompute(tree, total, before, changed)
+    usage = _aggregate_usage(tree, options.past_usage) if options.past_usage else {}
     for parent in ("", *tree.queues):  # parents before children
         if parent not in due or not (names := tree.children.get(parent)):
             continue
@@ -98,7 +98,7 @@ def divide_cluster(
     return FairShares(result, divisions)
 
 
-def _usage_with_parents(tree: QueueTree, given: Mapping[str, ResourceQuantities]) -> dict[str, ResourceQuantities]:
+def _aggregate_usage(tree: QueueTree, given: Mapping[str, ResourceQuantities]) -> dict[str, ResourceQuantities]:
     """Return the past usage of every queue. A queue without an entry has the sum of its children.
 
     KAI reads one series per queue, and the series of a parent includes its descendants.
@@ -109,7 +109,7 @@ def _usage_with_parents(tree: QueueTree, given: Mapping[str, ResourceQuantities]
     return usage
 
 
-def _parents_to_divide(
+def _parents_to_recompute(
     tree: QueueTree, total: ResourceQuantities, before: FairShares | None, changed: Collection[str]
 ) -> set[str]:
     """Return the parents whose division must be recomputed because a child or the total changed."""

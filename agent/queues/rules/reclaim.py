@@ -36,7 +36,7 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueLevel:
-    """The two queues that a reclaim compares: the reclaimer's and the victim's branch below their lowest common ancestor."""
+    """The branches that a reclaim compares: the reclaiming and the victim queue's ancestors just below their common ancestor."""
 
     reclaimer_side: QueueShare
     victim_side: QueueShare
@@ -48,7 +48,7 @@ class AllowedVictim(NamedTuple):
     queue: str
     strategy: Strategy
     level: QueueLevel
-    remaining: ResourceQuantities  # the allocation of the victim's side just before this eviction
+    remaining: ResourceQuantities  # the allocation of the victim queue's branch just before this eviction
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,7 +349,7 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
 def _check_quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
     """Check whether a queue is a reclaim candidate based on its quota.
 
-    It is one if it exceeds a finite quota in some requested resource, or is below its quota in none of them. The
+    A candidate exceeds a finite quota in some requested resource, or is under quota in no requested resource. The
     comparison has no tolerance in any profile.
     """
     under: QueueStep | None = None
@@ -372,11 +372,12 @@ def _check_quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> Qu
 def reclaimable(
     shares: QueueShares, reclaimer: Reclaimer, victims: Iterable[Victims], options: QueueOptions
 ) -> ReclaimResult:
-    """Check whether the reclaimer may evict exactly these victims.
+    """Check whether the reclaiming job may evict exactly these victims. One failed condition rejects the scenario.
 
-    Each victim, in order, must be allowed by a strategy given the remaining allocation of its side. Then, from the
-    reclaimer's queue up, no level may become more saturated (times the multiplier) than a sibling that loses resources,
-    and non-preemptible workloads must stay within quota. One failure rejects the whole scenario.
+    * A strategy must allow each victim, in order, given the remaining allocation of the victim queue's branch.
+    * The reclaiming queue and its ancestors must not become more saturated (times the multiplier) than a sibling that
+      loses resources.
+    * Their non-preemptible workloads must stay within quota.
     """
     _reclaimer_share(shares, reclaimer.queue)
     scenario = ReclaimScenario(shares, reclaimer, options)

@@ -31,7 +31,7 @@ from agent.queues.rules.tree import ancestry
 
 
 class TakeBackKind(StrEnum):
-    """The reason why evicted jobs could immediately reclaim their resources back.
+    """The reason why the evicted jobs could immediately reverse a reclaim.
 
     Only LIMIT_BELOW_QUOTA affects victims that the in-quota strategy alone allowed.
     """
@@ -44,7 +44,7 @@ class TakeBackKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TakeBack:
-    """A reversible reclaim: the evicted jobs of `queue` could immediately reclaim `resources` back."""
+    """A reversible reclaim: the evicted jobs of `queue` could immediately reclaim `resources` again."""
 
     kind: TakeBackKind
     queue: str
@@ -84,7 +84,7 @@ def take_backs(
     taken = iter(verdict.taken)
     for group in victims:
         released = tuple(next(taken).strategy for _ in group.resources)
-        for resources, strategies in _reverse_reclaims_to_try(group, released):
+        for resources, strategies in _candidate_reverse_reclaims(group, released):
             back = Reclaimer(group.queue, resources)
             if (
                 not can_reclaim(after, back, options).allowed
@@ -97,7 +97,7 @@ def take_backs(
                 yield TakeBack(_classify_take_back(strategies, by, mixed=mixed), group.queue, resources, strategies, by)
 
 
-def _reverse_reclaims_to_try(
+def _candidate_reverse_reclaims(
     group: Victims, released: tuple[Strategy, ...]
 ) -> Iterator[tuple[ResourceQuantities, tuple[Strategy, ...]]]:
     """Yield the reverse reclaims to try: each victim alone, then all victims of the queue together."""

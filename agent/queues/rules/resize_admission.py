@@ -58,7 +58,7 @@ def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
 
     For each resource whose total request changes, this is the new total minus the pod's current size (the largest of
     desired, allocated and actual). Moving requests between containers and changing limits therefore add nothing, but
-    stepping back from an infeasible size can.
+    reducing an infeasible request can still be growth.
 
     pod_level: use the request of the whole pod, so that containers can grow within a pod-level request. If False,
         only container requests count.
@@ -167,7 +167,7 @@ def _build_step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, hol
 def _headroom(
     path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharge] | None, *, preemptible: bool
 ) -> int:
-    """Return the largest growth of the rejected resource that would fit the pod's queue and all its ancestors."""
+    """Return the headroom for the rejected resource: the largest growth that fits the pod's queue and all ancestors."""
     if failed.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA):
         return 0
     bounds = [
@@ -204,7 +204,7 @@ class ResizeReason(StrEnum):
 
 
 class AdmissionMode(StrEnum):
-    """How a limit or quota rejects growth: because the growth exceeds it (CAPACITY), or merely because it is set (STRICT)."""
+    """The cause of a rejection: the growth exceeds a bound (CAPACITY), or strict mode forbids any growth (STRICT)."""
 
     CAPACITY = "capacity"
     STRICT = "strict"

@@ -150,7 +150,7 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
 
 
 def queue_labels(labels: Mapping[str, _T], more: Collection[str]) -> dict[str, _T]:
-    """Return the labels of a pod that matter to queues: KAI's own, and those with the keys `more`."""
+    """Return the pod labels that queue accounting uses: KAI's labels, plus the keys in `more`."""
     return {
         key: value
         for key, value in labels.items()
@@ -168,7 +168,7 @@ def _requests_only(resources: ResourceRequirements) -> ResourceRequirements:
 
 
 def _matches_spec(status: ContainerStatus, container: Container | None) -> bool:
-    """Return whether a container's status matches its requests, so that the spec alone determines its size."""
+    """Return whether a container's status matches its spec requests, which makes the status redundant."""
     return (
         container is not None and container_requests(container, status, infeasible=True) == container.resources.requests
     )
@@ -198,9 +198,9 @@ def pod_group_of(pod: Pod, directory: Directory) -> PodGroup | None:
 def queue_of(
     pod: Pod, group: PodGroup | None, queue_label: str = QUEUE_LABEL, scheduler_name: str = SCHEDULER_NAME
 ) -> str:
-    """Return a pod's queue: that of its pod group, else that of its label, else "" for no queue.
+    """Return a pod's queue from its pod group, falling back to its queue label, or "" if there is neither.
 
-    KAI creates groups only for its own pods, so another scheduler's pod has no queue, regardless of its label.
+    The label is ignored for pods of other schedulers, because KAI creates no groups for them.
     """
     if group is not None and group.queue:
         return group.queue
@@ -208,7 +208,7 @@ def queue_of(
 
 
 def priority_of(class_name: str, directory: Directory) -> int:
-    """Return the value of the named PriorityClass, else that of the global default, else 50."""
+    """Return the value of the named PriorityClass, falling back to the global default class and then to 50."""
     if (named := directory.priority_classes.get(class_name)) is not None:
         return named.value
     default = next((each for each in directory.priority_classes.values() if each.global_default), None)

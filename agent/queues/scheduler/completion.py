@@ -181,7 +181,7 @@ class _PodGroupAssignment:
         return _with_group_annotation(pod, name)
 
     def _add_missing_group(self, name: str, pod: Pod) -> None:
-        """Create a pod group that a pod refers to but the input lacks, using the pod's metadata in place of its owner's."""
+        """Create a referenced but missing pod group. The pod's metadata stands in for the owner's."""
         owner = pod_as_workload(pod)
         if workload_of(name) != pod.name:  # KAI reads topology annotations from the owner only
             owner = replace(owner, annotations={})
@@ -201,7 +201,7 @@ class _PodGroupAssignment:
         return group
 
     def _unique_group_name(self, namespace: str, name: str) -> str:
-        """Return the owner's name or, if another group has it, a name of KAI's form pg-NAME-UID."""
+        """Return the owner's name as the group name, or pg-NAME-UID as in KAI if that name is taken."""
         if (namespace, name) not in self._taken:
             return name
         return f"pg-{name}-00000000-0000-0000-0000-{next(self._serial):012x}"

@@ -275,7 +275,7 @@ class Cycle:
             self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
 
     def _bind_to_idle_capacity(self, pods: Sequence[JobPod]) -> bool:
-        """Bind all pods to idle node capacity and return True. If any must wait for a terminating pod, bind none."""
+        """Bind all pods to idle node capacity and return True, or bind none if any pod must wait for a terminating pod."""
         for count, pod in enumerate(pods):
             if not self._idle.fits(pod, pod.node or ""):
                 for bound in pods[:count]:
@@ -533,7 +533,7 @@ def _decide_job(
     lacks = refused.get(EventKind.ALLOCATED, "the scheduler's allocate action is disabled")
     takers = [event.job for event in before if event.victims]
     if takers and cycle.has_room(work):
-        reason = f"{lacks}; the victims of {takers[-1]} free enough resources, so it can start in a later cycle"
+        reason = f"{lacks}; evictions for {takers[-1]} free enough resources, so this job can start in a later cycle"
     elif at_first and before:
         first = ", ".join(event.job for event in before[:3])
         reason = f"jobs that are scheduled first use the free capacity: {first}" + (

@@ -41,10 +41,9 @@ def make_room_for(
     *,
     reclaims: bool,
 ) -> list[VictimPiece] | None:
-    """Select victims on the pod's node, or return None if they do not free enough resources.
+    """Select victims on the pod's node, or return None if evicting them would not free enough resources.
 
-    reclaims: whether `order` has jobs of other queues, to which the reclaim rules apply, rather than lower-priority
-        jobs of the same queue.
+    reclaims: True if `order` has jobs of other queues, so the reclaim rules apply; False for preemption within the queue.
     """
     node = pod.node or ""
     free, taken, queue = room.free.get(node, ZERO), list[VictimPiece](), work.job.queue

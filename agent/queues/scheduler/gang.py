@@ -185,12 +185,12 @@ def _place_recursively(
 
 
 def _non_preemptible_gang(gang: Gang) -> Gang:
-    """Return a copy of the gang whose minimums are its numbers of non-preemptible pods or subgroups."""
+    """Return a copy of the gang with each minimum set to the number of non-preemptible pods or subgroups."""
     return replace(gang, least=gang.core, parts=tuple(map(_non_preemptible_gang, gang.parts)))
 
 
 def _ordered_subgroups(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
-    """Return the subgroups in scheduling order: first those below their minimum, then those least above it."""
+    """Return the subgroups in scheduling order: those below their minimum first, then by smallest surplus."""
 
     def rank(part: Gang) -> tuple[bool, bool, float, str]:
         pods = _pods_of_subgroup(part, held)

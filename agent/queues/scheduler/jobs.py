@@ -294,7 +294,7 @@ def _job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
 
 
 def _shared_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
-    """Return the number of GPUs that a pod requests fractions of (0 for whole GPUs), and those assigned to it."""
+    """Return a pod's number of fractional GPUs (0 for whole GPUs) and its assigned devices."""
     if FRACTION not in pod.annotations and MEMORY_MIB not in pod.annotations:
         return 0, ()
     asked = gpu_request(pod, {})

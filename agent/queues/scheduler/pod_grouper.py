@@ -85,7 +85,7 @@ class PodGrouper:
         return pod.priority_class_name or (self.global_default if pod.priority is None else "")
 
     def ignored_annotations(self, owner: Workload, pod: Pod) -> Iterator[str]:
-        """Yield warnings about annotations that KAI ignores, although their author probably relies on them."""
+        """Yield warnings about annotations that are set but have no effect in KAI."""
         for key in (MIN_MEMBER_ANNOTATION, _TOPOLOGY, _REQUIRED_LEVEL, _PREFERRED_LEVEL):
             if key in pod.annotations and key not in owner.annotations:
                 yield f"{key} has no effect in the pod template: set it in the workload's own metadata"

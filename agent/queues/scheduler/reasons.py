@@ -69,7 +69,7 @@ def why_first(first: Job, job: Job, shares: QueueShares, total: ResourceQuantiti
     if first.queue == job.queue:
         if first.priority != job.priority:
             return f"{first.name} has priority {first.priority}, and {job.name} has {job.priority}"
-        return f"{first.name} is older, is below its minimum, or sorts first by name"
+        return f"{first.name} wins the tie by gang minimum, age or name"
     level = level_queues(shares, job.queue, first.queue)
     if level is None:
         return ""
@@ -173,7 +173,7 @@ def why_no_reclaim(proposal: ReclaimProposal) -> str:
 def why_no_preemption(
     work: Work, lower: Turns, shares: QueueShares, room: Room, options: QueueOptions, now: float
 ) -> str:
-    """Return why preempting lower-priority pods in a job's own queue does not help it, or "" if it would."""
+    """Return why preemption within the job's queue cannot start the job, or "" if it can."""
     trial, queue, protected = Trial(work, shares, room, options), work.job.queue, ""
     while (victim := lower.next()) is not None:
         whole = may_stop(victim.job, queue, shares, now, options)
@@ -199,7 +199,7 @@ def why_no_scenario(found: Finding, precedent: str) -> str:
         return f"with the victims that the scheduler picks, {_describe_failure(found.refusal)}"
     if found.ahead:
         return (
-            f"evicting {found.ahead} would free enough resources, but that job is scheduled first and takes them again"
+            f"evicting {found.ahead} would free enough resources, but that job is scheduled first and would reuse them"
         )
     return "no set of victims that the scheduler tries frees enough resources"
 
@@ -214,7 +214,7 @@ _FAILURE_TEXTS = {
     QueueRule.NON_PREEMPTIBLE_QUOTA: "would have non-preemptible pods above its quota",
     QueueRule.UNDER_QUOTA: "would be above its quota",
     QueueRule.SATURATION: "would be more saturated than a victim's queue",
-    QueueRule.NO_TAKE_BACK: "could immediately reclaim its resources back",
+    QueueRule.NO_TAKE_BACK: "could immediately reverse the reclaim",
 }
 
 

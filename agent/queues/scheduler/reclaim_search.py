@@ -86,7 +86,7 @@ class Trial:
         return placed
 
     def lacking(self) -> ResourceQuantities:
-        """Return the resources that the job still lacks, on the node that comes closest to fitting it."""
+        """Return the job's resource shortfall on the best-fitting node."""
         return self._room.shortage(self.pods)
 
     def may_help(self, pods: Iterable[JobPod]) -> bool:
@@ -215,7 +215,7 @@ def search_reclaim(
 class Givers:
     """A cached check of which queues one pending job may reclaim from.
 
-    All descendants of a sibling of the reclaimer's queue, or of a sibling of one of its ancestors, share one result.
+    The result is cached per branch: a subtree that splits off the reclaiming queue's path to the root.
     """
 
     def __init__(self, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
@@ -244,7 +244,7 @@ class Givers:
 def candidates(
     works: Iterable[Work], shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 ) -> dict[str, ReclaimResult]:
-    """Check each other queue that has evictable pods for whether it is a candidate for reclaim, in the order of `works`."""
+    """Run the reclaim candidate check on every other queue with evictable pods, in the order of `works`."""
     queues = dict.fromkeys(each.job.queue for each in works if can_give(each) and each.job.queue in shares)
     return {name: keeps_victim(shares, reclaimer, name, options) for name in queues if name != reclaimer.queue}
 

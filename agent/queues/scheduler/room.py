@@ -181,7 +181,7 @@ class Room:
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Return whether a running pod uses any resource for which its node cannot satisfy `wanted`."""
+        """Return whether a running pod uses a resource that its node lacks for the request `wanted`."""
         if pod.node is None or (free := self.free.get(self.home(pod.node))) is None:
             return False
         held = pod.amounts
@@ -293,9 +293,9 @@ class Room:
         return len(pods) - 1, tried
 
     def shortage(self, pods: Sequence[JobPod]) -> ResourceQuantities:
-        """Return the resources that the first unplaceable pod lacks, on the node that comes closest to fitting it.
+        """Return the resource shortfall of the first unplaceable pod on the best-fitting node.
 
-        If the cluster is treated as a single node, return the shortage of all the pods.
+        If the cluster is treated as a single node, return the shortfall of all the pods.
         """
         if WHOLE in self.free:
             return _shortfall(summed(pod.amounts for pod in pods), self.free[WHOLE])

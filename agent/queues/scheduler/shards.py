@@ -88,12 +88,12 @@ class Part:
         )
 
     def _non_default_settings(self) -> Iterator[str]:
-        """Yield the keys of the non-default settings, except those that shard selection and accounting already apply."""
+        """Yield the keys of non-default settings that neither shard selection nor accounting applies."""
         for key in sorted(self.settings.keys() - _APPLIED_SETTINGS):
             if self.settings[key] != _KAI_DEFAULTS.get(key) and not (key == "usageDBConfig" and self.whole.usage):
                 yield key
 
-    def usage_remarks(self, options: QueueOptions) -> Iterator[str]:
+    def past_usage_notes(self, options: QueueOptions) -> Iterator[str]:
         """Yield notes if `kValue` is set without past usage, or if past usage is given for a queue that does not exist."""
         if options.k_value_given and options.k_value and not options.past_usage:
             yield (
@@ -134,7 +134,7 @@ class Part:
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
         for key in self._non_default_settings():
             if key not in READ_SETTINGS:
-                yield f"{owner} sets {key}, which this result does not take into account"
+                yield f"{owner} sets {key}, which this result ignores"
             elif profile is Profile.V0_18 and key in LATER_SETTINGS:
                 yield f"{owner} sets {key}, which KAI-Scheduler {profile} does not support: use the profile {Profile.MAIN}"
 

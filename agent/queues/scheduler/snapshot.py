@@ -111,7 +111,7 @@ def take_snapshot(
         (*objects.problems, *refused),
         from_status,
         room,
-        (*_input_notes(objects, tree), *part.remarks(options.profile), *part.usage_remarks(options)),
+        (*_input_notes(objects, tree), *part.remarks(options.profile), *part.past_usage_notes(options)),
         frozenset(protected),
         part,
     )
@@ -137,7 +137,7 @@ def free_room(
 
 
 def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> ResourceQuantities:
-    """Return the capacity that the queues share: that of the ready nodes, minus pods that belong to no queue."""
+    """Return the capacity available to queues: the ready nodes' capacity minus the pods without a queue."""
     total = summed(nodes[name] for name in sorted(nodes))
     for job in jobs:
         if job.queue or job.name.startswith(UTILITY_NAMESPACES):
@@ -164,7 +164,7 @@ def tree_remarks(tree: QueueTree) -> Iterator[str]:
     for queue in tree.queues.values():
         if queue.unset_limits:
             names = ", ".join(sorted(queue.unset_limits))
-            yield f"queue {queue.name}: the limit of {names} is not set, which counts as 0: write -1 for no limit"
+            yield f"queue {queue.name}: the limit of {names} is not set, which counts as 0: set it to -1 for no limit"
         parent = tree.queues.get(queue.parent)
         if parent is None or not parent.has_resources:
             continue

@@ -97,7 +97,7 @@ def _nodes_of_pods(room: Room, pods: Sequence[JobPod]) -> list[str]:
 def _single_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
     """Yield sets of victims that each free a single node.
 
-    After each new candidate, one set is yielded for each node of its job: all candidates so far whose jobs run there.
+    Each new candidate yields one set per node that its job runs on. The set has all candidates so far with a job on that node.
     """
     has_room = room.may_hold(pods)  # if so, only a limit can block the job
     sizes = {pod._replace(name="") for pod in pods}

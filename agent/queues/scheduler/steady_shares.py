@@ -61,7 +61,7 @@ def _protected_gpus(share: QueueShare, due: float) -> float:
 
 
 class _RemainingGPUs:
-    """The queues' remaining GPU allocations during a search, none of which may drop below its protected amount."""
+    """The queues' remaining GPU allocations during a search. No queue may drop below its protected amount."""
 
     def __init__(self, steady: SteadyShares, shares: QueueShares, reclaimer: str, request: ResourceQuantities) -> None:
         self.left = {name: share.allocated.gpu for name, share in shares.items()}
@@ -69,10 +69,9 @@ class _RemainingGPUs:
         self._reclaimer, self._path = reclaimer, {share.queue.name for share in ancestry(shares, reclaimer)}
 
     def may_give(self, queue: str) -> bool:
-        """Return whether GPUs may be reclaimed from a queue.
+        """Return whether GPUs may be reclaimed from a queue. Call it for parents before children.
 
-        The queue must have more than its protected number of GPUs, and the reclaimer's branch fewer than its own. Call it
-        for parents before children.
+        The queue must be above its protected GPU count, and the reclaiming branch below its own protected count.
         """
         if queue in self._path:
             return queue != self._reclaimer

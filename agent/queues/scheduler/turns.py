@@ -87,7 +87,7 @@ class Work:
     def next_piece_on(self, node: str, *, whole: bool = True) -> tuple[JobPod, ...]:
         """Return the next pods to evict to free resources on a node.
 
-        If the job has pods above its minimum, only such a pod on that node is returned. Otherwise see `next_piece`.
+        If the job has surplus pods, return at most one surplus pod from that node. Otherwise fall back to `next_piece`.
         """
         if not self.next_piece(whole=False):
             return self.next_piece(whole=whole)
@@ -229,7 +229,7 @@ class Turns:
     def done(self, again: Work | None = None, taken: ResourceQuantities | None = None) -> None:
         """Finish the current job and reorder its queues.
 
-        again: the job to put back into the order.
+        again: the job to requeue.
         taken: the resources evicted from the job, if it was a victim.
         """
         if taken is not None:
@@ -239,9 +239,9 @@ class Turns:
         self._reinsert_queues(self._path)
 
     def changed(self, work: Work, *, belongs: bool) -> None:
-        """Reorder after a job and the shares of its queues have changed.
+        """Update the order after a job and its queues' shares have changed.
 
-        belongs: whether the job remains in this order.
+        belongs: False removes the job from this order.
         """
         if work.job.queue in self._shares:
             self._bump_version("job", work.job.name)
@@ -255,7 +255,7 @@ class Turns:
         heappush(jobs, _JobHeapEntry(work, version, last_first=self._last_first))
 
     def _reinsert_queues(self, path: Sequence[str]) -> None:
-        """Reinsert the queues on a leaf-to-root path at their current positions."""
+        """Reinsert the queues of a leaf-to-root path with updated sort keys."""
         for name in path:
             version = self._bump_version("queue", name)
             self._outdated += 1

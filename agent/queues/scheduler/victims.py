@@ -156,7 +156,7 @@ class VictimSearch:
     def _candidates_by_node(
         self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
     ) -> Iterator[VictimPiece]:
-        """Yield each candidate victim together with the others on its nodes. Nodes that can never fit a pod are skipped."""
+        """Yield each candidate victim with the other candidates on the same nodes. Skip nodes that can never fit a pod."""
         room, seen, left = self._session.room, set[str](), _MAX_NODES_SHORTENED * len(pods)
         sizes, has_room = {pod._replace(name="") for pod in pods}, room.may_hold(pods)
 
@@ -201,7 +201,7 @@ class VictimSearch:
 
 
 def _group_evictions(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
-    """Group evicted pods into reclaim units: each pod above a job's minimum alone, then the pods within it together."""
+    """Group evicted pods into reclaim units: one per surplus pod, then one for the job's minimum gang."""
     names = {pod.name for piece in lost for pod in piece.pods}
     of_job: dict[str, list[VictimPiece]] = {}
     for piece in victims:
@@ -232,7 +232,7 @@ class Failures:
         self._smallest: dict[object, Work] = {}
 
     def precedent(self, work: Work) -> str:
-        """Return the name of the failed job that causes this one to be skipped, or "" if it is not skipped."""
+        """Return the name of a similar failed job that justifies skipping this job, or "" if there is none."""
         failed = self._smallest.get(self._scheduling_signature(work))
         if failed is None or any(
             ours != theirs and _within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)

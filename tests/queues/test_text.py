@@ -84,7 +84,8 @@ def test_a_fair_share_is_explained_by_its_phases_from_the_top_down() -> None:
     fair = divide_cluster(tree, shares, amounts(cpu=1000, gpu=10), QueueOptions())
     lines = list(fair_share_lines(tree, shares, fair, "a"))
     assert lines[2] == (
-        "queue org, gpu: fair share 8 GPUs of 10 GPUs in the cluster = quota 8 GPUs + over-quota 0 GPUs + rounding remainder 0 GPUs"
+        "queue org, gpu: fair share 8 GPUs of 10 GPUs in the cluster = quota 8 GPUs + over-quota 0 GPUs"
+        " + rounding remainder 0 GPUs"
         " (requested 9 GPUs, quota 8 GPUs, limit 8 GPUs, over-quota weight 1)"
     )
     assert lines[5] == (

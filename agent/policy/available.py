@@ -1,4 +1,4 @@
-"""Computes what one pod can be allocated on each NUMA node now, for schedulers and for `explain`.
+"""Computes the resources available to a new pod on each NUMA node, for schedulers and for `explain`.
 
 This can be less than what is free. With full-pcpus-only, the free thread of a half-used core is unusable. Some CPUs
 must stay in the shared pool, and isolated CPUs are not mixed with ordinary ones. A NUMA node in a multi-node memory
@@ -26,7 +26,7 @@ def available(
     paused: bool = False,
     hugepages: FreeHugepages | None = None,
 ) -> dict[int, dict[str, int]]:
-    """Return the CPUs or bytes that one pod can be allocated, by NUMA node and resource.
+    """Return the CPUs or bytes available to a new pod, by NUMA node and resource.
 
     pods: the records of the pods in `grants`, to account for memory that a scale-down has not released yet.
     hugepages: the hugepages that are actually free; used only with `node.freeHugepages: refuse`. Other resources

@@ -92,7 +92,7 @@ def _release_unused_init_cpus(managers: Managers, cpu: CPUState, pod: Pod, init:
 def _release_cpus_above_peak_request(
     manager: CPUManager, cpu: CPUState, pod: Pod, init: Set[str], entries: Mapping[str, CPUSet]
 ) -> CPUState:
-    """Release the CPUs that these containers have above their peak request. The CPUs must be all ordinary or all isolated."""
+    """Release the containers' CPUs in excess of their peak request. Handles one CPU kind (ordinary or isolated)."""
     held = union(entries.values())
     others = union(cpus for name, cpus in entries.items() if name not in init)
     counted = most_at_once((each.kind, len(entries.get(each.name, ()))) for each in pod.containers)
@@ -108,7 +108,7 @@ def _release_cpus_above_peak_request(
 
 
 def _remap_to_retained_cpus(cpus: CPUSet, kept: CPUSet) -> CPUSet:
-    """Return a cpuset of the same size as `cpus` that lies within `kept`, changing as few CPUs as possible."""
+    """Remap `cpus` to an equally sized subset of `kept`, changing as few CPUs as possible."""
     same = cpus & kept
     return same | CPUSet.of(cpu for cpu, _ in zip(kept - same, range(len(cpus) - len(same)), strict=False))
 
@@ -186,7 +186,7 @@ def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
 
 
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
-    """Remove the temporary memory reservation of `hold_back` after an admission or resize decision about this pod.
+    """Undo the temporary memory reservation made by `hold_back`, keeping the pod's admission or resize result.
 
     before: the original grants.
     held_back: the result of `hold_back`.

@@ -75,7 +75,7 @@ def describe(key: Key) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """The original value of a setting, and the values written by pinfold that it may currently have."""
+    """A host setting's original value, and the values that pinfold may have written over it."""
 
     original: CPUSet
     written: frozenset[CPUSet]
@@ -155,7 +155,7 @@ def _is_new_irq(record: Record, setting: Setting) -> bool:
 
 
 def _without_exclusive_cpus(setting: Setting, original: CPUSet, goal: Goal) -> CPUSet:
-    """Return the original value without the exclusive CPUs; unchanged if no other CPU may be used."""
+    """Remove the exclusive CPUs from a setting's original affinity. Fall back to the original if no CPU is usable."""
     allowed = original or setting.inherited
     if not allowed & goal.exclusive:
         return original

@@ -53,6 +53,6 @@ class Node:
 A, B, C = (named(name, guaranteed(count)) for name, count in (("a", "2"), ("b", "4"), ("c", "3")))
 
 
-def nameless(name: str, cpus: str = "2") -> Pod:
+def pod_without_uid(name: str, cpus: str = "2") -> Pod:
     """Return a pod whose manifest has no UID."""
     return replace(named(name, guaranteed(cpus)), uid="")

@@ -113,13 +113,13 @@ def test_admission_allocates_exactly_what_is_available(history: tuple, data: st.
     near = affine_cpus(manager, 1 << numa)
     devices = DeviceHints(containers={"app": {"card": (Hint(1 << numa, preferred=True),)}})
 
-    def given_there(count: int) -> CPUSet | None:
+    def try_allocate_on_node(count: int) -> CPUSet | None:
         verdict = admit(managers, grants, named("next", guaranteed(str(count), "1Mi")), devices)
         got = verdict.grants.cpu.held_by("next")
         return got if verdict.admitted and got <= near else None
 
     if most:
-        assert given_there(most) is not None
+        assert try_allocate_on_node(most) is not None
     for count in range(most + 1, most + 4):
-        more = given_there(count)
+        more = try_allocate_on_node(count)
         assert more is None or manager.options.align_by_socket or manager.usable(more) != more

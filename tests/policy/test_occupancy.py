@@ -61,7 +61,7 @@ def format_allocation(report: Occupancy, uid: str) -> str:
 def test_effective_request_in_each_resize_state(
     spec: int, allocated: int, actual: int, state: ResizeState, expected: int
 ) -> None:
-    """Which amounts count while a resize is under way (kubernetes#117765)."""
+    """The effective request counts the right sizes in each state of a resize (kubernetes#117765)."""
 
     def of(cpus: int) -> Pod:
         return named("p", app(f"cpu={cpus}", f"cpu={cpus}"))
@@ -71,7 +71,7 @@ def test_effective_request_in_each_resize_state(
 
 
 def test_occupancy_report_lists_its_pods() -> None:
-    """Every report names its pods, so that a reader that missed one converges."""
+    """Every report lists all pods, so that a client can resync after missing a report."""
     node_ = Node(node(regular(9)), capacity("cpu=8 memory=64Gi"))
     y, x = named("y", guaranteed("2")), named("x", guaranteed("4"))
     node_.want(y)
@@ -86,7 +86,7 @@ def test_occupancy_report_lists_its_pods() -> None:
 
 
 def test_node_without_pinning_reports_policies_as_none() -> None:
-    """Schedulers then consider only the whole node; during a pause they find nothing available in its zones."""
+    """Without policies, schedulers ignore the NUMA zones. While the agent is paused, the zones have nothing available."""
     node_ = Node(node(regular(8), topology_policy="single-numa-node"), capacity("cpu=7 memory=64Gi"))
     found = {}
     for pinning in Pinning:
@@ -138,7 +138,7 @@ def test_report_shows_sizes_and_shortfall_of_deferred_resize() -> None:
 
 
 def test_memory_split_per_numa_node_matches_tables() -> None:
-    """The same calls in another order split differently; the report follows the tables."""
+    """The per-node memory split depends on allocation order, so the report must follow the memory tables."""
     managers = node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=23)
     node_ = Node(managers, capacity("cpu=7 memory=64Gi"))
     node_.want(named("p1", guaranteed("1", "24Gi")), named("p2", guaranteed("1", "2Gi")))

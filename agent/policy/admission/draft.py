@@ -49,7 +49,7 @@ class AdmissionDraft:
         return self.shared - self.managers.isolated
 
     def eligible_cpus(self, cpus: CPUSet, container: str) -> CPUSet:
-        """Return the subset of `cpus` that the container can be allocated: the ordinary or the isolated ones.
+        """Filter `cpus` to the CPU kind (ordinary or isolated) chosen for the container.
 
         container: its name, or "" for the whole pod.
         """

@@ -259,7 +259,7 @@ def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge
 
 @dataclass(frozen=True, slots=True)
 class _TrialAdmission:
-    """A trial admission of a pod with a different request for one resource of one container."""
+    """A dry-run admission of a pod with one container's resource request changed."""
 
     grants: Grants
     pod: Pod
@@ -317,7 +317,7 @@ def _container_with_resource_amount(container: Container, resource: str, quantit
 def pods_in_the_way(
     managers: Managers, grants: Grants, pod: Pod, owners: Mapping[str, str], judge: Judge
 ) -> tuple[str, ...]:
-    """Return the pods whose deletion, each on its own, would get this pod admitted.
+    """Return the pods that block this pod's admission. Deleting any one of them would make room.
 
     Only the first MAX_CANDIDATES pods with an allocation are tried.
     """
@@ -328,29 +328,29 @@ def pods_in_the_way(
 def all_in_the_way(
     managers: Managers, grants: Grants, pod: Pod, owners: Mapping[str, str], judge: Judge
 ) -> tuple[str, ...]:
-    """Return a minimal set of pods that must all be deleted to get this pod admitted, preferring the newest.
+    """Return a minimal set of pods to delete together to make room for this pod, preferring the newest.
 
     Returns () if the pod would not fit on an empty node, or if more than MAX_CANDIDATES pods would have to be tried.
     """
     newest = [uid for uid in reversed(list(owners)) if holds(grants, uid)]
 
-    def fits_without(uids: Sequence[str]) -> bool:
+    def fits_after_deleting(uids: Sequence[str]) -> bool:
         left = grants
         for uid in uids:
             left = remove(managers, left, uid)
         return judge(left, pod).admitted
 
     low, high = 1, len(newest)
-    if not newest or not fits_without(newest):
+    if not newest or not fits_after_deleting(newest):
         return ()
     while low < high:  # not monotonic (the best hint may change), so the prefix found is only nearly the shortest
         middle = (low + high) // 2
-        low, high = (low, middle) if fits_without(newest[:middle]) else (middle + 1, high)
+        low, high = (low, middle) if fits_after_deleting(newest[:middle]) else (middle + 1, high)
     going = newest[:high]
     if high > MAX_CANDIDATES:
         return ()
     for uid in newest[:high]:
         fewer = [other for other in going if other != uid]
-        if fits_without(fewer):
+        if fits_after_deleting(fewer):
             going = fewer
     return tuple(owners[uid] for uid in going)

@@ -108,7 +108,7 @@ def _lint_implausible_amounts(pod: Pod) -> Iterator[LintFinding]:
                 yield LintFinding("too-many-cpus", LintSeverity.WARNING, f"{path}.{listed}[{CPU}]", message, advice)
             if 0 < memory.number < _MIN_PLAUSIBLE_BYTES:
                 message, advice = (
-                    f"{memory} is less than any process needs",
+                    f"{memory} is too little memory to run any process",
                     "use the suffix Mi or Gi; m means a thousandth of a byte",
                 )
                 yield LintFinding("too-few-bytes", LintSeverity.WARNING, f"{path}.{listed}[{MEMORY}]", message, advice)
@@ -136,7 +136,7 @@ def _lint_unequal_requests_and_limits(pod: Pod) -> Iterator[LintFinding]:
                 LintSeverity.WARNING,
                 f"{path}.resources",
                 f"requests and limits of {_describe_container(container)} differ; the pod is Guaranteed only "
-                "because the sums over all its containers happen to be equal",
+                "because its total requests happen to equal its total limits",
                 "make requests and limits equal in every container",
             )
 
@@ -156,7 +156,11 @@ def _lint_missed_guaranteed_qos(pod: Pod) -> Iterator[LintFinding]:
             )
             if not limit:
                 where, why = f"limits[{name}]", f"{_describe_container(container)} has no {name} limit"
-                advice = f"set it to the request, {request}" if request else "set a limit; the request defaults to it"
+                advice = (
+                    f"set the limit equal to the request ({request})"
+                    if request
+                    else "set a limit; the request defaults to the limit"
+                )
             elif request != limit:
                 where, why = (
                     f"requests[{name}]",
@@ -171,7 +175,7 @@ def _lint_missed_guaranteed_qos(pod: Pod) -> Iterator[LintFinding]:
 
 
 def _lint_requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
-    """Yield a note for each integer CPU request without a limit, which is easily mistaken for exclusive CPUs."""
+    """Yield a note for each integer CPU request that has no limit. Users often expect these to get exclusive CPUs."""
     for path, container in pod.spec_paths():
         count = exclusive_cpus(container)
         if 0 < count <= _MAX_PLAUSIBLE_CPUS and CPU not in container.resources.limits:
@@ -288,7 +292,7 @@ def _lint_disabled_managers_gate(asked: ExclusiveRequests) -> Iterator[LintFindi
 
 
 def _lint_container_eligibility(pod: Pod) -> Iterator[LintFinding]:
-    """Yield a finding for each container that narrowly misses exclusive CPUs, and for each sidecar in a shared pool."""
+    """Yield findings for containers that almost qualify for exclusive CPUs, and for sidecars in a shared pool."""
     for path, container in pod.spec_paths():
         if container_equivalent_guaranteed(container):
             request = container.resources.requests[CPU]
@@ -363,6 +367,6 @@ def _lint_unused_pod_cpus(pod: Pod, asked: ExclusiveRequests, when: str) -> Iter
             LintSeverity.NOTE,
             f"spec.resources.requests[{CPU}]",
             f"{when}{left} of the pod's {asked.pod_cpus} CPUs would be idle: no app container or sidecar uses "
-            "them, and other pods cannot",
+            "them, and they are unavailable to other pods",
             f"request {in_words(CPU, asked.pod_cpus - left)} for the pod, or increase a container's request",
         )

@@ -104,11 +104,12 @@ def check_node_fit(
             raise OutOfResource(resource, requested, held, total)
 
 
-def held_by_resizes(resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]) -> str:
-    """Return a suffix for the rejection message that lists the unfinished resizes reserving this resource; "" if none do.
+def describe_resize_reservations(
+    resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]
+) -> str:
+    """Return a rejection message suffix that lists the unfinished resizes reserving this resource; "" if there are none.
 
-    The largest reservation comes first. A resize reserves the amount that its pod is charged above the smaller of its
-    allocated and its desired size.
+    The largest reservation comes first. A resize reserves the pod's charged amount minus min(allocated, desired).
     """
     holders = []
     for record in records:

@@ -17,15 +17,21 @@ from agent.model.podresources import PodDevices
 from agent.model.state import Grants, PodPhase, State
 from agent.policy.admission.draft import AdmissionDraft
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, PodAmounts, check_node_fit, held_by_resizes
+from agent.policy.admission.node_fit import (
+    NodeCapacity,
+    OutOfResource,
+    PodAmounts,
+    check_node_fit,
+    describe_resize_reservations,
+)
 from agent.policy.admission.pod_level import admit_pod_level
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.isolated import (
     POD,
+    all_ordinary_or_all_isolated_choices,
     describe_free_ordinary_and_isolated_cpus,
     ordinary_or_isolated_choices,
-    single_cpu_kind_choices,
 )
 from agent.policy.grants import free_again, hold_back, holds, remove
 from agent.policy.managers import Managers
@@ -84,7 +90,8 @@ def admit_pod(
     except OutOfResource as refusal:
         refused = AdmissionResult.refused(state.grants, verdict.claims, refusal)
         return replace(
-            refused, message=refused.message + held_by_resizes(refusal.resource, state.pods.values(), charged)
+            refused,
+            message=refused.message + describe_resize_reservations(refusal.resource, state.pods.values(), charged),
         )
     except Refusal as refusal:
         return AdmissionResult.refused(state.grants, verdict.claims, refusal)
@@ -94,7 +101,7 @@ def admit_pod(
 def name_ending_pods(
     managers: Managers, node: NodeCapacity | None, state: State, pod: Pod, refused: AdmissionResult
 ) -> AdmissionResult:
-    """Return the rejection with a hint that names the terminating pods, if this pod will fit once they are gone."""
+    """Add a hint to wait to the rejection, if terminating pods will free enough resources for this pod."""
     ending = [
         record.pod
         for uid, record in state.pods.items()
@@ -141,7 +148,7 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
     )
     for kinds in (
         *preferred,
-        *(each for each in single_cpu_kind_choices(manager, pod, counts) if each not in preferred),
+        *(each for each in all_ordinary_or_all_isolated_choices(manager, pod, counts) if each not in preferred),
     ):
         draft = AdmissionDraft(managers, pod, free, grants.memory.machine, kinds=kinds)
         results.append(_try_admit(draft, grants, asked, devices))

@@ -52,10 +52,10 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
 
 
 def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: Mapping[str, int], budget: int) -> None:
-    """Check that the exclusive containers do not leave the pod shared pool empty while another container needs it.
+    """Check that the pod shared pool is not empty if any container needs it.
 
-    Long-running containers share what sidecars and app containers leave. A regular init container shares what the
-    sidecars before it leave.
+    For sidecars and app containers, the pool is the pod-level amount minus their exclusive allocations. For a
+    regular init container, only the allocations of earlier sidecars are subtracted.
 
     slices: the exclusive amount by container; containers that are not listed use the pod shared pool.
     budget: the pod-level amount, in the same unit.
@@ -76,9 +76,9 @@ def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: 
 def slice_cpus(manager: CPUManager, pod: Pod, slices: Mapping[str, int], pod_cpus: CPUSet) -> dict[str, CPUSet]:
     """Divide the pod-level CPUs among the pod's containers.
 
-    A sidecar's exclusive CPUs leave the pool permanently. A regular init container uses what the sidecars before it
-    leave, and releases it afterwards. Then each app container takes its exclusive CPUs. The remainder is the pod shared
-    pool, which sidecars without exclusive CPUs also use.
+    Exclusive CPUs are assigned in spec order. Sidecars and app containers keep theirs; a regular init container's
+    CPUs can be reused by later containers. The remainder is the pod shared pool, which sidecars without exclusive
+    CPUs also use.
 
     Raises NotEnoughCPUs if the containers request more than the pod has.
     """
@@ -124,7 +124,7 @@ def slice_memory(
 
 
 def _reject_if_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
-    """Raise a TopologyAffinityError that names the empty pod shared pool, if that is why the alignment failed."""
+    """Raise TopologyAffinityError if the pod shared pool would be empty, to report that as the cause of misalignment."""
     managers, pod = draft.managers, draft.pod
     try:
         if managers.cpu is not None and asked.pod_cpus:

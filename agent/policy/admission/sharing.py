@@ -102,7 +102,7 @@ def why_shared(
 
 
 def main_sharing_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
-    """Return the most relevant reason why a pod has no exclusive CPUs: that of the app container with the largest CPU request."""
+    """Return the main reason why a pod has no exclusive CPUs, taken from the app container with the largest CPU request."""
     shared = [each for each in pod.containers if each.name in reasons]
     main = max(
         shared, key=lambda each: (each.kind is ContainerKind.APP, _cpu_request(each.resources).number), default=None
@@ -174,7 +174,7 @@ def _format_setting_as_yaml(change: Change) -> str:
 def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
     """Return why the pod is not Guaranteed, for each container.
 
-    A container whose own resources are correct gets the reason of the first container whose resources are not.
+    A correctly configured container inherits the reason of the first misconfigured container.
     """
     cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
@@ -296,7 +296,7 @@ def _cpu_request(resources: ResourceRequirements) -> Quantity:
 def _reasons_for_running_pod(
     reasons: Mapping[str, SharingReason], managers: Managers, record: PodRecord, grants: Grants
 ) -> Iterator[tuple[str, SharingReason]]:
-    """Adjust the reasons for having no exclusive CPUs to a running pod's actual allocation.
+    """Yield why each shared container of a running pod has no exclusive CPUs, based on the pod's actual allocation.
 
     The allocation may date from an earlier configuration, because a change takes effect only when the pod is recreated.
     """

@@ -143,7 +143,7 @@ def find_causes(scene: MachineSamples, victim: Victim) -> tuple[Cause, ...]:
 def _other_cpu_users(
     scene: MachineSamples, cpus: CPUSet, own: Collection[int]
 ) -> list[tuple[Kind, str, float, CPUSet, str]]:
-    """Return the other users of these CPUs, busiest first, as (kind, name, share of one CPU, CPUs, busiest thread)."""
+    """Return the other consumers of these CPUs, busiest first, as (kind, name, CPU usage, CPUs, busiest thread)."""
     shares: dict[tuple[Kind, str], dict[Thread, float]] = {}
     places: dict[tuple[Kind, str], CPUSet] = {}
     for thread, seen_on, used in busy_threads(scene.before, scene.after):
@@ -180,14 +180,14 @@ def _find_competing_tasks(scene: MachineSamples, victim: Victim) -> Iterator[Cau
     unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
         message = (
-            f"interrupt handlers, or tasks that exited, moved or are not visible, used {unnamed:.0%} of its CPU time"
+            f"interrupt handlers, or tasks that exited, moved or are not visible, used {unnamed:.0%} of the CPU time"
         )
         yield Cause(Kind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`")
 
 
 def _host_isolation_remedy(scene: MachineSamples, part: Part, what: str) -> str:
     if part in scene.isolated:
-        return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that it has not moved"
+        return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that were not moved"
     return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
 
 
@@ -201,7 +201,7 @@ def _remedy_for_competing_task(scene: MachineSamples, kind: Kind, name: str) -> 
             return _host_isolation_remedy(scene, Part.INTERRUPTS, "movable interrupts")
         return "pinfold does not move kernel threads; see the boot options nohz_full and rcu_nocbs"
     if kind is Kind.PROCESS:
-        return "it is in no systemd unit; restrict it to the reserved CPUs with taskset"
+        return "the process is not in a systemd unit; restrict it to the reserved CPUs with taskset"
     if scene.cgroup_version == 1:
         return (
             "set CPUAffinity= of the unit to the reserved CPUs; enforcement.hostIsolation moves units only on cgroup v2"
@@ -244,7 +244,7 @@ def _detect_cpu_steal(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
     share = sum(_busy_and_steal_fractions(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
     if share >= _MIN_CPU_SHARE:
         remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
-        yield Cause(Kind.STEAL, "", f"the hypervisor took {share:.0%} of its CPU time", remedy)
+        yield Cause(Kind.STEAL, "", f"the hypervisor took {share:.0%} of the CPU time", remedy)
 
 
 def _find_busy_smt_siblings(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:

@@ -15,7 +15,7 @@ Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, wit
 
 
 def isolation_gap(exclusive: CPUSet, timeline: Timeline, started: float) -> float:
-    """Return the longest time, in seconds, for which an exclusive CPU was still shared during one change.
+    """Return the isolation gap of one change: the longest time, in seconds, that an exclusive CPU remained shared.
 
     For each exclusive CPU, the gap runs from the owner's write (or `started`, if there is none) to the last write that
     removed the CPU from another cgroup. All times are seconds on one clock. Failed writes are skipped: their gap is

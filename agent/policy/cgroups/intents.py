@@ -218,7 +218,7 @@ def _pod_shared_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
 
 
 def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
-    """Return the CFS quota that a container needs because of its pod's CPU allocation; None if the allocation has no effect."""
+    """Return the container's CFS quota as adjusted for the pod's CPU allocation; None if no adjustment applies."""
     own = cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
     if has_slice(cpu, pod, container) and rules.lift_quotas:
         # a kubelet may have resized the container below the CPUs that it keeps
@@ -242,8 +242,9 @@ def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: Cgrou
 def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
     """Return the CPU limit, in millicores, of a container without exclusive CPUs in a pod with a pod-level limit.
 
-    The shared containers divide what the exclusive containers leave of the pod's limit. Each gets its request, plus an
-    equal part of the remainder up to its own limit. So they cannot cause an exclusive container to be throttled.
+    The pod limit minus the exclusive allocations is split among the shared containers. Each gets its request plus
+    an equal share of the remainder, capped at its own limit. This prevents them from throttling exclusive
+    containers.
     """
     kinds = (
         (ContainerKind.SIDECAR, ContainerKind.APP)

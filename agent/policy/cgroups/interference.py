@@ -35,11 +35,11 @@ _MAX_LAG_SECONDS = 1.0  # with nohz_full, the usage of a running task is updated
 
 NOT_MEASURED = "it has not been measured yet"
 _NO_PSI = "CPU pressure data is unavailable for its cgroup (requires cgroup v2, Linux 5.13 and PSI)"
-_THROTTLED = "a CFS quota throttled it, and the kernel counts that as lost time too"
-_NO_USAGE = "the CPU usage of its cgroup cannot be read; cgroup v1 needs the cpuacct controller"
-_NO_CPU_TIMES = "/proc/stat cannot be read, or lacks one of its CPUs"
+_THROTTLED = "the cgroup was throttled by a CFS quota, which the kernel also counts as lost time"
+_NO_USAGE = "the cgroup's CPU usage cannot be read; cgroup v1 needs the cpuacct controller"
+_NO_CPU_TIMES = "/proc/stat cannot be read, or does not list all the exclusive CPUs"
 _NO_STEAL = "the hypervisor has never reported steal time"
-_RESET = "its counters were reset"
+_RESET = "the kernel's counters were reset"
 
 Owner: TypeAlias = tuple[str, str]  # pod UID, and container name or WHOLE_POD
 
@@ -117,7 +117,7 @@ class Reading:
     def level(self) -> Level:
         """The overall interference level.
 
-        A low `others` value is enough to report quiet, because time is lost only when other tasks run.
+        A low `others` value alone is enough for the level quiet: CPU time can be lost only to other tasks.
         """
         if self.excess:
             return Level.DISTURBED
@@ -125,7 +125,7 @@ class Reading:
 
 
 class MeasurementHistory(NamedTuple):
-    """The measurement history of one container or pod since its cgroup or its CPUs last changed."""
+    """The measurement history of one container or pod. A change of cgroup or CPUs resets the history."""
 
     subject: MeasurementTarget
     last: Sample | None = None
@@ -235,13 +235,13 @@ def find_measurement_targets(
         if not cpus:
             return "its CPUs are offline"
         if any(verdicts[each].outcome is Outcome.NOT_APPLIED for each in members):
-            return "its allocation is not applied"
+            return "the CPU allocation is not applied"
         if name != WHOLE_POD and len(members) > 1:
-            return "two instances of it are running"
+            return "two instances of the container are running"
         groups: list[CgroupKey] = [*members, *(replace(each, inner=True) for each in members)]
         own = next((each for each in ([pod] if name == WHOLE_POD else groups) if each in observed), None)
         if own is None or not all(each in tasks and tasks[each].is_managed for each in members):
-            return "no cgroup with its tasks was found"
+            return "the workload's tasks were not found in any cgroup"
         if not observed[own].effective <= cpus or (name != WHOLE_POD and observed[own].effective != cpus):
             return "its cpuset has just changed"
         others = (each for each in (pod, *groups) if each != own and each in observed)

@@ -31,14 +31,14 @@ class LateStarts:
         return names
 
     def may_restart(self, key: ContainerCgroup, listed: DesiredPod | None) -> bool:
-        """Return whether this would be the container's first restart, and the kubelet would start it again."""
+        """Return whether pinfold may restart the container: it has not done so before, and the kubelet would recreate it."""
         if listed is None or replace(key, instance="") in self.restarted:
             return False
         return key.container in listed.restartable and not (listed.terminal or listed.pod.terminating)
 
 
 def assume_all_containers_restarted(state: State) -> LateStarts:
-    """Return a record that treats every container as already restarted once. It is used if the saved record is lost."""
+    """Mark every container as already restarted once. This is the fallback if the saved record is lost."""
     keys = (ContainerCgroup(uid, each.name) for uid, record in state.pods.items() for each in record.pod.containers)
     return LateStarts(restarted=frozenset(keys))
 
@@ -48,8 +48,8 @@ def was_never_pinned(
 ) -> bool:
     """Return whether a container still has its inherited cpuset instead of its exclusive CPUs (`own`).
 
-    A container that was pinned and then resized or moved can also have the wrong CPUs. But it never has its pod's whole
-    cpuset, or reserved CPUs.
+    A pinned container can also have the wrong CPUs after a resize or move. Only an unpinned container has the pod's
+    whole cpuset, or reserved CPUs.
     """
     cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
     return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))

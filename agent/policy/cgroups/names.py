@@ -147,7 +147,7 @@ class Kubepods:
         return cls(_build_cgroup_path(driver, [*_split_cgroup_root(cgroup_root), "kubepods"]))
 
     def qos(self, qos: QOSClass) -> PurePosixPath:
-        """Return the cgroup that the pods of a QoS class are in: kubepods itself for Guaranteed."""
+        """Return the parent cgroup for pods of a QoS class. For Guaranteed pods, this is kubepods itself."""
         return self.path if qos is QOSClass.GUARANTEED else self._child_cgroup_path(self.path, qos.lower())
 
     def pod(self, qos: QOSClass, uid: str) -> PurePosixPath:

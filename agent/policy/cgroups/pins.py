@@ -60,7 +60,7 @@ class PinPlan:
 def pins(
     grants: Grants, pods: Mapping[str, Pod], observed: Mapping[CgroupKey, Observed], rules: CgroupOptions
 ) -> PinPlan:
-    """Return the writes that give every observed cgroup its desired settings; none if all already have them.
+    """Plan the writes that bring every observed cgroup to its desired settings. The plan is empty if nothing differs.
 
     observed: the settings that the kernel reports, never the last written ones. A cpuset is correct only if it is both
         configured and effective.
@@ -69,7 +69,7 @@ def pins(
 
 
 def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
-    """Plan the cgroup writes like `pins`, but from cached desired settings. An idle iteration does no other work."""
+    """Plan the cgroup writes from cached desired settings; see `pins`. This is the only work of an idle iteration."""
     planned: list[Pin] = []
     starved: list[CgroupKey] = []
     for key, seen in observed.items():
@@ -81,7 +81,7 @@ def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan
 
 
 def _cpus_retained_by_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:
-    """Return the CPUs that a container's pod has before, during and after the change; empty if unknown."""
+    """Return the intersection of the parent pod's current and desired cpusets; empty if unknown."""
     above = PodCgroup(key.pod) if isinstance(key, ContainerCgroup) else None
     if above is None or above not in observed:
         return CPUSet()
@@ -131,7 +131,7 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
 
 
 def _changed_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
-    """Return the changed settings other than the CPUs, as (lowered limits to write first, all remaining settings)."""
+    """Diff all settings except `cpuset.cpus`, and return (limit decreases to write first, all other changes)."""
     quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
     memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None
     less_cpu, less_memory = _is_lower_limit(seen.quota_us, quota), _is_lower_limit(seen.memory_bytes, memory)

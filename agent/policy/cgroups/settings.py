@@ -55,7 +55,7 @@ class Settings:
         return self != _NOTHING
 
     def overlaid(self, later: Settings) -> Settings:
-        """Return these settings overridden by those that `later` sets."""
+        """Merge two sets of cgroup settings. Values set in `later` take precedence."""
         return Settings(
             cpus=self.cpus if later.cpus is None else later.cpus,
             mems=self.mems if later.mems is None else later.mems,
@@ -85,7 +85,10 @@ class Observed:
     withheld: CPUSet = field(default_factory=CPUSet)  # configured CPUs that another cgroup's cpuset partition has taken
 
     def has_cpus(self, cpus: CPUSet) -> bool:
-        """Return whether the cgroup is set to these CPUs and can use them. CPUs in other cgroups' partitions are ignored."""
+        """Return whether both the configured and the effective cpuset equal `cpus`.
+
+        CPUs in other cgroups' partitions are ignored.
+        """
         return self.cpus == cpus and (self.effective == cpus or self.effective == cpus - self.withheld)
 
 
@@ -99,7 +102,7 @@ def shares_differ(seen: Observed, shares: int | None) -> bool:
 
 
 def lacking(seen: Observed, wanted: Settings) -> Settings:
-    """Return the desired settings that the cgroup does not have in effect. Settings whose file is missing are ignored."""
+    """Return the desired settings that differ from the observed ones. Settings without a cgroup file are ignored."""
     return Settings(
         cpus=wanted.cpus if wanted.cpus is not None and not seen.has_cpus(wanted.cpus) else None,
         mems=wanted.mems if wanted.mems is not None and seen.mems != wanted.mems else None,

@@ -65,7 +65,7 @@ def cleared_cpuset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[P
 
 
 def whole_percents(settings: Settings) -> Settings:
-    """Return the settings without a CFS quota that systemd cannot store exactly, because it is not a whole percent."""
+    """Drop the CFS quota from the settings unless it is a whole percent, the only precision that systemd stores."""
     exact = settings.quota_us in (None, NO_LIMIT) or (settings.quota_us or 0) % _PERCENT_US == 0
     return settings if exact else replace(settings, quota_us=None)
 
@@ -97,7 +97,8 @@ def pod_slice(root: PurePosixPath, uid: str) -> PurePosixPath:
     name = f"{root.name.removesuffix('.slice')}-pod{checked_uid(uid).replace('-', _DASH)}.slice"
     if len(name) > MAX_UNIT_NAME:
         raise CgroupNameError(
-            f"pod UID {uid!r} is too long for a systemd unit name", hint="use fewer '-' in it, or a UUID"
+            f"pod UID {uid!r} is too long for a systemd unit name",
+            hint="use a UID with fewer '-' characters, or a UUID",
         )
     return root / name
 

@@ -68,7 +68,9 @@ def adjust_intents(
 
 
 def _can_remove_quota(tasks: Collection[Tasks], own: CPUSet) -> bool:
-    """Return whether a pod's quota can be removed safely. For a sandboxed pod, it is the host's only limit.
+    """Return whether a pod's CFS quota can be removed safely.
+
+    The pod quota is the only host-side limit on a sandboxed pod.
 
     All containers of a pod use one runtime, so one container with tasks in its own cgroup rules out a sandbox.
     """

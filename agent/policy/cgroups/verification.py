@@ -38,7 +38,7 @@ class Verdict:
 
 
 APPLIED = Verdict(Outcome.APPLIED)
-UNCHECKED = Verdict(Outcome.UNKNOWN, "its cgroup has not been checked yet")
+UNCHECKED = Verdict(Outcome.UNKNOWN, "the container's cgroup has not been checked yet")
 _EXITED = Verdict(Outcome.UNKNOWN, "its tasks were not found; it may have just exited")
 _RELEASED = Verdict(Outcome.NOT_APPLIED, "the node is released; `pinfold pause --off` pins the container again")
 _RANK = {outcome: rank for rank, outcome in enumerate(Outcome)}
@@ -107,7 +107,7 @@ def verify(
     """
     wanted = intents.of(key)
     if wanted.settings.cpus is None and intents.exclusive:
-        return Verdict(Outcome.NOT_APPLIED, "the shared pool is empty, so it keeps its previous CPUs")
+        return Verdict(Outcome.NOT_APPLIED, "the shared pool is empty, so the container keeps its previous CPUs")
     if tasks.problem:
         return Verdict(Outcome.NOT_APPLIED, tasks.problem)
     if tasks.is_managed:
@@ -115,7 +115,7 @@ def verify(
     if tasks.place is TaskLocation.UNREADABLE:
         return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {tasks.error}")
     if not wanted.settings:  # the policies are none
-        return Verdict(Outcome.UNKNOWN, "it has no allocation to enforce, and its own cgroup contains no tasks")
+        return Verdict(Outcome.UNKNOWN, "the container has no allocation to enforce, and its cgroup contains no tasks")
     return _verify_unmanaged_cgroup(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
 
 
@@ -149,7 +149,7 @@ def _verify_managed_cgroup(
 
 
 def _describe_child_cgroup_restrictions(container: Observed, child: Observed) -> str:
-    """Describe how a child cgroup restricts tasks further than the container's; "" if it does not."""
+    """Describe how a child cgroup's settings are narrower than the container cgroup's; "" if they are not."""
     has_quota = child.quota_us not in (None, NO_LIMIT)
     mems = container.mems if child.mems and container.mems else None
     same = Settings(container.effective, mems, container.quota_us if has_quota else None)
@@ -216,7 +216,7 @@ def _verify_unmanaged_cgroup(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> 
         case _:
             missing = "no cgroup with its tasks" if has_pod else "no cgroup of its pod"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
-            reason = f"it is listed as running, but {missing} was found; {remedy}"
+            reason = f"the container is listed as running, but {missing} was found; {remedy}"
             return Verdict(Outcome.NOT_APPLIED, reason, may_have_exited=True)
 
 
@@ -268,7 +268,7 @@ def apply_grace_period(
     grace_seconds: float,
     outdated: Collection[str] = (),
 ) -> tuple[Mapping[ContainerCgroup, Verdict], Mapping[ContainerCgroup, float]]:
-    """Report containers whose tasks are missing as `unknown` during a grace period, because they may have just exited.
+    """Report containers with missing tasks as `unknown` during a grace period, in case they have just exited.
 
     Returns the updated verdicts and the next `missing_since`.
 

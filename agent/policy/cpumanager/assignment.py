@@ -180,7 +180,7 @@ def _lowest_numbered_cpus(mask: int, count: int) -> int:
 
 
 def _take_cpus_from_one_uncore_cache(cores: Iterable[int], free: int, need: int) -> int:
-    """Select exactly `need` CPUs from the first cores of one uncore cache; return 0 if their free CPUs do not add up to that.
+    """Select exactly `need` CPUs from one uncore cache, in core order. Return 0 if there is no exact fit.
 
     For an odd need, one surplus CPU is dropped, so that an odd request also stays within one cache
     (kubernetes/kubernetes#131850).
@@ -279,10 +279,10 @@ def _pick_distributed(topology: CPUTopology, free: int, need: int, options: Pick
 def _numa_node_counts_to_try(
     topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int
 ) -> Iterable[int]:
-    """Return how many NUMA nodes to try distributing the CPUs over, in order of preference.
+    """Return the candidate NUMA node counts for distributing the CPUs, in order of preference.
 
-    The counts start at the fewest average-sized nodes that could fit the request, and go up to one CPU group per node.
-    If `min_numa_nodes` is above that minimum, they start there, and the smaller counts come last, in descending order.
+    The minimum is the request divided by the average node size. The maximum is one node per CPU group. Counts
+    ascend from the minimum or `min_numa_nodes`, whichever is larger. Any smaller counts follow in descending order.
     """
     groups_per_node = ceil(ceil(topology.num_cpus / group_size) / len(topology.numa_masks))
     least = ceil(groups / groups_per_node)

@@ -78,7 +78,7 @@ class _BalanceScoreConverter:
         return (isqrt(4 * deviations // self.nodes) + 1) // 2
 
     def max_cost_for_score(self, score: int) -> int:
-        """Return the largest cost that rounds to at most this score. No cost qualifies for a negative score."""
+        """Return the largest balance cost whose rounded score is at most this score. No cost has a negative score."""
         if score < 0:
             return -_NEVER
         deviations = (self.nodes * (2 * score + 1) ** 2 - 1) // 4
@@ -163,7 +163,7 @@ class _NUMACombinationSearch:
         return base + remainder.lowest_cost(self._scale.max_tied_cost(self._cost_lower_bound(counts)) - base)
 
     def _assign_remaining_cpu_groups(self, chosen: Sequence[int], cost: int) -> Mapping[int, int]:
-        """Assign the CPU groups that remain after the even share, and return their number by NUMA node.
+        """Distribute the remainder of the even split, and return the extra CPU groups per NUMA node.
 
         The first assignment that has the same balance score as `cost` is used.
         """
@@ -175,7 +175,7 @@ class _NUMACombinationSearch:
 
 
 def _greedy_cost_bound(spare: Sequence[int], left: int, group_size: int) -> int:
-    """Return a lower bound for the remainder's cost, by taking each group from the node with the most free CPUs."""
+    """Return a greedy lower bound for the remainder's cost: take each CPU group from the node with the most free CPUs."""
     if not left:
         return 0
     heap = [-cpus for cpus in spare]  # heapq keeps the smallest first
@@ -191,7 +191,7 @@ def _greedy_cost_bound(spare: Sequence[int], left: int, group_size: int) -> int:
 
 
 class _Remainder:
-    """A search for the most balanced way to assign the CPU groups that remain after each NUMA node's even share.
+    """A search for the most balanced distribution of the remainder, after CPU groups are split evenly over NUMA nodes.
 
     spare: the free CPUs of every node that has at least one whole group, in selection order.
     left: the number of remaining groups; at least one, and no more than the nodes have in total.
@@ -222,7 +222,7 @@ class _Remainder:
         return cost
 
     def first(self, limit: int) -> Sequence[int]:
-        """Return the CPU groups per NUMA node of the first assignment that costs at most `limit`. One must exist."""
+        """Return the first remainder distribution (CPU groups per NUMA node) with cost <= `limit`. One must exist."""
         givers = self._find_subset_with_one_group_per_node(limit)
         if givers is not None:
             return givers
@@ -262,9 +262,9 @@ class _Remainder:
         return given
 
     def _possible_node_contributions(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
-        """Return the numbers of CPU groups that a NUMA node can provide in the round-robin assignment.
+        """Return a NUMA node's options in the round-robin distribution, as (CPU groups taken, continues) pairs.
 
-        Each is paired with whether the last, partial round continues after this node.
+        continues: whether the final, partial round goes on to the next node.
         """
         groups = self._groups[place]
         if groups <= rounds:
@@ -275,10 +275,10 @@ class _Remainder:
         return groups * (self._size * groups - 2 * self._spare[place])
 
     def _lowest_cost_for_rounds(self, rounds: int) -> int:
-        """Return the lowest balance cost of a round-robin assignment with `rounds` full rounds and one partial round.
+        """Return the lowest balance cost of a round-robin distribution with `rounds` full rounds and one partial round.
 
-        This uses dynamic programming from the last NUMA node to the first. Costs are tracked by number of CPU groups, both
-        during the partial round and after it.
+        Uses dynamic programming from the last NUMA node to the first. Two tables hold the cost by CPU group count: one
+        while the partial round continues, and one after it has ended.
         """
         going_on = ended = [0] + [_NEVER] * self._left
         for place in reversed(range(len(self._spare))):

@@ -67,7 +67,7 @@ def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUS
 def _cpus_if_newly_admitted(
     manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
 ) -> CPUSet | None:
-    """Return the CPUs that a new container of the resized size would be allocated; None if that would fail."""
+    """Dry-run a fresh CPU allocation at the container's new size. Return the CPUs, or None on failure."""
     try:
         return allocate(manager, usable, len(held) + count, affinity, held)
     except (NotEnoughCPUs, SMTAlignmentError):
@@ -75,7 +75,7 @@ def _cpus_if_newly_admitted(
 
 
 def _grow_on_each_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
-    """Grow `held` until it has as many CPUs on each NUMA node as `ideal`; return None if a node already has more."""
+    """Grow the cpuset `held` to match the per-NUMA-node CPU counts of `ideal`. Return None if any count is exceeded."""
     result = held
     for mask in manager.topology.numa_masks.values():
         node = CPUSet(mask)

@@ -77,7 +77,9 @@ def ordinary_or_isolated_choices(
         yield {each.name: max(each.kinds, key=room.__getitem__) for each in requests}
 
 
-def single_cpu_kind_choices(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> Iterator[dict[str, CPUSet]]:
+def all_ordinary_or_all_isolated_choices(
+    manager: CPUManager, pod: Pod, counts: Mapping[str, int]
+) -> Iterator[dict[str, CPUSet]]:
     """Yield two fallback choices: ordinary CPUs for all containers, then isolated CPUs for all that accept them."""
     requests = _exclusive_cpu_requests(manager, pod, counts)
     for kind in manager.kinds:
@@ -87,7 +89,7 @@ def single_cpu_kind_choices(manager: CPUManager, pod: Pod, counts: Mapping[str, 
 def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[_ExclusiveCPURequest]:
     """Return the pod's requests for exclusive CPUs, in allocation order.
 
-    An init container that requests one CPU prefers an isolated CPU only if a later container also does and can reuse it.
+    By default, a single-CPU init container prefers an isolated CPU only if a later container prefers one too.
     """
     ordinary, isolated = manager.kinds
 

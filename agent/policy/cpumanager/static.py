@@ -53,9 +53,7 @@ class CPUManager:
         return self.usable(online - self.isolated), self.usable(online & self.isolated)
 
     def kind_of(self, held: CPUSet) -> CPUSet:
-        """Return the CPUs that an allocation can grow into: the isolated CPUs if all of `held` are isolated, else the
-        ordinary ones.
-        """
+        """Return the CPU pool to grow `held` from: the isolated CPUs if `held` is fully isolated, else the ordinary CPUs."""
         return self.kinds[-1 if held and held <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
@@ -87,7 +85,7 @@ class CPUManager:
 
     @property
     def managed(self) -> CPUSet:
-        """The CPUs that are in the shared pool unless allocated. Excludes isolated and strictly reserved CPUs."""
+        """The shared pool of an empty node: all CPUs except isolated and strictly reserved ones."""
         return (self.allocatable if self.options.strict_reservation else self.topology.all) - self.isolated
 
     @property
@@ -231,5 +229,5 @@ def check_whole_cores(manager: CPUManager, cpus: CPUSet) -> None:
 
 
 def reusable_after(kind: ContainerKind, reusable: CPUSet, cpus: CPUSet) -> CPUSet:
-    """Return the CPUs that later containers may reuse: an init container adds its CPUs, and other containers consume them."""
+    """Update the reusable CPUs after an allocation: init containers add to the set, and other containers consume it."""
     return reusable | cpus if kind is ContainerKind.INIT else reusable - cpus

@@ -65,7 +65,7 @@ def _is_one_node_of_numa_group(machine: MachineState, nodes: NodeMask) -> bool:
 
 
 def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
-    """Return the hints for an increased memory request that contain its current NUMA nodes; empty tuples if none fits.
+    """Return the topology hints for a memory increase. Each includes the current NUMA nodes; empty tuples if none fits.
 
     machine: the state without the container's current allocation.
     """
@@ -75,10 +75,10 @@ def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> Pro
 
 
 def staying_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
-    """Return the topology hint for a container's unchanged memory during a CPU increase: its current NUMA nodes.
+    """Return a memory hint for the container's current NUMA nodes, for a resize that increases only CPUs.
 
-    The hint is preferred if no fewer nodes would suffice. Returns None if the container has no pinned memory, because it was
-    admitted with the memory manager disabled.
+    The hint is preferred if its node count is minimal. Returns None if the container has no pinned memory (it was
+    admitted with the memory manager disabled).
     """
     if not held:
         return None

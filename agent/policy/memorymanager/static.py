@@ -167,9 +167,9 @@ def place(
 
 
 def reusable_after(kind: ContainerKind, reusable: Reusable, blocks: Blocks) -> dict[NodeMask, dict[str, int]]:
-    """Return the memory that later containers can reuse after this container is allocated.
+    """Update the reusable init container memory after one container's allocation.
 
-    An init container makes its blocks reusable, and any other container uses them up.
+    An init container adds its blocks to the reusable memory; other containers consume it.
     """
     result = {nodes: dict(amounts) for nodes, amounts in reusable.items()}
     for block in blocks:
@@ -184,7 +184,7 @@ def reusable_after(kind: ContainerKind, reusable: Reusable, blocks: Blocks) -> d
 def shrink_init_blocks(
     containers: tuple[Container, ...], entries: Mapping[str, Blocks], container: Container, blocks: Blocks
 ) -> dict[str, Blocks]:
-    """Shrink the blocks of earlier init containers, down to zero, by the memory that `container` reuses.
+    """Subtract the memory that `container` reuses from the blocks of earlier init containers, stopping at zero.
 
     Only blocks of the same type on the same NUMA nodes are reused, so the pod's blocks still add up to what is charged.
     """
@@ -208,7 +208,7 @@ def shrink_init_blocks(
 
 
 def finished_before(containers: tuple[Container, ...], name: str) -> frozenset[str]:
-    """Return the regular init containers before container `name`, which have terminated once it runs."""
+    """Return the regular init containers that precede container `name`. They terminate before it starts."""
     finished = []
     for container in containers:
         if container.name == name:

@@ -138,9 +138,9 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
 
 
 class PodMemoryByNUMANode:
-    """An incremental calculator of each pod's memory per NUMA node (`pod_splits`). Unchanged results keep their identity.
+    """An incremental cache of each pod's memory per NUMA node (`pod_splits`). Unchanged entries are reused.
 
-    One pod's result depends on other pods only on NUMA nodes that a multi-node allocation spans.
+    Pods affect each other's results only on NUMA nodes that belong to a multi-node allocation.
     """
 
     def __init__(self) -> None:
@@ -194,7 +194,7 @@ def _block_bytes_by_numa_node(left: Split, blocks: Blocks) -> Split:
 
 
 def cut(left: Split, blocks: Blocks) -> Split:
-    """Return a container's bytes per NUMA node within a pod-level allocation, and subtract them from `left`."""
+    """Carve a container's memory blocks out of the pod-level remainder `left`, and return the bytes per NUMA node."""
     result: Split = {}
     for block in blocks:
         size = block.size

@@ -53,7 +53,7 @@ def admitted_by_kubelet(source: str) -> bool:
 
 
 def paused(verdict: AdmissionResult) -> AdmissionResult:
-    """Turn an admission with an exclusive allocation into the rejection that a paused agent returns."""
+    """Replace an admission result that has an exclusive allocation with an "agent is paused" rejection."""
     return replace(verdict, admitted=False, reason=PAUSED, message=PAUSED_MESSAGE, hint=PAUSED_HINT)
 
 
@@ -63,7 +63,7 @@ def unplaced(verdict: AdmissionResult) -> PodProblem:
 
 
 def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecord:
-    """Return the record with the phase that its source reports. A terminating pod that is listed again becomes active."""
+    """Sync the record's phase from the pod source. A terminating pod becomes active if it is listed again."""
     if terminating:
         phase = PodPhase.TERMINATING
     elif running or record.phase is PodPhase.RUNNING:
@@ -74,7 +74,7 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
 
 
 def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
-    """Return the record with the sizes and resize state of the pod's status, for which the kubelet is authoritative."""
+    """Sync the record's sizes and resize state from the pod status. The kubelet is authoritative for both."""
     wanted = _with_last_confirmed_resources(wanted, record.pod)
     before, reported = record.resize, wanted.resize
     listed = wanted.pod if wanted.pod.status.qos_class else replace(wanted.pod, status=record.pod.status)
@@ -92,7 +92,7 @@ def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> P
 
 
 def _with_last_confirmed_resources(wanted: DesiredPod, known: Pod) -> DesiredPod:
-    """Return the desired pod with any sizes that the kubelet has not confirmed replaced by the last known ones."""
+    """Return the desired pod, falling back to the last known sizes where the kubelet has not confirmed new ones."""
     if not wanted.unconfirmed:
         return wanted
     kept = {each.name: each for each in known.containers if each.name in wanted.unconfirmed}
@@ -141,8 +141,8 @@ def pins_wait(record: PodRecord) -> PodRecord:
 
 
 def resized() -> PodProblem:
-    """Return the problem to report for a shared pod that qualifies for exclusive resources after a resize, but has none yet."""
-    return PodProblem("Resized", "the kubelet resized the pod, and it has no exclusive CPUs or pinned memory yet")
+    """Return the "Resized" problem: a resize made the pod eligible for exclusive resources, but none are allocated yet."""
+    return PodProblem("Resized", "the kubelet resized the pod, but the pod has no exclusive CPUs or pinned memory yet")
 
 
 def pins_follow(record: PodRecord) -> PodRecord:

@@ -24,7 +24,7 @@ _APISERVER = "apiserver"
 
 @dataclass(frozen=True, slots=True)
 class UnconfirmedPods:
-    """The pods that no source has listed since the agent started, or since their source was last unreachable."""
+    """The pods not yet seen in any pod list since the agent started or their source was last unreachable."""
 
     uids: frozenset[str] = frozenset()  # these keep their allocations although they may be missing from the list
     listed: frozenset[str] = frozenset()  # at the last update

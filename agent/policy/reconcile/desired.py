@@ -51,7 +51,7 @@ def with_uids(
 ) -> list[DesiredPod]:
     """Return the desired pods with a UID filled in for each.
 
-    A pod keeps its own UID, or gets the one saved for its manifest, or else a fresh one ("" if none is left).
+    The order of precedence is: the pod's own UID, the UID saved for its manifest, a fresh UID ("" if none is left).
 
     waiting: rejected pods by "namespace/name"; they keep the UID under which they were rejected.
     """
@@ -74,7 +74,7 @@ def _previous_uid(before: Pod | None, pod: Pod) -> str:
 
 
 def speakers(state: State, wanted: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
-    """Index the desired pods by UID. If two pods share a UID, or two files a name, the already admitted pod wins."""
+    """Index the desired pods by UID. On a duplicate UID or name, the already admitted pod wins."""
     found: dict[str, DesiredPod] = {}
     for each in wanted:
         record = state.pods.get(each.pod.uid)
@@ -107,9 +107,9 @@ def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
 class MissingPods:
     """Tracks pods missing from a kubelet's list when pinfold cannot see containers (`enforcement.backend: none`).
 
-    A kubelet that has just started briefly lists no pods, or only static ones. So a pod counts as alive until it is
-    missing from MISSING_ANSWERS consecutive responses over at least MISSING_SECONDS, unless its last status showed that
-    its containers had terminated, or its successor is listed.
+    Just after startup, a kubelet lists no pods, or only static ones. A missing pod therefore counts as alive for a
+    grace period of MISSING_ANSWERS consecutive responses and at least MISSING_SECONDS. There is no grace period if
+    the pod's containers had already terminated, or if a replacement pod is listed.
     """
 
     def __init__(self) -> None:

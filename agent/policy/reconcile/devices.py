@@ -1,4 +1,4 @@
-"""Tracks kubelet-allocated devices: which pods still wait for theirs, and whose devices are not aligned with their CPUs.
+"""Tracks kubelet-allocated devices: pods that are waiting for devices, and NUMA misalignment of devices and CPUs.
 
 The kubelet allocates devices, and pinfold never moves a pod because of them. A new pod waits briefly in the shared
 pool until its devices are known. If they become known too late, any NUMA misalignment is reported.
@@ -41,7 +41,7 @@ def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_sec
 def _node_may_have_resource(devices: NodeDevices, uid: str, resource: str) -> bool:
     """Return whether the node may have this device resource.
 
-    A response that predates the pod proves nothing, because the device plugin may be new.
+    A kubelet response older than the pod is inconclusive, because the device plugin may have registered since.
     """
     if devices.allocatable is None or resource in devices.allocatable:
         return True
@@ -54,7 +54,7 @@ def awaiting(resources: tuple[str, ...]) -> PodProblem:
 
 
 def is_awaiting(mark: PodProblem | None) -> bool:
-    """Return whether a pod is unplaced only until its devices are reported."""
+    """Return whether a pod is unplaced only because it is waiting for the kubelet to report its devices."""
     return mark is not None and mark.reason == DEVICES_AWAITED
 
 
@@ -75,7 +75,7 @@ def _device_resources(container: Container) -> Iterator[str]:
 
 
 def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mapping[str, PodProblem]:
-    """Return, by pod UID, the devices that are on different NUMA nodes than their container's exclusive CPUs.
+    """Return the devices that are not NUMA-aligned with their container's exclusive CPUs, by pod UID.
 
     A container without exclusive CPUs is compared by its pinned memory.
     """
@@ -110,7 +110,7 @@ def _describe_remote_devices(
 
 
 def _allocated_numa_nodes(machine: Machine, grants: Grants, uid: str, container: str) -> tuple[str, NodeMask]:
-    """Return the kind ("CPUs" or "memory") and the NUMA nodes of a container's allocation, or else of its pod's."""
+    """Return ("CPUs" or "memory", NUMA nodes) for a container's allocation, falling back to the pod-level allocation."""
     cpus = grants.cpu.entries.get(uid, {}).get(container) or grants.cpu.pod_entries.get(uid)
     if cpus:
         return "CPUs", sum(1 << node for node, mask in machine.topology.numa_masks.items() if mask & cpus.mask)

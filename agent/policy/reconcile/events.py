@@ -24,7 +24,7 @@ class PodEvent:
 
 @dataclass(frozen=True, slots=True)
 class _ReportedReasons:
-    """The unplaced and degraded reasons already reported for one pod since it entered each condition."""
+    """The unplaced and degraded reasons already reported for one pod, used to deduplicate Events until it recovers."""
 
     unplaced: frozenset[str] = frozenset()
     degraded: frozenset[str] = frozenset()

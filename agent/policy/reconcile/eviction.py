@@ -57,9 +57,10 @@ def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
 def waiting_since(
     before: Mapping[str, float], state: State, seen: Observation, *, ready: bool, now: float
 ) -> Mapping[str, float]:
-    """Return, by UID, since when each evictable pod has been unplaced while the agent was healthy.
+    """Return the start time of each evictable pod's eviction timer, by UID.
 
-    All timers restart after the agent was not ready or paused, or a source was unreachable.
+    A timer runs while the pod is unplaced. All timers reset if the agent is paused or not ready, or if a source is
+    unreachable.
 
     before: the previous result.
     now: the time on any monotonic clock.
@@ -77,7 +78,7 @@ def next_eviction(
     now: float,
     after: float,
 ) -> Pod | None:
-    """Return the pod to evict now, if any: the one with the lowest priority and, on a tie, the last to be placed.
+    """Return the next pod to evict, if any. The lowest priority goes first; ties go to the last pod in placement order.
 
     since: the result of `waiting_since`.
     not_before: by UID, the earliest time to retry a failed eviction.
@@ -94,7 +95,7 @@ def next_eviction(
 
 
 def _evictable_pods(state: State, seen: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
-    """Yield the unplaced pods that are currently listed and may be evicted, in the order in which they would be placed."""
+    """Yield the unplaced pods that are still listed and evictable, in placement order."""
     unplaced = {uid: record for uid, record in state.pods.items() if record.unplaced is not None}
     listed = {
         each.pod.uid: each for each in seen.wanted if each.pod.uid in unplaced and admitted_by_kubelet(each.source)

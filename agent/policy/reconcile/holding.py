@@ -20,8 +20,8 @@ _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
 def may_hold(qos: QOSClass | None, managers: Managers) -> bool:
     """Return whether a pod of this QoS class may get exclusive CPUs or pinned memory, and so must be admitted first.
 
-    Uses only what the runtime knows, because the pod may not be listed yet. A container with a fractional CPU request may
-    be the sidecar of one that is not created yet.
+    Uses only the QoS class, which the runtime knows before the pod is listed. One container's fractional CPU
+    request is inconclusive: a later container of the pod may request exclusive CPUs.
 
     qos: None for a container that the kubelet does not manage.
     """

@@ -67,7 +67,7 @@ class Refused:
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
 
     def after(self, last: Refused | None) -> Refused:
-        """Return this rejection with the earlier rejection reasons of the same pod added from `last`."""
+        """Return a copy of this rejection that carries over the reason history of `last`, if the pod is the same."""
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
         return replace(self, earlier_reasons=last.earlier_reasons | {last.reason})
@@ -122,7 +122,7 @@ class Scope:
         return cls(managers, state, listed, listed, list(state.pods))
 
     def is_for(self, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> bool:
-        """Return whether this scope was computed from these same objects (by identity)."""
+        """Return whether this cached scope is still valid for these inputs, compared by identity."""
         return self.managers is managers and self.state is state and self.listed is listed
 
 

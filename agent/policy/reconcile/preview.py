@@ -54,7 +54,7 @@ def _container_names_and_kinds(pod: Pod) -> list[tuple[str, str]]:
 def preview_resize(
     managers: Managers, node: NodeCapacity, state: State, record: PodRecord, pod: Pod, *, is_paused: bool = False
 ) -> ResizePreview:
-    """Return the result of resizing the pod of `record` to the sizes of `pod`. Queue limits are not checked."""
+    """Dry-run an in-place resize to `pod`'s resources, ignoring queue limits."""
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if admitted_by_kubelet(record.source):

@@ -31,12 +31,12 @@ class SteadyPods:
         """Return the pods that the next reconciliation must process: those that have changed or are waiting for something."""
         listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in wanted}
 
-        def steady_name(uid: str) -> str:
+        def name_if_skippable(uid: str) -> str:
             record, each = state.pods[uid], listed.get(uid)
             steady = each is not None and _can_skip_pod(managers, state, record, each)
             return record.pod.namespaced_name if steady else ""
 
-        names = self._names.update(steady_name, state.pods, listed, *state.grants.by_pod, context=managers)
+        names = self._names.update(name_if_skippable, state.pods, listed, *state.grants.by_pod, context=managers)
         uids = [uid for uid, name in names.items() if not name]
         rest = [each for uid, each in listed.items() if not names.get(uid)]
         taken = set(names.values())
@@ -52,7 +52,7 @@ class SteadyPods:
 
 
 def _manifest_uid_or_name(uids: Mapping[str, str], wanted: DesiredPod) -> str:
-    """Return the UID generated for a manifest without one, or the pod's name if it is not admitted yet."""
+    """Return the generated UID of a manifest pod, falling back to "namespace/name" before the pod is admitted."""
     name = wanted.pod.namespaced_name
     return uids.get(name) or name
 

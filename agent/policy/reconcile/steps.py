@@ -14,7 +14,7 @@ from agent.model.derived import without
 from agent.model.pod import Pod
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, held_by_resizes
+from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
@@ -95,7 +95,7 @@ class Reconciliation:
         self.released = True
 
     def free_for(self, record: PodRecord) -> Grants:
-        """Return the node's allocations as a resize of this pod sees them: memory that other pods still use is reserved."""
+        """Return the allocations to check this pod's resize against, with other pods' unreleased memory reserved."""
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
@@ -173,7 +173,7 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, wanted: D
 
 
 def _update_host_workload(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
-    """Return the record of a pod of `pinfold pin` with its current service. Pinning it again cancels its termination."""
+    """Sync the record of a `pinfold pin` pod with its current service. Pinning it again cancels its termination."""
     if not is_host_workload(record.pod.uid):
         return record
     phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
@@ -244,7 +244,7 @@ def _terminate_pod(run: Reconciliation, record: PodRecord, *, listed: bool) -> N
 
 
 def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
-    """Release allocations without a pod record once no source lists the pod and none of its containers is alive."""
+    """Release orphaned allocations (no pod record) once the pod is unlisted and has no live containers."""
     named = {each.pod.uid for each in wanted}
     for uid in without_record(run.state):
         if uid not in named and _is_pod_confirmed_gone(run, uid):
@@ -314,7 +314,7 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
     if verdict.reason == "OutOfmemory":
         others = (each for each in run.state.pods.values() if each is not record)
-        verdict = replace(verdict, message=verdict.message + held_by_resizes("memory", others, occupied))
+        verdict = replace(verdict, message=verdict.message + describe_resize_reservations("memory", others, occupied))
     if (why := run.seen.over_queue.get(desired.namespaced_name)) is not None:
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)

@@ -136,7 +136,7 @@ def _match_desired_pods(
 def _reserve_cpus_of_unlisted_pods(
     managers: Managers, grants: Grants, unlisted: Mapping[str, Mapping[str, EffectiveCpuset]]
 ) -> tuple[Grants, list[Decision]]:
-    """Keep the exclusive CPUs of running pods that no source lists out of the shared pool.
+    """Withhold the exclusive CPUs of running but unlisted pods from the shared pool.
 
     A cpuset counts as exclusive if it is smaller than the shared pool, has no reserved CPUs, and is not used by another pod.
     It is released when the pod's last task exits.
@@ -153,7 +153,7 @@ def _reserve_cpus_of_unlisted_pods(
         if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
         grants = Grants(CPUState(cpu.default - mine, {**cpu.entries, uid: sets}, cpu.pod_entries), grants.memory)
-        text = f"a pod that no source lists runs on exclusive CPUs {mine}; they stay allocated until it terminates"
+        text = f"an unlisted pod is running on exclusive CPUs {mine}, which stay allocated until the pod terminates"
         decisions.append(Decision(DecisionKind.ADOPTED, Pod(uid, uid), message=text))
     return grants, decisions
 

@@ -70,9 +70,9 @@ def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
 def _update_degraded_reasons(
     records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]
 ) -> Mapping[str, PodRecord]:
-    """Return the pod records with the degraded reasons of pending repairs replaced by `marks`.
+    """Replace the repair-related degraded reasons in the pod records with `marks`.
 
-    Unchanged records keep their identity.
+    Unchanged records are reused.
     """
     changed = dict(records)
     for uid, record in records.items():
@@ -106,13 +106,13 @@ def _repair_initial_allocation(first: FirstGrant, uid: str, before: Grants, afte
 
 
 def _repair_initial_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
-    """Return an initial CPU allocation with each lost CPU replaced by a new one, as far as there are replacements."""
+    """Replace the lost CPUs in a pod's initial allocation. CPUs without a replacement are dropped."""
     lost, gained = first - after, after - before
     return (first & after) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
 
 
 def _repair_initial_memory_blocks(first: Blocks, after: Blocks) -> Blocks:
-    """Return the initial memory blocks, reduced to the sizes and NUMA nodes that the repaired allocation still has."""
+    """Clamp the initial memory blocks to the sizes and NUMA nodes of the repaired allocation."""
     left = {(block.type, number): block for number, block in enumerate(after)}
     result = []
     for block in first:

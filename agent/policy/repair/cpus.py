@@ -198,7 +198,7 @@ def _find_lost_cpus(
 def _replace_lost_cpus(
     manager: CPUManager, safe: CPUState, lost: Mapping[str, CPUSet], holders: Holders, min_shared_cpus: int
 ) -> tuple[CPUState, dict[str, PodProblem]]:
-    """Replace the lost CPUs, from the same NUMA nodes if possible, as far as the shared pool can spare them."""
+    """Replace the lost CPUs from the shared pool, preferring the same NUMA nodes and leaving `min_shared_cpus`."""
     state, marks = safe, {}
     for uid, cpus in lost.items():
         swap = _map_lost_cpus_to_replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus)

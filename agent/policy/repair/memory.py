@@ -138,16 +138,16 @@ def _drop_removed_numa_nodes(
     if not marks:
         return memory, steps, marks
 
-    def trim(blocks: Blocks) -> Blocks:
+    def without_removed_nodes(blocks: Blocks) -> Blocks:
         return tuple(replace(block, nodes=block.nodes & present) for block in blocks if block.nodes & present)
 
-    return _transform_memory_blocks(memory, dict.fromkeys(marks, trim)), steps, marks
+    return _transform_memory_blocks(memory, dict.fromkeys(marks, without_removed_nodes)), steps, marks
 
 
 def _shrink_allocations_to_fit(
     fresh: MachineState, memory: MemoryState, change: Change, holders: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
-    """Shrink blocks until they fit the existing memory, starting on each NUMA node with the most recently admitted pod."""
+    """Shrink memory blocks on overcommitted NUMA nodes until they fit, newest pod first."""
     given: dict[tuple[str, int, str], int] = {}
     while True:
         counted = count(fresh, memory)
@@ -186,7 +186,7 @@ def _reduce_pod_memory_on_node(
     """Remove up to `missing` bytes from a pod's blocks on one NUMA node. Return the new state and the bytes removed."""
     left = missing
 
-    def shorten(blocks: Blocks) -> Blocks:
+    def shrink_blocks(blocks: Blocks) -> Blocks:
         nonlocal left
         result = []
         for block in blocks:
@@ -197,11 +197,11 @@ def _reduce_pod_memory_on_node(
             result.append(block)
         return tuple(result)
 
-    return _transform_memory_blocks(memory, {uid: shorten}), missing - left
+    return _transform_memory_blocks(memory, {uid: shrink_blocks}), missing - left
 
 
 def _transform_memory_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
-    """Apply a function to each listed pod's memory blocks: its pod-level blocks if it has any, otherwise its containers'."""
+    """Map a function over each listed pod's memory blocks: the pod-level blocks if any, otherwise the container blocks."""
     entries, pod_entries = dict(memory.entries), dict(memory.pod_entries)
     for uid, change in changes.items():
         if uid in pod_entries:

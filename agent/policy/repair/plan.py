@@ -51,7 +51,7 @@ class RepairStep:
 
 @dataclass(frozen=True, slots=True)
 class RepairPlan:
-    """The steps of a repair, and the grants after the safe steps and after all steps."""
+    """A repair's steps, with the resulting grants if only the safe steps are applied and if all steps are."""
 
     steps: tuple[RepairStep, ...]
     safe: Grants  # after the safe steps; the allocations of running pods are unchanged
@@ -77,7 +77,7 @@ class RepairPlan:
         return now
 
     def applied(self) -> RepairPlan:
-        """Return the plan for display after it was applied, with each pod's new CPUs in the step's text."""
+        """Return the plan reworded for display after the repair, with each pod's new CPUs in the step text."""
         return replace(self, steps=tuple(map(self._reword_step_as_applied, self.steps)))
 
     def _reword_step_as_applied(self, step: RepairStep) -> RepairStep:

@@ -79,7 +79,7 @@ class ResizeDraft:
         return shrink(self.managers.cpu, held, first, total)
 
     def give_back(self, cpus: CPUSet) -> None:
-        """Release those of `cpus` that are no longer allocated to the pod or any of its containers."""
+        """Return `cpus` to the shared pool, except any that the pod or its containers still use."""
         assert self.managers.cpu is not None
         kept = union([*self.cpus.values(), self.pod_cpus or CPUSet()])
         self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)

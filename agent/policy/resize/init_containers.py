@@ -52,7 +52,7 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
 
 
 def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], align: _Align) -> None:
-    """Resize an init container's memory block, which covers only the part that no later container reuses."""
+    """Resize an init container's memory block. The block excludes memory that later containers reuse."""
     name = container.name
     held, wanted = bytes_of(draft.memory, name), draft.asked.memory.get(name, {}).get(MEMORY)
     if draft.managers.memory is None or wanted is None or MEMORY not in held:

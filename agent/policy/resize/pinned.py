@@ -89,7 +89,7 @@ def _rejection_reason(refusal: Refusal | NotEnoughCPUs) -> str:
 
 
 def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
-    """Return the minimum allocation that a resize must keep: the initial one or, if that is unknown, the current one."""
+    """Return the lower bound for a resize: the initial allocation, falling back to the current one if unknown."""
     return FirstGrant(
         {**grants.cpu.entries.get(uid, {}), **first.cpus},
         {**grants.memory.entries.get(uid, {}), **first.memory},
@@ -99,7 +99,7 @@ def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGra
 
 
 def _lower_minimum_to_new_request(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
-    """Return the minimum allocation without any part that exceeds the new request, so that the pod can shrink below it."""
+    """Drop the parts of the minimum allocation that exceed the new request, so that the pod can shrink to that request."""
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
         {name: _drop_blocks_if_above_request(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
@@ -338,7 +338,7 @@ def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> H
 
 
 def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
-    """Return one merged hint for the pod's total request, as at admission, that includes its current allocation."""
+    """Merge one pod-scope topology hint for the pod's total request. The hint includes the current allocation."""
     pod, asked = draft.pod, draft.asked
     held = union(draft.cpus.values())
     total = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)

@@ -88,9 +88,9 @@ def _current_and_desired_cpus(
 
 
 def _required_numa_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
-    """Return the NUMA nodes that a strict topology policy allows a cpuset to grow on; 0 if there is no restriction.
+    """Return the NUMA nodes on which a cpuset may grow under a strict topology policy; 0 if unrestricted.
 
-    These are its current nodes, plus as many of the nodes with the most free CPUs as the new size needs.
+    These are the current nodes, plus as many additional nodes as the new size needs, most free CPUs first.
     """
     topology = manager.topology
     own = node_mask(node for node, mask in topology.numa_masks.items() if mask & held.mask)

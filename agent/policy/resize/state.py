@@ -105,7 +105,7 @@ def _all_resource_requirements(pod: Pod) -> object:
 
 
 def edited(record: PodRecord, pod: Pod, now_seconds: float) -> PodRecord:
-    """Return the record with the sizes of `pod` as the desired ones; the same object if they are unchanged."""
+    """Set the record's desired sizes from `pod`. Return the same record if they are unchanged."""
     resize = record.resize
     wanted = resize.desired if resize.desired is not None else record.pod
     if same_sizes(wanted, pod):

@@ -57,7 +57,7 @@ def _numa_distances(numa_nodes: NodeMask, rows: tuple[tuple[int, ...], ...]) -> 
 
 
 def nearest(pair: Sequence[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
-    """Return, for each node, the sums of its distances to its 0, 1, 2, ... nearest other nodes."""
+    """Return each NUMA node's prefix sums of distances to the other nodes, nearest first."""
     return tuple(tuple(accumulate(sorted([*row[:rank], *row[rank + 1 :]]), initial=0)) for rank, row in enumerate(pair))
 
 

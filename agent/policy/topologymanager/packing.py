@@ -32,7 +32,7 @@ Room: TypeAlias = tuple[int, ...]  # the remaining slack for each requirement
 
 @dataclass(frozen=True, slots=True)
 class Slack:
-    """The surplus capacity of one resource, which determines the NUMA nodes that its masks can exclude."""
+    """A resource's slack (capacity beyond the request), and the slack consumed by excluding each NUMA node."""
 
     limits: tuple[int, ...]  # for each requirement, the amount that may be excluded
     costs: Mapping[int, tuple[int, ...]]  # node -> the slack that excluding it uses; unlisted nodes are required
@@ -56,7 +56,7 @@ class BudgetExhaustedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Rooms:
-    """The surplus capacities that the resources can have left after some NUMA nodes have been excluded."""
+    """The beam search states: each is the slack remaining per resource after excluding some NUMA nodes."""
 
     each: list[Room]
     complete: bool = True  # False if `each` was truncated to the beam width
@@ -94,9 +94,9 @@ class Packing:
         self._beam, self.doubtful = beam, False
 
     def _costs_of_excluding_node(self, node: int) -> list[Room]:
-        """Return the surplus capacity that each resource would use up by excluding this NUMA node.
+        """Return the slack cost of excluding this NUMA node, with one option per resource.
 
-        If a resource can exclude it at no cost, that is the only entry.
+        If any option costs nothing, only that option is returned.
         """
         ways = []
         for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
@@ -123,7 +123,7 @@ class Packing:
         return SearchResult(best, False)
 
     def _search_lowest_mask(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
-        """Search recursively for the lowest mask, by trying to exclude the highest-numbered NUMA nodes below `index` first."""
+        """Find the lowest mask by depth-first search, excluding the highest-numbered NUMA nodes below `index` first."""
         if self._can_one_resource_exclude_nodes(index, drops, rooms):
             return kept | sum(1 << node for node in self.ids[: index - drops])
         rooms = self.promising(index, drops, kept, rooms)
@@ -145,7 +145,7 @@ class Packing:
         return bool(rooms.each)
 
     def _costs_of_excluding_other_nodes(self, mask: NodeMask) -> Iterator[Room]:
-        """Yield the surplus capacity that each resource would need to exclude all NUMA nodes outside the mask by itself."""
+        """Yield each resource's slack cost of excluding all NUMA nodes outside the mask."""
         outside = [rank for rank, node in enumerate(self.ids) if not mask >> node & 1]
         for sums, stuck in self._exclusion_cost_prefix_sums:
             if all(stuck[rank + 1] == stuck[rank] for rank in outside):
@@ -153,7 +153,7 @@ class Packing:
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
 
     def charge(self, index: int, rooms: Rooms) -> Rooms:
-        """Exclude the NUMA node at `index`, and return the possible remaining capacities; empty if it cannot be excluded."""
+        """Exclude the NUMA node at `index`, and return the next search states; empty if no resource has enough slack."""
         ways = self._charges[index]
         self.budget.spend(len(rooms.each) * len(ways) + 1)
         left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
@@ -167,7 +167,7 @@ class Packing:
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
     def _normalize_remaining_slack(self, room: Room) -> Room:
-        """Sort the remaining capacities of resources with identical hints, so that equivalent search states compare equal."""
+        """Canonicalize a search state by sorting the slack of resources with identical hints."""
         if not self._identical_families:
             return room
         result = list(room)
@@ -192,7 +192,7 @@ class Packing:
 
     @cached_property
     def _exclusion_cost_prefix_sums(self) -> list[tuple[list[Room], list[int]]]:
-        """Prefix sums over the NUMA nodes for each resource: the cost of excluding them, and how many cannot be excluded."""
+        """Per-resource prefix sums over the NUMA nodes: (exclusion costs, counts of non-excludable nodes)."""
         result = []
         for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
             total = [0] * len(self.room)
@@ -207,9 +207,9 @@ class Packing:
         return result
 
     def promising(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> Rooms:
-        """Keep only the search states that have enough surplus capacity to exclude `drops` more NUMA nodes below `index`.
+        """Prune the search states that lack the slack to exclude `drops` more NUMA nodes below `index`.
 
-        If none remains and the beam had dropped some, the search is marked `doubtful`, unless no state could have sufficed.
+        Sets `doubtful` if no state survives but a state dropped by the beam might have.
 
         kept: the nodes at `index` or above that stay in the intersection.
         """
@@ -225,7 +225,7 @@ class Packing:
         return Rooms(each, rooms.complete)
 
     def _exclusions_exceed_total_slack(self, index: int, drops: int, kept: NodeMask) -> bool:
-        """Return whether excluding `drops` more NUMA nodes would need more surplus capacity than all resources have together."""
+        """Return whether excluding `drops` more NUMA nodes would exceed the total slack of all resources."""
         out = [rank for rank in range(index, len(self.ids)) if not kept >> self.ids[rank] & 1]
         self.budget.spend(len(out))
         return any(
@@ -274,7 +274,7 @@ def _has_enough_slack(room: Room, load: Room) -> bool:
 
 
 def _keep_pareto_optimal(rooms: list[Room], budget: Budget) -> list[Room]:
-    """Return the Pareto-optimal capacity tuples: those for which no other has at least as much of everything.
+    """Return the Pareto front of the slack tuples, dropping every dominated tuple.
 
     `rooms` must be sorted, largest first.
     """
@@ -381,7 +381,7 @@ class _ClosestNodesSearch:
         return kept | sum(1 << node for node in self._ids[:wanted]) < mask
 
     def _min_added_distance(self, index: int, cross: list[int], wanted: int) -> int:
-        """Return a lower bound for the distance added by `wanted` nodes below `index`, from each one's nearest neighbours."""
+        """Return a nearest-neighbour lower bound for the distance added by choosing `wanted` more nodes below `index`."""
         if wanted == 0:
             return 0
         near = self._nearest_distance_sums(index)
@@ -391,7 +391,7 @@ class _ClosestNodesSearch:
         return sum(sorted(each)[:wanted])
 
     def _nearest_distance_sums(self, index: int) -> Sequence[Sequence[int]]:
-        """Return, for each node below `index`, the sums of its distances to its 0, 1, 2, ... nearest nodes below `index`."""
+        """Return each NUMA node's prefix sums of distances, nearest first, among the nodes below `index`. Cached."""
         if index not in self._near:
             self._packing.budget.spend(4 * index)
             self._near[index] = nearest([row[:index] for row in self._pair[:index]])
@@ -400,7 +400,7 @@ class _ClosestNodesSearch:
 
 @dataclass
 class _EquidistantNodeGroups:
-    """NUMA nodes grouped so that the members of a group (a kind) have equal distances to all other nodes.
+    """Equivalence classes ("kinds") of NUMA nodes: members of a class have equal distances to all other nodes.
 
     Only the number of nodes from each group affects the total distance. All distances are doubled.
     """
@@ -444,8 +444,8 @@ class _EquidistantNodeGroups:
     def min_total_distance(self, index: int, kept: NodeMask) -> int:
         """Return the minimum total distance of a mask that consists of `kept` and nodes below `index`.
 
-        Nodes are closest to their own kind, so the optimum is at an extreme: at most one kind has a count strictly between
-        its minimum and its maximum.
+        Distances are shortest within a node group, so the optimum is at a boundary: every group but one contributes its
+        minimum or maximum number of nodes.
         """
         least = [(kept & mask).bit_count() for mask in self.masks]
         key = (index, *least)

@@ -22,7 +22,7 @@ MOST_LISTED_NODES = 16  # 65535 hints
 class TooManyHintsError(BadInputError):
     """The machine has too many NUMA nodes to enumerate its topology hints."""
 
-    hint = "merge the hints instead, which does not enumerate them"
+    hint = "use the hint merge instead, which needs no enumeration"
 
     def __init__(self, nodes: NodeMask) -> None:
         super().__init__(
@@ -178,7 +178,10 @@ class _MemoryHintCalculator:
 
 
 def breaks_groups(machine: Mapping[int, NUMANodeState], mask: NodeMask) -> bool:
-    """Return whether an allocation on these nodes would mix single-node and multi-node use of a node, or two groups."""
+    """Return whether allocating memory on these NUMA nodes would conflict with an existing allocation's node group.
+
+    A node cannot serve both single-node and multi-node allocations, or two different groups.
+    """
     if mask.bit_count() == 1:
         return False
     return any(machine[node].assignments > 0 and machine[node].cells != mask for node in bits(mask) if node in machine)

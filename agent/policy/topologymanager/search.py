@@ -47,7 +47,7 @@ class CommonMasks:
         return found if found.exact or self._tables is None else self._tables.best_preferred()
 
     def best_intersection(self) -> SearchResult:
-        """Return the best intersection of one mask per resource, sized for the resource that needs the most nodes."""
+        """Return the best intersection of one hint per resource; see the module-level `best_intersection`."""
         if self._tables is not None and self._tables_first:
             return self._tables.best_intersection()
         found = best_intersection(self._offers, self._default, self._distances)
@@ -178,7 +178,9 @@ _Combination: TypeAlias = tuple[NodeMask, tuple[int, ...]]
 
 
 def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> SearchResult:
-    """Return the best intersection of one mask per resource, sized for the resource that needs the most nodes.
+    """Return the best intersection of one hint per resource.
+
+    The target size is the largest minimum NUMA node count of any resource.
 
     default: all NUMA nodes of the machine.
     """
@@ -187,7 +189,7 @@ def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances
 
 @dataclass(frozen=True, slots=True)
 class _SearchSubspace:
-    """A part of the search space: the intersections that result from excluding some of `nodes`."""
+    """A subspace of the hint search: all intersections that are subsets of `nodes`."""
 
     nodes: NodeMask
     slacks: tuple[Slack, ...]  # what each offer's masks can exclude
@@ -197,7 +199,7 @@ class _SearchSubspace:
         return self.nodes.bit_count()
 
     def lowest_mask_of_size(self, size: int) -> NodeMask:
-        """Return the lowest possible mask of `size` nodes in this part."""
+        """Return the lowest possible mask of `size` NUMA nodes in this subspace."""
         rest = self.nodes
         for _ in range(size):
             rest &= rest - 1
@@ -278,9 +280,7 @@ class _IntersectionSearch:
         return best
 
     def _find_fallback_mask(self, parts: Sequence[_SearchSubspace], size: int) -> NodeMask | None:
-        """Find a mask of this size cheaply, once the search budget is exhausted, by letting one resource exclude all
-        other nodes.
-        """
+        """Find a fallback mask of this size after the search budget is exhausted, using only one resource's slack."""
         for part in parts:
             for slack in part.slacks if part.size >= size else ():
                 found = Packing(part.nodes, (slack,), Budget(LAST_STEPS)).lowest(size)
@@ -291,7 +291,7 @@ class _IntersectionSearch:
     def _best_mask_of_nearest_size(self, parts: Sequence[_SearchSubspace], target: int) -> NodeMask | None:
         """Return the largest intersection below the target size, or else the smallest one above it.
 
-        A part's full node set is always an intersection, and so is every superset of an intersection within the part.
+        Within a subspace, the full node set and every superset of an intersection are also intersections.
         """
         smaller = [part.nodes for part in parts if part.size < target]
         if smaller:

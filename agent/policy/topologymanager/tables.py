@@ -180,7 +180,10 @@ class TableSearch:
         return SearchResult(self._best_mask(common, 1))
 
     def best_intersection(self) -> SearchResult:
-        """Return the best intersection of one mask per resource, sized for the resource that needs the most nodes."""
+        """Return the best intersection of one hint per resource.
+
+        The target size is the largest minimum NUMA node count of any resource.
+        """
         target = 0
         tables = []
         for offer in self._offers:

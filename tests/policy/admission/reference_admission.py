@@ -30,7 +30,7 @@ class Refused(Exception):  # noqa: N818 - not an error
 
 
 @dataclass
-class Tables:
+class AllocationTables:
     """The allocations: (pod, container) -> CPUs, and (pod, container) -> resource -> [bytes, NUMA nodes]."""
 
     shared: set[int]
@@ -47,7 +47,7 @@ class ReferenceNode:
     def __init__(self, managers: Managers) -> None:
         self.rules = managers
         shared = set(managers.cpu.managed) if managers.cpu else set()
-        self.tables = Tables(shared, fresh_machine_state(managers.memory) if managers.memory else {})
+        self.tables = AllocationTables(shared, fresh_machine_state(managers.memory) if managers.memory else {})
         self.reusable_cpus: set[int] = set()
         self.reusable_memory: dict[NodeMask, Amounts] = {}
 
@@ -70,14 +70,14 @@ class ReferenceNode:
     def remove(self, pod: Pod) -> None:
         tables = self.tables
         for key in [key for key in tables.cpus if key[0] == pod.uid]:
-            self._return_cpus(tables.cpus.pop(key))
-        self._return_cpus(tables.pod_entries.pop(pod.uid, set()))
+            self._release_cpus(tables.cpus.pop(key))
+        self._release_cpus(tables.pod_entries.pop(pod.uid, set()))
         charged = tables.pod_memory.pop(pod.uid, None)
         for key in [key for key in tables.memory if key[0] == pod.uid]:
             blocks = tables.memory.pop(key)
             if charged is None:
-                self._return_memory(blocks)
-        self._return_memory(charged or {})
+                self._release_memory(blocks)
+        self._release_memory(charged or {})
 
     def start(self, pod: Pod, name: str) -> None:
         """Start a container, which releases the memory of the regular init containers before it."""
@@ -87,7 +87,7 @@ class ReferenceNode:
             if container.kind is ContainerKind.INIT:
                 blocks = self.tables.memory.pop((pod.uid, container.name), {})
                 if pod.uid not in self.tables.pod_memory:
-                    self._return_memory(blocks)
+                    self._release_memory(blocks)
 
     def _admit(self, pod: Pod) -> None:
         aligned = self.rules.topology.name is not TopologyPolicyName.NONE
@@ -97,30 +97,32 @@ class ReferenceNode:
             return
         hint = ANY
         if by_pod:
-            cpus = peak([(c.kind, {"cpu": self._cpus(pod, c)}) for c in pod.containers]).get("cpu", 0)
-            request = peak([(c.kind, self._memory(pod, c)) for c in pod.containers])
-            hint = self._merged(cpus, request if self._guaranteed(pod) else None)
+            cpus = peak_requests([(c.kind, {"cpu": self._exclusive_cpu_count(pod, c)}) for c in pod.containers]).get(
+                "cpu", 0
+            )
+            request = peak_requests([(c.kind, self._pinned_memory_request(pod, c)) for c in pod.containers])
+            hint = self._merge_hints(cpus, request if self._is_pod_eligible(pod) else None)
         for container in pod.containers:
             if aligned and not by_pod:
-                request = self._memory(pod, container)
-                hint = self._merged(self._cpus(pod, container), request)
+                request = self._pinned_memory_request(pod, container)
+                hint = self._merge_hints(self._exclusive_cpu_count(pod, container), request)
             self._allocate(pod, container, hint)
 
     def _allocate(self, pod: Pod, container: Container, hint: Hint) -> None:
-        cpus = self._cpus(pod, container)
+        cpus = self._exclusive_cpu_count(pod, container)
         if cpus:
-            self._check_cores(cpus)
-            given = self._take(cpus, hint)
+            self._check_smt_alignment(cpus)
+            given = self._select_aligned_cpus(cpus, hint)
             self.tables.cpus[pod.uid, container.name] = given
             self.tables.shared -= given
             init = container.kind is ContainerKind.INIT
             self.reusable_cpus = self.reusable_cpus | given if init else self.reusable_cpus - given
-        request = self._memory(pod, container)
+        request = self._pinned_memory_request(pod, container)
         if request:
-            mask = self._memory_nodes(request, hint)
+            mask = self._select_memory_nodes(request, hint)
             for resource, size in sorted(request.items()):
                 spare = self.reusable_memory.get(mask, {}).get(resource, 0)
-                self._charge(resource, max(size - spare, 0), mask)
+                self._charge_memory(resource, max(size - spare, 0), mask)
             self.tables.memory[pod.uid, container.name] = {name: (size, mask) for name, size in request.items()}
             self._reuse_memory(pod, container, request, mask)
 
@@ -141,29 +143,31 @@ class ReferenceNode:
 
     # --- pod requests ---
 
-    def _guaranteed(self, pod: Pod) -> bool:
+    def _is_pod_eligible(self, pod: Pod) -> bool:
         gates = self.rules.gates
         if pod_qos(pod, pod_level_resources=gates.pod_level_resources) is not QOSClass.GUARANTEED:
             return False
-        return not has_budget(pod) or gates.pod_level_resource_managers
+        return not has_pod_level_resources(pod) or gates.pod_level_resource_managers
 
     def _is_pod_level(self, pod: Pod) -> bool:
-        return self._guaranteed(pod) and has_budget(pod)
+        return self._is_pod_eligible(pod) and has_pod_level_resources(pod)
 
-    def _owns(self, pod: Pod, container: Container) -> bool:
-        return self._guaranteed(pod) and (not has_budget(pod) or container_equivalent_guaranteed(container))
+    def _is_container_eligible(self, pod: Pod, container: Container) -> bool:
+        return self._is_pod_eligible(pod) and (
+            not has_pod_level_resources(pod) or container_equivalent_guaranteed(container)
+        )
 
-    def _cpus(self, pod: Pod, container: Container) -> int:
-        owns = self.rules.cpu is not None and self._owns(pod, container)
-        return whole(container.resources.requests) if owns else 0
+    def _exclusive_cpu_count(self, pod: Pod, container: Container) -> int:
+        owns = self.rules.cpu is not None and self._is_container_eligible(pod, container)
+        return integer_cpu_request(container.resources.requests) if owns else 0
 
-    def _memory(self, pod: Pod, container: Container) -> Amounts:
-        owns = self.rules.memory is not None and self._owns(pod, container)
-        return memory_of(container.resources.requests) if owns else {}
+    def _pinned_memory_request(self, pod: Pod, container: Container) -> Amounts:
+        owns = self.rules.memory is not None and self._is_container_eligible(pod, container)
+        return memory_requests(container.resources.requests) if owns else {}
 
     # --- hints ---
 
-    def _merged(self, cpus: int, request: Amounts | None, *, impossible: Iterable[str] = ()) -> Hint:
+    def _merge_hints(self, cpus: int, request: Amounts | None, *, impossible: Iterable[str] = ()) -> Hint:
         rules = self.rules
         cpu: dict[str, reference_merge.Hints | None] = {}
         if "cpu" in impossible:
@@ -186,14 +190,14 @@ class ReferenceNode:
 
     # --- CPUs ---
 
-    def _check_cores(self, cpus: int) -> None:
+    def _check_smt_alignment(self, cpus: int) -> None:
         manager = self.rules.cpu
         if manager is None or not manager.options.full_pcpus_only:
             return
         if cpus % manager.topology.cpus_per_core or cpus > len(self.tables.shared - set(manager.reserved_physical)):
             raise Refused("SMTAlignmentError")
 
-    def _take(self, cpus: int, hint: Hint) -> set[int]:
+    def _select_aligned_cpus(self, cpus: int, hint: Hint) -> set[int]:
         manager = self.rules.cpu
         assert manager
         topology = manager.topology
@@ -205,44 +209,44 @@ class ReferenceNode:
                 sockets = {cpu.socket for cpu in topology.cpus if cpu.numa in nodes}
                 nodes = {cpu.numa for cpu in topology.cpus if cpu.socket in sockets}
             near = {cpu.id for cpu in topology.cpus if cpu.numa in nodes} & candidates
-            given = self._pick(near, min(cpus, len(near)))
-        return given | self._pick(candidates - given, cpus - len(given))
+            given = self._select_cpus(near, min(cpus, len(near)))
+        return given | self._select_cpus(candidates - given, cpus - len(given))
 
-    def _pick(self, candidates: set[int], cpus: int) -> set[int]:
+    def _select_cpus(self, candidates: set[int], cpus: int) -> set[int]:
         assert self.rules.cpu
         if cpus > len(candidates):
             raise Refused("UnexpectedAdmissionError")
         return set(reference_take_cpus(self.rules.cpu.topology, CPUSet.of(candidates), cpus, self.rules.cpu.pick))
 
-    def _return_cpus(self, cpus: set[int]) -> None:
+    def _release_cpus(self, cpus: set[int]) -> None:
         assert self.rules.cpu or not cpus
         if self.rules.cpu:
             self.tables.shared |= cpus & set(self.rules.cpu.managed)
 
     # --- memory ---
 
-    def _memory_nodes(self, request: Amounts, hint: Hint) -> NodeMask:
+    def _select_memory_nodes(self, request: Amounts, hint: Hint) -> NodeMask:
         machine = self.tables.machine
         hints = next(iter(reference_merge.memory_hints(machine, request, self.reusable_memory).values()), ())
         if hint.affinity is None:
-            hint = self._best(hints, 0, hint)
+            hint = self._best_memory_hint(hints, 0, hint)
         mask = hint.affinity or 0
         free = {name: sum(machine[node].memory[name].free for node in node_ids(mask)) for name in request}
         if any(free[name] < size for name, size in request.items()):
-            mask = self._best(hints, mask, hint).affinity or 0
+            mask = self._best_memory_hint(hints, mask, hint).affinity or 0
         if mask.bit_count() > 1 and any(
             machine[node].assignments and machine[node].cells != mask for node in node_ids(mask)
         ):
             raise Refused("UnexpectedAdmissionError")
         return mask
 
-    def _best(self, hints: reference_merge.Hints, containing: NodeMask, instead_of: Hint) -> Hint:
+    def _best_memory_hint(self, hints: reference_merge.Hints, containing: NodeMask, instead_of: Hint) -> Hint:
         best = reference_merge.best_memory_hint(hints, containing)
         if best is None or (instead_of.preferred and not best.preferred):
             raise Refused("UnexpectedAdmissionError")
         return best
 
-    def _charge(self, resource: str, size: int, mask: NodeMask) -> None:
+    def _charge_memory(self, resource: str, size: int, mask: NodeMask) -> None:
         for node in node_ids(mask):
             state = self.tables.machine[node]
             table = state.memory[resource]
@@ -251,7 +255,7 @@ class ReferenceNode:
             table = replace(table, reserved=table.reserved + part, free=table.free - part)
             self.tables.machine[node] = NUMANodeState(state.assignments + 1, mask, {**state.memory, resource: table})
 
-    def _return_memory(self, blocks: Mapping[str, tuple[int, NodeMask]]) -> None:
+    def _release_memory(self, blocks: Mapping[str, tuple[int, NodeMask]]) -> None:
         for resource, (block, mask) in blocks.items():
             size = block
             for node in node_ids(mask):
@@ -268,27 +272,33 @@ class ReferenceNode:
 
     def _admit_pod_level(self, pod: Pod) -> None:
         assert pod.resources
-        budget = whole(pod.resources.requests) if self.rules.cpu else 0
-        memory = memory_of(pod.resources.requests) if self.rules.memory else {}
-        slices = {c.name: {"cpu": self._cpus(pod, c)} for c in pod.containers if self._cpus(pod, c)}
-        blocks = {c.name: self._memory(pod, c) for c in pod.containers if self._memory(pod, c)}
-        empty = ["cpu"] if budget and no_pool(pod, "cpu", slices, budget) else []
-        empty += [name for name, size in memory.items() if no_pool(pod, name, blocks, size)]
-        hint = self._merged(budget, memory, impossible=empty)
+        budget = integer_cpu_request(pod.resources.requests) if self.rules.cpu else 0
+        memory = memory_requests(pod.resources.requests) if self.rules.memory else {}
+        slices = {
+            c.name: {"cpu": self._exclusive_cpu_count(pod, c)}
+            for c in pod.containers
+            if self._exclusive_cpu_count(pod, c)
+        }
+        blocks = {
+            c.name: self._pinned_memory_request(pod, c) for c in pod.containers if self._pinned_memory_request(pod, c)
+        }
+        empty = ["cpu"] if budget and is_pod_shared_pool_empty(pod, "cpu", slices, budget) else []
+        empty += [name for name, size in memory.items() if is_pod_shared_pool_empty(pod, name, blocks, size)]
+        hint = self._merge_hints(budget, memory, impossible=empty)
         if budget:
             if "cpu" in empty:
                 raise Refused("EmptyPodSharedPoolError")
-            self._check_cores(budget)
-            pod_cpus = self._take(budget, hint)
+            self._check_smt_alignment(budget)
+            pod_cpus = self._select_aligned_cpus(budget, hint)
             self.tables.shared -= pod_cpus
             self.tables.pod_entries[pod.uid] = pod_cpus
             self._slice_cpus(pod, slices, pod_cpus)
         if memory:
             if empty:
                 raise Refused("EmptyPodSharedPoolError")
-            mask = self._memory_nodes(memory, hint)
+            mask = self._select_memory_nodes(memory, hint)
             for resource, size in memory.items():
-                self._charge(resource, size, mask)
+                self._charge_memory(resource, size, mask)
             self.tables.pod_memory[pod.uid] = {resource: (size, mask) for resource, size in memory.items()}
             self._slice_memory(pod, blocks, memory, mask)
 
@@ -296,7 +306,7 @@ class ReferenceNode:
         left = set(pod_cpus)
         for container in pod.containers:
             if container.name in slices:
-                given = self._pick(left, slices[container.name]["cpu"])
+                given = self._select_cpus(left, slices[container.name]["cpu"])
                 self.tables.cpus[pod.uid, container.name] = given
                 if container.kind is not ContainerKind.INIT:
                     left = left - given
@@ -320,20 +330,20 @@ class ReferenceNode:
             self.tables.memory[pod.uid, container.name] = {name: (size, mask) for name, size in amounts.items()}
 
 
-def has_budget(pod: Pod) -> bool:
+def has_pod_level_resources(pod: Pod) -> bool:
     return pod.resources is not None and bool({**pod.resources.requests, **pod.resources.limits})
 
 
-def whole(requests: ResourceList) -> int:
+def integer_cpu_request(requests: ResourceList) -> int:
     amount = requests["cpu"].number if "cpu" in requests else 0
     return int(amount) if amount == int(amount) else 0
 
 
-def memory_of(requests: ResourceList) -> Amounts:
+def memory_requests(requests: ResourceList) -> Amounts:
     return {name: int(q.number) for name, q in requests.items() if name == "memory" or name.startswith("hugepages-")}
 
 
-def peak(containers: list[tuple[ContainerKind, Amounts]]) -> Amounts:
+def peak_requests(containers: list[tuple[ContainerKind, Amounts]]) -> Amounts:
     """Return the peak concurrent amount of each resource."""
     result: Amounts = {}
     for resource in {name for _, amounts in containers for name in amounts}:
@@ -347,7 +357,7 @@ def peak(containers: list[tuple[ContainerKind, Amounts]]) -> Amounts:
     return result
 
 
-def no_pool(pod: Pod, resource: str, slices: Mapping[str, Amounts], budget: int) -> bool:
+def is_pod_shared_pool_empty(pod: Pod, resource: str, slices: Mapping[str, Amounts], budget: int) -> bool:
     """Return whether the pod shared pool would be empty while a container needs it."""
     sidecars = staying = 0
     shared = False

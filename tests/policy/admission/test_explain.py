@@ -204,7 +204,7 @@ def test_pod_admitted_before_static_policy_was_enabled_shows_current_cpus() -> N
 
 
 def test_edited_manifest_is_evaluated_as_replacement_for_running_pod() -> None:
-    """Five of seven CPUs fit once the three of the running version are released."""
+    """The edited pod's five CPUs fit on the seven-CPU node once the running pod's three CPUs are released."""
     pod, other = named("db", guaranteed("3")), named("web", guaranteed("2"))
     text = explanation_text(node(regular(8)), [pod, other], [pod, other], replace(named("db", guaranteed("5")), uid=""))
     assert text.startswith("pod default/db  Guaranteed, admitted\n")

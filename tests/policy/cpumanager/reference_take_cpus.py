@@ -33,7 +33,7 @@ def uncore_of(cpu: CPUInfo) -> int:
     return cpu.uncore
 
 
-class Accumulator:
+class CPUAccumulator:
     """The free CPUs, the selected CPUs, and the number still needed."""
 
     def __init__(self, topology: CPUTopology, available: Iterable[int], need: int, spread: bool) -> None:
@@ -49,18 +49,20 @@ class Accumulator:
     def members(self, key: Key, element: int, *, free: bool = True) -> set[int]:
         return {cpu.id for cpu in (self.free if free else self.all).values() if key(cpu) == element}
 
-    def ordered(self, elements: Iterable[int], key: Key) -> list[int]:
+    def sort_by_free_cpus(self, elements: Iterable[int], key: Key) -> list[int]:
         return sorted(set(elements), key=lambda element: (len(self.members(key, element)), element))
 
-    def inside(self, outer: Key, element: int, inner: Key) -> list[int]:
-        return self.ordered((inner(cpu) for cpu in self.free.values() if outer(cpu) == element), inner)
+    def sorted_groups_within(self, outer: Key, element: int, inner: Key) -> list[int]:
+        return self.sort_by_free_cpus((inner(cpu) for cpu in self.free.values() if outer(cpu) == element), inner)
 
     def order(self, key: Key) -> list[int]:
         first, second = self.levels
         if key is first:
-            return self.ordered((first(cpu) for cpu in self.free.values()), first)
+            return self.sort_by_free_cpus((first(cpu) for cpu in self.free.values()), first)
         outer = first if key is second else numa_of if key is uncore_of else second
-        return list(chain.from_iterable(self.inside(outer, element, key) for element in self.order(outer)))
+        return list(
+            chain.from_iterable(self.sorted_groups_within(outer, element, key) for element in self.order(outer))
+        )
 
     def take(self, cpus: Iterable[int]) -> None:
         for cpu in cpus:
@@ -68,20 +70,20 @@ class Accumulator:
             self.taken.add(cpu)
             self.need -= 1
 
-    def take_whole(self, key: Key) -> None:
+    def take_fully_free_groups(self, key: Key) -> None:
         for element in self.order(key):
             whole = self.members(key, element, free=False)
             if self.members(key, element) == whole and len(whole) <= self.need:
                 self.take(whole)
 
-    def take_uncores(self) -> None:
+    def take_from_uncore_caches(self) -> None:
         for uncore in self.order(uncore_of):
             if self.need >= self.mean_uncore:
-                self.take_whole(uncore_of)
+                self.take_fully_free_groups(uncore_of)
             if self.need:
-                self.take_part(uncore)
+                self.take_partial_uncore_cache(uncore)
 
-    def take_part(self, uncore: int) -> None:
+    def take_partial_uncore_cache(self, uncore: int) -> None:
         threads = 0
         part: list[int] = []
         for core in sorted({cpu.core for cpu in self.free.values() if cpu.uncore == uncore}):
@@ -94,32 +96,32 @@ class Accumulator:
         if len(part) == self.need:
             self.take(part)
 
-    def take_single(self) -> None:
+    def take_individual_cpus(self) -> None:
         key = socket_of if self.spread else core_of
         for cpu in [cpu for element in self.order(key) for cpu in sorted(self.members(key, element))]:
             if self.need and cpu in self.free:
                 self.take([cpu])
 
 
-def packed(topology: CPUTopology, available: Iterable[int], n: int, *, spread: bool, uncore: bool) -> set[int]:
-    todo = Accumulator(topology, available, n, spread)
+def take_packed(topology: CPUTopology, available: Iterable[int], n: int, *, spread: bool, uncore: bool) -> set[int]:
+    todo = CPUAccumulator(topology, available, n, spread)
     for level in todo.levels:
-        todo.take_whole(level)
+        todo.take_fully_free_groups(level)
     if uncore:
-        todo.take_uncores()
+        todo.take_from_uncore_caches()
     if not spread:
-        todo.take_whole(core_of)
-    todo.take_single()
+        todo.take_fully_free_groups(core_of)
+    todo.take_individual_cpus()
     return todo.taken
 
 
-def rounded(number: float) -> float:
+def round_to_thousandths(number: float) -> float:
     return math.floor(number * 1000 + 0.5) / 1000
 
 
-def deviation(counts: Sequence[int]) -> float:
-    mean = rounded(sum(counts) / len(counts))
-    return rounded(math.sqrt(sum((count - mean) ** 2 for count in counts) / len(counts)))
+def standard_deviation(counts: Sequence[int]) -> float:
+    mean = round_to_thousandths(sum(counts) / len(counts))
+    return round_to_thousandths(math.sqrt(sum((count - mean) ** 2 for count in counts) / len(counts)))
 
 
 def round_robin(free: list[int], subset: Sequence[int], groups: int, size: int) -> None:
@@ -130,7 +132,9 @@ def round_robin(free: list[int], subset: Sequence[int], groups: int, size: int) 
                 groups -= 1
 
 
-def split_over(counts: Sequence[int], members: Sequence[int], groups: int, size: int) -> tuple[float, list[int]] | None:
+def best_split_over_nodes(
+    counts: Sequence[int], members: Sequence[int], groups: int, size: int
+) -> tuple[float, list[int]] | None:
     """Return the balance score of one combination, and each node's free CPUs after it."""
     share, left = divmod(groups, len(members))
     even = [count - share * size if node in members else count for node, count in enumerate(counts)]
@@ -138,7 +142,7 @@ def split_over(counts: Sequence[int], members: Sequence[int], groups: int, size:
     if min(even) < 0 or sum(counts[node] // size for node in members) < groups:
         return None
     if not left:
-        return deviation(even), even
+        return standard_deviation(even), even
     best: tuple[float, list[int]] | None = None
     for width in range(len(able), 0, -1):
         for subset in combinations(able, width):
@@ -146,8 +150,8 @@ def split_over(counts: Sequence[int], members: Sequence[int], groups: int, size:
                 continue
             after = list(even)
             round_robin(after, subset, left, size)
-            if best is None or deviation(after) < best[0]:
-                best = deviation(after), after
+            if best is None or standard_deviation(after) < best[0]:
+                best = standard_deviation(after), after
     return best
 
 
@@ -155,14 +159,14 @@ def split(counts: Sequence[int], width: int, groups: int, size: int) -> tuple[in
     """Return the groups per node for the best combination of `width` nodes."""
     best: tuple[float, list[int]] | None = None
     for members in combinations(range(len(counts)), width):
-        found = split_over(counts, members, groups, size)
+        found = best_split_over_nodes(counts, members, groups, size)
         if found is not None and (best is None or found[0] < best[0]):
             best = found
     return best and tuple((count - after) // size for count, after in zip(counts, best[1], strict=True))
 
 
-def distributed(topology: CPUTopology, available: Iterable[int], n: int, *, size: int, spread: bool) -> set[int]:
-    todo = Accumulator(topology, available, n, spread)
+def take_distributed(topology: CPUTopology, available: Iterable[int], n: int, *, size: int, spread: bool) -> set[int]:
+    todo = CPUAccumulator(topology, available, n, spread)
     nodes = list(dict.fromkeys(todo.order(numa_of)))  # a node that lies in two sockets is listed for both
     counts = [len(todo.members(numa_of, node)) for node in nodes]
     per_node = math.ceil(math.ceil(len(todo.all) / size) / len({cpu.numa for cpu in topology.cpus}))
@@ -173,9 +177,9 @@ def distributed(topology: CPUTopology, available: Iterable[int], n: int, *, size
             continue
         for node, given in zip(nodes, found, strict=True):
             for count in (groups // width, *[1] * (given - groups // width)) if given else ():
-                todo.take(packed(topology, todo.members(numa_of, node), count * size, spread=spread, uncore=False))
+                todo.take(take_packed(topology, todo.members(numa_of, node), count * size, spread=spread, uncore=False))
         return todo.taken
-    return packed(topology, available, n, spread=spread, uncore=False)
+    return take_packed(topology, available, n, spread=spread, uncore=False)
 
 
 def reference_take_cpus(topology: CPUTopology, available: CPUSet, n: int, options: PickOptions) -> CPUSet:
@@ -184,6 +188,6 @@ def reference_take_cpus(topology: CPUTopology, available: CPUSet, n: int, option
         return CPUSet()
     if options.distribute_across_numa:
         size, spread = options.cpu_group_size, options.distribute_across_cores
-        return CPUSet.of(distributed(topology, available, n, size=size, spread=spread))
+        return CPUSet.of(take_distributed(topology, available, n, size=size, spread=spread))
     spread, uncore = options.distribute_across_cores, options.prefer_uncore
-    return CPUSet.of(packed(topology, available, n, spread=spread, uncore=uncore))
+    return CPUSet.of(take_packed(topology, available, n, spread=spread, uncore=uncore))

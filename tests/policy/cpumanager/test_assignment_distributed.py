@@ -210,7 +210,7 @@ def test_numa_node_count_to_try_first_is_based_on_average_node_size() -> None:
 
 
 def test_average_node_size_is_counted_in_cpu_groups() -> None:
-    """Eight CPUs in groups of two are four groups, two on an average node: three groups need two nodes."""
+    """The machine has four two-CPU groups, or two per average NUMA node, so a three-group request needs two nodes."""
     uneven = drawn("0+1 2+3 4+5 |; 6+7")
     assert select_cpus(uneven, "0-7", 6, CORES) == "0-3,6-7"
     assert select_cpus(uneven, "0-7", 4, CORES) == "0-3"

@@ -71,7 +71,7 @@ def test_numa_nodes_of_resized_memory(
 
 
 def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
-    """Two containers of a pod are aligned together; one of them alone would fit the large node, but is on another."""
+    """The request would fit on the large NUMA node alone, but pod-scope alignment has put the container on another."""
     machine = {0: memory_node(0, 4), 1: memory_node(1, 8), 2: memory_node(2, 32)}
     request = {"memory": 6 * GIB}
     with pytest.raises(AllocationError, match="failed to find the extended preferred hint"):

@@ -19,7 +19,7 @@ from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
 from tests.nodes import named, node
 from tests.pods import amounts, app, guaranteed
 from tests.policy.cpu_machines import regular
-from tests.policy.reconciling import A, B, Node, nameless
+from tests.policy.reconciling import A, B, Node, pod_without_uid
 
 MANAGERS = node(regular(8))
 ROOM = NodeCapacity(amounts("cpu=8 memory=64Gi pods=10"), amounts("cpu=7 memory=64Gi pods=10"))
@@ -71,13 +71,13 @@ def test_duplicate_uid_is_rejected_until_first_pod_is_gone() -> None:
 
 def test_manifest_without_uid_keeps_generated_uid() -> None:
     here = Node()
-    assert here.reconcile(nameless("web"), fresh_uids=["u1"]) == "admitted web"
-    assert here.reconcile(nameless("web"), fresh_uids=["u2"]) == ""
+    assert here.reconcile(pod_without_uid("web"), fresh_uids=["u1"]) == "admitted web"
+    assert here.reconcile(pod_without_uid("web"), fresh_uids=["u2"]) == ""
     assert list(here.state.pods) == ["u1"]
 
 
 def test_unlisted_and_unknown_pods_are_terminated() -> None:
-    """An unreachable source still wants its pods, and a listed pod without a record is desired too."""
+    """The pods of an unreachable source stay desired, as does a listed pod without a record."""
     here = Node()
     here.reconcile(A, DesiredPod(B, "apiserver"))
     assert ending(here.state, []) == {"a", "b"}
@@ -89,7 +89,7 @@ def test_unlisted_and_unknown_pods_are_terminated() -> None:
 
 
 def test_manifest_gets_no_uid_when_fresh_uids_run_out() -> None:
-    wanted = [DesiredPod(nameless(name)) for name in ("one", "two", "three")]
+    wanted = [DesiredPod(pod_without_uid(name)) for name in ("one", "two", "three")]
     assert [each.pod.uid for each in with_uids(START, wanted, ["x"])] == ["x", "", ""]
 
 

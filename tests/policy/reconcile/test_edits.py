@@ -49,7 +49,7 @@ def test_pod_keeps_running_while_edited_manifest_is_rejected(pod: Pod, why: str)
 
 
 def test_misspelled_key_does_not_terminate_pod() -> None:
-    """A pod with `resource:` would be admitted, but without the CPUs that it was meant to request."""
+    """With the typo `resource:`, the pod would be admitted without its exclusive CPUs."""
     finding = LintFinding(
         "unknown-field", LintSeverity.ERROR, "spec.containers[0].resource", "", "did you mean resources?"
     )

@@ -9,7 +9,7 @@ from agent.policy.reconcile.decide import decide, start_container
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
 from tests.nodes import node
 from tests.policy.cpu_machines import regular
-from tests.policy.reconciling import A, B, Node, nameless
+from tests.policy.reconciling import A, B, Node, pod_without_uid
 
 
 def test_cpus_of_last_pod_are_released_without_another_event() -> None:
@@ -87,7 +87,7 @@ def test_pod_moves_to_other_source_that_lists_it() -> None:
 
 
 def test_restarted_container_keeps_its_allocation() -> None:
-    """kubernetes#90303: the grant belongs to pod and container name, whatever instance starts or stops."""
+    """kubernetes#90303: allocations are keyed by pod and container name, not by container instance."""
     here = Node()
     here.reconcile(A)
     started = start_container(here.state, "a", "app")
@@ -101,9 +101,9 @@ def test_restarted_container_keeps_its_allocation() -> None:
 
 def test_edit_other_than_resize_recreates_pod() -> None:
     here = Node()
-    here.reconcile(DesiredPod(nameless("web"), fingerprint="one"), fresh_uids=["u1"])
+    here.reconcile(DesiredPod(pod_without_uid("web"), fingerprint="one"), fresh_uids=["u1"])
     assert (
-        here.reconcile(DesiredPod(nameless("web"), fingerprint="two"), fresh_uids=["u2"])
+        here.reconcile(DesiredPod(pod_without_uid("web"), fingerprint="two"), fresh_uids=["u2"])
         == "released web, admitted web"
     )
     assert list(here.state.pods) == ["u2"]

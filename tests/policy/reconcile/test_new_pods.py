@@ -19,7 +19,7 @@ from agent.policy.reconcile.observation import DesiredPod, Observation
 from tests.nodes import named, node
 from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
-from tests.policy.reconciling import ROOM, A, B, C, Node, nameless
+from tests.policy.reconciling import ROOM, A, B, C, Node, pod_without_uid
 
 SMALL = NodeCapacity({}, {**ROOM.allocatable, "memory": Quantity.of(8 << 30), "pods": Quantity.of(3)})
 CPUS = named("x", guaranteed("6"))  # leaves no exclusive CPUs for the waiting pod
@@ -187,23 +187,23 @@ def test_rejection_is_logged_again_for_different_pod(change: dict[str, object], 
 
 def test_rejected_manifest_keeps_its_uid() -> None:
     here = Node()
-    assert here.reconcile(A, B, nameless("c", "3"), fresh_uids=["u1"]) == "admitted a, admitted b, refused c"
-    assert here.reconcile(A, B, nameless("c", "3"), fresh_uids=["u2"], retry=True) == ""
+    assert here.reconcile(A, B, pod_without_uid("c", "3"), fresh_uids=["u1"]) == "admitted a, admitted b, refused c"
+    assert here.reconcile(A, B, pod_without_uid("c", "3"), fresh_uids=["u2"], retry=True) == ""
     assert here.refused["default/c"].pod.uid == "u1"
-    assert here.reconcile(B, nameless("c", "3"), fresh_uids=["u3"]) == "released a, admitted c"
+    assert here.reconcile(B, pod_without_uid("c", "3"), fresh_uids=["u3"]) == "released a, admitted c"
     assert "u1" in here.state.pods
 
 
 def test_rejected_manifest_gets_new_uid_when_edited() -> None:
     here = Node()
-    here.reconcile(A, B, nameless("c", "3"), fresh_uids=["u1"])
-    assert here.reconcile(A, B, nameless("c", "4"), fresh_uids=["u2"]) == "refused c"
+    here.reconcile(A, B, pod_without_uid("c", "3"), fresh_uids=["u1"])
+    assert here.reconcile(A, B, pod_without_uid("c", "4"), fresh_uids=["u2"]) == "refused c"
     assert here.refused["default/c"].pod.uid == "u2"
 
 
 def test_two_rejected_manifests_with_same_name_get_different_uids() -> None:
     here = Node()
-    twins = [nameless("c", "3"), nameless("c", "3")]
+    twins = [pod_without_uid("c", "3"), pod_without_uid("c", "3")]
     here.reconcile(A, B, *twins, fresh_uids=["u1", "u2"])
     assert here.reconcile(B, *twins, fresh_uids=["u3", "u4"]) == "released a, admitted c, waiting c"
     assert here.refused["default/c"].pod.uid == "u3"
@@ -211,8 +211,8 @@ def test_two_rejected_manifests_with_same_name_get_different_uids() -> None:
 
 def test_replacement_pod_does_not_reuse_uid_of_predecessor() -> None:
     here = Node()
-    here.reconcile(DesiredPod(nameless("c"), fingerprint="one"), fresh_uids=["u1"])
-    edited = DesiredPod(nameless("c"), fingerprint="two")
+    here.reconcile(DesiredPod(pod_without_uid("c"), fingerprint="one"), fresh_uids=["u1"])
+    edited = DesiredPod(pod_without_uid("c"), fingerprint="two")
     assert here.reconcile(edited, alive=frozenset({("u1", "app")}), fresh_uids=["u2"]) == "terminating c, waiting c"
     assert here.reconcile(edited, fresh_uids=["u3"]) == "released c, admitted c"
     assert list(here.state.pods) == ["u3"]
@@ -257,7 +257,7 @@ def test_each_rejection_reason_is_logged_once_during_pod_churn(
     here = small_node()
     told: dict[str, set[str]] = {}  # requested CPUs -> the reasons logged for this pod
     for number, (others, cpus, retry) in enumerate(iterations):
-        wanted = [*others, *([nameless("c", cpus)] if cpus else [])]
+        wanted = [*others, *([pod_without_uid("c", cpus)] if cpus else [])]
         happened = decisions_about(here.reconcile(*wanted, fresh_uids=[f"u{number}"], retry=retry), "c")
         told = {asked: reasons for asked, reasons in told.items() if asked == cpus}
         now = here.refused.get("default/c")

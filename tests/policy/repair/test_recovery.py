@@ -133,7 +133,7 @@ def test_manifest_without_uid_is_matched_by_name_on_its_cgroup(tmp_path: Path) -
 
 
 def test_terminated_pods_are_released_before_running_pods_are_adopted(tmp_path: Path) -> None:
-    """In the lost generation, pod a terminated and pod b was allocated its CPUs."""
+    """The saved state is stale: since it was written, pod a terminated and its CPUs were allocated to pod c."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
         reconcile(state_manager, A)

@@ -64,7 +64,10 @@ def with_pod_level_resources(pod: Pod, cpus: int, memory: str = "8Gi") -> Pod:
 
 
 def pod_with_init_containers(own: int) -> Pod:
-    """Return a pod of six CPUs with a shared init container, a sidecar, one with `own` CPUs, an app and a shared app."""
+    """Return a six-CPU pod with a sidecar, and a shared and an exclusive container each of the init and app kinds.
+
+    own: the CPU count of the exclusive init container.
+    """
     kinds = (init(), sidecar(cpu(1), cpu(1)), init(cpu(own), cpu(own), name="own"), guaranteed("2"), app(name="side"))
     return with_pod_level_resources(named("b", *kinds), 6)
 

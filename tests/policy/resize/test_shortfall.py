@@ -26,16 +26,21 @@ def resized_pod(cpus: int, memory: str = "1Gi") -> Pod:
     return named("p", guaranteed(str(cpus), memory))
 
 
-def pod_with_two_exclusive_containers(one: int, two: int) -> Pod:
+def pod_with_two_exclusive_containers(one: int, pod_with_two_pinned_memory_containers: int) -> Pod:
     """Return a pod with two exclusive containers and one shared container."""
-    return named("p", guaranteed(str(one)), guaranteed(str(two), name="two"), guaranteed("500m", name="side"))
+    return named(
+        "p",
+        guaranteed(str(one)),
+        guaranteed(str(pod_with_two_pinned_memory_containers), name="two"),
+        guaranteed("500m", name="side"),
+    )
 
 
 def other_pod(cpus: int, memory: str = "1Gi") -> Pod:
     return named("q", guaranteed(str(cpus), memory))
 
 
-def two(memory: str) -> Pod:
+def pod_with_two_pinned_memory_containers(memory: str) -> Pod:
     """Return a pod with two containers with pinned memory, after an init container with the same amount."""
     own = f"cpu=1 memory={memory}"
     return named("p", init(own, own), guaranteed("1", memory), guaranteed("1", memory, "two"))
@@ -121,7 +126,7 @@ def test_cpu_shortfall_of_resize(
 
 
 def test_shortfall_does_not_count_current_numa_node_twice() -> None:
-    """Node 1 has seven CPUs more, node 2 two: both are needed."""
+    """The resize needs the free CPUs of both node 1 (seven) and node 2 (two)."""
     managers = node(regular(24, numa=3), **RESTRICTED)
     held = admitted(managers, named("x", guaranteed("7")), named("y", guaranteed("8")), named("z", guaranteed("6")))
     held = admitted(managers, resized_pod(1), grants=remove(managers, held, "y"))
@@ -175,13 +180,21 @@ def test_no_shortfall_for_cpus_spanning_more_nodes_than_policy_allows() -> None:
         ),
         pytest.param(
             SINGLE,
-            (two("5Gi"), other_pod(1, "3Gi"), two("8Gi")),
+            (
+                pod_with_two_pinned_memory_containers("5Gi"),
+                other_pod(1, "3Gi"),
+                pod_with_two_pinned_memory_containers("8Gi"),
+            ),
             (Shortfall("memory", GIB, 0b1),) * 2,
             id="each container",
         ),
         pytest.param(
             {**SINGLE, **POD},
-            (two("5Gi"), other_pod(1, "3Gi"), two("8Gi")),
+            (
+                pod_with_two_pinned_memory_containers("5Gi"),
+                other_pod(1, "3Gi"),
+                pod_with_two_pinned_memory_containers("8Gi"),
+            ),
             (Shortfall("memory", 4 * GIB, 0b1),),
             id="the pod",
         ),

@@ -15,7 +15,7 @@ GIB = 1 << 30
 Rows = dict[int, tuple[int, ...]]
 
 
-def cpus_per_node(*counts: int, sockets: int = 1) -> CPUTopology:
+def topology_with_cpus_per_node(*counts: int, sockets: int = 1) -> CPUTopology:
     """Build a machine with these numbers of single-thread CPUs per NUMA node, with the nodes spread evenly over sockets."""
     cpus: list[RawCPU] = []
     for node, count in enumerate(counts):
@@ -77,7 +77,7 @@ def distances(nodes: int) -> st.SearchStrategy[Rows]:
 def topologies(draw: st.DrawFn, most_nodes: int, least_nodes: int = 1) -> CPUTopology:
     """Generate up to `most_nodes` NUMA nodes with one to six CPUs each, in one or more sockets."""
     counts = draw(st.lists(st.integers(1, 6), min_size=least_nodes, max_size=most_nodes))
-    return cpus_per_node(*counts, sockets=draw(st.integers(1, len(counts))))
+    return topology_with_cpus_per_node(*counts, sockets=draw(st.integers(1, len(counts))))
 
 
 @st.composite

@@ -80,7 +80,7 @@ def best_memory_hint(hints: Hints, containing: NodeMask) -> Hint | None:
     )
 
 
-def filtered(providers: Providers) -> list[Hints]:
+def filter_provider_hints(providers: Providers) -> list[Hints]:
     """Return the hints to combine for each resource.
 
     No preference becomes a preferred "any node" hint, and no possible placement becomes a non-preferred one.
@@ -100,16 +100,16 @@ def merge(
     numa_nodes: NodeMask, distances: Mapping[int, Sequence[int]], policy: TopologyPolicy, providers: Providers
 ) -> tuple[Hint, bool]:
     """Return the best merged hint over every combination of hints."""
-    resources = considered(policy, providers)
+    resources = hints_for_policy(policy, providers)
     combinations = (merge_permutation(numa_nodes, permutation) for permutation in product(*resources))
-    return choose(combinations, resources, numa_nodes, distances, policy)
+    return choose_best_hint(combinations, resources, numa_nodes, distances, policy)
 
 
-def merge_folded(
+def merge_incrementally(
     numa_nodes: NodeMask, distances: Mapping[int, Sequence[int]], policy: TopologyPolicy, providers: Providers
 ) -> tuple[Hint, bool]:
     """Merge like `merge`, but one resource at a time, dropping equivalent partial combinations."""
-    resources = considered(policy, providers)
+    resources = hints_for_policy(policy, providers)
     # (intersection so far, the common mask or None if none had one or 0 if they differ, whether all are preferred)
     partial: set[tuple[NodeMask, NodeMask | None, bool]] = {(numa_nodes, None, True)}
     for hints in resources:
@@ -123,11 +123,11 @@ def merge_folded(
                     longer.add((merged & hint.affinity, same, preferred and hint.preferred))
         partial = longer
     combinations = (Hint(merged, preferred and common != 0) for merged, common, preferred in partial)
-    return choose(combinations, resources, numa_nodes, distances, policy)
+    return choose_best_hint(combinations, resources, numa_nodes, distances, policy)
 
 
-def considered(policy: TopologyPolicy, providers: Providers) -> list[Hints]:
-    resources = filtered(providers)
+def hints_for_policy(policy: TopologyPolicy, providers: Providers) -> list[Hints]:
+    resources = filter_provider_hints(providers)
     if policy.name is not TopologyPolicyName.SINGLE_NUMA_NODE:
         return resources
     return [
@@ -136,7 +136,7 @@ def considered(policy: TopologyPolicy, providers: Providers) -> list[Hints]:
     ]
 
 
-def choose(
+def choose_best_hint(
     combinations: Iterable[Hint],
     resources: list[Hints],
     numa_nodes: NodeMask,
@@ -146,14 +146,14 @@ def choose(
     if policy.name is TopologyPolicyName.NONE:
         return Hint(None, False), True
     single = policy.name is TopologyPolicyName.SINGLE_NUMA_NODE
-    order: Order = narrower
+    order: Order = narrower_mask
     if policy.prefer_closest_numa_nodes and not single:
-        order = closer(numa_nodes, distances)
+        order = closest_mask_comparator(numa_nodes, distances)
     counts = [min((h.affinity.bit_count() for h in hints if h.affinity is not None), default=0) for hints in resources]
     best: Hint | None = None
     for candidate in combinations:
         if candidate.affinity:
-            best = candidate if best is None else better(best, candidate, max(counts, default=0), order)
+            best = candidate if best is None else better_hint(best, candidate, max(counts, default=0), order)
     best = best or Hint(numa_nodes, False)
     if single and best.affinity == numa_nodes:
         best = Hint(None, best.preferred)
@@ -171,7 +171,7 @@ def merge_permutation(numa_nodes: NodeMask, permutation: Sequence[Hint]) -> Hint
 Order = Callable[[NodeMask, NodeMask], NodeMask]
 
 
-def better(current: Hint, candidate: Hint, target: int, fitter: Order) -> Hint:
+def better_hint(current: Hint, candidate: Hint, target: int, fitter: Order) -> Hint:
     assert current.affinity
     assert candidate.affinity
     if current.preferred != candidate.preferred:
@@ -191,11 +191,11 @@ def better(current: Hint, candidate: Hint, target: int, fitter: Order) -> Hint:
     return chosen if new == have else current
 
 
-def narrower(one: NodeMask, other: NodeMask) -> NodeMask:
+def narrower_mask(one: NodeMask, other: NodeMask) -> NodeMask:
     return min(one, other, key=lambda mask: (mask.bit_count(), mask))
 
 
-def closer(numa_nodes: NodeMask, distances: Mapping[int, Sequence[int]]) -> Order:
+def closest_mask_comparator(numa_nodes: NodeMask, distances: Mapping[int, Sequence[int]]) -> Order:
     nodes = node_ids(numa_nodes)
     by_rank = all(len(distances[node]) == len(nodes) for node in nodes)
 
@@ -206,7 +206,7 @@ def closer(numa_nodes: NodeMask, distances: Mapping[int, Sequence[int]]) -> Orde
 
     def fitter(one: NodeMask, other: NodeMask) -> NodeMask:
         if one.bit_count() != other.bit_count():
-            return narrower(one, other)
+            return narrower_mask(one, other)
         return min(one, other, key=lambda mask: (average(mask), mask))
 
     return fitter

@@ -22,12 +22,12 @@ from tests.policy.topologymanager import reference_merge
 from tests.policy.topologymanager.hint_machines import (
     GIB,
     cpu_subsets,
-    cpus_per_node,
     memory_machines,
     memory_node,
     requests,
     reusable_memory,
     topologies,
+    topology_with_cpus_per_node,
 )
 
 BEST_EFFORT = TopologyPolicy(TopologyPolicyName.BEST_EFFORT)
@@ -53,25 +53,27 @@ def format_hints(hints: ResourceHints) -> str:
     ],
 )
 def test_cpu_hints(free: str, reusable: str, n: int, expected: str) -> None:
-    hints = cpu_hints(cpus_per_node(4, 4), CPUSet.parse(free), CPUSet.parse(reusable), n, align_by_socket=False)
+    hints = cpu_hints(
+        topology_with_cpus_per_node(4, 4), CPUSet.parse(free), CPUSet.parse(reusable), n, align_by_socket=False
+    )
     assert format_hints(hints) == expected
 
 
 def test_align_by_socket_prefers_masks_spanning_fewest_sockets() -> None:
-    topology = cpus_per_node(2, 2, 2, 2, sockets=2)
+    topology = topology_with_cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, CPUSet.parse("1-7"), CPUSet(), 2, align_by_socket=True)
     assert format_hints(hints) == "1+ 2+ 3+ 01+ 02 03 12 13 23+ 012 013 023 123 0123"
 
 
 def test_align_by_socket_still_prefers_minimal_node_count_across_sockets() -> None:
-    topology = cpus_per_node(2, 2, 2, 2, sockets=2)
+    topology = topology_with_cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, topology.all, CPUSet(), 3, align_by_socket=True)
     assert format_hints(hints) == "01+ 02+ 03+ 12+ 13+ 23+ 012 013 023 123 0123"
 
 
 def test_align_by_socket_rounds_socket_count_up() -> None:
     """The kubelet's integer division treats five nodes in three sockets as one per socket, so three nodes may span three."""
-    topology = cpus_per_node(2, 2, 2, 2, 2, sockets=3)
+    topology = topology_with_cpus_per_node(2, 2, 2, 2, 2, sockets=3)
     hints = cpu_hints(topology, topology.all, CPUSet(), 5, align_by_socket=True)
     assert isinstance(hints, CapacityHints)
     assert hints.prefers(0b00111)
@@ -79,7 +81,7 @@ def test_align_by_socket_rounds_socket_count_up() -> None:
 
 
 def test_request_without_free_cpus_has_empty_hints() -> None:
-    assert cpu_hints(cpus_per_node(2, 2), CPUSet(), CPUSet(), 1, align_by_socket=False) == ()
+    assert cpu_hints(topology_with_cpus_per_node(2, 2), CPUSet(), CPUSet(), 1, align_by_socket=False) == ()
 
 
 @pytest.mark.parametrize(
@@ -203,20 +205,20 @@ def test_missing_memory_hints_mean_no_preference() -> None:
 
 
 def test_enumerating_hints_fails_on_large_machine() -> None:
-    topology = cpus_per_node(*[2] * 34)
+    topology = topology_with_cpus_per_node(*[2] * 34)
     hints = cpu_hints(topology, topology.all, CPUSet(), 3, align_by_socket=False)
     with pytest.raises(TooManyHintsError, match="34 NUMA nodes have too many hints to list"):
         enumerate_hints(hints)
 
 
 def test_hints_of_sixteen_nodes_can_be_enumerated() -> None:
-    topology = cpus_per_node(*[1] * 16)
+    topology = topology_with_cpus_per_node(*[1] * 16)
     hints = cpu_hints(topology, topology.all, CPUSet(), 16, align_by_socket=False)
     assert enumerate_hints(hints) == (Hint((1 << 16) - 1, True),)
 
 
 def test_hints_are_marked_inexact_when_search_budget_runs_out() -> None:
-    """With irregular amounts of three scarce resources on 64 nodes, the size is at least what each needs alone."""
+    """With 64 irregular NUMA nodes and three scarce resources, the node count is at least each resource's minimum."""
     amounts = {f"hugepages-{k}Mi": [node * 7919 * k % 8191 for node in range(64)] for k in (1, 31, 577)}
     machine = {
         node: NUMANodeState(0, 1 << node, {r: MemoryTable(a[node], 0, a[node], 0, a[node]) for r, a in amounts.items()})

@@ -235,28 +235,28 @@ def assert_matches_reference(
     expected = reference_merge.merge(nodes, rows, policy, enumerate_provider_hints(providers))
     assert result.exact
     assert (result.best, result.admit) == expected
-    assert reference_merge.merge_folded(nodes, rows, policy, enumerate_provider_hints(providers)) == expected
+    assert reference_merge.merge_incrementally(nodes, rows, policy, enumerate_provider_hints(providers)) == expected
 
 
 @settings(max_examples=25)
 @given(policies(), st.data())
 def test_merge_on_eight_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
-    assert_matches_folded_reference(policy, data, 8)
+    assert_matches_incremental_reference(policy, data, 8)
 
 
 @pytest.mark.exhaustive
 @settings(max_examples=60)
 @given(policies(), st.data())
 def test_merge_on_twelve_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
-    assert_matches_folded_reference(policy, data, 12)
+    assert_matches_incremental_reference(policy, data, 12)
 
 
-def assert_matches_folded_reference(policy: TopologyPolicy, data: st.DataObject, most_nodes: int) -> None:
+def assert_matches_incremental_reference(policy: TopologyPolicy, data: st.DataObject, most_nodes: int) -> None:
     providers, nodes = manager_hints(data, most_nodes, most_nodes - 2)
     rows = data.draw(distances(nodes))
     result = merge((1 << nodes) - 1, rows, policy, providers)
     assert result.exact
-    assert (result.best, result.admit) == reference_merge.merge_folded(
+    assert (result.best, result.admit) == reference_merge.merge_incrementally(
         (1 << nodes) - 1, rows, policy, enumerate_provider_hints(providers)
     )
 

@@ -202,7 +202,7 @@ def test_packing_and_tables_find_intersection_on_nine_nodes(
     ],
 )
 def test_packing_and_tables_find_closest_intersection(listed: list[NodeMask], least: int, common: NodeMask) -> None:
-    """Nine nodes in three sockets, and a family of all masks of so many nodes."""
+    """Uses nine NUMA nodes in three sockets, and capacity hints that accept any `least` or more nodes."""
     close = numa_distances(all_nodes_mask(9), socket_distances(9, 3))
     family = CapacityHints(all_nodes_mask(9), (Requirement(dict.fromkeys(range(9), 1), least),), 1)
     pair = [MergeHints(tuple(Hint(mask, False) for mask in listed)), MergeHints(family)]
@@ -292,7 +292,7 @@ def test_prefer_closest_excludes_distant_nodes() -> None:
 
 
 def test_on_a_large_machine_a_socket_aligned_mask_is_found() -> None:
-    """Three nodes are needed: all of one socket, or some of each of two; not nodes 3, 4, 5, nor 0, 1, 2."""
+    """The request needs three NUMA nodes in one socket. Nodes 3-5 span two sockets, and nodes 0-2 have no capacity."""
     topology = {node: 1 << node // 4 for node in range(16)}
     cpu = CapacityHints(
         all_nodes_mask(16), (Requirement(dict.fromkeys(range(3, 16), 2), 5),), 1, sockets=topology, socket_count=1
@@ -412,7 +412,7 @@ def test_zero_budget_still_returns_narrow_mask(
 
 
 def test_search_finds_fewer_nodes_than_greedy_choice() -> None:
-    """Node 0 has the largest share, but only node 3 has enough of both; a family without node 0 never uses it."""
+    """A greedy search would start with node 0, but node 3 alone satisfies both requirements."""
     both = CapacityHints(all_nodes_mask(9), (Requirement({0: 1, 3: 5, 8: 3}, 5), Requirement({0: 9, 1: 1, 3: 1}, 1)), 1)
     assert narrowest_size(both) == (1, True)
     assert narrowest_size(CapacityHints(0b1110, (Requirement({0: 8, 1: 5, 3: 1}, 6),), 1)) == (2, True)

@@ -1,7 +1,7 @@
 """Runs calls that may hang, such as a write to an unresponsive disk, in other threads and with a timeout.
 
-A timeout does not cancel the call: it may still take effect, and no second call of its name starts until it completes. A caller
-that writes must either keep the `Call` and collect its result, or read back and retry when `ended` is called.
+A timeout does not cancel the call, so the call may still take effect. Only one call per name runs at a time.
+After a write times out, either keep the `Call` and collect its result, or read back and retry in the `ended` callback.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Call(Generic[_T]):
 
     @property
     def seconds(self) -> float:
-        """The time since the call started."""
+        """The seconds elapsed since the call started."""
         return time.monotonic() - self.began
 
 

@@ -95,7 +95,7 @@ def is_journal_stream(stream: TextIO) -> bool:
 
 
 def _is_not_grpc_disconnect(record: logging.LogRecord) -> bool:
-    """Return False for the harmless traceback that gRPC logs when a client disconnects before the response is sent.
+    """Filter out the harmless traceback that gRPC logs when a client disconnects early. Return True for all other records.
 
     See _handle_exceptions in grpcio's _cygrpc/aio/server.pyx.pxi. The exception is matched by name, because most
     commands never import grpc.

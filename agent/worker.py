@@ -77,11 +77,11 @@ def failing_workers() -> list[str]:
 
 
 class RetryLoop:
-    """Calls `work` repeatedly in the thread `worker`, with backoff after errors.
+    """A loop that calls `work` repeatedly in a background thread, with backoff after errors.
 
     work: returns the seconds until its next call.
-    failed: receives every error.
-    eager: let `refresh` interrupt a backoff. Use this for a local server, which no other node's agent calls.
+    failed: called with every error.
+    eager: let `refresh` interrupt a backoff. Use this only for node-local servers, where there is no thundering herd.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class RetryLoop:
     def _was_healthy(self) -> bool:
         """Return whether the server was healthy for long enough to reset the backoff.
 
-        A single successful response resets it at most once a minute, because a server may drop every connection.
+        A single success resets the backoff at most once a minute, to avoid a tight retry loop against a flapping server.
         """
         now = time.monotonic()
         if now - self._healthy_since >= STEADY_SECONDS:

@@ -181,7 +181,7 @@ def repair_command(
 
 
 def _overrides_config(flags: tuple[str, ...]) -> bool:
-    """Return whether the --set flags change the configuration, rather than only selecting an agent."""
+    """Return whether --set overrides any key other than those that locate the agent."""
     return not parse_flags(flags).keys() <= _LOCATION_KEYS
 
 

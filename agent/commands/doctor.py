@@ -120,7 +120,8 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
         if observes:
             text = f"{conflict}; pinfold only observes, because enforcement.onKubeletPolicy is observe"
             hint = hint_for_deployment(
-                on_host="pinfold does not pin pods while the kubelet does", in_pod=f"to take the node over, {MIGRATE}"
+                on_host="pinfold does not pin pods while the kubelet's managers are enabled",
+                in_pod=f"to take the node over, {MIGRATE}",
             )
             yield CheckResult("kubelet", Severity.WARNING, text, hint)
         else:
@@ -132,7 +133,7 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
         yield CheckResult("kubelet", Severity.WARNING, text, SETTINGS_HINT)
         return
     if not found:
-        yield CheckResult("kubelet", Severity.OK, f"its CPU and memory managers do not pin pods ({kubelet})")
+        yield CheckResult("kubelet", Severity.OK, f"the kubelet's CPU and memory managers do not pin pods ({kubelet})")
     for warning in kubelet_warnings(kubelet_defaults(config, kubelet), kubelet):
         yield CheckResult("kubelet", Severity.WARNING, warning)
 

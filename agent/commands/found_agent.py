@@ -44,16 +44,16 @@ def _socket_may_exist(socket: Path) -> bool:
 
 
 def find_config(named: Path | None) -> Path | None:
-    """Return the configuration file to load, or None for the installed one.
+    """Return the configuration file to load; None means the default, /etc/pinfold/config.yaml.
 
-    named: the value of --config. Without it, the file of a running `pinfold run --directory` is used.
+    named: the value of --config. If None, fall back to the file of a running `pinfold run --directory`.
     """
     directory = None if named is not None or _socket_may_exist(CONTROL_SOCKET) else find_agent_directory()
     return named if directory is None else directory / CONFIG_NAME
 
 
 def _configured_socket() -> Path:
-    """Return the socket path from the installed configuration. This is a last resort, because loading it is slow."""
+    """Return the socket path from the installed configuration. This is the last fallback, because loading the file is slow."""
     from agent.config.load import DEFAULT_PATH, load
 
     with contextlib.suppress(AgentError, OSError):

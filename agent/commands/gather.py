@@ -140,7 +140,7 @@ class _BundleCollector:
         """Return the current decision log, preceded by the previous log if the bundle has room for both."""
         files = [b"".join(self._read_decision_records(name)) for name in (PREVIOUS, CURRENT)]
         whole = b"".join(files)
-        return whole if len(whole) <= self.archive.room else files[1]
+        return whole if len(whole) <= self.archive.remaining_bytes else files[1]
 
     def _read_decision_records(self, name: str) -> Iterator[bytes]:
         path = Path(self.config.state.directory) / name

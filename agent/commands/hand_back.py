@@ -121,7 +121,7 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
 def _update_runtime_cpusets(
     endpoint: str, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
 ) -> Mapping[CgroupKey, AgentError]:
-    """Overwrite the cpusets stored in the container runtime, so that it does not restore them when a container is resized."""
+    """Overwrite the cpusets stored in the container runtime, so that a later resize does not restore stale values."""
     from agent.node.cgroups.runtime import CRIClient, StoredCpusets
 
     failed: dict[CgroupKey, AgentError] = {}
@@ -180,10 +180,9 @@ def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bo
 
 
 def persist_unlimited_quotas(config: Config, state: State, endpoint: str) -> None:
-    """Notify the runtime of pinned containers that run without a CPU quota. Raises CgroupError.
+    """Store an unlimited CPU quota in the runtime for each pinned container that has no quota. Raises CgroupError.
 
-    The runtime stores the quota of each container created under the kubelet's none policy, and would reapply it at the first
-    update.
+    Otherwise the runtime's next update would restore the quota that was set under the kubelet's none policy.
     """
     from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
 

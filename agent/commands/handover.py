@@ -256,7 +256,7 @@ def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -
 
 
 def _was_exported_to_kubelet(own: Path, state: State) -> bool:
-    """Return whether this version of the state was exported to the kubelet, which then owns its allocations."""
+    """Return whether the export marker matches `state`, meaning that the kubelet now owns these allocations."""
     with suppress(BadInputError):
         return read_file(own / HANDED_BACK) == encode_export_marker(state)
     return False

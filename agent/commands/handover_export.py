@@ -194,7 +194,7 @@ def _print_file_sizes(prefix: str, files: Mapping[str, bytes]) -> None:
 
 
 def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
-    """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
+    """Return the configuration, without `full-pcpus-only` if the kubelet would terminate running pods under that option."""
     if not (ended := list(ended_by_whole_cores(with_isolated_cpus_shared(state), read_machine(config).topology))):
         return config
     click.echo(
@@ -206,9 +206,9 @@ def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
 
 
 def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
-    """Write checkpoint files. Raises BadInputError if that would overwrite other allocations.
+    """Write checkpoint files. Raises BadInputError if an existing file contains other allocations.
 
-    hands_back: skip files that already have the right content, so that `export --apply` can be repeated.
+    hands_back: skip files that are already up to date, so that `export --apply` is idempotent.
     """
     to_write = {
         name: data for name, data in files.items() if not (hands_back and _file_content_equals(target / name, data))

@@ -52,9 +52,9 @@ _MANAGER_GATES = {
 def select_settings_to_import(
     loaded: LoadedConfig, kubelet: Kubelet, imported: Imported, drop_in: Path
 ) -> dict[str, Any]:
-    """Return the kubelet's settings to import: those that pinfold's own configuration does not set.
+    """Return the kubelet settings to import, excluding keys that pinfold's configuration already sets.
 
-    imported: the kubelet's checkpoints, which record the active policies and reserved memory even if its config has changed.
+    imported: the kubelet's checkpoints. They record the active policies and reserved memory, even if the config has changed.
     drop_in: the configuration file written by an earlier import; its settings are imported again.
     """
     config, kubelet_values = loaded.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
@@ -80,7 +80,7 @@ def select_settings_to_import(
 def find_missing_kubelet_settings(
     config: Config, kubelet: Kubelet, imported: Imported, reserved: CPUSet, *, pod_level_pods: bool
 ) -> dict[str, Any]:
-    """Return the kubelet's settings that pinfold's configuration lacks and needs in order to behave like the kubelet.
+    """Return the settings that must be added to pinfold's configuration to match the kubelet's behavior.
 
     reserved: the CPUs that pinfold reserves.
     pod_level_pods: whether a pod on the node has pod-level resources. pinfold manages these by default; most kubelets do not.
@@ -109,9 +109,9 @@ def find_missing_kubelet_settings(
 
 
 def _feature_gates_to_import(kubelet_values: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
-    """Return the kubelet's feature gates that pinfold knows.
+    """Return the kubelet's feature gates, filtered to the gates that pinfold supports.
 
-    PodLevelResourceManagers is always included, because pinfold enables it by default, which could move running pods.
+    PodLevelResourceManagers is always set explicitly, because pinfold's default (enabled) could move running pods.
     """
     gates = {name: on for name, on in _get_map(kubelet_values, _GATES).items() if name in known_gates()}
     in_use = bool(imported.grants.cpu.pod_entries or imported.grants.memory.pod_entries)
@@ -123,7 +123,7 @@ def _get_map(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
 
 
 def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> list[str]:
-    """Return the keys whose values in the running kubelet differ from those in its files and systemd unit."""
+    """Return the keys for which the running kubelet's value differs from the value on disk (config files and systemd unit)."""
     now, later = ((each.settings or _NO_SETTINGS).values for each in (running, stopped))
 
     def value(settings: Mapping[str, Any], key: str) -> str:
@@ -184,7 +184,7 @@ def _derive_reserved_memory(imported: Imported) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class KubeletSettings:
-    """The settings that a kubelet needs to start with the exported checkpoints and behave as pinfold did."""
+    """The kubelet settings required to load the exported checkpoints and match pinfold's behavior."""
 
     values: Mapping[str, Any]  # the complete new value of each kubelet config key
     warnings: tuple[str, ...] = ()

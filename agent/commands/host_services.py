@@ -121,8 +121,8 @@ def cpus_for_host_services(config: Config, *, shared: bool) -> tuple[CPUSet, lis
 def commands_to_apply_drop_ins(changes: Sequence[FileChange], config: Config) -> list[str]:
     """Return the commands that root must run to apply these changes.
 
-    The cpuset of a unit whose drop-in was removed is widened directly. systemd would request an empty cpuset, which the kernel
-    rejects while the cgroup has processes.
+    After a drop-in is removed, the unit's cpuset must be widened with a direct write. systemd would write an empty
+    cpuset, which the kernel rejects while the cgroup has processes.
     """
     if all(each.verb is FileAction.KEEP for each in changes):
         return []

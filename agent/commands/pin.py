@@ -34,7 +34,7 @@ _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum; less is usually a missing suffi
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The parts of the host that pinning uses: the agent, systemd and the directory for unit drop-ins."""
+    """The host dependencies of `pinfold pin`: the agent client, the systemd client and the drop-in directory."""
 
     agent: ControlClient
     systemd: SystemdBus
@@ -145,7 +145,7 @@ def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, contai
 def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
     """Unpin a workload, with or without a running agent, and return the lines to print. Raises AgentError."""
     service = "" if container else services.service_name(name)
-    if service and host.systemd.listens():
+    if service and host.systemd.is_listening():
         service = services.resolve(host.systemd, service)
     pod, subject = pod_name(service or name), service or f"container {name}"
     path, drop_in = _manifest_path(host, pod), host.units / services.drop_in_path(service)
@@ -154,7 +154,7 @@ def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
         raise BadInputError(f"{subject} is not pinned", hint="see `pinfold status`; for a container, add --container")
     if service:  # remove the drop-in first, because the service must not start in the slice once its CPUs are released
         _write_or_remove_file(drop_in, None)
-        if host.systemd.listens():
+        if host.systemd.is_listening():
             host.systemd.reload()
     _write_or_remove_file(path, None)
     with suppress(AgentNotRunningError):
@@ -178,7 +178,7 @@ def _manifest_path(host: Host, pod: str) -> Path:
 
 
 def _read_pinned_pod(path: Path, service: str) -> Pod | None:
-    """Return the pod in the manifest that an earlier `pinfold pin` wrote, or None if there is none.
+    """Return the pod from an existing `pinfold pin` manifest; None if there is no manifest.
 
     Raises BadInputError if the manifest belongs to another workload.
     """

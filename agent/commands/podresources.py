@@ -125,7 +125,7 @@ def _pod_and_container_entries(pod: v1.PodResources) -> Iterator[v1.ContainerRes
 
 
 def _explain_empty_fields(seen: PodResourcesResponses) -> Iterator[str]:
-    """Yield a line for each reason why CPUs or memory are not reported, with the containers that it applies to."""
+    """Yield one line per reason for missing CPU or memory data, listing the affected containers."""
     reasons: dict[str, list[str]] = {}
     for pod in seen.found:
         for container in pod.containers:

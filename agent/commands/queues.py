@@ -114,7 +114,7 @@ _RECLAIM = (
     click.option(
         "--forbid-take-back",
         is_flag=True,
-        help="Reject a reclaim if its victims could immediately reclaim the resources back.",
+        help="Prevent reclaim loops: reject a reclaim if the victims could then reclaim the same resources.",
     ),
 )
 
@@ -233,7 +233,7 @@ class QueueContext:
 
 @dataclass(frozen=True, slots=True)
 class QueueFiles:
-    """The objects that a command read, with their snapshot and the effective options."""
+    """The parsed input of a queue command: the objects, their snapshot and the effective options."""
 
     objects: QueueObjects
     snapshot: Snapshot

@@ -71,7 +71,7 @@ def serve(config: Config) -> None:
     ticked = GarbageCollectionPolicy().collect
     reviews = AccessReviews(apiserver_access(config)) if section.accepts_tokens else None
     candidate = lease(config)
-    peers = None if candidate is None else forwarder(section, candidate)
+    peers = None if candidate is None else _build_forwarder(section, candidate)
     with (
         ServingLoop(reserve_descriptors(accountant_connection_limits(section))) as loop,
         QueueServer(
@@ -130,7 +130,7 @@ def _advertised_address(configured: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwarder | None:
+def _build_forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwarder | None:
     """Return the client that forwards requests to the leader, or None if `queues.lease.forward` is not set.
 
     Raises ConfigError if a configured file is missing.

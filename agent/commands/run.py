@@ -20,7 +20,7 @@ from agent.log import say, set_up
 @click.option(
     "--directory",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Try pinfold with its configuration, manifests, state and sockets in this directory, which is created if needed.",
+    help="Keep the configuration, manifests, state and sockets in this directory, for a trial run. It is created if needed.",
 )
 @click.option(
     "--fallback-config",

@@ -13,9 +13,9 @@ from agent.node.state.store import NAME, StateLockedError, StateStore
 
 
 def read_file(path: Path) -> bytes:
-    """Read a state file, up to one byte past the size limit so that the caller can detect an oversized file.
+    """Read a state file. Raises BadInputError if it is unreadable.
 
-    Raises BadInputError if the file cannot be read.
+    At most the size limit plus one byte is read, so that the caller can detect an oversized file.
     """
     try:
         return read_up_to(FileOps(), path, MAX_BYTES + 1)

@@ -296,7 +296,7 @@ def format_pod_table(
 
 
 def _shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
-    """Return the reasons why a pod uses the shared pool, except those already shown in another note about the pod.
+    """Return the reasons why a pod uses the shared pool, omitting duplicates of the pod's warnings.
 
     every: include the reason of each container.
     """

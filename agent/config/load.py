@@ -117,7 +117,7 @@ def _find_config_files(path: Path | None) -> Iterator[Path]:
 
 
 def _is_overridden(key: str, document: Mapping[str, Any]) -> bool:
-    """Return whether the document overrides the key, or the map or list that contains it."""
+    """Return whether the document overrides the key, either directly or by replacing its parent map or list."""
     found: Any = document
     for step in _enclosing_value_path(key):
         if not isinstance(found, Mapping):

@@ -81,7 +81,7 @@ class QueuesWebhookSection(Section):
     clientCA: str = ""
     """A PEM file with CA certificates. If set, API servers must present a client certificate signed by one of them."""
     knownPodsOnly: bool = False
-    """Check growth only for pods that exist in the API server, so that a forged review needs the UID of a real pod.
+    """Check an upsize only if the pod exists in the API server. A forged review then needs the UID of a real pod.
     Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs security`."""
 
 
@@ -213,7 +213,7 @@ class QueuesSection(Section):
     apiserver: bool = False
     """Also read objects from the API server, with the settings of `sources.apiserver` or the in-cluster configuration."""
     apiserverPods: bool = True
-    """With `queues.apiserver`, also watch pods. They then determine what is charged to each queue."""
+    """With `queues.apiserver`, also watch pods, and compute each queue's allocation from them."""
     total: str = ""
     """The total cluster capacity, such as `cpu=64,memory=512Gi,gpu=8`. Empty means the sum over all nodes."""
     stateDirectory: str = ""
@@ -233,12 +233,12 @@ class QueuesSection(Section):
     kValue: float = 1.0
     """The weight of past usage in fair shares. It takes effect only if a file in `queues.objects` contains past usage."""
     relcaimerSaturationMultiplier: float = 1.0
-    """The factor applied to the reclaimer's saturation (allocation divided by fair share) before it is compared with the
-    victim's. A value below 1 counts as 1. The spelling is KAI-Scheduler's."""
+    """The multiplier for the reclaiming queue's saturation (allocation divided by fair share) when it is compared with the
+    victim queue's. Values below 1 count as 1. The misspelled name comes from KAI-Scheduler."""
     queuePriorityInQuotaReclaim: bool = False
     """Allow a queue to reclaim from a queue of lower priority even if that queue is within its quota."""
     forbidTakeBack: bool = False
-    """Reject a reclaim if its victims could reclaim the resources back."""
+    """Prevent reclaim loops: reject a reclaim if the victims could then reclaim the same resources."""
     quotaByPriority: bool = False
     """Satisfy quotas in priority order if their sum exceeds the capacity."""
     validateQuota: bool = True
@@ -252,16 +252,16 @@ class QueuesSection(Section):
     failOpen: bool = True
     """Admit a resize, with a warning, if it cannot be checked. If false, the resize is rejected."""
     ledger: bool = False
-    """Reserve admitted growth until a report shows it, so that concurrent resizes cannot claim the same quota. Requires
+    """Reserve quota for each admitted upsize until it is reported, so that concurrent resizes cannot claim the same quota. Requires
     `queues.stateDirectory`."""
     ledgerSeconds: Annotated[float, Field(gt=0, le=86400)] = 600.0
     """The time after which a reservation expires."""
     silentSeconds: Annotated[float, Field(gt=0, le=86400)] = 120.0
-    """The time without a report after which a node is stale."""
+    """How long a node may go without reporting before it is considered stale."""
     settleSeconds: Annotated[float, Field(ge=0, le=3600)] = 30.0
     """How long the accountant waits after startup for reports from unknown nodes, if there are no Node objects."""
     patienceSeconds: Annotated[float, Field(ge=0, le=3600)] = 60.0
-    """How long two sources may disagree about a pod before the larger size is charged."""
+    """How long two sources may report different sizes for a pod before the larger size is charged to its queue."""
     webhook: QueuesWebhookSection = QueuesWebhookSection()
     api: QueuesAPISection = QueuesAPISection()
     grpc: QueuesGRPCSection = QueuesGRPCSection()
@@ -403,7 +403,7 @@ class HTTPSection(Section):
     port: Annotated[int, Field(ge=0, le=65535)] = 9557
     """The port to listen on. 0 disables the listener."""
     kubeletMetrics: bool = True
-    """Also export the metrics that have the kubelet's names. Set it to false if the node's kubelet exports them too."""
+    """Also export kubelet-compatible metrics. Set it to false if the node's kubelet exports them too."""
     certificate: str = ""
     """The server certificate, a PEM file. Setting it enables HTTPS."""
     key: str = ""
@@ -464,8 +464,8 @@ class NodeSection(Section):
     podsPerCore: Annotated[int, Field(ge=0)] = 0
     """An additional limit on pods per logical CPU; 0 disables it. If unset, the kubelet's value is used when it is known."""
     freeHugepages: Literal["ignore", "warn", "refuse"] = "warn"
-    """What to do if other processes use the hugepages that a pod would be allocated: `ignore` it, `warn`, or reject the
-    pod until they are free (`refuse`)."""
+    """The action to take if a pod's hugepages are already in use by other processes: `ignore`, `warn`, or `refuse`
+    (reject the pod until the pages are free)."""
     isolatedCPUs: Literal["ignore", "exclusive"] = "ignore"
     """How to treat the CPUs of the `isolcpus=` boot option. `ignore` treats them like other CPUs, as the kubelet does.
     `exclusive` keeps them out of the shared pool and never mixes them with ordinary CPUs in a container. See
@@ -575,8 +575,8 @@ class NRISection(Section):
     waitSeconds: Annotated[float, Field(gt=0, le=10)] = 1.0
     """The maximum delay of a container start. It is capped at half of the runtime's plugin timeout."""
     startupSeconds: Annotated[float, Field(ge=0, le=30)] = 10.0
-    """How long the agent waits for its first NRI connection before it reports readiness to systemd, which delays the
-    kubelet's start."""
+    """How long the agent waits for its first NRI connection before it reports readiness to systemd. The kubelet's start
+    is delayed during this wait."""
     required: bool = False
     """Set this if the runtime is configured to require the plugin. Exclusive CPUs are then also written to the container's
     spec."""
@@ -735,8 +735,8 @@ class KubernetesReportsSection(Section):
     force: bool = False
     """Keep publishing even if another exporter writes the same object."""
     resyncSeconds: Annotated[float, Field(ge=0, le=86_400)] = 0.0
-    """How often the pod annotations and the NodeResourceTopology object are reread and repaired. With 0, the object is
-    checked every minute and the annotations never."""
+    """How often the pod annotations and the NodeResourceTopology object are reread and repaired. With 0, annotations are
+    not checked, and the object is checked every minute."""
 
     @model_validator(mode="after")
     def _check_status(self) -> KubernetesReportsSection:

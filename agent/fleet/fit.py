@@ -1,6 +1,6 @@
-"""Determines which nodes can pin a workload now, by running the agent's `admit_pod` on the inputs that it published.
+"""Determines which nodes can pin a workload now, by running `admit_pod` on each agent's published admission inputs.
 
-The scheduler's checks that need only the Node run first. The kubelet's check of allocatable resources runs last.
+Node-level scheduler filters run first. The kubelet's check of allocatable resources runs last.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _EPOCH = Epoch(0, "0" * 16)  # a placeholder: State requires an epoch, but admis
 
 
 class FitVerdict(StrEnum):
-    """Whether a node can pin one pod, from best to worst."""
+    """The verdict on whether a node can pin a pod. Members are ordered from best to worst."""
 
     YES = "Yes"
     UNKNOWN = "Unknown"
@@ -83,7 +83,7 @@ def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNod
 
 
 def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
-    """Yield the result of adding one replica after another to a node, until one does not fit."""
+    """Simulate adding replicas to a node and yield each result, until a replica does not fit."""
     if excluded := _why_node_is_ineligible(workload.template, node):
         yield NodeFit(node.name, FitVerdict.NO, excluded, eligible=False)
         return
@@ -179,7 +179,7 @@ def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod:
 
 
 def _reasons_fit_is_uncertain(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
-    """Yield the reasons why a pod that would be admitted on this node might still not be pinned."""
+    """Yield the caveats of a successful fit: reasons why the pod might still not be pinned on this node."""
     if workload.unevaluated:
         yield f"not evaluated: {', '.join(workload.unevaluated)}"
     if devices := sorted(name for name, amount in pod_requests(pod, SizingOptions()).items() if "/" in name and amount):

@@ -1,6 +1,6 @@
-"""Joins a Node, its NodeResourceTopology object and its agent's pod into one view with the agent's health.
+"""Combines a Node, its NodeResourceTopology object and its agent pod into one view that includes the agent's health.
 
-An agent counts as healthy only if it has a recent heartbeat, a ready status and, if it is deployed as a pod, a ready pod.
+A healthy agent has a recent heartbeat and a ready status. If the agent runs in a pod, the pod must be ready too.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class FleetNode:
 
     @property
     def summary(self) -> str:
-        """The agent's health, followed by its mode unless that is Enforcing, such as "Ready,Paused"."""
+        """The health and any non-default mode of the agent, such as "Ready" or "Ready,Paused"."""
         status = self.published.status
         unusual = self.is_current and status is not None and status.mode is not AgentMode.ENFORCING
         return f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)

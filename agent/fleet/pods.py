@@ -1,4 +1,4 @@
-"""Determines whether a pod is pinned from its status annotation, which is trusted only while its agent is up to date."""
+"""Determines whether a pod is pinned, based on its status annotation. Annotations from a stale agent are not trusted."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def _pod_resources_cache_key(root: Field) -> str:
 
 @lru_cache(maxsize=4096)
 def _why_pod_uses_shared_pool(sizes: str) -> str:
-    """Return why a pod gets no exclusive resources on any node, or "" if that depends on the node."""
+    """Return why a pod uses the shared pool regardless of its node; "" if the outcome depends on the node."""
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned
         return ""

@@ -31,7 +31,7 @@ class WorkloadError(BadInputError):
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A set of identical pods that run at the same time."""
+    """A pod template with its replica count and scheduling constraints."""
 
     name: str  # such as "deployment/web"
     template: Pod  # without defaults, which depend on a node's feature gates
@@ -39,7 +39,7 @@ class Workload:
     unevaluated: tuple[str, ...] = ()  # constraints that are not evaluated, which make the result an estimate
 
     def pod(self, gates: FeatureGates) -> Pod:
-        """Return one pod, as an API server with these gates would store it."""
+        """Return one replica, with the API server's defaults for these feature gates applied."""
         return apply_defaults(self.template, gates=gates)
 
 

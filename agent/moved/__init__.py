@@ -398,52 +398,52 @@ BY_PLACE = ("agent.model.occupancy.PodOccupancy",)
 
 
 def find_spec(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
-    """Return the spec of a moved module, or of a current one with deprecated names; None for any other module."""
+    """Return the import spec for a module that was moved or has deprecated names; otherwise None."""
     if name not in MODULES and name not in _CHANGED:
         return None
     spec = PathFinder.find_spec(name, path)
     if spec is None:
         return ModuleSpec(name, _StubLoader())
     if isinstance(spec.loader, SourceFileLoader):
-        spec.loader = _WithEarlierNames(spec.name, spec.loader.path)
+        spec.loader = _DeprecatedAliasLoader(spec.name, spec.loader.path)
     return spec
 
 
 class _StubLoader(Loader):
-    """The loader of a moved module. It creates a stub that forwards to the current names."""
+    """The loader of a moved module. It creates a stub that forwards to the new location."""
 
     def exec_module(self, module: ModuleType) -> None:
-        _add_earlier_names(module)
+        _add_deprecated_aliases(module)
 
 
-class _WithEarlierNames(SourceFileLoader):
-    """The loader of a current module that also has deprecated names."""
+class _DeprecatedAliasLoader(SourceFileLoader):
+    """A module loader that adds deprecated aliases after the module is executed."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        _add_earlier_names(module)
+        _add_deprecated_aliases(module)
 
 
-def _add_earlier_names(module: ModuleType) -> None:
-    vars(module)["__getattr__"] = functools.partial(_resolve_earlier_name, module.__name__)
+def _add_deprecated_aliases(module: ModuleType) -> None:
+    vars(module)["__getattr__"] = functools.partial(_resolve_deprecated_name, module.__name__)
     for place, names in INSIDE.items():
         home, _, name = place.rpartition(".")
         if home == module.__name__:
             found = getattr(module, name)
             if isinstance(found, FunctionType):
-                setattr(module, name, _with_earlier_parameters(found, names))
+                setattr(module, name, _accept_legacy_kwargs(found, names))
                 continue
             for earlier, now in names.items():
-                setattr(found, earlier, _Alias(f"{place}.{earlier}", now))
+                setattr(found, earlier, _DeprecatedAlias(f"{place}.{earlier}", now))
             if set(names.values()) & set(inspect.signature(found).parameters):
-                found.__init__ = _with_earlier_parameters(found.__init__, names)
+                found.__init__ = _accept_legacy_kwargs(found.__init__, names)
     for place in BY_PLACE:
         home, _, name = place.rpartition(".")
         if home == module.__name__:
-            getattr(module, name).__init__ = _with_positional_arguments(getattr(module, name).__init__)
+            getattr(module, name).__init__ = _accept_positional_args(getattr(module, name).__init__)
 
 
-def _resolve_earlier_name(module: str, name: str) -> Any:
+def _resolve_deprecated_name(module: str, name: str) -> Any:
     """Resolve the deprecated `module.name` to the current object, with a warning."""
     earlier = f"{module}.{name}"
     now = NAMES.get(earlier) or (f"{MODULES[module]}.{name}" if module in MODULES else "")
@@ -454,7 +454,7 @@ def _resolve_earlier_name(module: str, name: str) -> Any:
     return getattr(sys.modules[home], new_name)
 
 
-class _Alias:
+class _DeprecatedAlias:
     """A descriptor for the deprecated name of a class member.
 
     now: the current member's name, or the dotted path of a function in earlier.py.
@@ -471,7 +471,7 @@ class _Alias:
         return getattr(owner if instance is None else instance, name)
 
 
-def _with_earlier_parameters(function: Callable[..., Any], names: Mapping[str, str]) -> Callable[..., Any]:
+def _accept_legacy_kwargs(function: Callable[..., Any], names: Mapping[str, str]) -> Callable[..., Any]:
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         if names.keys().isdisjoint(kwargs):
@@ -481,7 +481,7 @@ def _with_earlier_parameters(function: Callable[..., Any], names: Mapping[str, s
     return call
 
 
-def _with_positional_arguments(function: Callable[..., Any]) -> Callable[..., Any]:
+def _accept_positional_args(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a function so that it also accepts its keyword-only arguments by position."""
     signature = inspect.signature(function)
     parameters = [each.replace(kind=each.POSITIONAL_OR_KEYWORD) for each in signature.parameters.values()]
@@ -500,4 +500,4 @@ def _with_positional_arguments(function: Callable[..., Any]) -> Callable[..., An
 
 _CHANGED = {place.rpartition(".")[0] for place in (*NAMES, *INSIDE, *BY_PLACE)}  # includes current modules
 for _name in (_CHANGED | MODULES.keys()) & set(sys.modules):  # already imported by pinfold's own modules
-    _add_earlier_names(sys.modules[_name])
+    _add_deprecated_aliases(sys.modules[_name])

@@ -212,7 +212,7 @@ def propose(
 
 
 def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str:
-    """Return why a running pod lacks the exclusive CPUs that it would get if it were recreated; "" if it does not."""
+    """Return why a running pod has no exclusive CPUs although a recreated pod would get them; otherwise ""."""
     if record.unplaced is not None or record.degraded is not None or record.phase is PodPhase.TERMINAL:
         return ""
     reasons = why_shared(record.pod, managers, (record, grants)).values()

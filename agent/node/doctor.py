@@ -108,7 +108,10 @@ def cgroups(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
     if missing:
         text = f"missing controllers: {', '.join(missing)}"
         yield CheckResult(
-            "cgroup", Severity.WARNING, text, "their limits are not enforced; enable them, or boot with them enabled"
+            "cgroup",
+            Severity.WARNING,
+            text,
+            "limits are not enforced without these controllers; enable them, at boot if necessary",
         )
     where = parent if hierarchy.exists(parent) else PurePosixPath()
     for directory in hierarchy.directories(where):
@@ -122,7 +125,7 @@ def cgroups(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
 def units(manager: Manager) -> Iterator[CheckResult]:
     """Check whether cgroup settings are stored in systemd, so that they survive a daemon-reload."""
     if manager.bus is not None:
-        text = f"{manager.text} stores the settings of its slices and scopes; pinfold exec creates scopes"
+        text = f"cgroup settings are stored as unit properties in {manager.text}; pinfold exec creates scopes"
         yield CheckResult("systemd", Severity.OK, text)
         return
     text = f"cgroups are written directly: {manager.text}"
@@ -263,7 +266,10 @@ def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[C
     source = _read_text(root / "sys/devices/system/clocksource/clocksource0/current_clocksource")
     if now_seconds < _EARLIEST_SECONDS:
         yield CheckResult(
-            "clock", Severity.FAILURE, "the system clock is not set", "set it, or start a time service before the agent"
+            "clock",
+            Severity.FAILURE,
+            "the system clock is not set",
+            "set the clock, or start time synchronization before the agent",
         )
         return
     for path in written:
@@ -274,7 +280,10 @@ def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[C
         if ahead > 60:
             text = f"{path} was modified {ahead:.0f} s in the future: the clock went backwards"
             yield CheckResult(
-                "clock", Severity.WARNING, text, "check time synchronization; pinfold's reports stay in order"
+                "clock",
+                Severity.WARNING,
+                text,
+                "check time synchronization; the order of pinfold's reports is not affected",
             )
     if source in ("acpi_pm", "jiffies", "hpet"):
         text = f"clock source {source} is slow, which adds latency to workloads that read the time"

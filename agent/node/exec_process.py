@@ -1,11 +1,13 @@
-"""Runs a command inside cgroups, and ensures that the command terminates when the calling process does.
+"""Runs a command inside cgroups, and terminates the command if the calling process dies.
 
-There are three processes. The caller stays in its original cgroup, forwards signals, and waits, because the agent
-needs an init container's exit code. Its child, the guard, joins the cgroups. The guard is forked before they are
-created, because a systemd scope needs a first process. The guard's child is the command.
+There are three processes:
 
-The guard is outside the caller's cgroup and process group, so it survives a SIGKILL to either, and then kills the
-command and all its descendants. As a subreaper it finds them even if they have detached, and spares other commands in
+- The caller stays in its original cgroup, forwards signals, and waits. The agent needs an init container's exit code.
+- The guard, a child of the caller, joins the cgroups. It is forked first, because a systemd scope needs a process.
+- The command is a child of the guard.
+
+The guard is outside the caller's cgroup and process group, so it survives a SIGKILL to either. It then kills the
+command and all descendants. As a subreaper, the guard also finds detached descendants, and spares other commands in
 the same container.
 """
 

@@ -60,7 +60,8 @@ def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
     if (own := slice_of(bus, service)) not in ("system.slice", _default_template_slice(service), wanted_slice):
         hint = f"to move it out of that slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
         raise ServiceError(
-            f"{service} sets Slice={own}, and pinning would remove it from that slice and its limits", hint=hint
+            f"{service} sets Slice={own}; pinning would move the service out of that slice and bypass the slice's limits",
+            hint=hint,
         )
     for _, arguments, *_ in bus.unit_property(service, "Service", "ExecStart"):
         if engine := container_engine(arguments):

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 def handle_signals(actions: Mapping[signal.Signals, Callable[[], None]]) -> None:
     """Run each signal's action in a dedicated thread when the signal arrives. Call this once, from the main thread.
 
-    Python runs a signal handler only when the main thread returns from a blocking call. A signal that arrives just before
-    that call, or is delivered to another thread, does not interrupt it, but `signal.set_wakeup_fd` still reports it.
+    Python signal handlers are delayed while the main thread is in a blocking call. A signal does not interrupt that
+    call if it arrives just before the call or is delivered to another thread. `signal.set_wakeup_fd` has no such race.
     """
     read_end, write_end = socket.socketpair()
     write_end.setblocking(False)

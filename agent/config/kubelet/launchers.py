@@ -114,7 +114,7 @@ def _read_rancher_config(file: Path, *, required: bool) -> Mapping[str, list[str
 
 
 def _rancher_config_files(file: Path, *, required: bool) -> Iterator[Path]:
-    """Yield the configuration file and its drop-ins. Raises ConfigError if they are inaccessible rather than missing."""
+    """Yield the configuration file and its drop-ins. Missing files are skipped; inaccessible files raise ConfigError."""
     try:
         names = {each.name for each in file.parent.iterdir()}
         drop_ins = sorted(file.with_name(f"{file.name}.d").iterdir()) if f"{file.name}.d" in names else []

@@ -106,7 +106,7 @@ def _why_flags_are_incomplete(start: KubeletCommandLine) -> str:
 def _resolve_root_directory(configured: Path, start: KubeletCommandLine | None, *, is_explicit: bool) -> Path:
     """Return the kubelet's root directory.
 
-    This is its --root-dir, unless `configured` is a mount of that directory or was set by the administrator.
+    The kubelet's --root-dir is preferred. `configured` is used if it is a mount of --root-dir or was set explicitly.
     """
     if start is None or start.flags is None:
         return configured
@@ -123,7 +123,7 @@ def _resolve_root_directory(configured: Path, start: KubeletCommandLine | None, 
 def _resolve_config_paths(
     config: Config, directory: Path, start: KubeletCommandLine | None
 ) -> tuple[Path | None, Path | None]:
-    """Return the kubelet's config file, and the drop-in directory if one overrides its --config-dir flag."""
+    """Return the path of the kubelet's config file, and the override for its --config-dir, if any."""
     flags, usual = start.flags if start is not None else None, directory / "config.yaml"
     file, drop_ins = (None if each is None else Path(each) for each in (config.kubeletConfig, config.kubeletConfigDir))
     if start is not None and flags is not None and flags.config:

@@ -184,7 +184,7 @@ def _read_config_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
 def _find_drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
     """Yield every *.conf file under the directory, recursively and in lexical order, as the kubelet does.
 
-    originals: the source paths to read instead of the copied entries, by entry name.
+    originals: entry name -> source path, for drop-ins that a distribution copies here. The source is read instead.
     """
     try:
         entries = {entry.name: entry for entry in directory.iterdir()} | dict(originals or {})

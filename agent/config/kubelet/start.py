@@ -49,16 +49,16 @@ class KubeletCommandLine:
 
 
 def find_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
-    """Return this node's kubelet; None if there is neither a kubelet process nor a unit that starts one.
+    """Find this node's kubelet from its process or systemd unit; None if neither exists.
 
     root: the directory with proc/ and etc/.
-    directory: where the kubelet's root directory is expected. Of several kubelets, the one that uses it is preferred.
+    directory: the expected --root-dir, used to choose among several kubelets.
     """
     return find_running_kubelet(root / "proc", directory) or find_installed_kubelet(root, directory)
 
 
 def find_running_kubelet(proc: Path, directory: Path) -> KubeletCommandLine | None:
-    """Return the running kubelet whose root directory is `directory`, or else the one in the host's PID namespace.
+    """Return the running kubelet whose root directory is `directory`. Fall back to the kubelet in the host's PID namespace.
 
     Kubelets of other nodes may run on the same machine in separate PID namespaces, as with kind.
     """
@@ -74,9 +74,9 @@ def find_running_kubelet(proc: Path, directory: Path) -> KubeletCommandLine | No
 
 
 def find_installed_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
-    """Return the kubelet that a systemd unit would start; None if there is no such unit.
+    """Return the kubelet command line from a systemd unit; None if there is no kubelet unit.
 
-    Enabled units are preferred, and then those whose kubelet has `directory` as its root directory.
+    Prefer enabled units, then units whose --root-dir is `directory`.
     """
     found = [
         start
@@ -139,7 +139,7 @@ def _kubelet_from_process(process: Path, name: str) -> KubeletCommandLine:
 
 
 def _distributions_with_distinct_units() -> Iterator[Distribution]:
-    """Yield one distribution for each distinct set of systemd unit names, because many share kubelet.service."""
+    """Yield the distributions, deduplicated by systemd unit names (many share kubelet.service)."""
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 

@@ -85,7 +85,7 @@ class Enforcer(Protocol):
         """Return the memory usage of these cgroups in bytes, omitting those that were removed or do not report it."""
 
     def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
-        """Record that these cgroups have their desired settings, so that any later change counts as drift."""
+        """Mark these cgroups as converged, so that any later change counts as drift."""
 
 
 class ObserveOnly:

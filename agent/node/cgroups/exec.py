@@ -59,7 +59,7 @@ class ExecUnits:
         if process is None:
             hint = "the agent and the pinfold command have different versions; install the same version of both"
             raise BadInputError("the request has no process ID, which systemd requires", hint=hint)
-        process.require()
+        process.ensure_running()
         inside = group.parent
         if not self._hierarchy.exists(inside):
             self._bus.start_slice(inside.name, "Pod of pinfold exec", properties_of(pod))
@@ -70,7 +70,7 @@ class ExecUnits:
         if container:
             self.writer.write(group, container)
 
-    def end(self, group: PurePosixPath) -> None:
+    def stop_slice(self, group: PurePosixPath) -> None:
         """Stop the slice of a pod that has no processes. Its scopes stop automatically. Raises SystemdError."""
         self._bus.stop(group.name)
 
@@ -225,7 +225,7 @@ class ExecCgroups:
             elif self._hierarchy.processes(group):
                 return False
             elif isinstance(key, PodCgroup):
-                self._units.end(group)
+                self._units.stop_slice(group)
         except CgroupBusyError:
             return False
         except CgroupGoneError:
@@ -233,7 +233,7 @@ class ExecCgroups:
         return not self._hierarchy.exists(group)
 
     def _pod_cgroup(self, uid: str) -> PurePosixPath:
-        """Return the pod's existing cgroup, or else the path at which it would be created."""
+        """Return the path of the pod's cgroup, whether or not the cgroup exists yet."""
         plain = self._non_systemd_cgroup(PodCgroup(uid))
         if self._slice is None or (self._units is not None and self._hierarchy.exists(plain)):
             return plain

@@ -78,7 +78,7 @@ class BoundedFiles:
     """Cgroup file operations with a timeout on writes.
 
     A write can block while the kernel migrates or reclaims memory, or waits for another program's write. A write that
-    times out raises TimeoutError but still takes effect. Until it completes, so does every new write to the same file.
+    times out raises TimeoutError but still takes effect. Until it completes, new writes to that file raise TimeoutError.
 
     A write to `cpuset.mems` takes effect at once but returns only when the pages have migrated, and it blocks the return
     of all other cpuset writes (cpuset_write_resmask in kernel/cgroup/cpuset.c). The caller waits only for the effect.
@@ -143,7 +143,7 @@ def cgroup_and_ancestors(group: PurePosixPath) -> list[PurePosixPath]:
 
 
 def cgroup_and_descendants(path: str, files: CgroupFiles) -> list[str]:
-    """Return the directory and all its descendant cgroups, parents first. A cgroup removed meanwhile has no children."""
+    """Return the directory and all its descendant cgroups, parents first. Concurrent removal of a cgroup is not an error."""
     found = [path]
     level = [path]
     for _ in range(MAX_DEPTH):

@@ -40,8 +40,8 @@ def locate_kubepods(
 ) -> Kubepods | None:
     """Return the kubelet's top-level (kubepods) cgroup; None if the kubelet has not created it.
 
-    cgroup_root: the kubelet's `cgroupRoot`. If that is "/" and none of the pods is there, the hierarchy is searched.
-    uids: the UIDs of some of its pods, used to rule out the cgroups of other kubelets or of a previous cgroup driver.
+    cgroup_root: the kubelet's `cgroupRoot`. With "/", the hierarchy is searched if no pod is found at the default path.
+    uids: sample pod UIDs, used to rule out the cgroups of other kubelets or of a previous cgroup driver.
     last: the previous result, which is tried first to avoid a search.
     """
     candidates = (last, *(Kubepods.below(driver, cgroup_root) for driver in Driver))
@@ -118,10 +118,10 @@ class KubepodsScan:
     def _cached_container_cgroups(
         self, pod: PurePosixPath, own: set[str], ids: Mapping[str, ContainerCgroup]
     ) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return a pod's container cgroups, reusing the previous pass if possible.
+        """Return a pod's container cgroups, from the previous scan's cache if possible.
 
-        Reuse is safe because a container's cgroup never moves, and reading it shows whether it still exists. A result is
-        reused only once two passes agree, because crun creates its inner cgroup shortly after the scope.
+        Caching is safe because container cgroups never move, and a deleted cgroup is detected when it is read. A result is
+        cached only after two scans agree, because crun creates its inner cgroup shortly after the scope.
         """
         settled, found = self._found_before.get(pod, (None, None))
         if found is None or settled != own or self._complete:
@@ -175,9 +175,9 @@ def _find_pod_cgroup(hierarchy: Hierarchy, top: Kubepods, uid: str) -> PurePosix
 
 
 def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
-    """Return whether the scope has crun's inner cgroup.
+    """Return whether the scope contains the inner cgroup that crun creates.
 
-    If the scope also has tasks or other children, a child with that name was created by the workload instead.
+    In a scope with tasks or other children, a cgroup of that name is assumed to belong to the workload.
     """
     with contextlib.suppress(CgroupGoneError):
         return (

@@ -45,7 +45,7 @@ _ALIVE = (cri.CONTAINER_CREATED, cri.CONTAINER_RUNNING)
 class CRIClient:
     """A client of the container runtime's CRI socket.
 
-    While one call is blocked, no other is started, because the reconcile loop would wait for each.
+    No new call starts while another is blocked, so that an unresponsive runtime does not stall the reconcile loop.
 
     endpoint: the socket path, with or without the unix:// prefix.
     timeout_seconds: the gRPC deadline. The caller stops waiting earlier, after the timeout of `calls`.
@@ -132,7 +132,7 @@ class CRIClient:
 class RuntimeWriter:
     """The enforcement backend `cri`, which writes container cgroups through the runtime.
 
-    The CRI has no call for pod and QoS cgroups. These are written directly, so that a new container stays off
+    The CRI cannot update pod and QoS cgroups. These are written directly, so that a new container stays off
     exclusive CPUs until its own cgroup is written.
 
     around: the writer for pod and QoS cgroups; `hierarchy` by default.
@@ -203,7 +203,7 @@ class RuntimeWriter:
         except CgroupPermissionError as error:
             raise CgroupPermissionError(
                 str(group),
-                f"cannot write {error.path}, and the CRI has no call for it, so containers start on all CPUs",
+                f"cannot write {error.path}, and the CRI cannot update this cgroup, so containers start on all CPUs",
                 number=error.errno,
                 hint="mount /sys/fs/cgroup read-write, or set enforcement.containersOnly: true to accept this",
             ) from error
@@ -226,11 +226,11 @@ class RuntimeWriter:
 
 
 class StoredCpusets:
-    """Keeps the cpusets stored in the runtime up to date, for backend `cgroup` on cgroup v1.
+    """Syncs the cpusets stored in the container runtime, for backend `cgroup` on cgroup v1.
 
-    The runtime stores the CPUs that a kubelet with the static policy, or backend `cri`, set for each container. It
-    reapplies them with every update, including every resize by the kubelet. If the pod's cgroup no longer has one of
-    those CPUs, the kernel rejects the whole update.
+    The runtime stores each cpuset that was set through the CRI, by the kubelet's static policy or by backend `cri`.
+    Every later update, including a resize, reapplies the stored cpuset. The kernel rejects the whole update if that
+    cpuset is no longer a subset of the pod's.
     """
 
     def __init__(self, client: CRIClient) -> None:
@@ -238,7 +238,7 @@ class StoredCpusets:
         self._stored: dict[str, CPUSet] = {}
 
     def hold(self, settings: Mapping[PurePosixPath, Settings]) -> None:
-        """Update each cpuset stored in the runtime that contains CPUs which its cgroup no longer has.
+        """Update stale cpusets in the runtime. A stored cpuset is stale if it is not a subset of the cgroup's CPUs.
 
         A failed update is retried on the next call.
         """

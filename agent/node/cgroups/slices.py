@@ -1,8 +1,8 @@
-"""The slices of `pinfold pin`: one for each pod, which a service joins with `Slice=` and a container with `--cgroup-parent`.
+"""The per-pod systemd slices of `pinfold pin`. Services join with `Slice=`, and containers with `--cgroup-parent`.
 
-The slice is the cgroup of the pod's only container, so no process is moved. Its properties are persistent: at boot systemd
-applies the last allocation before anything starts in it, with or without the agent. An ordering dependency on the agent
-would delay the service if the agent hangs, and would form a cycle with the services that the agent itself waits for.
+The slice is the cgroup of the pod's only container, so no process is moved. Slice properties are persistent, so
+systemd applies the last allocation at boot, even without the agent. There is no ordering dependency on the agent:
+a hung agent would delay the service, and the agent's own dependencies would form a cycle.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class WorkloadSlices:
     def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
         """Start the missing slices of these pods with their settings, and return the failures.
 
-        The slice of a stopped service is active too, so that its persistent properties follow the allocation.
+        A slice stays active while its service is stopped, so that its persistent properties stay in sync with the allocation.
         """
         faults: dict[CgroupKey, CgroupError] = {}
         known, self._started = self._started, {}

@@ -93,7 +93,7 @@ class SystemdBus:
         self._clock = clock
         self._backoff: tuple[float, str] | None = None
 
-    def listens(self) -> bool:
+    def is_listening(self) -> bool:
         """Return whether systemd's private socket or the system bus socket exists."""
         return any(path.is_socket() for path in self._sockets)
 
@@ -205,7 +205,7 @@ class SystemdBus:
     def _authenticate(self, peer: socket.socket, deadline: float) -> bytes:
         """Authenticate, and return any bytes received after the handshake, such as systemd's first signals.
 
-        BEGIN is sent with the first line, as in sd-bus, because systemd drops a message that it reads together with BEGIN.
+        BEGIN is sent with the first line, as in sd-bus. systemd would drop a message that arrives in the same read as BEGIN.
         """
         dialogue = Authenticator()
         self._with_deadline(peer, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))

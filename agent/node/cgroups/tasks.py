@@ -1,4 +1,4 @@
-"""Finds the cgroup that contains the tasks of each running container, wherever its runtime has put them."""
+"""Finds the cgroup in which each running container's tasks actually run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _MONITOR = "conmon-"  # CRI-O's monitor has the container's id in its cgroup's n
 
 
 class TaskFinder:
-    """Locates the tasks of containers. It searches the hierarchy at most once for a container outside its pod's cgroup."""
+    """Locates the tasks of containers. The search for a container outside its pod's cgroup runs once and is cached."""
 
     def __init__(self, hierarchy: Hierarchy) -> None:
         self._hierarchy = hierarchy
@@ -31,7 +31,7 @@ class TaskFinder:
     def locate(
         self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
     ) -> Mapping[ContainerCgroup, Tasks]:
-        """Return the location of the tasks of each container that has tasks in its cgroup or is in `running`.
+        """Return the location of each container's tasks. Containers without tasks are omitted unless they are in `running`.
 
         groups: the cgroups that pinfold writes.
         running: the containers that are running according to the pod status.
@@ -91,7 +91,7 @@ class TaskFinder:
         return _NOWHERE
 
     def _find_sandbox_tasks(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> Tasks:
-        """Return the pod's tasks that belong to none of its containers, with all CPUs that any of them may use."""
+        """Return the pod's sandbox tasks (tasks outside any container cgroup), with the union of their effective CPUs."""
         children = (pod / name for name in self._hierarchy.children(pod) if _MONITOR not in name)
         holders = [pod] if self._hierarchy.has_own_tasks(pod) else []
         holders += [

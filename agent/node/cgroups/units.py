@@ -87,9 +87,9 @@ class UnitWriter:
         self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
 
     def forget(self, cpus: CPUSet, earlier: Iterable[PurePosixPath] = ()) -> None:
-        """Clear the CPU and memory node properties of every unit on which pinfold has set them.
+        """Clear the CPU and memory node properties that pinfold has set on systemd units.
 
-        cpus: the CPUs that the cgroups must have afterwards, however systemd interprets an empty set.
+        cpus: the CPUs that each cgroup must have afterwards. They are written directly if systemd does not restore them.
         earlier: cgroups whose properties a previous agent process may have set.
 
         Raises CgroupError.
@@ -146,7 +146,7 @@ def detect_systemd(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> Manage
 
     mount: `enforcement.cgroupRoot`.
     """
-    if not bus.listens():
+    if not bus.is_listening():
         if hierarchy.version == 2 and hierarchy.exists(PurePosixPath("init.scope")):  # a pod without /run/systemd
             return Manager(None, f"systemd manages the cgroups, but /{PRIVATE_SOCKET} does not exist", odd=True)
         return Manager(None, "systemd is not running")

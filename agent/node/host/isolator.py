@@ -90,7 +90,8 @@ class Isolator:
     def _update_banned_cpus(self, pid: int, exclusive: CPUSet) -> None:
         """Update the banned CPUs of one irqbalance process.
 
-        Its original list is read only once, because irqbalance reports pinfold's previous list until its next round.
+        The original ban list is read once and saved. Later reads are unreliable, because irqbalance keeps reporting
+        pinfold's previous list until the next balancing round.
         """
         record, is_running = self._load_record(), self.irqbalance.is_running(pid)
         if is_running and pid not in record.bans:
@@ -182,5 +183,5 @@ class Isolator:
         elif setting.exempt or self._is_unmovable_irq(setting):
             result.exempt.append(setting)
         elif str(setting) not in result.failed:
-            hint = "allow it to use other CPUs too, or add its CPUs to reservedSystemCPUs"
+            hint = "widen its affinity to include non-exclusive CPUs, or add these CPUs to reservedSystemCPUs"
             result.failed[str(setting)] = HostSettingError(f"it is restricted to exclusive CPUs ({shared})", hint=hint)

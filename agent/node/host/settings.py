@@ -1,7 +1,7 @@
 """Reads and writes the CPUs of the host's cgroups, IRQs and unbound workqueues.
 
-Cgroups are written directly and not through `AllowedCPUs=`. A run-time property would replace an administrator's own value
-or be merged with it, and its drop-in could not be removed again without a daemon-reload.
+Cgroups are written directly, not through `AllowedCPUs=`. A runtime property would override or merge with the
+administrator's value, and removing the property's drop-in would require a daemon-reload.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class HostSettings:
         self._irqs, self._workqueues = self.host_path(_IRQS), self.host_path(_WORKQUEUES)
 
     def host_path(self, name: str) -> Path:
-        """Return the path of a host directory: its bind mount if that is populated, otherwise the usual path."""
+        """Return the path of a host directory: the bind mount, or the standard path as a fallback."""
         mounted = self.root / HOST_MOUNTS / name
         with suppress(OSError):
             if any(mounted.iterdir()):
@@ -171,9 +171,9 @@ class HostSettings:
                 yield from self._find_workloads(group, known)
 
     def _host_cgroups(self, parent: PurePosixPath, workloads: Collection[PurePosixPath]) -> Iterator[tuple[str, bool]]:
-        """Yield the name of each host cgroup and whether it is exempt.
+        """Yield the name of each host cgroup (a topmost cgroup without pods) and whether it is exempt from isolation.
 
-        These are the topmost cgroups without pods. A service or scope that contains pods owns its subtree, and is exempt.
+        A service or scope that contains pods is exempt, because it manages its own subtree.
         """
         for name in self._child_cgroups(parent):
             if (group := parent / name) in workloads:

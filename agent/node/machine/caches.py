@@ -47,7 +47,7 @@ def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[
             found += [_read_cache(sysfs, group, indexes) for group in groups]
             rest = left
     if found and rest:
-        sysfs.notes.add("no usable cache although other CPUs have one; using their socket instead", rest)
+        sysfs.notes.add("cache information is missing or invalid for some CPUs; grouping them by socket instead", rest)
     found += [Cache(min(group), group) for group in split_groups_by_key([rest], map_to_lowest_cpu(packages))]
     return tuple(sorted(found, key=lambda cache: cache.key))
 
@@ -57,7 +57,7 @@ def _read_cpu_caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
     directory = f"{CPU_DIR}/cpu{cpu}/cache"
     caches: dict[int, _CacheEntry] = {}
     for index in sysfs.numbered_entries(directory, "index"):
-        level = sysfs.number(f"{directory}/index{index}/level")
+        level = sysfs.read_int(f"{directory}/index{index}/level")
         if level is None or level < 1:
             continue
         kind = sysfs.read(f"{directory}/index{index}/type")
@@ -71,7 +71,7 @@ def _shared_cpu_groups(
     sysfs: Sysfs, name: str, indexes: Mapping[int, _CacheEntry], rest: CPUSet, online: CPUSet
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Return the CPU groups described by the file `name` of these caches, and the CPUs that are in no group."""
-    sets = {cpu: sysfs.cpu_set(f"{index.directory}/{name}") for cpu, index in indexes.items()}
+    sets = {cpu: sysfs.read_cpu_set(f"{index.directory}/{name}") for cpu, index in indexes.items()}
     claims = {cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}
     groups, left = partition(claims, rest)
     if inconsistent := left & CPUSet.of(claims):
@@ -88,7 +88,7 @@ def _read_cache(sysfs: Sysfs, cpus: CPUSet, indexes: Mapping[int, _CacheEntry]) 
         level=found.level,
         type=found.type,
         size_kib=_read_size_kib(sysfs, f"{found.directory}/size"),
-        id=sysfs.number(f"{found.directory}/id"),
+        id=sysfs.read_int(f"{found.directory}/id"),
     )
 
 

@@ -54,8 +54,8 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
     if numbers and numbers[-1] >= MAX_CPUS:
         raise SysfsError(f"{sysfs.root}/{CPU_DIR}/cpu{numbers[-1]}: CPU numbers must be less than {MAX_CPUS}")
     directories = CPUSet.of(numbers)
-    offline_file = sysfs.cpu_list(f"{CPU_DIR}/offline")
-    online = sysfs.cpu_list(f"{CPU_DIR}/online")
+    offline_file = sysfs.read_cpu_list(f"{CPU_DIR}/offline")
+    online = sysfs.read_cpu_list(f"{CPU_DIR}/online")
     if online:
         _check_online_list(sysfs, online, directories)
     else:
@@ -70,10 +70,10 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
     return CPULists(
         online=online,
         directories=directories,
-        possible=sysfs.cpu_list(f"{CPU_DIR}/possible"),
-        present=sysfs.cpu_list(f"{CPU_DIR}/present"),
+        possible=sysfs.read_cpu_list(f"{CPU_DIR}/possible"),
+        present=sysfs.read_cpu_list(f"{CPU_DIR}/present"),
         offline_file=offline_file,
-        isolated=sysfs.cpu_list(f"{CPU_DIR}/isolated"),
+        isolated=sysfs.read_cpu_list(f"{CPU_DIR}/isolated"),
     )
 
 
@@ -96,9 +96,9 @@ def _online_cpus_from_per_cpu_files(sysfs: Sysfs, directories: CPUSet) -> CPUSet
 
     A CPU that cannot be unplugged has no `online` file, and one that was never started has no topology directory.
     """
-    flags = {cpu: sysfs.number(f"{CPU_DIR}/cpu{cpu}/online") for cpu in directories}
+    flags = {cpu: sysfs.read_int(f"{CPU_DIR}/cpu{cpu}/online") for cpu in directories}
     started = CPUSet.of(
-        cpu for cpu in directories if flags[cpu] is None and sysfs.names(f"{CPU_DIR}/cpu{cpu}/topology")
+        cpu for cpu in directories if flags[cpu] is None and sysfs.list_directory(f"{CPU_DIR}/cpu{cpu}/topology")
     )
     without_file = CPUSet.of(cpu for cpu in directories if flags[cpu] is None)
     return CPUSet.of(cpu for cpu in directories if flags[cpu]) | (started or without_file)
@@ -107,20 +107,20 @@ def _online_cpus_from_per_cpu_files(sysfs: Sysfs, directories: CPUSet) -> CPUSet
 def read_topology_ids(sysfs: Sysfs, cpu: int) -> TopologyIds:
     """Read the IDs in one CPU's topology directory."""
     directory = f"{CPU_DIR}/cpu{cpu}/topology"
-    names = sysfs.names(directory)
+    names = sysfs.list_directory(directory)
 
-    def number(name: str) -> int | None:
-        return sysfs.number(f"{directory}/{name}") if name in names else None
+    def read_id(name: str) -> int | None:
+        return sysfs.read_int(f"{directory}/{name}") if name in names else None
 
     return TopologyIds(
         names=names,
-        package_id=number("physical_package_id"),
-        core_id=number("core_id"),
-        die_id=number("die_id"),
-        cluster_id=number("cluster_id"),
-        book_id=number("book_id"),
-        drawer_id=number("drawer_id"),
-        capacity=sysfs.number(f"{CPU_DIR}/cpu{cpu}/cpu_capacity"),
+        package_id=read_id("physical_package_id"),
+        core_id=read_id("core_id"),
+        die_id=read_id("die_id"),
+        cluster_id=read_id("cluster_id"),
+        book_id=read_id("book_id"),
+        drawer_id=read_id("drawer_id"),
+        capacity=sysfs.read_int(f"{CPU_DIR}/cpu{cpu}/cpu_capacity"),
     )
 
 
@@ -139,7 +139,7 @@ def read_sibling_groups(
         asked = [cpu for cpu in rest if name in stated[cpu].names]
         if not asked:
             continue
-        sets = {cpu: sysfs.cpu_set(f"{CPU_DIR}/cpu{cpu}/topology/{name}") for cpu in asked}
+        sets = {cpu: sysfs.read_cpu_set(f"{CPU_DIR}/cpu{cpu}/topology/{name}") for cpu in asked}
         found, left = partition({cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}, rest)
         groups += found
         if inconsistent := left & CPUSet.of(asked):
@@ -154,7 +154,7 @@ def detect_hybrid_cores(sysfs: Sysfs, stated: Mapping[int, TopologyIds]) -> Hybr
     groups = tuple(
         (name, cpus)
         for name in ("cpu_core", "cpu_atom", "cpu_lowpower")
-        if (cpus := sysfs.cpu_list(f"sys/devices/{name}/cpus"))
+        if (cpus := sysfs.read_cpu_list(f"sys/devices/{name}/cpus"))
     )
     if len(capacities) < 2 and not groups:
         return None
@@ -220,8 +220,8 @@ def _is_per_node_package_id(
 ) -> bool:
     """Return whether a package ID actually identifies a NUMA node, as on some ia64 kernels.
 
-    In that case the sibling sets split the group, and core IDs repeat across the parts. If the sibling sets follow NUMA
-    nodes instead (seen with several nodes per package), the ID is correct.
+    Such a "package" contains several sibling sets with duplicate core IDs. If the sibling sets match NUMA nodes
+    instead, the package has several nodes and the ID is correct.
     """
     if len(parts) < 2 or union(parts) != group or len(nodes) < 2 or group not in nodes:
         return False
@@ -230,10 +230,10 @@ def _is_per_node_package_id(
 
 
 def _assign_cpus_without_package_id(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblings: Groups) -> Groups:
-    """Assign the CPUs without a package ID to their siblings' package, or else to the only package."""
+    """Assign each CPU without a package ID to its siblings' package. Fall back to the machine's only package."""
     if not unnamed:
         return _sort_groups(groups)
-    sysfs.notes.add("no physical_package_id although other CPUs have one; using core_siblings instead", unnamed)
+    sysfs.notes.add("physical_package_id is missing for some CPUs; using core_siblings instead", unnamed)
     for siblings in by_siblings:
         part = siblings & unnamed
         hosts = [index for index, group in enumerate(groups) if group & siblings]
@@ -250,9 +250,9 @@ def _assign_cpus_without_package_id(sysfs: Sysfs, groups: list[CPUSet], unnamed:
 
 
 def _group_by_core(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups:
-    """Group the CPUs into cores by their sibling sets, or else by package and core ID.
+    """Group the CPUs into cores by their sibling sets. Fall back to the package and core IDs.
 
-    The fallback is conservative: two cores that are treated as one are never split between containers.
+    The fallback may merge two cores into one. That is safe, because they are then never split between containers.
     """
     cores, rest = read_sibling_groups(sysfs, stated, CORE_SETS)
     if not rest:

@@ -43,8 +43,8 @@ def read_numa(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
 def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
     """Return MemTotal of /proc/meminfo, which the kubelet uses as the memory capacity.
 
-    In a system container (LXC with lxcfs), this is the container's memory while the NUMA nodes show the host's. A note
-    is added in that case.
+    In a system container (LXC with lxcfs), MemTotal is the container's memory, but the NUMA nodes report the host's
+    memory. A note is added in that case.
     """
     total = _read_memory_bytes(sysfs, "proc/meminfo")
     on_nodes = sum(node.memory_bytes or 0 for node in nodes)
@@ -83,7 +83,7 @@ def read_node_states(sysfs: Sysfs) -> tuple[tuple[str, NodeMask], ...] | None:
     """Return the node mask of each available state file (online, has_memory, ...); None without node directories."""
     if not sysfs.numbered_entries(NODE_DIR, "node"):
         return None
-    states = ((name, sysfs.cpu_list(f"{NODE_DIR}/{name}")) for name in _STATES)
+    states = ((name, sysfs.read_cpu_list(f"{NODE_DIR}/{name}")) for name in _STATES)
     return tuple((name, nodes.mask) for name, nodes in states if nodes is not None)
 
 
@@ -109,7 +109,7 @@ def _read_node_cpus(sysfs: Sysfs, directory: str) -> CPUSet:
     The sources are, in order: `cpulist`, `cpumap` (old kernels), and the cpuN links, which may include offline CPUs.
     """
     for name in ("cpulist", "cpumap"):
-        if (listed := sysfs.cpu_set(f"{directory}/{name}")) is not None:
+        if (listed := sysfs.read_cpu_set(f"{directory}/{name}")) is not None:
             return listed
     links = CPUSet.of(sysfs.numbered_entries(directory, "cpu"))
     if links:
@@ -148,13 +148,13 @@ def _read_distances(sysfs: Sysfs, name: str) -> tuple[int, ...] | None:
 
 def _read_hugepage_counts(sysfs: Sysfs, directory: str) -> tuple[HugePages, ...]:
     """Return the huge page counts for each page size, in ascending order. The sizes depend on the architecture."""
-    sizes = sorted(int(match[1]) for name in sysfs.names(directory) if (match := _HUGEPAGES.fullmatch(name)))
+    sizes = sorted(int(match[1]) for name in sysfs.list_directory(directory) if (match := _HUGEPAGES.fullmatch(name)))
     return tuple(
         HugePages(
             size_kib=size,
-            nr=sysfs.number(f"{directory}/hugepages-{size}kB/nr_hugepages"),
-            free=sysfs.number(f"{directory}/hugepages-{size}kB/free_hugepages"),
-            surplus=sysfs.number(f"{directory}/hugepages-{size}kB/surplus_hugepages"),
+            nr=sysfs.read_int(f"{directory}/hugepages-{size}kB/nr_hugepages"),
+            free=sysfs.read_int(f"{directory}/hugepages-{size}kB/free_hugepages"),
+            surplus=sysfs.read_int(f"{directory}/hugepages-{size}kB/surplus_hugepages"),
         )
         for size in sizes
     )

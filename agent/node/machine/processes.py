@@ -41,7 +41,7 @@ class Process:
         except (OSError, IndexError, ValueError) as error:
             raise TaskError(f"process {pid} cannot be read: {error}") from error
 
-    def require(self, proc: Path = Path("/proc")) -> None:
+    def ensure_running(self, proc: Path = Path("/proc")) -> None:
         """Raise TaskError unless this process is still running in the PID namespace of `proc`."""
         if Process.of(self.pid, proc) != self:
             hint = "run the command on the node itself, outside containers"

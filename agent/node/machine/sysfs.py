@@ -27,8 +27,8 @@ class SysfsError(AgentError):
     hint = "run as a user who can read this file, or set --sysroot to the directory that contains sys/ and proc/"
 
 
-class Notes:
-    """The anomalies found while reading sysfs: one line for each kind, with the affected CPUs."""
+class SysfsWarnings:
+    """The warnings collected while reading sysfs: one line per kind of anomaly, with the affected CPUs."""
 
     def __init__(self) -> None:
         self._cpus: dict[str, int] = {}
@@ -71,7 +71,7 @@ class Sysfs:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.notes = Notes()
+        self.notes = SysfsWarnings()
         self.unterminated: set[str] = set()  # names of the files read so far that do not end with a newline
         self._base = str(root)
         self._lists: dict[str, CPUSet | CPUListError] = {}  # parse cache: all CPUs of a group have the same text
@@ -98,7 +98,7 @@ class Sysfs:
             self.note_invalid(name, "does not end with a newline: truncated or edited manually")
         return text
 
-    def names(self, directory: str) -> frozenset[str]:
+    def list_directory(self, directory: str) -> frozenset[str]:
         """Return the entries of a directory; empty if it does not exist."""
         path = f"{self._base}/{directory}"
         try:
@@ -110,10 +110,10 @@ class Sysfs:
 
     def numbered_entries(self, directory: str, prefix: str) -> tuple[int, ...]:
         """Return the numbers n of a directory's entries named `<prefix>n`, in numeric order."""
-        rests = (name[len(prefix) :] for name in self.names(directory) if name.startswith(prefix))
+        rests = (name[len(prefix) :] for name in self.list_directory(directory) if name.startswith(prefix))
         return tuple(sorted({int(rest) for rest in rests if rest.isascii() and rest.isdigit() and len(rest) < 10}))
 
-    def number(self, name: str) -> int | None:
+    def read_int(self, name: str) -> int | None:
         """Read a decimal number; None if the file is missing, empty or invalid."""
         text = self.read(name)
         if not text:
@@ -123,17 +123,17 @@ class Sysfs:
             return None
         return int(text)
 
-    def cpu_list(self, name: str) -> CPUSet | None:
+    def read_cpu_list(self, name: str) -> CPUSet | None:
         """Read a CPU set in the kernel's list format. An empty file is the empty set."""
         return self._read_cpu_set(name, CPUSet.parse)
 
-    def cpu_mask(self, name: str) -> CPUSet | None:
+    def read_cpu_mask(self, name: str) -> CPUSet | None:
         """Read a CPU set in the kernel's mask format. An empty file is the empty set."""
         return self._read_cpu_set(name, parse_mask)
 
-    def cpu_set(self, name: str) -> CPUSet | None:
+    def read_cpu_set(self, name: str) -> CPUSet | None:
         """Read a CPU set: in list format if the file name ends with "list", otherwise in mask format."""
-        return self.cpu_list(name) if name.endswith("list") else self.cpu_mask(name)
+        return self.read_cpu_list(name) if name.endswith("list") else self.read_cpu_mask(name)
 
     def note_invalid(self, name: str, what: str) -> None:
         """Add a note about an invalid file, merged with the same note for other CPUs."""

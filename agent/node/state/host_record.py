@@ -19,7 +19,7 @@ _MAX_BYTES = 64 << 20
 class HostRecordError(AgentError):
     """The host isolation record cannot be read or saved."""
 
-    hint = "check the state directory's permissions and free space; no host setting is restricted meanwhile"
+    hint = "check the state directory's permissions and free space; until this is fixed, no further host settings are restricted"
 
 
 class DamagedHostRecordError(HostRecordError):

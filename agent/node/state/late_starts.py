@@ -1,6 +1,6 @@
-"""The file `late_starts`, which lists the containers that started unpinned since boot, and those restarted as a result.
+"""The file `late_starts`, which lists the containers that started unpinned since boot, and which ones were restarted.
 
-The file is needed because the kernel does not show whether a pinned container was pinned when it started.
+The file is needed because the kernel shows only a container's current cpuset, not its cpuset at startup.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _MAX_BYTES = 4 << 20
 class LateStartsError(AgentError):
     """The `late_starts` file is unreadable or damaged."""
 
-    hint = "containers that started unpinned before now are no longer reported or restarted; restart them if needed"
+    hint = "the record of containers that started unpinned is lost; restart any such containers manually"
 
 
 class LateStartsFile:

@@ -1,8 +1,8 @@
 """The epoch of occupancy reports, which increases with every start of the agent.
 
-Reports cannot use the state's generation, because they also change when the state does not (on a pause or reload) or
-cannot be saved. Instead, they are numbered in memory within an epoch. An epoch is based on both the clock and the
-file `report_epoch`, so it still increases if the disk is unwritable or the clock was set back.
+Reports are numbered by an in-memory counter within an epoch. The state's generation cannot be used, because a report
+also changes on a pause, on a reload, and when the state cannot be saved. The epoch is derived from both the clock and
+the file `report_epoch`, so it increases even if the disk is unwritable or the clock was set back.
 """
 
 from __future__ import annotations

@@ -46,11 +46,11 @@ class ReportSpool:
         self._calls = BoundedCalls()
 
     def put(self, name: str, report: bytes) -> Path:
-        """Write a report durably and return its path. An existing file with the same name is the same report, and is kept.
+        """Write a report durably and return its path. This is idempotent: an existing file of that name is kept.
 
         name: must sort chronologically.
 
-        Raises ReportSpoolError if the write fails, leaving no partial file, or times out.
+        Raises ReportSpoolError if the write fails or times out. A failed write leaves no partial file.
         """
         try:
             return self._calls.run("put", lambda: self._write_and_prune(name, report))
@@ -68,7 +68,7 @@ class ReportSpool:
             raise ReportSpoolError(f"{self.directory}: {error.strerror or error}") from error
         return path
 
-    def waiting(self) -> list[Path]:
+    def unread_reports(self) -> list[Path]:
         """Return the unread reports, oldest first."""
         try:
             return sorted(self.directory.glob(f"*{_SUFFIX}"))
@@ -80,7 +80,7 @@ class ReportSpool:
         sync_directory(self._files, self.directory)
 
     def _drop_oldest(self) -> None:
-        waiting = self.waiting()
+        waiting = self.unread_reports()
         unread = waiting[: max(len(waiting) - self._keep, 0)]
         for path in unread:
             with contextlib.suppress(FileNotFoundError):  # a reader has just removed it

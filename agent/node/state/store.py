@@ -42,7 +42,7 @@ _ADVICE = {
     errno.ENOSPC: "free up space on this file system; the agent retries automatically",
     errno.EDQUOT: "raise the disk quota; the agent retries automatically",
     errno.EROFS: "the file system is mounted read-only: check dmesg for the cause, then remount it read-write",
-    errno.ETIMEDOUT: "the disk is not responding: check dmesg; the decision takes effect once it is written",
+    errno.ETIMEDOUT: "the disk is not responding: check dmesg; the change takes effect when the write completes",
     errno.EIO: "the disk reports errors: check dmesg; the agent retries automatically",
     errno.EACCES: "give the agent's user write permission on the state directory",
     errno.EPERM: "give the agent's user write permission on the state directory",
@@ -280,7 +280,7 @@ class StateStore:
         if self._newer is not None:
             raise self._newer.with_traceback(None)
         if not self._loaded:
-            raise RuntimeError("save before load could overwrite a state that was never read")
+            raise RuntimeError("save() called before load(); this could overwrite the existing state")
         if self._read_only:
             return
         self._saving = True

@@ -53,7 +53,7 @@ class SupportArchive:
         self.left_out: dict[str, str] = {}
 
     @property
-    def room(self) -> int:
+    def remaining_bytes(self) -> int:
         """The remaining capacity in bytes."""
         return self._left
 

@@ -125,7 +125,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 def has_exited(process: Process) -> bool:
     try:
-        process.require()
+        process.ensure_running()
     except TaskError:
         return True
     return False

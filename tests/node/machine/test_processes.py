@@ -41,6 +41,6 @@ def test_missing_process_is_an_error_with_its_pid():
 
 def test_reused_pid_is_a_different_process(child):
     asked = Process.of(child.pid)
-    asked.require()
+    asked.ensure_running()
     with pytest.raises(TaskError, match="is not the process that sent the request"):
-        Process(child.pid, asked.started + 1).require()
+        Process(child.pid, asked.started + 1).ensure_running()

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import MAX_CPUS, CPUListError, CPUSet
-from agent.node.machine.sysfs import MAX_FILE_BYTES, Notes, Sysfs, SysfsError, parse_mask
+from agent.node.machine.sysfs import MAX_FILE_BYTES, Sysfs, SysfsError, SysfsWarnings, parse_mask
 from tests.node.machine.sysfs_tree import format_mask
 
 
@@ -39,7 +39,7 @@ def test_read_strips_nuls_and_whitespace(tmp_path: Path, content: bytes, text: s
 def test_missing_file_returns_none(tmp_path: Path) -> None:
     assert sysfs_with(tmp_path, file=b"1\n").read("file/below") is None
     assert Sysfs(tmp_path).read("nothing") is None
-    assert Sysfs(tmp_path).names("nothing") == frozenset()
+    assert Sysfs(tmp_path).list_directory("nothing") == frozenset()
 
 
 def test_a_file_that_cannot_be_read_is_an_error_with_its_full_path(tmp_path: Path) -> None:
@@ -69,19 +69,19 @@ def test_oversized_file_is_rejected(tmp_path: Path) -> None:
 
 def test_files_longer_than_a_page_are_read_whole(tmp_path: Path) -> None:
     every_second = CPUSet.of(range(0, 4096, 2))
-    assert sysfs_with(tmp_path, cpulist=f"{every_second}\n".encode()).cpu_list("cpulist") == every_second
+    assert sysfs_with(tmp_path, cpulist=f"{every_second}\n".encode()).read_cpu_list("cpulist") == every_second
 
 
 def test_file_without_final_newline_is_read_with_a_note(tmp_path: Path) -> None:
     sysfs = sysfs_with(tmp_path, cpulist=b"0-1")
-    assert sysfs.cpu_list("cpulist") == CPUSet.parse("0-1")
+    assert sysfs.read_cpu_list("cpulist") == CPUSet.parse("0-1")
     assert sysfs.notes.lines() == ("cpulist does not end with a newline: truncated or edited manually",)
 
 
 @pytest.mark.parametrize("text", ["0-", "3-0", "a", "0-3;5", "0-99999", "\xff\xfe"])
 def test_invalid_list_returns_none_with_a_note(tmp_path: Path, text: str) -> None:
     sysfs = sysfs_with(tmp_path, cpulist=f"{text}\n".encode("latin-1"))
-    assert sysfs.cpu_list("cpulist") is None
+    assert sysfs.read_cpu_list("cpulist") is None
     assert "cpulist is not a CPU set" in sysfs.notes.lines()[0]
 
 
@@ -90,7 +90,7 @@ def test_invalid_list_returns_none_with_a_note(tmp_path: Path, text: str) -> Non
 )
 def test_parses_numbers(tmp_path: Path, text: str, number: int | None) -> None:
     sysfs = sysfs_with(tmp_path, core_id=f"{text}\n".encode())
-    assert sysfs.number("core_id") == number
+    assert sysfs.read_int("core_id") == number
     assert bool(sysfs.notes.lines()) == (number is None and text != "")
 
 
@@ -126,7 +126,7 @@ def test_mask_format_round_trips(cpus: set[int]) -> None:
 
 
 def test_identical_notes_are_merged_into_one_line() -> None:
-    notes = Notes()
+    notes = SysfsWarnings()
     for cpu in (3, 1, 2):
         notes.add("odd", CPUSet.of([cpu]))
     notes.add("plain")

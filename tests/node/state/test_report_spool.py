@@ -16,9 +16,9 @@ def test_reports_stay_in_order_until_a_reader_removes_them(tmp_path: Path) -> No
     spool = ReportSpool(tmp_path / "spool", keep=10)
     for number in (1, 2, 10):
         spool.put(f"e-{number:012d}", b"%d" % number)
-    assert [path.read_bytes() for path in spool.waiting()] == [b"1", b"2", b"10"]
-    spool.waiting()[0].unlink()
-    assert [path.name for path in ReportSpool(tmp_path / "spool", keep=10).waiting()] == [
+    assert [path.read_bytes() for path in spool.unread_reports()] == [b"1", b"2", b"10"]
+    spool.unread_reports()[0].unlink()
+    assert [path.name for path in ReportSpool(tmp_path / "spool", keep=10).unread_reports()] == [
         "e-000000000002.json",
         "e-000000000010.json",
     ]
@@ -37,7 +37,7 @@ def test_oldest_unread_reports_are_dropped_and_counted(tmp_path: Path) -> None:
     spool = ReportSpool(tmp_path, keep=3, dropped=lost.append)
     for number in range(5):
         spool.put(f"e-{number}", b"x")
-    assert [path.name for path in spool.waiting()] == ["e-2.json", "e-3.json", "e-4.json"]
+    assert [path.name for path in spool.unread_reports()] == ["e-2.json", "e-3.json", "e-4.json"]
     assert lost == [1, 1]
 
 
@@ -64,7 +64,7 @@ def test_a_full_disk_leaves_nothing_half_written_and_the_next_report_is_tried(tm
     assert sorted(path.name for path in tmp_path.iterdir()) == ["e-1.json"]
     disk.writes = 2
     spool.put("e-3", b"three")
-    assert [path.read_bytes() for path in spool.waiting()] == [b"one", b"three"]
+    assert [path.read_bytes() for path in spool.unread_reports()] == [b"one", b"three"]
 
 
 def test_symbolic_link_is_not_followed(tmp_path: Path) -> None:

@@ -252,8 +252,8 @@ class QueuesSection(Section):
     failOpen: bool = True
     """Admit a resize, with a warning, if it cannot be checked. If false, the resize is rejected."""
     ledger: bool = False
-    """Reserve quota for each admitted upsize until it is reported, so that concurrent resizes cannot claim the same quota. Requires
-    `queues.stateDirectory`."""
+    """Reserve quota for each admitted upsize until it is reported, so that concurrent resizes cannot claim the same quota.
+    Requires `queues.stateDirectory`."""
     ledgerSeconds: Annotated[float, Field(gt=0, le=86400)] = 600.0
     """The time after which a reservation expires."""
     silentSeconds: Annotated[float, Field(gt=0, le=86400)] = 120.0

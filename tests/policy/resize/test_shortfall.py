@@ -26,12 +26,12 @@ def resized_pod(cpus: int, memory: str = "1Gi") -> Pod:
     return named("p", guaranteed(str(cpus), memory))
 
 
-def pod_with_two_exclusive_containers(one: int, pod_with_two_pinned_memory_containers: int) -> Pod:
+def pod_with_two_exclusive_containers(one: int, two: int) -> Pod:
     """Return a pod with two exclusive containers and one shared container."""
     return named(
         "p",
         guaranteed(str(one)),
-        guaranteed(str(pod_with_two_pinned_memory_containers), name="two"),
+        guaranteed(str(two), name="two"),
         guaranteed("500m", name="side"),
     )
 
@@ -40,7 +40,7 @@ def other_pod(cpus: int, memory: str = "1Gi") -> Pod:
     return named("q", guaranteed(str(cpus), memory))
 
 
-def pod_with_two_pinned_memory_containers(memory: str) -> Pod:
+def two_container_pod(memory: str) -> Pod:
     """Return a pod with two containers with pinned memory, after an init container with the same amount."""
     own = f"cpu=1 memory={memory}"
     return named("p", init(own, own), guaranteed("1", memory), guaranteed("1", memory, "two"))
@@ -181,9 +181,9 @@ def test_no_shortfall_for_cpus_spanning_more_nodes_than_policy_allows() -> None:
         pytest.param(
             SINGLE,
             (
-                pod_with_two_pinned_memory_containers("5Gi"),
+                two_container_pod("5Gi"),
                 other_pod(1, "3Gi"),
-                pod_with_two_pinned_memory_containers("8Gi"),
+                two_container_pod("8Gi"),
             ),
             (Shortfall("memory", GIB, 0b1),) * 2,
             id="each container",
@@ -191,9 +191,9 @@ def test_no_shortfall_for_cpus_spanning_more_nodes_than_policy_allows() -> None:
         pytest.param(
             {**SINGLE, **POD},
             (
-                pod_with_two_pinned_memory_containers("5Gi"),
+                two_container_pod("5Gi"),
                 other_pod(1, "3Gi"),
-                pod_with_two_pinned_memory_containers("8Gi"),
+                two_container_pod("8Gi"),
             ),
             (Shortfall("memory", 4 * GIB, 0b1),),
             id="the pod",

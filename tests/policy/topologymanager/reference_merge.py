@@ -80,7 +80,7 @@ def best_memory_hint(hints: Hints, containing: NodeMask) -> Hint | None:
     )
 
 
-def filter_provider_hints(providers: Providers) -> list[Hints]:
+def filtered(providers: Providers) -> list[Hints]:
     """Return the hints to combine for each resource.
 
     No preference becomes a preferred "any node" hint, and no possible placement becomes a non-preferred one.
@@ -127,7 +127,7 @@ def merge_incrementally(
 
 
 def hints_for_policy(policy: TopologyPolicy, providers: Providers) -> list[Hints]:
-    resources = filter_provider_hints(providers)
+    resources = filtered(providers)
     if policy.name is not TopologyPolicyName.SINGLE_NUMA_NODE:
         return resources
     return [

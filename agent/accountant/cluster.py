@@ -11,7 +11,7 @@ from agent.formats.queue_objects import QueueObjects, decode_objects, joined
 from agent.kube.access import Access
 from agent.kube.client import Server, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
-from agent.kube.objects import decode_json, metadata_text
+from agent.kube.objects import decode_json, get_metadata_string
 
 
 def read_cluster(kubeconfig: Path) -> QueueObjects:
@@ -43,5 +43,5 @@ def _list_pages(access: Access, kind: WatchedKind) -> Iterator[object]:
         query = {"limit": str(LIST_BOUNDS.page), **({"continue": more} if more else {})}
         page = decode_json(server.get(kind.path, query, limit=LIST_BOUNDS.page_bytes), kind.path)
         yield {"apiVersion": kind.api_version, "kind": f"{kind.name}List", "items": page.get("items")}
-        if not (more := metadata_text(page, "continue")):
+        if not (more := get_metadata_string(page, "continue")):
             return

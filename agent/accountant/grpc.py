@@ -42,7 +42,7 @@ from agent.proto import queues_v1_pb2 as v1
 from agent.queues.accounting.permissions import Permission
 from agent.queues.accounting.what_if import MAX_BYTES
 from agent.serve.connections import QUEUE_GRPC
-from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, UnreadResponses, bounded_server
+from agent.serve.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from agent.serve.http import HTTPAddressError, is_loopback
 from agent.serve.loop import ServingLoop
 from agent.serve.routes import Request, bearer_token
@@ -60,7 +60,7 @@ _CONNECTION_OPTIONS = (("grpc.max_connection_age_ms", 60_000), ("grpc.max_connec
 _THREADS = 4  # a dedicated pool, so that slow requests do not delay probes and scrapes
 _STOP_SECONDS = 1.0
 UNREAD_BYTES = 16 * 1024 * 1024  # held in memory twice, because each response is built for its own call
-BOUNDS = ServerBounds(connections=QUEUE_GRPC, streams=16, request_bytes=MAX_BYTES, calls=4 * MAX_UNDER_WAY)
+BOUNDS = GRPCServerLimits(connections=QUEUE_GRPC, streams=16, request_bytes=MAX_BYTES, calls=4 * MAX_UNDER_WAY)
 _CODES: dict[type[AgentError], grpc.StatusCode] = {
     StandbyError: grpc.StatusCode.UNAVAILABLE,
     NotInSyncError: grpc.StatusCode.FAILED_PRECONDITION,
@@ -177,7 +177,7 @@ class QueueService:
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
         self._in_flight = 0
-        self._unread = UnreadResponses(UNREAD_BYTES)
+        self._unread = UnreadResponseLimiter(UNREAD_BYTES)
         self._threads = ThreadPoolExecutor(_THREADS, "questions")
 
     @property
@@ -206,7 +206,7 @@ class QueueService:
 
     async def _start(self) -> None:
         await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
-        server = bounded_server(BOUNDS, self._loop.budget, _CONNECTION_OPTIONS)
+        server = create_limited_server(BOUNDS, self._loop.budget, _CONNECTION_OPTIONS)
         server.add_generic_rpc_handlers((self._build_rpc_handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)

@@ -24,8 +24,8 @@ from agent.formats.queue_objects import (
 )
 from agent.kube.access import Access, AccessError
 from agent.kube.client import Server, StatusError
-from agent.kube.list_watch import ListBounds, ListWatch
-from agent.kube.objects import metadata_text, uid_of
+from agent.kube.list_watch import ListLimits, ListWatch
+from agent.kube.objects import get_metadata_string, uid_of
 from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL, PodGroup
@@ -36,7 +36,7 @@ from agent.worker import RetryLoop
 log = logging.getLogger("pinfold")
 
 # Decoding a page takes ten times its size in memory, and all kinds are listed concurrently.
-LIST_BOUNDS = ListBounds(page=100, page_bytes=128 << 20, pages=10_000)
+LIST_BOUNDS = ListLimits(page=100, page_bytes=128 << 20, pages=10_000)
 _NOT_LISTED = "not listed yet"
 _MAX_BACKOFF_SECONDS = 10.0  # maximum backoff; short because resizes are checked against these objects
 
@@ -204,7 +204,7 @@ class KindWatch:
         with self._lock:
             changed = self._store_or_delete(uid, None if kind == "DELETED" else decoded)
             self._changes += changed
-            self.last_event = _parse_resource_version(metadata_text(obj, "resourceVersion"))
+            self.last_event = _parse_resource_version(get_metadata_string(obj, "resourceVersion"))
         if changed:
             self._notify()
 

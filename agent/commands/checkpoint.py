@@ -17,7 +17,7 @@ from agent.commands.migrate import migrate_command
 from agent.commands.options import config_options, parse_flags
 from agent.commands.state_files import read_file, read_state
 from agent.config.load import load
-from agent.daemon.rules import local_rules
+from agent.daemon.rules import build_local_rules
 from agent.errors import BadInputError
 from agent.formats.kubelet_files.checksum import CheckpointError
 from agent.formats.kubelet_files.handover import (
@@ -204,7 +204,7 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
 
 def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | None, *, apply_: bool) -> Steps:
     values = load(find_config(config), parse_flags(flags)).config
-    rules = local_rules(values, root)
+    rules = build_local_rules(values, root)
     directory = Path(values.state.directory)
     # check this first, because opening a store creates the directory
     if not any((directory / name).exists() for name in (NAME, f"{NAME}.previous")):

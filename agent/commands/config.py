@@ -18,7 +18,7 @@ from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
 from agent.daemon.node_kubelet import load_with_kubelet_defaults, node_kubelet
-from agent.daemon.preflight import config_errors, config_warnings, nri_problem
+from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
 from agent.daemon.settings import POD_LEVEL_MANAGERS, manager_config, node_capacity, reserved
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
@@ -95,7 +95,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     found = list(config_errors(loaded.config)) if root is None else []
     for warning in config_warnings(loaded):
         click.echo(f"warning: {warning}", err=True)
-    if root is None and (problem := nri_problem(loaded.config)) is not None:
+    if root is None and (problem := check_nri_support(loaded.config)) is not None:
         click.echo(f"warning: enforcement.nri: {problem}\n hint: {problem.hint}", err=True)
     lines: list[str] = []
     with open_sysroot(root if root is not None else Path(loaded.config.node.root)) as directory:

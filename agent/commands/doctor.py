@@ -18,9 +18,9 @@ from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.backends import group_path, systemd
 from agent.daemon.kubelet_policy import KubeletConflictError, kubelet_policy
-from agent.daemon.kubelet_reservation import reservation_problem
+from agent.daemon.kubelet_reservation import check_kubelet_reservation
 from agent.daemon.node_kubelet import inherits_kubelet_settings, kubelet_defaults, kubelet_warnings, node_kubelet
-from agent.daemon.preflight import is_start_gate_enabled, nri_problem
+from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
 from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
 from agent.errors import AgentError
@@ -142,7 +142,7 @@ def _check_nri(config: Config) -> Iterator[CheckResult]:
     """Check the runtime's NRI socket, if the start gate is configured."""
     if config.enforcement.nri is None or not is_start_gate_enabled(config):
         return
-    problem = nri_problem(config)
+    problem = check_nri_support(config)
     if problem is None:
         yield CheckResult("nri", Severity.OK, f"{config.enforcement.nri.socket}: the container runtime is listening")
     else:
@@ -185,7 +185,10 @@ def _check_machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[Che
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")
         return
     yield from doctor_checks.reserved_cpus(machine.topology, managers.cpu.reserved)
-    if config.enforcement.traits.enforces and (problem := reservation_problem(config, managers, kubelet)) is not None:
+    if (
+        config.enforcement.traits.enforces
+        and (problem := check_kubelet_reservation(config, managers, kubelet)) is not None
+    ):
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 
 

@@ -29,7 +29,7 @@ from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
 from agent.daemon.node_kubelet import node_kubelet
-from agent.daemon.rules import local_rules
+from agent.daemon.rules import build_local_rules
 from agent.daemon.state import NodeRules
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
@@ -172,7 +172,7 @@ def import_command(
         values = load(config, {**settings, **options}).config
         for warning in migration_warnings(loaded, kubelet, settings):
             click.echo(f"warning: {visible(warning)}")
-    rules = local_rules(values, root)
+    rules = build_local_rules(values, root)
     records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet)
     for note in imported.notes:
         click.echo(f"note: {note}")

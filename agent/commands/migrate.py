@@ -34,7 +34,7 @@ from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.kubelet_policy import kubelet_policy
-from agent.daemon.rules import local_rules
+from agent.daemon.rules import build_local_rules
 from agent.daemon.source_settings import apiserver_access, node_name
 from agent.errors import AgentError
 from agent.kube.access import AccessError
@@ -163,7 +163,7 @@ class Migration:
                 hint=f"to import, set {_OFF}; to roll back, set {own}; or undo the change",
             )
         if step is Step.IMPORT:
-            rules, theirs = local_rules(config, None), read_kubelet_state(config, kubelet.directory)
+            rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
             with self._stop_agent_and_lock() as store:
                 save_imported_state(store, rules, theirs, replace_any=True)
                 replace_kubelet_checkpoints(Path(config.state.directory), kubelet.directory, theirs.files)
@@ -219,7 +219,7 @@ def _static_policies(settings: Mapping[str, Any]) -> Policies:
 
 
 def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
-    rules, theirs = local_rules(config, None), read_kubelet_state(config, kubelet.directory)
+    rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
     reserved = rules.managers.cpu.reserved if rules.managers.cpu is not None else CPUSet()
     if missing := find_missing_kubelet_settings(
         config, kubelet, theirs.imported, reserved, pod_level_pods=facts.pod_level_pods

@@ -23,7 +23,7 @@ from agent.commands.options import config_options, parse_flags
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config, QueuesSection, ServerSource
 from agent.daemon.descriptors import accountant_connection_limits, reserve_descriptors
-from agent.daemon.source_settings import access, apiserver_access, own_namespace
+from agent.daemon.source_settings import access, apiserver_access, read_pod_namespace
 from agent.kube.access_reviews import AccessReviews
 from agent.log import say, set_up
 from agent.node.service_manager import from_environment
@@ -113,7 +113,7 @@ def lease(config: Config) -> LeaseCandidate | None:
     section = config.queues.lease
     if section is None:
         return None
-    name = LeaseName(section.namespace or own_namespace(), section.name)
+    name = LeaseName(section.namespace or read_pod_namespace(), section.name)
     # unique per process: a restarted container must wait like any other candidate
     identity = f"{os.uname().nodename}_{uuid4()}"
     if section.forward is not None:

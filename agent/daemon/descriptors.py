@@ -19,8 +19,8 @@ from agent.serve.connections import (
     WEBHOOK,
     ConnectionBudget,
     DescriptorLimitError,
+    compute_connection_budget,
     overhead,
-    scale_to_limit,
 )
 
 _log = logging.getLogger("pinfold")
@@ -60,7 +60,7 @@ def reserve_descriptors(listeners: Sequence[int]) -> ConnectionBudget:
         with suppress(OSError, ValueError):  # a seccomp filter may forbid it; Python reports EPERM as ValueError
             resource.setrlimit(resource.RLIMIT_NOFILE, (min(needed, hard), hard))
             soft = min(needed, hard)
-    budget = scale_to_limit(listeners, soft)
+    budget = compute_connection_budget(listeners, soft)
     if soft < needed:
         facts = {
             "percent": int(budget.share * 100),

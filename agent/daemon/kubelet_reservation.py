@@ -14,7 +14,7 @@ class KubeletReservationError(AgentError):
     """The kubelet's CPU reservation differs from pinfold's, or cannot be read."""
 
 
-def reservation_problem(config: Config, managers: Managers, kubelet: Kubelet) -> KubeletReservationError | None:
+def check_kubelet_reservation(config: Config, managers: Managers, kubelet: Kubelet) -> KubeletReservationError | None:
     """Return an error if the kubelet's CPU reservation does not match; None if it does or no kubelet is used."""
     if managers.cpu is None or not config.sources.has_kubelet:
         return None

@@ -131,7 +131,7 @@ def is_start_gate_enabled(config: Config) -> bool:
     return section.nri is not None and section.traits.enforces and config.sources.has_kubelet
 
 
-def nri_problem(config: Config) -> NRIError | None:
+def check_nri_support(config: Config) -> NRIError | None:
     """Return the error that keeps the configured start gate from working, if any. It does not prevent startup."""
     if config.enforcement.nri is None or not is_start_gate_enabled(config):
         return None

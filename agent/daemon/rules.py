@@ -104,7 +104,7 @@ def read_machine(config: Config) -> Machine:
     return policy_machine(read_topology(Path(config.node.root)))
 
 
-def local_rules(config: Config, captured: Path | None) -> NodeRules:
+def build_local_rules(config: Config, captured: Path | None) -> NodeRules:
     """Build the rules for this machine, or for a captured one (a directory or an archive)."""
     with open_sysroot(captured if captured is not None else Path(config.node.root)) as directory:
         return build_rules(policy_machine(read_topology(directory)), config)

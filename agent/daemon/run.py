@@ -27,7 +27,7 @@ from agent.daemon.host_isolation import HostIsolation, build_isolator
 from agent.daemon.inbox import Changed, Inbox
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.kubelet_policy import is_kubelet_pinning_disabled
-from agent.daemon.kubelet_reservation import reservation_problem
+from agent.daemon.kubelet_reservation import check_kubelet_reservation
 from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.node_kubelet import (
@@ -186,7 +186,7 @@ def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kube
     if backend.enforcement.hierarchy is not None:
         for other in other_managers(Path(loaded.config.node.root) / "proc", own=(os.getpid(),)):
             say(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
-        if (error := reservation_problem(loaded.config, rules.managers, kubelet)) is not None:
+        if (error := check_kubelet_reservation(loaded.config, rules.managers, kubelet)) is not None:
             say(_log, logging.WARNING, "the scheduler may overfill this node", why=error, hint=error.hint)
 
 

@@ -135,7 +135,7 @@ def _apiserver_connection_settings(section: APIServerSourceSection, environment:
     return access(section, f"https://{f'[{host}]' if ':' in host else host}:{port}", SERVICE_ACCOUNT)
 
 
-def own_namespace(account: Path = SERVICE_ACCOUNT) -> str:
+def read_pod_namespace(account: Path = SERVICE_ACCOUNT) -> str:
     """Return the namespace of the pod that this process runs in. Raises ConfigError outside a pod."""
     try:
         return (account / "namespace").read_text(encoding="utf-8").strip()

@@ -16,7 +16,7 @@ from http import HTTPStatus
 
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
-from agent.kube.objects import decode_json, metadata_text, without_managed_fields
+from agent.kube.objects import decode_json, get_metadata_string, without_managed_fields
 from agent.worker import STEADY_SECONDS, backoff
 
 _MAX_EVENT_BYTES = 8 << 20  # the API server limits an object to 3 MiB
@@ -42,7 +42,7 @@ class WatchTimeouts:
 
 
 @dataclass(frozen=True, slots=True)
-class ListBounds:
+class ListLimits:
     """The size limits of a paginated list.
 
     page: the number of objects requested per page.
@@ -75,7 +75,7 @@ class ListWatch:
         where: str,
         path: str,
         items: Callable[[Object], list[object]],
-        bounds: ListBounds,
+        bounds: ListLimits,
         replace: Callable[[Iterator[object]], None],
         change: Callable[[str, Object], None],
         heard: Callable[[], None],
@@ -172,7 +172,7 @@ class ListWatch:
                 raise
             page = decode_json(without_managed_fields(data), self._where)
             del data
-            more, version = metadata_text(page, "continue"), metadata_text(page, "resourceVersion")
+            more, version = get_metadata_string(page, "continue"), get_metadata_string(page, "resourceVersion")
             items = self._items(page)
             del page
             if not more and not version:
@@ -223,7 +223,7 @@ class ListWatch:
             raise self._force_relist_with_error(
                 f"the watch failed: {obj.get('code')}: {str(obj.get('message', ''))[:300]}"
             )
-        version = metadata_text(obj, "resourceVersion")
+        version = get_metadata_string(obj, "resourceVersion")
         if not version:
             raise self._force_relist_with_error("watch event has no resourceVersion")
         if kind not in _KINDS:

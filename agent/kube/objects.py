@@ -35,10 +35,10 @@ def decode_json(data: bytes, where: str) -> Mapping[str, object]:
 
 def uid_of(obj: object) -> str:
     """Return an object's metadata.uid; empty if it is missing."""
-    return metadata_text(obj, "uid")
+    return get_metadata_string(obj, "uid")
 
 
-def metadata_text(obj: object, key: str) -> str:
+def get_metadata_string(obj: object, key: str) -> str:
     """Return a string field of an object's metadata; empty if it is missing or implausibly long."""
     metadata = obj.get("metadata") if isinstance(obj, dict) else None
     found = metadata.get(key) if isinstance(metadata, dict) else None

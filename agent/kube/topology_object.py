@@ -29,7 +29,7 @@ from agent.formats.node_resource_topology import (
 )
 from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import ReportMailbox
-from agent.kube.objects import decode_json, metadata_text, uid_of
+from agent.kube.objects import decode_json, get_metadata_string, uid_of
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
 from agent.model.occupancy import Occupancy
 from agent.worker import backoff
@@ -204,7 +204,7 @@ class TopologyObject:
                 return True
             if error.status != HTTPStatus.FORBIDDEN:
                 raise
-        version, now = metadata_text(current, "resourceVersion"), self._clock()
+        version, now = get_metadata_string(current, "resourceVersion"), self._clock()
         if self._foreign_version is None:
             self._foreign(ForeignWriterError(f"NodeResourceTopology {node}: {conflict}"))
         if self._foreign_version is None or self._foreign_version[0] != version:

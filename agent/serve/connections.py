@@ -41,7 +41,7 @@ class ConnectionBudget:
         return max(1, int(usual * self.share))
 
 
-def scale_to_limit(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
+def compute_connection_budget(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
     """Scale all connection limits by one factor to fit the descriptor limit. Raises DescriptorLimitError."""
     available = descriptors - overhead(listeners)
     if available < 0:

@@ -27,13 +27,15 @@ _OPTIONS = (
     ("grpc.http2.bdp_probe", 0),  # requests are small, and a probe ping after each one keeps gRPC's threads awake
 )
 
-TOO_MANY_UNREAD = "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `UnreadResponses.take` returns False
+TOO_MANY_UNREAD = (
+    "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `UnreadResponseLimiter.take` returns False
+)
 
 Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class ServerBounds:
+class GRPCServerLimits:
     """The limits on concurrent use of a gRPC server by all its clients."""
 
     # Further connections are closed immediately: without free descriptors, the agent cannot read manifests or write
@@ -44,8 +46,8 @@ class ServerBounds:
     calls: int  # calls on all connections, until their response is read; more are rejected with RESOURCE_EXHAUSTED
 
 
-def bounded_server(
-    bounds: ServerBounds, budget: ConnectionBudget, options: Sequence[tuple[str, int]] = ()
+def create_limited_server(
+    bounds: GRPCServerLimits, budget: ConnectionBudget, options: Sequence[tuple[str, int]] = ()
 ) -> grpc.aio.Server:
     """Create a gRPC server with the given limits.
 
@@ -59,7 +61,7 @@ def bounded_server(
     return grpc.aio.server(options=(*_OPTIONS, *limits, *options), maximum_concurrent_rpcs=bounds.calls)
 
 
-class UnreadResponses:
+class UnreadResponseLimiter:
     """Limits the total size of the responses that clients have not read yet. Used only on the event loop."""
 
     def __init__(self, most_bytes: int) -> None:

@@ -37,7 +37,7 @@ from agent.model.state import Grants, PodRecord
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.proto import node_v1_pb2 as v1
 from agent.serve.connections import NODE_SERVICE
-from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, UnreadResponses, bounded_server
+from agent.serve.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
@@ -262,7 +262,7 @@ _MAX_BEAT_SECONDS = 3600
 _READ_SECONDS = 60.0  # timeout for a watcher to read one event
 _STOP_SECONDS = 1.0
 UNREAD_BYTES = 8 * 1024 * 1024  # the memory used is twice this, because each response is built for its call
-BOUNDS = ServerBounds(
+BOUNDS = GRPCServerLimits(
     connections=NODE_SERVICE, streams=MAX_WATCHERS + 16, request_bytes=MAX_BYTES + 4096, calls=2 * MAX_WATCHERS
 )
 
@@ -294,7 +294,7 @@ class NodeService:
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
         self._watchers = 0
-        self._unread = UnreadResponses(UNREAD_BYTES)
+        self._unread = UnreadResponseLimiter(UNREAD_BYTES)
         self._explaining = asyncio.Lock()
         self._waiting = 0
 
@@ -322,7 +322,7 @@ class NodeService:
     async def _start(self) -> None:
         self._on_new_view(self._snapshots.read()[1])
         path = self._file.claim()
-        server = bounded_server(BOUNDS, self._loop.budget)
+        server = create_limited_server(BOUNDS, self._loop.budget)
         server.add_generic_rpc_handlers((self._build_rpc_handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)

@@ -21,7 +21,7 @@ from agent.formats.podresources import Answers
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from agent.serve.connections import POD_RESOURCES, ConnectionBudget
-from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, UnreadResponses, bounded_server
+from agent.serve.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 
@@ -61,7 +61,7 @@ KUBELET_LIMIT = RateLimit(per_second=100.0, burst=10)
 RATE_LIMITED = "rejected by rate limit"  # the kubelet's text
 UNREAD_BYTES = 16 * 1024 * 1024
 # The largest real request has two names, 320 bytes. The call limit is high enough that the rate limit applies first.
-BOUNDS = ServerBounds(connections=POD_RESOURCES, streams=8, request_bytes=4096, calls=1000)
+BOUNDS = GRPCServerLimits(connections=POD_RESOURCES, streams=8, request_bytes=4096, calls=1000)
 _STOP_SECONDS = 1.0  # grace period for calls in progress; responses that are still unread after it are dropped
 _OPTIONS = (
     # Disconnects a client that responds to pings but never opens its flow-control window. Others reconnect
@@ -182,7 +182,7 @@ class _EndpointServer:
         self._responses = answers
         self._file = SocketFile(endpoint.access)
         self._bucket = TokenBucket(endpoint.limit) if endpoint.limit else None
-        self._unread = UnreadResponses(endpoint.unread_bytes)
+        self._unread = UnreadResponseLimiter(endpoint.unread_bytes)
         self._server: grpc.aio.Server | None = None
         self.calls: Counter[PodResourcesCallLabels] = Counter(
             {self._call_labels(method, grpc.StatusCode.OK): 0 for method in METHODS}
@@ -194,7 +194,7 @@ class _EndpointServer:
 
     async def start(self, budget: ConnectionBudget) -> None:
         path = self._file.claim()
-        server = bounded_server(BOUNDS, budget, _OPTIONS)
+        server = create_limited_server(BOUNDS, budget, _OPTIONS)
         server.add_generic_rpc_handlers(tuple(self._build_services()))
         try:
             server.add_insecure_port(f"unix:{quote(str(path))}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.accountant.object_files import read_objects
 from agent.accountant.service import AccountantService
 from agent.config.schema import Config
-from agent.daemon.rules import local_rules
+from agent.daemon.rules import build_local_rules
 from agent.formats.manifests import decode_manifests
 from agent.formats.queue_objects import decode_objects
 from agent.model.occupancy import Occupancy
@@ -67,7 +67,7 @@ spec: {queue: team-a, minMember: 1}
 
 def node_view() -> NodeView:
     """Return a two-socket node that has admitted one Guaranteed pod."""
-    rules = local_rules(Config.model_validate(_CONFIG), ROOT / "fixtures/sysfs/two-socket-smt")
+    rules = build_local_rules(Config.model_validate(_CONFIG), ROOT / "fixtures/sysfs/two-socket-smt")
     epoch = Epoch(int(NOW_SECONDS * 1000), "5e2d7a91c04b38f6")
     empty = State(epoch, 0, "0b6f3c1d-52e4-4a89-a7c0-91d8e2f4b635", rules.policy, fresh(rules.managers))
     pods = [DesiredPod(each.pod) for each in decode_manifests(_PODS.encode(), "sample").pods]

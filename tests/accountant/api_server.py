@@ -9,7 +9,7 @@ from typing import Any
 
 from agent.accountant.kind_watch import KINDS
 from tests.accountant.leases import LeaseStore
-from tests.kube.servers import Answer, Asked, HTTPPart, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
 
 AUDIENCE = "pinfold-queues"
 ACCOUNT = "system:serviceaccount:kube-system:"
@@ -30,7 +30,7 @@ class APIServer:
         self.rules: dict[str, set[str]] = {}
         self.generated: dict[str, tuple[int, Callable[[int], Object]]] = {}
         self.reviews_fail = False
-        self.part = HTTPPart("")
+        self.part = RunningHTTPServer("")
         self._objects: dict[tuple[str, str], Object] = {}
         self._events: list[tuple[str, Object]] = []
         self._changed = threading.Condition()

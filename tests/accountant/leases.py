@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.kube.servers import Answer, Asked, HTTPPart, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
 
 PATH = "/apis/coordination.k8s.io/v1/namespaces/pinfold/leases"
 
@@ -81,6 +81,6 @@ def _status_response(code: int, message: str) -> tuple[dict[str, Any], int]:
 
 
 @contextmanager
-def serve_leases(store: LeaseStore) -> Iterator[HTTPPart]:
+def serve_leases(store: LeaseStore) -> Iterator[RunningHTTPServer]:
     with served(store.answer) as part:
         yield part

@@ -30,7 +30,7 @@ from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from tests.accountant.clusters import node, pod, pod_group, queue, upsize
 from tests.accountant.leases import LeaseStore, serve_leases
-from tests.kube.servers import HTTPPart
+from tests.kube.servers import RunningHTTPServer
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -84,7 +84,7 @@ class ReplicaUnderTest:
 
 
 def start_replica(
-    loop: ServingLoop, part: HTTPPart, objects: FakePodStore, store: AccountantStore, name: str
+    loop: ServingLoop, part: RunningHTTPServer, objects: FakePodStore, store: AccountantStore, name: str
 ) -> ReplicaUnderTest:
     found = AccountantService(AccountantOptions(ledger=LedgerOptions()), time.time, store)
     found.take_objects(objects.now)

@@ -21,7 +21,7 @@ from tests.accountant.clusters import node, pod, pod_group, post, queue, report,
 from tests.accountant.test_objects import KINDS, Cluster, stored
 from tests.accountant.test_server import RunningAccountant, serving, write_objects
 from tests.certificates import Pair, make_ca, make_pair
-from tests.kube.servers import HTTPPart, served
+from tests.kube.servers import RunningHTTPServer, served
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -51,7 +51,7 @@ def has_read_all_objects(site: RunningAccountant) -> bool:
 
 
 @contextmanager
-def api_server() -> Iterator[tuple[Cluster, HTTPPart]]:
+def api_server() -> Iterator[tuple[Cluster, RunningHTTPServer]]:
     """Return an API server with queues, a pod group, a node, and two four-core pods in a queue limited to ten cores."""
     cluster = Cluster()
     cluster.items = {
@@ -72,7 +72,7 @@ def running_pod(name: str, cores: str, version: int) -> dict[str, Any]:
     return stored(pod(name, cores, nodeName="n1"), name, version)
 
 
-def serving_with_api_server(tmp_path: Path, part: HTTPPart, key_pairs: tuple[Pair, Pair]) -> Any:
+def serving_with_api_server(tmp_path: Path, part: RunningHTTPServer, key_pairs: tuple[Pair, Pair]) -> Any:
     sources = {"apiserver": {"url": part.url}}
     return serving(tmp_path, *key_pairs, sources=sources, objects=[], apiserver=True)
 

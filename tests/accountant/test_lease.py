@@ -13,7 +13,7 @@ from agent.kube.access import Access
 from agent.queues.accounting.election import ElectionOptions
 from tests.accountant.leases import PATH, LeaseStore, serve_leases
 from tests.faults import crash_once
-from tests.kube.servers import Answer, Asked, HTTPPart
+from tests.kube.servers import Answer, Asked, RunningHTTPServer
 from tests.waiting import wait_until
 
 NAME = LeaseName("pinfold", "queues")
@@ -31,7 +31,7 @@ class Clock:
 
 @contextmanager
 def make_candidate(
-    part: HTTPPart,
+    part: RunningHTTPServer,
     identity: str = "a",
     *,
     clock: Callable[[], float] = boot_seconds,

@@ -15,7 +15,7 @@ from agent.formats.queue_objects import QueueObjects
 from agent.kube.access import Access
 from agent.model.pod import Pod
 from tests.accountant.clusters import pod, pod_group, queue
-from tests.kube.servers import Answer, Asked, HTTPPart, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
 
 KINDS = {
     "queues": "QueueList",
@@ -66,7 +66,7 @@ def stored(obj: dict[str, Any], uid: str, version: int = 1) -> dict[str, Any]:
 
 
 @contextmanager
-def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[ClusterObjects, HTTPPart]]:
+def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[ClusterObjects, RunningHTTPServer]]:
     with served(cluster.answer) as part:
         found = ClusterObjects(Access(part.url), pods=pods)
         found.start()
@@ -78,7 +78,7 @@ def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[
             found.stop()
 
 
-def read(found: ClusterObjects, part: HTTPPart) -> QueueObjects:
+def read(found: ClusterObjects, part: RunningHTTPServer) -> QueueObjects:
     part.until(found.changed)
     objects = found.read()
     assert objects is not None

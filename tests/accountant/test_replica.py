@@ -13,7 +13,7 @@ from agent.accountant.service import AccountantService
 from agent.commands.queues_serve import lease
 from agent.config.load import ConfigError
 from agent.config.schema import Config
-from agent.daemon.source_settings import own_namespace
+from agent.daemon.source_settings import read_pod_namespace
 from agent.kube.access import Access
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.election import ElectionOptions
@@ -87,6 +87,6 @@ def test_each_process_has_unique_election_identity() -> None:
 
 def test_lease_namespace_defaults_to_pod_namespace(tmp_path: Path) -> None:
     (tmp_path / "namespace").write_text("kube-system\n")
-    assert own_namespace(tmp_path) == "kube-system"
+    assert read_pod_namespace(tmp_path) == "kube-system"
     with pytest.raises(ConfigError, match="cannot determine the namespace of the Lease"):
-        own_namespace(tmp_path / "none")
+        read_pod_namespace(tmp_path / "none")

@@ -21,7 +21,7 @@ from tests.accountant.clusters import node, pod, pod_group, queue, report, upsiz
 from tests.accountant.leases import LeaseStore, serve_leases
 from tests.accountant.test_server import RunningAccountant, serving, write_objects
 from tests.certificates import Pair, make_ca, make_pair
-from tests.kube.servers import Answer, Asked, HTTPPart
+from tests.kube.servers import Answer, Asked, RunningHTTPServer
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -41,7 +41,12 @@ class Replicas:
     """A set of replicas with their shared API server and object files."""
 
     def __init__(
-        self, directory: Path, key_pairs: tuple[Pair, Pair], part: HTTPPart, store: LeaseStore, stack: ExitStack
+        self,
+        directory: Path,
+        key_pairs: tuple[Pair, Pair],
+        part: RunningHTTPServer,
+        store: LeaseStore,
+        stack: ExitStack,
     ) -> None:
         self.store = store
         self._directory, self._pairs, self._part, self._stack = directory, key_pairs, part, stack

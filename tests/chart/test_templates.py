@@ -14,7 +14,7 @@ import yaml
 
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.schema import Config
-from agent.daemon.rules import local_rules
+from agent.daemon.rules import build_local_rules
 from agent.node.host.settings import HOST_MOUNTS
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
 from tests.e2e import packages
@@ -68,7 +68,7 @@ def test_default_values_are_valid_on_every_fixture_machine(rendered):
     defaults = config(rendered({}))
     machines = [path.parent for path in (ROOT / "fixtures/sysfs").glob("*/sys")]
     assert len(machines) > 1
-    assert {len(local_rules(defaults, each).managers.cpu.reserved) for each in machines} == {1}
+    assert {len(build_local_rules(defaults, each).managers.cpu.reserved) for each in machines} == {1}
     assert (defaults.enforcement.unplaced, defaults.reports.kubernetes.events) == ("wait", True)
 
 

@@ -20,7 +20,7 @@ from agent.node.cgroups.hierarchy import Hierarchy
 from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
 from agent.policy.cgroups.settings import Settings
 from tests.agents import Agent, affinity, running
-from tests.kube.servers import Answer, Asked, HTTPPart, pod, pod_list, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
 from tests.runtime_names import Runtime, container_leaf
 from tests.waiting import wait_until
@@ -66,7 +66,7 @@ class FakeKubelet:
 class KubeletNode:
     agent: Agent
     kubelet: FakeKubelet
-    server: HTTPPart
+    server: RunningHTTPServer
 
     def until_affinity(self, pid: int, wanted: set[int]) -> None:
         wait_until(

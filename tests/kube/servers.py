@@ -72,7 +72,7 @@ class Answer:
 
 
 @dataclass
-class HTTPPart:
+class RunningHTTPServer:
     """A running test server; `asked` has every request received so far."""
 
     url: str
@@ -98,13 +98,13 @@ def served(
     client_ca: Path | None = None,
     *,
     keep_alive: bool = False,
-) -> Iterator[HTTPPart]:
+) -> Iterator[RunningHTTPServer]:
     """Run a server on loopback.
 
     tls: its certificate and key.
     client_ca: the CA that must have signed the clients' certificates.
     """
-    part = HTTPPart("")
+    part = RunningHTTPServer("")
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -161,7 +161,7 @@ class Proxy:
 
 
 @contextmanager
-def proxy_to(part: HTTPPart, scheme: str = "http") -> Iterator[Proxy]:
+def proxy_to(part: RunningHTTPServer, scheme: str = "http") -> Iterator[Proxy]:
     """Run a proxy on loopback that forwards every request to one server. `scheme` is http or socks5."""
     found = Proxy("")
 

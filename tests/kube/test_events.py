@@ -13,7 +13,7 @@ from agent.kube.client import Server
 from agent.kube.events import MAX_WAITING, EventWriter
 from agent.policy.reconcile.events import PodEvent
 from tests.faults import crash_once
-from tests.kube.servers import Answer, Asked, HTTPPart, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
 from tests.nodes import named
 from tests.waiting import wait_until
 
@@ -23,7 +23,7 @@ def pod_event(number: int) -> PodEvent:
 
 
 @contextmanager
-def running_writer(statuses: list[int]) -> Iterator[tuple[EventWriter, HTTPPart, list[AgentError | None]]]:
+def running_writer(statuses: list[int]) -> Iterator[tuple[EventWriter, RunningHTTPServer, list[AgentError | None]]]:
     """Run a writer and a server that responds with these statuses, then with 201."""
     faults: list[AgentError | None] = []
 
@@ -40,7 +40,7 @@ def running_writer(statuses: list[int]) -> Iterator[tuple[EventWriter, HTTPPart,
             writer.worker.stop()
 
 
-def event_messages(part: HTTPPart) -> list[Any]:
+def event_messages(part: RunningHTTPServer) -> list[Any]:
     return [asked.body["message"] for asked in part.asked]
 
 

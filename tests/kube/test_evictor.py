@@ -13,7 +13,7 @@ from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from tests.faults import crash_once
-from tests.kube.servers import Answer, Asked, HTTPPart, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
 from tests.nodes import named
 from tests.waiting import wait_until
 
@@ -23,7 +23,7 @@ POD = replace(named("web-1"), uid="u-1", namespace="shop")
 @contextmanager
 def running_evictor(
     status: int, headers: Mapping[str, str] | None = None, slow: threading.Event | None = None
-) -> Iterator[tuple[Evictor, HTTPPart, list[EvictionResult]]]:
+) -> Iterator[tuple[Evictor, RunningHTTPServer, list[EvictionResult]]]:
     """Run an evictor and a server that sends this response, immediately or once `slow` is set."""
     answers: list[EvictionResult] = []
 

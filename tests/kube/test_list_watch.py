@@ -7,7 +7,7 @@ from functools import partial
 
 from agent.kube.access import Access
 from agent.kube.client import Server
-from agent.kube.list_watch import ListBounds, ListWatch
+from agent.kube.list_watch import ListLimits, ListWatch
 from agent.kube.objects import uid_of
 from agent.kube.sources.listed_pods import pod_list_items
 from tests.kube.servers import Answer, Asked, pod, pod_list, served
@@ -29,7 +29,7 @@ def test_next_page_is_fetched_after_previous_is_consumed() -> None:
             asked_before.update((uid_of(each), len(part.asked)) for each in objects)
 
         items = partial(pod_list_items, where=part.url)
-        bounds = ListBounds(page=2, page_bytes=1 << 20, pages=5)
+        bounds = ListLimits(page=2, page_bytes=1 << 20, pages=5)
         watch = ListWatch(
             Server(Access(part.url)), part.url, "/pods", items, bounds, replace, lambda kind, obj: None, lambda: None
         )

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from agent.node.state.store import NAME
 from agent.queues.accounting.node_report import encode_report
-from agent.serve.connections import RESERVED, scale_to_limit
+from agent.serve.connections import RESERVED, compute_connection_budget
 from agent.serve.http import HTTPServer, Limits
 from agent.serve.loop import ServingLoop
 from agent.serve.tls import ServerTLS
@@ -63,7 +63,7 @@ def idle_clients(*addresses: Path | int, each: int = CLIENTS) -> Iterator[list[s
 def test_connection_limits_keep_reserved_descriptors_and_allow_one_client_per_listener(
     listeners: list[int], descriptors: int
 ) -> None:
-    allowed = [scale_to_limit(listeners, descriptors).allowed(usual) for usual in listeners]
+    allowed = [compute_connection_budget(listeners, descriptors).allowed(usual) for usual in listeners]
     assert sum(allowed) + len(listeners) + RESERVED <= descriptors
     assert all(1 <= limit <= usual for limit, usual in zip(allowed, listeners, strict=True))
 

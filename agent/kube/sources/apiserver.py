@@ -8,7 +8,7 @@ from functools import partial
 
 from agent.kube.access import Access
 from agent.kube.client import Server
-from agent.kube.list_watch import ListBounds, ListWatch, WatchTimeouts
+from agent.kube.list_watch import ListLimits, ListWatch, WatchTimeouts
 from agent.kube.objects import uid_of
 from agent.kube.sources.listed_pods import ListedPods, pod_list_items
 from agent.kube.sources.source import Feed
@@ -16,7 +16,7 @@ from agent.kube.sources.source import Feed
 NAME = "apiserver"
 PATH = "/api/v1/pods"
 MAX_PAGE_BYTES = 64 << 20
-_BOUNDS = ListBounds(page=250, page_bytes=MAX_PAGE_BYTES, pages=20)  # one page is enough for almost every node
+_BOUNDS = ListLimits(page=250, page_bytes=MAX_PAGE_BYTES, pages=20)  # one page is enough for almost every node
 
 
 class APIServerSource:

@@ -23,7 +23,7 @@ from agent.node.cgroups.systemd import SystemdBus, UnitExistsError, wait_for_uni
 from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, exec_cgroup
-from agent.policy.cgroups.settings import Settings, parent_shares, shares_differ
+from agent.policy.cgroups.settings import Settings, cpu_shares_for_pods_parent_cgroup, shares_differ
 from agent.policy.cgroups.systemd_units import (
     container_of_scope,
     container_scope,
@@ -125,7 +125,7 @@ class ExecCgroups:
 
     def set_weight(self, allocatable_millis: int) -> None:
         """Set the parent's CPU weight to match the node's allocatable CPUs. Raises CgroupError."""
-        wanted = Settings(shares=parent_shares(allocatable_millis, self._hierarchy.version))
+        wanted = Settings(shares=cpu_shares_for_pods_parent_cgroup(allocatable_millis, self._hierarchy.version))
         for parent in (self._parent, self._slice):
             if parent is not None and self._hierarchy.exists(parent):
                 writer = self._hierarchy if self._units is None else self._units.writer

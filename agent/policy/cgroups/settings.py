@@ -27,7 +27,7 @@ def weight_of(shares: int) -> int:
     return 1 + (shares - MIN_SHARES) * 9999 // (MAX_SHARES - MIN_SHARES)
 
 
-def parent_shares(allocatable_millis: int, cgroup_version: int) -> int:
+def cpu_shares_for_pods_parent_cgroup(allocatable_millis: int, cgroup_version: int) -> int:
     """Return `cpu.shares` for the parent cgroup of all pods, from the allocatable CPUs, as the kubelet does for kubepods.
 
     The result is never below the kernel's default, unlike the kubelet's on cgroup v2 with fewer than three CPUs.

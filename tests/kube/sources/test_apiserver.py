@@ -17,7 +17,7 @@ from agent.kube.list_watch import WatchTimeouts
 from agent.kube.sources.apiserver import APIServerSource
 from agent.kube.sources.source import Feed
 from agent.worker import LONGEST_WAIT_SECONDS, backoff
-from tests.kube.servers import Answer, Asked, HTTPPart, bookmark, certificate, event, pod, pod_list, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, bookmark, certificate, event, pod, pod_list, served
 from tests.shared import SHARED
 from tests.waiting import wait_until
 
@@ -27,7 +27,7 @@ Watch = Callable[[Answer, str], None]  # the stream, the resourceVersion that wa
 @contextmanager
 def running_source(
     lists: list[object], watches: list[Watch], tls: tuple[Path, Path] | None = None, node: str = "n1", **access: Any
-) -> Iterator[tuple[Feed, HTTPPart]]:
+) -> Iterator[tuple[Feed, RunningHTTPServer]]:
     """Run a source and a server that sends these responses in order, then keeps the last watch open."""
     release = threading.Event()
 
@@ -71,7 +71,7 @@ def error_response(status: int, **headers: str) -> Callable[[Answer, str], None]
     return lambda to, version: to.json({"kind": "Status", "message": f"no: {status}"}, status, **headers)
 
 
-def count_list_requests(part: HTTPPart) -> int:
+def count_list_requests(part: RunningHTTPServer) -> int:
     return sum(not asked.watch for asked in part.asked)
 
 

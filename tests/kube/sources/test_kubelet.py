@@ -16,13 +16,15 @@ from agent.kube.sources import kubelet as kubelet_source
 from agent.kube.sources.kubelet import KubeletSource
 from agent.kube.sources.source import Feed
 from agent.policy.cgroups.names import ContainerCgroup
-from tests.kube.servers import Answer, Asked, HTTPPart, certificate, pod, pod_list, served
+from tests.kube.servers import Answer, Asked, RunningHTTPServer, certificate, pod, pod_list, served
 from tests.shared import SHARED
 from tests.waiting import wait_until
 
 
 @contextmanager
-def running_source(*answers: Callable[[Answer], None], period: float = 0.02) -> Iterator[tuple[Feed, HTTPPart]]:
+def running_source(
+    *answers: Callable[[Answer], None], period: float = 0.02
+) -> Iterator[tuple[Feed, RunningHTTPServer]]:
     """Run a source and a kubelet that sends these responses in order, repeating the last one."""
     left = list(answers)
 

@@ -25,7 +25,7 @@ from agent.kube.reports import ReportWriter
 from agent.kube.topology_object import TopologyObject
 from agent.model.occupancy import BoundPod, Occupancy
 from tests.faults import crash_once
-from tests.formats.test_occupancy import labelled, report_of, small_node
+from tests.formats.test_occupancy import labelled_pod, report_of, small_node
 from tests.nodes import named
 from tests.pods import app, guaranteed
 from tests.policy.resizing import Node, sizes
@@ -208,7 +208,7 @@ def writing(
 
 def busy_node() -> Node:
     node = small_node()
-    node.want(labelled(), named("web", app("cpu=500m", "cpu=1")))
+    node.want(labelled_pod(), named("web", app("cpu=500m", "cpu=1")))
     return node
 
 
@@ -227,7 +227,7 @@ def test_topology_object_and_annotations_are_updated_without_rereading() -> None
         node.want(named("late", app("cpu=1", "cpu=2")))
         running.show(node)
         assert cluster.writes() == writes, "nothing that is shown has changed"
-        node.want(sizes(labelled(), "cpu=3 memory=1Gi"))
+        node.want(sizes(labelled_pod(), "cpu=3 memory=1Gi"))
         running.show(node)
         assert cluster.placement("db") == VALUE.replace('"2"', '"3"')
         assert cluster.writes() == writes + 2
@@ -254,7 +254,11 @@ def test_invalidates_scheduler_cache_when_availability_drops_for_same_pods() -> 
 
     with writing(cluster, placement=False) as running:
         values = []
-        for pod in (labelled(), sizes(labelled(), "cpu=3 memory=1Gi"), sizes(labelled(), "cpu=2 memory=1Gi")):
+        for pod in (
+            labelled_pod(),
+            sizes(labelled_pod(), "cpu=3 memory=1Gi"),
+            sizes(labelled_pod(), "cpu=2 memory=1Gi"),
+        ):
             node.want(pod)
             running.show(node)
             values.append(attribute())
@@ -272,7 +276,7 @@ def test_invalidates_scheduler_cache_when_last_pod_is_removed() -> None:
         ]
 
     with writing(cluster, placement=False) as running:
-        node.want(labelled())
+        node.want(labelled_pod())
         running.show(node)
         assert attribute() == "8"
         running.writer.submit(report_of(small_node()))
@@ -324,7 +328,7 @@ def test_pod_missing_from_api_server_is_patched_only_once() -> None:
     cluster, node = Cluster(), busy_node()
     with writing(cluster) as running:
         running.show(node)
-        node.want(sizes(labelled(), "cpu=3 memory=1Gi"))
+        node.want(sizes(labelled_pod(), "cpu=3 memory=1Gi"))
         running.show(node)
         assert sum("/pods/db" in path for _, path in cluster.requests) == 1
         assert not running.errors
@@ -337,7 +341,7 @@ def test_terminated_pods_leave_no_references_in_memory() -> None:
         node.end("db")
         node.end("web")
         running.show(node)
-        node.want(labelled(), named("web", app("cpu=500m", "cpu=1")))
+        node.want(labelled_pod(), named("web", app("cpu=500m", "cpu=1")))
         running.show(node)
         assert sum("/pods/db" in path for _, path in cluster.requests) == 2
         assert not running.errors
@@ -427,7 +431,7 @@ def test_object_owned_by_another_exporter_is_reported_and_unchanged() -> None:
         assert cluster.topology_owner == "rte"
         assert isinstance(running.errors[0], ForeignWriterError)
         assert 'conflict with "rte"' in str(running.errors[0])
-        node.want(sizes(labelled(), "cpu=3 memory=1Gi"))
+        node.want(sizes(labelled_pod(), "cpu=3 memory=1Gi"))
         running.show(node)
         assert len(running.errors) == 1
         assert cluster.placement("db") is not None

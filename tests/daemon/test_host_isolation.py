@@ -197,14 +197,12 @@ def test_new_or_reset_host_cgroup_is_restricted_without_reconcile_iteration(node
 def test_irqs_moved_back_by_another_program_are_reverted_and_reported(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 0.0)
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
-
-    def move_back_and_read_problems():
+    node.restart()  # the running worker has already scheduled its next pass with the real interval
+    node.settled()
+    for _ in range(2):
         node.host.put("proc/irq/24/smp_affinity_list", "1")
         wait_until(lambda: node.host.values()["24"] == "0,2-3", "the correction")
-        return node.call("status")["problems"]
-
-    # Keep competing: a correction during the agent's first pass does not count as a repair.
-    assert "another program" in wait_until(move_back_and_read_problems, "the report")[0]
+    assert "another program" in node.until(lambda status: status["problems"])["problems"][0]
 
 
 def test_release_restores_host_settings_without_agent_or_host_isolation_config(tmp_path):

@@ -77,7 +77,7 @@ def test_growth_is_distinguished_from_noise(values: list[float], growing: bool) 
 
 
 @pytest.mark.parametrize(("step", "growing"), [(1, False), (2, True)])
-def test_one_time_step_in_a_metric_counts_as_growth_of_only_that_step(step, growing):
+def test_single_step_increase_is_growth_only_if_large_enough(step, growing):
     assert trend("threads", "", [(number, 22 + step * (number >= 60)) for number in range(120)], 1).growing is growing
 
 
@@ -147,7 +147,7 @@ def test_leak_per_pod_is_detected(tmp_path: Path, size: int, pieces: int, said: 
     assert part.verdicts() == said
 
 
-def test_log_storm_is_detected_when_lines_exceed_causes() -> None:
+def test_log_storm_is_detected_when_log_lines_far_outnumber_events() -> None:
     lines = [json.dumps({"event": "pod source", "level": "error"})] * 40
     lines += [json.dumps({"event": "admitted", "level": "info"})] * 40 + ["Segmentation fault"]
     causes: Mapping[str, tuple[str, ...]] = {"pod source": ("restart",), "admitted": ("pod added",)}

@@ -136,7 +136,7 @@ def test_timing_sample_count_equals_number_of_calls() -> None:
     assert next(calls) == 7
 
 
-def test_latency_probe_adds_a_stall_to_every_delayed_request() -> None:
+def test_measured_latency_includes_time_queued_behind_a_stalled_request() -> None:
     now, costs = [0.0], iter([3.5, 0.0, 0.0, 0.0, 0.0])
 
     def advance(seconds: float) -> None:

@@ -137,7 +137,7 @@ def test_null_removes_a_default(rendered):
     assert granted_permissions(objects) == {"get nodes", "list pods", "watch pods"}
 
 
-def test_kubectl_plugin_status_is_published_unless_node_resource_topology_is_disabled(rendered):
+def test_status_reporting_is_enabled_only_with_node_resource_topology(rendered):
     assert config(rendered({})).reports.kubernetes.status
     without = rendered({"config": {"reports": {"kubernetes": {"nodeResourceTopology": False}}}})
     assert not config(without).reports.kubernetes.status
@@ -182,7 +182,7 @@ def test_the_webhook_and_the_agents_trust_the_ca_of_the_generated_certificate(re
 
 
 @pytest.mark.parametrize("issuer", [{}, {"kind": "ClusterIssuer", "name": "own"}])
-def test_cert_manager_issues_every_mounted_secret_and_agents_never_mount_the_server_key(rendered, issuer):
+def test_cert_manager_issues_separate_secrets_for_server_and_agents(rendered, issuer):
     objects = rendered({"accountant": {"certManager": {"enabled": True, "issuerRef": issuer}}}, *WITH_ACCOUNTANT)
     issued = {each["spec"]["secretName"]: each for each in objects.values() if each["kind"] == "Certificate"}
     server, (volume,) = (

@@ -175,7 +175,7 @@ def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_pa
 
 
 @pytest.mark.parametrize(("cpus", "ends"), [("1", True), ("1-8,17-24", True), ("1-7,17-23", False)])
-def test_export_omits_full_pcpus_only_if_kubelet_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
+def test_export_drops_full_pcpus_option_if_it_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
     options, held = create_node_to_migrate(tmp_path), CPUSet.parse(cpus)
     file = write_cpu_checkpoint("static", CPUState(CPUSet.parse("0-31") - held, {"db": {"app": held}}), CPUVersion.V2)
     (tmp_path / "node/var/lib/kubelet/cpu_manager_state").write_bytes(file)

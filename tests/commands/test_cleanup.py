@@ -64,7 +64,7 @@ def cleanup(state, capsys):
     return run
 
 
-def test_cleanup_removes_state_mode_file_and_only_pinfolds_reports(cleanup, state):
+def test_cleanup_removes_pinfold_state_and_reports_but_keeps_other_exporters_reports(cleanup, state):
     pods = [make_object("theirs", manager="exporter"), make_object("ours", manager="pinfold")]
     objects = {
         DAEMONSETS: [make_object("old", deletionTimestamp="now")],
@@ -104,7 +104,7 @@ def test_noderesourcetopology_of_another_exporter_is_not_deleted(cleanup, topolo
     ("objects", "message"),
     [({DAEMONSETS: [make_object("pinfold")]}, "still installed: DaemonSet ns/pinfold"), ({}, "HTTP 404")],
 )
-def test_nothing_changes_unless_pinfold_is_known_to_be_uninstalled(cleanup, state, objects, message):
+def test_cleanup_runs_only_after_uninstall_is_confirmed(cleanup, state, objects, message):
     status, output, writes = cleanup(objects, "node")
     assert (status, writes) == (3, [])
     assert message in output

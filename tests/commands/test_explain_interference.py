@@ -207,7 +207,7 @@ def test_steal_time_is_unknown_if_the_hypervisor_never_reported_any(host, flags,
     assert read_cpu_times(host.root, virtual=is_virtual(host.root))[0].steal == steal
 
 
-def test_annotations_of_other_programs_get_a_note():
+def test_unsupported_crio_and_nri_annotations_are_reported_as_ignored():
     keys = (
         "cpu-freq-governor.crio.io",
         "cpu-shared.crio.io/main",

@@ -81,7 +81,7 @@ def test_helm_hooks_and_workloads_with_zero_replicas_do_not_consume_resources(ru
     assert json.loads(out)[3]["podsInTheWay"] == ["default/daemonset/web"]
 
 
-def test_directory_may_contain_manifests_without_pods_but_not_empty_files(run: Run, tmp_path: Path) -> None:
+def test_lint_of_directory_skips_non_pod_manifests_and_rejects_empty_files(run: Run, tmp_path: Path) -> None:
     (tmp_path / "service.yaml").write_text(chart(SERVICE))
     status, _, err = run("explain", "--lint", tmp_path)
     assert (status, "service.yaml: no pod found: skipped 1 Service" in err) == (2, True)
@@ -125,7 +125,7 @@ def test_standalone_agent_rejects_a_device_request_in_a_pod_but_not_in_a_job(run
     assert [each["reason"] for each in json.loads(out)] == ["OutOfnvidia.com/gpu", ""]
 
 
-def test_agent_checks_a_large_chart_without_confusing_workloads_with_running_pods(run: Run, agent: Agent) -> None:
+def test_explain_treats_workload_in_large_chart_as_new_pod(run: Run, agent: Agent) -> None:
     large = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "x" * MAX_BYTES}}
     status, out, err = run("explain", *socket(agent), "-o", "json", "-", stdin=chart(large, workload("Deployment")))
     (found,) = json.loads(out)
@@ -160,7 +160,7 @@ def test_missing_agent_suggests_the_offline_mode(run: Run, tmp_path: Path) -> No
     assert (status, "add --offline or --lint" in err) == (3, True)
 
 
-def test_memory_of_grouped_numa_nodes_is_not_shown_as_exhausted(run: Run) -> None:
+def test_explain_shows_free_memory_reserved_for_multi_numa_allocations(run: Run) -> None:
     memory = ("memoryManagerPolicy=Static", "reservedMemory=[{numaNode: 0, limits: {memory: 100Mi}}]")
     settings = [word for each in (*memory, "topologyManagerPolicy=best-effort") for word in ("--set", each)]
     text = pod_text("wide", "2", memory="70Gi") + "---\n" + pod_text("next", "2")

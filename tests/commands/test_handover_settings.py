@@ -100,7 +100,7 @@ def test_kubelet_gets_the_feature_gates_that_it_needs_and_supports(minor, ours, 
     assert kubelet_settings(config, current, minor, pod_level_managers=managers).values.get("featureGates") == expected
 
 
-def test_option_that_the_kubelet_does_not_know_is_omitted_with_a_warning():
+def test_unsupported_kubelet_option_is_omitted_with_a_warning():
     config = Config.model_validate({**STATIC, "cpuManagerPolicyOptions": {"strict-cpu-reservation": "true"}})
     found = kubelet_settings(config, {}, 31, pod_level_managers=False)
     assert (found.values, found.warnings) == (

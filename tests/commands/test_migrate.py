@@ -76,7 +76,7 @@ def logged(caplog):
         ("", "cpu", Step.UNSUPPORTED),
     ],
 )
-def test_migration_runs_only_when_kubelet_policies_become_none_or_match_pinfold(written, configured, step):
+def test_migration_step_is_chosen_from_kubelet_and_pinfold_policies(written, configured, step):
     def policies(text):
         return Policies("cpu" in text, "memory" in text)
 

@@ -325,13 +325,13 @@ def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
         pinned.unpin()
 
 
-def test_pinning_again_cancels_the_unpin(pinned):
+def test_pin_cancels_a_pending_unpin(pinned):
     pinned.unpin()
     assert pinned.pin(cpu="3", memory="1Gi")[1] == "It is now running on these CPUs"
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
 
 
-def test_deleting_the_manifest_releases_cpus_without_stopping_the_services_slice(pinned):
+def test_deleting_manifest_releases_cpus_and_keeps_systemd_slice_active(pinned):
     pinned.stop()
     (pinned.manifests / "pin-db.yaml").unlink()
     pinned.host.agent.call("look", {})

@@ -21,7 +21,7 @@ def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, str]:
     return exit_info.value.code, output.out, output.err
 
 
-def test_this_machine_is_shown_as_text(capsys: pytest.CaptureFixture[str]) -> None:
+def test_prints_local_topology_as_text_by_default(capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys)
     assert status == 0
     assert "CPUs 0" in out
@@ -72,7 +72,7 @@ def test_invalid_sysroot_is_reported_with_a_hint(
     assert message in err
 
 
-def test_an_error_comes_with_a_hint(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_sysroot_error_hint_names_the_expected_directories(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert (
         "hint:  set --sysroot (node.root for the agent) to the directory or archive that contains sys/ and proc/"
         in run(capsys, "--sysroot", str(tmp_path))[2]

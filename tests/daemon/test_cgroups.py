@@ -171,7 +171,7 @@ def test_release_lists_the_cgroups_that_it_cannot_write(node, monkeypatch):
     assert str(ContainerCgroup("db", "app")) in node.call("release", apply=True)["failed"]
 
 
-def test_outdated_cgroup_write_that_completes_late_is_corrected(node, monkeypatch):
+def test_cpuset_is_corrected_after_a_delayed_stale_write(node, monkeypatch):
     monkeypatch.setattr("agent.daemon.backends.BoundedCalls", partial(BoundedCalls, 0.05))
     node.restart()
     write, unblocked, written = node.kernel.write, threading.Event(), threading.Event()

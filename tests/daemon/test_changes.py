@@ -113,7 +113,7 @@ def test_failed_write_is_retried_without_any_event(node, name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["sighup", "hotplug"])
-def test_delayed_state_write_is_repaired_to_match_newer_configuration(node, name, caplog):
+def test_pod_is_degraded_if_its_cpus_become_unavailable_during_slow_state_write(node, name, caplog):
     caplog.set_level("INFO")
     node.disk.fault = "slow"
     node.apply("web")
@@ -135,7 +135,7 @@ def test_rejected_pod_is_retried_after_a_reload(node, fault):
     assert node.granted() == {"db": "1", "web": "2"}
 
 
-def test_disk_that_stays_slow_still_makes_progress(node):
+def test_resize_completes_on_a_persistently_slow_disk(node):
     node.disk.fault = "slow"
     node.sighup(reservedSystemCPUs="0,2")
     node.apply("db", "2")
@@ -258,7 +258,7 @@ def test_hotplug_uses_last_valid_configuration_after_invalid_reload(node, reserv
 @pytest.mark.parametrize(
     "fix", [lambda n: n.hotplug(7, event=False), lambda n: n.sighup(reservedSystemCPUs="0")], ids=["cpu", "reload"]
 )
-def test_nothing_is_allocated_while_the_machine_does_not_fit_the_configuration(node, fix):
+def test_admission_is_suspended_while_configuration_is_invalid_for_the_machine(node, fix):
     node.sighup(reservedSystemCPUs="0,7")
     node.hotplug(7)
     node.hotplug(2)

@@ -55,7 +55,7 @@ def test_exec_finished_requires_one_integer_exit_status(ended: dict[str, object]
         ExecFinished.decode({"uid": "u", "container": "c", **ended})
 
 
-def test_explain_accepts_largest_manifest_even_if_fully_json_escaped(agent: Agent, tmp_path: Path) -> None:
+def test_explain_accepts_maximum_size_manifest_with_non_ascii_text(agent: Agent, tmp_path: Path) -> None:
     text = pod_text("web", "2")
     rest = MAX_BYTES - len(text) - len("# \n")
     path = tmp_path / "web.yaml"

@@ -169,7 +169,7 @@ def test_lost_state_is_rebuilt_from_running_containers_before_admission(agent: A
     agent.until(lambda status: [pod["name"] for pod in status["pods"]] == ["a-first"])
 
 
-def test_a_parent_cgroup_with_fewer_cpus_than_the_machine_is_a_warning(tmp_path: Path) -> None:
+def test_agent_is_not_ready_while_parent_cgroup_lacks_some_cpus(tmp_path: Path) -> None:
     with real_parent(frozenset({"cpuset", "cpu", "memory"})) as (hierarchy, outer):
         cpus = need_cpus(2, hierarchy)
         hierarchy.inherit(outer)

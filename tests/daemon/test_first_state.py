@@ -213,7 +213,7 @@ def test_switch_to_policy_none_completes_when_last_exclusive_pod_terminates(tmp_
         assert format_cpu_allocations(state_manager) == "shared=0-7", "everybody is let out of the narrower pool"
 
 
-def test_originally_allocated_cpusets_are_updated_after_cpu_replacement(tmp_path: Path) -> None:
+def test_repair_updates_record_of_originally_allocated_cpus(tmp_path: Path) -> None:
     create_initial_state(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
@@ -253,7 +253,7 @@ def allocated_memory_by_pod(state_manager: StateManager) -> dict[str, int]:
     }
 
 
-def test_memory_drift_between_boots_becomes_new_baseline(tmp_path: Path) -> None:
+def test_small_numa_memory_change_across_reboot_is_accepted(tmp_path: Path) -> None:
     """kubernetes#131253: the first start after the NUMA memory sizes have changed."""
     big = pod("big", memory="10Gi")
     create_initial_state(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))

@@ -371,7 +371,7 @@ def test_container_is_not_counted_as_pinned_if_cgroup_write_has_no_effect(node: 
     assert node.started() == {"failed": 1}
 
 
-def test_container_waits_for_its_numa_nodes_without_the_cpu_manager(tmp_path):
+def test_container_memory_is_pinned_before_start_with_cpu_policy_none(tmp_path):
     two_nodes = machine({0: "0-3", 1: "4-7"})
     with gated(tmp_path, rules(managers_of(two_nodes, cpu_policy="none", memory_policy="Static"))) as node:
         group = node.create_cgroup("small")

@@ -92,7 +92,7 @@ def test_release_command_unblocks_waiting_containers(tmp_path):
         assert create_container(node).code == 0
 
 
-def test_undecided_pod_is_blocked_only_if_listed_and_requesting_exclusive_cpus(tmp_path):
+def test_only_known_exclusive_pods_are_blocked_while_awaiting_admission(tmp_path):
     with gated(tmp_path, unplaced="wait", wait=0.05) as node:
         node.block_loop()
         node.kubelet.pods += [pod("new", cpu="1"), pod("fraction", cpu="300m")]

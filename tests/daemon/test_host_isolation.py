@@ -135,7 +135,7 @@ def test_release_waits_for_host_restore_and_reports_failures(node):
     assert node.host.values() == node.original
 
 
-def test_failed_host_write_is_reported_but_agent_stays_ready_and_pod_starts(node):
+def test_host_isolation_write_failure_is_reported_as_a_non_fatal_problem(node):
     node.host.fail["default_smp_affinity"] = errno.EROFS
     node.apply("cache", cpu="2")
     assert node.start_container("cache", 60) is StartOutcome.PINNED
@@ -147,7 +147,7 @@ def test_failed_host_write_is_reported_but_agent_stays_ready_and_pod_starts(node
     assert status["ready"]
 
 
-def test_failure_to_save_host_settings_is_reported_once_and_nothing_is_shown_as_isolated(node):
+def test_host_is_reported_as_not_isolated_if_saving_its_settings_fails(node):
     def full(name, number):
         if name == "write":
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -194,7 +194,7 @@ def test_new_or_reset_host_cgroup_is_restricted_without_reconcile_iteration(node
         wait_until(lambda name=name, expected=expected: node.host.values()[name] == expected, name)
 
 
-def test_irqs_moved_back_by_another_program_are_reverted_and_reported(node, monkeypatch):
+def test_external_irq_affinity_changes_are_reverted_and_reported(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 0.0)
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
     node.restart()  # the running worker has already scheduled its next pass with the real interval

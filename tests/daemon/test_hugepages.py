@@ -35,7 +35,7 @@ def test_hugepage_shortage_warns_and_admits_pod(tmp_path: Path) -> None:
         agent.until_logged("hugepages-2Mi: requested=67108864, really free=16777216 on NUMA nodes 0, 1")
 
 
-def test_option_rejects_pod_until_hugepages_are_free(tmp_path: Path) -> None:
+def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Path) -> None:
     root = machine(tmp_path / "root", 4)
     with running(tmp_path, node={"root": root, "freeHugepages": "refuse"}) as agent:
         agent.manifest("web", manifest("web"))
@@ -77,7 +77,7 @@ def test_explain_checks_free_hugepages_like_admission(
     assert ("free hugepages" in done.stdout) == bool(said)
 
 
-def test_reports_omit_hugepages_that_admission_would_reject(tmp_path: Path) -> None:
+def test_reported_hugepage_availability_follows_kernel_free_count(tmp_path: Path) -> None:
     spool, root = tmp_path / "spool", machine(tmp_path / "root", 4)
     settings = {
         "node": {"root": root, "freeHugepages": "refuse"},

@@ -87,7 +87,7 @@ def test_metrics_can_omit_the_names_of_pods(node):
     assert "db" not in "".join(interference_metrics(node, pod_names=False))
 
 
-def test_interference_expires_after_a_minute_but_stays_in_the_counter(node):
+def test_interference_level_resets_after_a_minute_and_counter_keeps_its_total(node):
     node.elapse(own=10.0, others=10.0, full=5.0)
     levels = []
     for _ in range(6):

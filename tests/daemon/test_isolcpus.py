@@ -36,7 +36,7 @@ def test_status_and_config_check_warn_until_isolated_cpus_option_is_set(node):
     assert warnings() == []
 
 
-def test_reload_keeps_allocation_of_isolated_and_normal_cpus_and_warns(node):
+def test_reload_keeps_and_warns_about_allocation_mixing_isolated_and_normal_cpus(node):
     node.apply("db", "5")
     node.apply("web", "")
     before = node.granted()

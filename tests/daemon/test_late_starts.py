@@ -72,7 +72,7 @@ def test_container_pinned_by_start_gate_is_never_reported_as_late(tmp_path):
         assert (pods_started_unpinned(node), node.events) == ([], [])
 
 
-def test_container_that_began_starting_before_nri_connected_is_reported(tmp_path):
+def test_container_created_before_nri_connects_is_reported_as_late_start(tmp_path):
     with gated(tmp_path, connect=False) as node:
         connect(node, state=CREATED)
         node.runtime.call("PostStartContainer", request("db"))
@@ -164,7 +164,7 @@ def test_container_is_restarted_only_once_even_if_it_starts_unpinned_again(tmp_p
     assert stopped == [ContainerCgroup("db", "app", ID)]
 
 
-def test_container_is_not_restarted_before_the_gate_can_pin_it(tmp_path):
+def test_restart_of_unpinned_container_waits_for_nri_connection(tmp_path):
     stopped = []
     with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
         node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
@@ -176,7 +176,7 @@ def test_container_is_not_restarted_before_the_gate_can_pin_it(tmp_path):
 
 
 @pytest.mark.parametrize("obstacle", ["restart policy", "terminating", "unsaved"])
-def test_container_is_not_restarted_if_it_could_stay_down_or_restart_forever(tmp_path, obstacle):
+def test_unpinned_container_is_restarted_only_when_safe(tmp_path, obstacle):
     stopped = []
     with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
         listed = replace(DB, deletion_timestamp="2026-01-01T00:00:00Z") if obstacle == "terminating" else DB

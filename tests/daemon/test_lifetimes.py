@@ -76,7 +76,7 @@ def test_every_pod_phase_survives_agent_restart(tmp_path: Path, phase: str) -> N
         assert state_manager.state == before
 
 
-def test_the_last_pod_is_released_without_another_event(tmp_path: Path) -> None:
+def test_most_recently_admitted_pod_is_released_on_termination(tmp_path: Path) -> None:
     """kubernetes#107074: the most recently admitted pod is released like any other."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
@@ -114,7 +114,7 @@ def test_container_crash_loop_causes_no_state_write(tmp_path: Path) -> None:
         assert state_manager.state is before
 
 
-def test_finished_init_container_does_not_release_reused_cpus(tmp_path: Path) -> None:
+def test_cpus_reused_from_init_container_stay_allocated_until_pod_terminates(tmp_path: Path) -> None:
     """kubernetes#107906: both containers have the same CPUs, which are released when the pod terminates."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, pod_with_init_container("a"))
@@ -218,7 +218,7 @@ def test_unreachable_source_never_releases_allocations(tmp_path: Path) -> None:
             assert state_manager.state == before
 
 
-def test_removed_source_releases_nothing_without_proof_of_termination(tmp_path: Path) -> None:
+def test_pod_from_removed_source_is_released_only_after_its_processes_exit(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile_kubelet_pods(state_manager, DesiredPod(A, "apiserver"))
     with started(tmp_path) as state_manager:

@@ -143,7 +143,7 @@ def test_only_relevant_pod_update_triggers_reconcile(watched: WatchedNode, updat
     assert watched.update_triggers_reconcile(pod("db", **{"cpu": "1", "status": container(), **update})) is decides
 
 
-def test_ignored_pod_update_is_seen_by_next_reconcile(watched: WatchedNode) -> None:
+def test_label_update_is_stored_without_triggering_reconcile(watched: WatchedNode) -> None:
     assert not watched.update_triggers_reconcile(
         pod("db", cpu="1", status=container(), metadata={"labels": {"version": "2"}})
     )

@@ -23,7 +23,7 @@ def test_podresources_reflect_pod_and_configuration_changes(node):
     assert v1.AllocatableResourcesResponse.FromString(node.answers[-1].allocatable).cpu_ids == [2, 3, 4, 5, 6, 7]
 
 
-def test_agent_with_newer_state_file_writes_nothing_and_offers_no_cpus(node):
+def test_agent_is_read_only_if_state_file_is_from_newer_version(node):
     (node.directory / NAME).write_bytes(newer_copy(node.directory / NAME, understood=True))
     files = {path: path.read_bytes() for path in node.directory.iterdir()}
     node.restart()

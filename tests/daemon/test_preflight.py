@@ -209,7 +209,7 @@ def test_check_passes_while_agent_is_running(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("gates", "state"), [({}, "on"), ({"AllAlpha": False}, "off"), ({"AllBeta": False}, "off")])
-def test_pod_level_managers_are_off_when_alpha_or_prerequisite_gate_is_off(
+def test_pod_level_managers_depend_on_their_feature_gates(
     place: AgentDirectory, gates: dict[str, bool], state: str
 ) -> None:
     place.values[GATE] = gates

@@ -106,12 +106,12 @@ def test_pod_deleted_during_reboot_does_not_block_new_pod(node, day):
     assert (node.lost(), node.granted()["new"]) == (["c"], node.before["c"])
 
 
-def test_unlisted_pod_is_released_immediately_if_newer_pod_is_listed(node):
+def test_missing_pod_is_released_as_soon_as_kubelet_lists_a_newer_pod(node):
     node.lists(ETCD, A, C)
     assert node.lost() == ["b"]
 
 
-def test_unlisted_newest_pod_is_released_once_pod_list_stops_growing(node):
+def test_newest_pod_is_released_if_still_missing_after_pod_list_settles(node):
     node.lists(ETCD, A, B)
     assert node.lost() == []
     node.lists(ETCD, A, B, after=SETTLE_SECONDS)

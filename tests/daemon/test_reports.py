@@ -108,7 +108,7 @@ def test_accountant_receives_reports_across_agent_kills(tmp_path: Path) -> None:
         wait_until(lambda: sorted(pod.name for pod in accountant.pods.values()) == ["p0", "p1"])
 
 
-def test_topology_object_is_written_although_api_server_lacks_manifest_pods(tmp_path: Path) -> None:
+def test_node_resource_topology_counts_pods_from_local_manifests(tmp_path: Path) -> None:
     cluster = Cluster()
     with serving(cluster):
         config = {

@@ -23,7 +23,7 @@ def resize_status(agent: Agent, name: str) -> tuple[str, str]:
     return pod["resize"], pod["resizeMessage"]
 
 
-def test_a_pinned_pod_keeps_its_size_unless_exclusive_resize_is_on(tmp_path: Path) -> None:
+def test_resize_of_pinned_pod_is_infeasible_until_exclusive_resize_is_enabled(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         uid = agent.until_pod("db")["pods"][0]["uid"]

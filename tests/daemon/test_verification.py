@@ -171,13 +171,13 @@ def test_support_archive_contains_verification_result_with_names_redacted(node):
     assert (redacted["pods"][0]["containers"][0]["enforcement"], "secret" in str(redacted)) == ("not applied", False)
 
 
-def test_result_is_unknown_if_container_without_tasks_may_have_just_exited(node):
+def test_verification_is_unknown_if_container_may_have_just_exited(node):
     node.list_pod("db", main="2")
     with node.agent(resync_seconds=3600):
         assert node.verdict() == ("unknown", "its tasks were not found; it may have just exited")
 
 
-def test_result_is_unknown_for_container_without_tasks_while_pod_status_is_stale(node):
+def test_verification_of_empty_container_is_unknown_while_kubelet_is_unreachable(node):
     node.list_pod("db", main="2")
     with node.agent():
         node.fault = "connection refused"
@@ -271,7 +271,7 @@ def run_with_crun(node, name, cpu, cpus="", subgroup="container"):
     return node.cgroup(scope / subgroup, millis, cpus, tasks=True)
 
 
-def test_inner_cgroup_of_crun_is_pinned_widened_and_released(node):
+def test_nested_crun_cgroup_is_updated_on_pin_and_release(node):
     db, web = run_with_crun(node, "db", "2"), run_with_crun(node, "web", "1.5", cpus="0,7")
     with node.agent():
         assert node.verdict() == node.verdict("web") == ("applied", "")
@@ -280,7 +280,7 @@ def test_inner_cgroup_of_crun_is_pinned_widened_and_released(node):
         assert (node.allowed(db), node.allowed(web)) == (("0-7", 200_000), ("0-7", 150_000))
 
 
-def test_unknown_child_cgroup_is_left_unchanged_and_not_reported_as_applied(node):
+def test_unrecognized_child_cgroup_is_left_unchanged_and_reported_as_unknown(node):
     db = run_with_crun(node, "db", "2", subgroup="custom")
     with node.agent():
         outcome, reason = node.verdict()
@@ -347,7 +347,7 @@ def test_cfs_quota_is_removed_from_sandbox_confined_by_pod_level_allocation(node
         assert (node.verdict()[0], node.allowed(sandbox)) == ("unknown", ("1-2", None))
 
 
-def test_agent_restart_does_not_restore_cfs_quota_before_kubelet_responds(node):
+def test_cfs_quota_stays_removed_if_agent_restarts_during_kubelet_outage(node):
     (db,) = node.run_pod("db", main="2")
     with node.agent():
         node.status()
@@ -381,7 +381,7 @@ def test_cpuset_partition_in_container_is_neither_drift_nor_error(node, caplog):
 
 
 @pytest.mark.parametrize(("taken", "exclusive"), [("7", "applied"), ("2", "not applied"), ("1-2", "not applied")])
-def test_external_cpuset_partition_affects_only_container_allocated_those_cpus(node, taken, exclusive):
+def test_external_cpuset_partition_fails_verification_only_for_overlapping_container(node, taken, exclusive):
     node.run_pod("db", main="2")
     node.run_pod("web", main="0.5")
     with node.agent():

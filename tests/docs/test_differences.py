@@ -27,7 +27,7 @@ def test_every_difference_has_a_name_a_reason_and_a_test() -> None:
     assert {name for name, _ in HELD} == set(names)
 
 
-def test_replay_accepts_exactly_the_differences_marked_as_counted() -> None:
+def test_documented_differences_match_those_accepted_by_replay() -> None:
     assert {name for name, counted, _ in ROWS if counted} == {difference.name for difference in KNOWN}
     for difference in KNOWN:
         assert difference.reason
@@ -35,7 +35,7 @@ def test_replay_accepts_exactly_the_differences_marked_as_counted() -> None:
 
 
 @pytest.mark.parametrize("held", sorted({test for _, test in HELD}))
-def test_a_named_test_exists(held: str) -> None:
+def test_test_cited_for_each_difference_exists(held: str) -> None:
     path, name = held.split("::")
     text = (ROOT / path).read_text(encoding="utf-8")
     if path.endswith(".jsonl"):

@@ -164,7 +164,7 @@ def test_every_shell_block_is_run_or_listed_with_a_reason() -> None:
     assert other == NOT_RUN.keys()
 
 
-def test_cluster_tests_use_every_section_that_they_select() -> None:
+def test_e2e_tests_run_every_selected_guide_section() -> None:
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests/e2e").glob("test_*.py"))
     used = set(re.findall(r'(?:follow\((?:cluster, guide, )?|SECTIONS\[)"([^"]+)"', source))
     assert used | set(INSTALLATION) == select(CLUSTER_HEADINGS).keys()
@@ -178,7 +178,7 @@ def test_cluster_tests_use_every_section_that_they_select() -> None:
     ],
     ids=["systemd", "node_vm"],
 )
-def test_guest_scripts_use_every_section_that_they_receive(tier: str, headings: dict[str, list[str]]) -> None:
+def test_guest_scripts_run_every_selected_guide_section(tier: str, headings: dict[str, list[str]]) -> None:
     source = (ROOT / "tests" / tier).read_text(encoding="utf-8")
     assert set(re.findall(r'(?:follow\(self.sections, |guide\()"([^"]+)"', source)) == headings.keys()
 

@@ -139,7 +139,7 @@ def test_every_field_of_the_report_schema_occurs_in_a_real_report(reports):
     assert [row.key for row in rows(REPORT.schema) if f'"{row.key.rpartition(".")[2]}":' not in text] == []
 
 
-def test_unknown_report_field_passes_the_published_schema_but_fails_these_tests():
+def test_only_strict_schema_rejects_unknown_report_field():
     sample = published("report.sample.json")
     sample["zones"][0]["later"] = 1
     assert REPORT.is_valid(sample)

@@ -80,7 +80,7 @@ def test_node_with_a_dead_agent_is_not_shown_as_healthy(
     assert reason in result.cells["REASON"]
 
 
-def test_recent_heartbeat_suffices_if_there_is_no_agent_pod_to_check() -> None:
+def test_node_without_agent_pod_is_ready_if_heartbeat_is_recent() -> None:
     assert node_view(Worker(in_pod=False).topology(Heartbeat(NOW - 150, 60)), []).health == "Ready"
     assert node_view(Worker().topology(), None).health == "Ready"
 

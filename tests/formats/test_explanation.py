@@ -31,7 +31,7 @@ def test_lint_warning_is_not_prefixed_as_note() -> None:
     assert not any(line.startswith("note: warning:") for line in lines)
 
 
-def test_explanation_of_burstable_pod_does_not_report_zero_requested_cpus() -> None:
+def test_explanation_of_burstable_pod_states_that_no_exclusive_cpus_are_needed() -> None:
     assert "cpu: nothing exclusive to allocate" in explanation_lines(empty_view(), named("web", app("cpu=10")))
 
 

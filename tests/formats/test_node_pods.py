@@ -192,7 +192,7 @@ def test_parses_container_id(text: str, expected: str) -> None:
     ("name", "stays"),
     [("deferred", True), ("infeasible", True), ("inprogress", False), ("error", False), ("done", False)],
 )
-def test_recorded_resizes_count_as_allocated_unless_deferred_or_infeasible(
+def test_only_deferred_and_infeasible_resizes_keep_their_previous_allocation(
     shared_dir: Path, name: str, stays: bool
 ) -> None:
     """The kubelet has accepted every recorded resize except the deferred and infeasible ones."""

@@ -79,7 +79,7 @@ def test_every_used_colour_has_legend_entry_and_css_rule() -> None:
         assert f".swatch .{name}" in STYLE
 
 
-def test_pods_get_distinct_colours_while_available() -> None:
+def test_eight_pods_get_eight_distinct_colours() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(8)))
     assert len(set(pod_colours(view.state).values())) == 8
 

@@ -37,7 +37,7 @@ def test_unread_response_body_does_not_leak_into_next_response():
         assert server.get("/b", limit=100) == b'{"path": "/b"}'
 
 
-def test_reconnects_after_certificate_renewal_but_not_token_renewal(tmp_path):
+def test_connection_survives_token_renewal_and_is_reopened_on_certificate_renewal(tmp_path):
     ca = make_ca(tmp_path)
     own, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "client", "first")
     token = tmp_path / "token"

@@ -245,7 +245,7 @@ def test_writes_newest_state_after_rate_limit_wait() -> None:
     assert cluster.writes() == 2
 
 
-def test_invalidates_scheduler_cache_when_availability_drops_for_same_pods() -> None:
+def test_invalidates_scheduler_cache_when_a_resize_reduces_available_cpus() -> None:
     cluster, node = Cluster(), small_node()
 
     def attribute() -> str:
@@ -445,7 +445,7 @@ def test_force_overwrites_another_exporter() -> None:
         assert "zones" in cluster.topologies["worker-1"]
 
 
-def test_drift_is_reverted_once_and_second_writer_is_reported() -> None:
+def test_overwritten_annotation_is_restored_once_then_reported_as_a_conflict() -> None:
     cluster, node = Cluster("db"), busy_node()
     with writing(cluster, resync_seconds=0.05) as running:
         running.show(node)
@@ -460,7 +460,7 @@ def test_drift_is_reverted_once_and_second_writer_is_reported() -> None:
         assert cluster.placement("db") == "[]"
 
 
-def test_missing_crd_does_not_block_annotations_and_object_follows_once_installed() -> None:
+def test_annotations_are_written_immediately_and_topology_object_once_crd_is_installed() -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.topologies_known = False
     with writing(cluster) as running:
@@ -475,7 +475,7 @@ def test_missing_crd_does_not_block_annotations_and_object_follows_once_installe
 
 
 @pytest.mark.parametrize("object_goes", [True, False])
-def test_topology_object_is_written_once_other_exporter_is_gone(object_goes: bool) -> None:
+def test_topology_object_is_written_after_competing_exporter_is_gone(object_goes: bool) -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.own_topology("rte")
     with writing(cluster) as running:
@@ -508,7 +508,7 @@ def test_manual_edit_or_deletion_is_restored_and_reported_once() -> None:
         assert not running.errors
 
 
-def test_outdated_crd_is_reported_and_object_follows_once_updated() -> None:
+def test_topology_object_is_written_after_outdated_crd_is_updated() -> None:
     cluster, node = Cluster(), busy_node()
     cluster.fields_known = False
     with writing(cluster, placement=False) as running:

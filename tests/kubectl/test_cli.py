@@ -183,7 +183,9 @@ def test_missing_crd_is_an_error(user: User, server: APIServer) -> None:
     assert "no CustomResourceDefinition noderesourcetopologies.topology.node.k8s.io" in done.stderr
 
 
-def test_missing_permission_is_an_error_unless_heartbeats_can_be_used_instead(user: User, server: APIServer) -> None:
+def test_without_list_permission_nodes_command_fails_and_pods_command_uses_heartbeats(
+    user: User, server: APIServer
+) -> None:
     server.forbidden = {"/api/v1/nodes", "/api/v1/pods"}
     done = user.kubectl("pinfold", "nodes")
     assert done.returncode == 3

@@ -137,7 +137,7 @@ def test_a_service_restarts_pinned_and_can_be_released_while_the_agent_is_stoppe
     assert [text.split()[-1] for path, text in seen["files"].items() if "AllowedCPUs" in path] == ["AllowedCPUs="]
 
 
-def test_an_unpinned_service_keeps_running_and_keeps_its_cpus(everything: Seen) -> None:
+def test_running_service_keeps_its_cpus_after_unpin(everything: Seen) -> None:
     seen = step(everything, "unpin_running")
     assert seen["kernel"] == seen["before"]
     assert (seen["pod"]["phase"], seen["pod"]["cpus"]) == ("terminating", seen["kernel"][CPUS])

@@ -60,9 +60,7 @@ def idle_clients(*addresses: Path | int, each: int = CLIENTS) -> Iterator[list[s
 
 
 @given(st.lists(st.integers(1, 2000), max_size=30), st.integers(256, 20_000))
-def test_connection_limits_keep_reserved_descriptors_and_allow_one_client_per_listener(
-    listeners: list[int], descriptors: int
-) -> None:
+def test_connection_limits_fit_within_file_descriptor_budget(listeners: list[int], descriptors: int) -> None:
     allowed = [compute_connection_budget(listeners, descriptors).allowed(usual) for usual in listeners]
     assert sum(allowed) + len(listeners) + RESERVED <= descriptors
     assert all(1 <= limit <= usual for limit, usual in zip(allowed, listeners, strict=True))

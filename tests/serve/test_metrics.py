@@ -132,7 +132,7 @@ def test_every_online_cpu_is_allocated_reserved_or_free(held: int, pod_cpus: int
         assert sum(parts) == 4
 
 
-def test_cpu_that_is_not_shared_reserved_or_allocated_is_counted_as_leaked() -> None:
+def test_cpu_missing_from_all_pools_is_counted_as_leaked() -> None:
     assert value(scrape(state("0-1,6-7", main="2-3")), "pinfold_leaked_cpus") == 2
     assert value(scrape(state("2-7", "0-1")), "pinfold_leaked_cpus") == 0  # strict reservation
 

@@ -60,7 +60,7 @@ def test_applied_deltas_equal_full_report(served: Served) -> None:
     assert reader.kinds == [v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.CHANGE, v1.OccupancyEvent.CHANGE]
 
 
-def test_watch_resumes_with_delta_or_full_report_for_unknown_position(served: Served) -> None:
+def test_resumed_watch_sends_delta_for_known_position_and_full_report_otherwise(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 2)))
     reader = Reader()
     first = served.client.stub.WatchOccupancy(v1.WatchOccupancyRequest(), timeout=PATIENCE_SECONDS)

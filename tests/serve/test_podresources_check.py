@@ -98,7 +98,7 @@ def test_shows_every_pod_and_explains_empty_fields(server: PodResourcesServer, p
 @pytest.mark.parametrize(
     "words", [("whole",), ("pod/whole",), ("default/whole",), ("pod/default/whole",), ("-n", "default")], ids=" ".join
 )
-def test_one_pod_is_shown_by_name_and_many_by_namespace(
+def test_pods_can_be_selected_by_name_or_namespace(
     server: PodResourcesServer, path: Path, words: tuple[str, ...]
 ) -> None:
     shown = check(path, *words)

@@ -104,7 +104,7 @@ def test_migration_plan_lists_flags_set_only_on_the_running_kubelet(host):
     assert "the running kubelet differs in topologyManagerPolicy." in invoke(host, import_command, "--plan")
 
 
-def test_migration_plan_rejects_kubelet_root_that_cannot_be_found_once_kubelet_stops(host):
+def test_migration_plan_fails_if_kubelet_root_is_known_only_from_running_process(host):
     host.run("kubelet", "kubelet", "--root-dir=/data", *layouts.FLAGS, directory="/data")
     with pytest.raises(BadInputError, match="cannot be found once the kubelet is stopped"):
         invoke(host, import_command, "--plan")
@@ -136,7 +136,7 @@ def test_distribution_runtime_socket_is_imported(host):
     assert load(host.file()).config.enforcement.runtimeEndpoint == "/run/k3s/containerd/containerd.sock"
 
 
-def test_host_kubelet_is_detected_although_another_directory_is_configured(host):
+def test_doctor_fails_if_configured_kubelet_root_differs_from_running_kubelet(host):
     layouts.k0s(host)
     host.config["node"]["kubeletRoot"] = "/var/lib/kubelet"
     assert [level for level, _ in doctor_results(host)] == ["failure"]
@@ -148,7 +148,7 @@ def test_kubelet_in_another_pid_namespace_belongs_to_another_node(host):
     assert (level, text.startswith("cannot determine whether the kubelet pins")) == ("warning", True)
 
 
-def test_k3s_without_a_unit_has_unknown_settings(host):
+def test_warns_that_k3s_settings_are_unknown_without_its_systemd_unit(host):
     layouts.k3s_config(host)
     (host.root / "etc/systemd/system/k3s.service").unlink()
     assert any("k3s hides its command line" in each for each in load_with_kubelet_defaults(host.file()).warnings)
@@ -191,7 +191,7 @@ def test_file_without_kubelet_config_keys_is_rejected(host, content):
         load(host.file())
 
 
-def test_warns_about_misspelled_key_but_not_about_other_kubelet_keys(host):
+def test_warns_only_about_misspelled_kubelet_config_keys(host):
     settings = {"reservedCpus": "0", "kubeReservedCgroup": "/a", "systemReservedCgroup": "/b", "futureKey": 1}
     host.config["kubeletConfig"] = str(host.put("/kubelet.yaml", document(settings)))
     assert [each.rpartition(": ")[2] for each in load(host.file()).warnings] == [

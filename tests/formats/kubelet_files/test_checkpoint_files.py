@@ -71,7 +71,7 @@ def test_sample_matches_expected_state_and_reencodes_byte_for_byte(path: Path) -
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.parent.name}-{path.parent.name}")
-def test_corrupted_checkpoint_is_reported_as_damaged_without_content(path: Path) -> None:
+def test_corrupted_checkpoint_is_reported_as_damaged_and_yields_no_fields(path: Path) -> None:
     reading = READERS[path.name](path.with_name(f"{path.name}.damaged").read_bytes())
     assert (reading.verdict, reading.fields) == (ChecksumResult.DAMAGED, None)
     assert "does not match" in reading.why

@@ -191,7 +191,7 @@ def test_writing_v1_requires_every_container_id() -> None:
         write_cpu_checkpoint("static", STATE, CPUVersion.V1)
 
 
-def test_out_of_range_cpu_id_verifies_but_cannot_be_imported() -> None:
+def test_import_rejects_out_of_range_cpu_id() -> None:
     data = json.dumps({"policyName": "static", "defaultCpuSet": f"0-{MAX_CPUS}", "checksum": 0}).encode()
     reading = read_cpu_checkpoint(data)
     assert reading.verdict is ChecksumResult.UNVERIFIED

@@ -97,7 +97,7 @@ def test_rejects_cpu_sets_that_go_rejects(text: str) -> None:
         parse_ranges(text)
 
 
-def test_out_of_range_cpu_id_parses_as_range_but_not_as_cpuset() -> None:
+def test_only_cpuset_parser_rejects_out_of_range_cpu_id() -> None:
     assert parse_ranges("0-99999999999") == [(0, 99999999999)]
     with pytest.raises(GoCPUSetError, match="99999999999 exceeds"):
         parse_cpuset("0-99999999999")

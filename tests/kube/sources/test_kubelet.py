@@ -81,7 +81,7 @@ def test_invalid_pod_list_terminates_no_pod(bad: Callable[[Answer], None]) -> No
         assert pod_names(source) == ["a"]
 
 
-def test_pod_without_uid_prevents_removal_of_known_pods() -> None:
+def test_known_pods_are_kept_if_a_listed_pod_has_no_uid() -> None:
     nameless = {"metadata": {"name": "a", "namespace": "default"}}
     with running_source(pod_list_response(pod("a")), pod_list_response(nameless, pod("b"))) as (source, _):
         wait_until(lambda: pod_names(source) == ["a", "b"])

@@ -29,7 +29,7 @@ def source(tmp_path: Path) -> ManifestDirectory:
         pytest.param(pod_text("a", "2", label="x"), id="another pod of the same name"),
     ],
 )
-def test_edit_removes_pod_only_after_two_reads_agree(source: ManifestDirectory, short: str) -> None:
+def test_pod_removed_from_manifest_is_dropped_after_two_identical_reads(source: ManifestDirectory, short: str) -> None:
     before = source.list().pods
     path = source.path / "a.yaml"
     path.write_text(short)

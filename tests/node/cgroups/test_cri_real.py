@@ -197,7 +197,7 @@ def test_empty_cpuset_is_never_sent_to_the_runtime(node: Node) -> None:
         node.writer.write(node.group(made), Settings(cpus=CPUSet()))
 
 
-def test_exited_container_is_reported_as_gone_although_the_update_succeeds(node: Node) -> None:
+def test_updating_an_exited_container_raises_cgroup_gone_error(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     group = node.group(made)
     node.runtime.call("StopContainer", {1: made})
@@ -251,7 +251,7 @@ def test_runtime_crash_preserves_cpusets_and_the_client_reconnects(node: Node) -
     assert node.affinities(made) == {"0-1"}
 
 
-def test_kubelet_update_after_hand_back_does_not_restore_quota_on_exclusive_cpus(node: Node) -> None:
+def test_cfs_quota_stays_removed_from_exclusive_container_after_hand_back_to_kubelet(node: Node) -> None:
     made = {uid: node.runtime.create(node.pod(uid), "main", "sleep 600", cpus=1) for uid in ("db", "web")}
     for instance in made.values():
         node.runtime.call("StartContainer", {1: instance})

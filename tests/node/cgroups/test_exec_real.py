@@ -305,7 +305,7 @@ def test_sigkill_to_the_process_group_also_kills_detached_descendants(node: Node
     wait_until(lambda: not node.groups.alive(DB))
 
 
-def test_a_command_that_exits_on_its_own_may_leave_a_daemon(node: Node) -> None:
+def test_background_process_survives_normal_exit_of_the_command(node: Node) -> None:
     with node.running("sh", "-c", "sleep 600 & echo up") as client:
         assert client.wait(SECONDS) == 0
         assert len(node.groups.processes(DB)) == 1

@@ -88,7 +88,7 @@ def test_exited_container_with_leftover_cgroup_expires_after_ten_minutes(node: N
     assert node.find(60) == set()
 
 
-def test_pause_containers_trigger_queries_for_only_one_minute(node: Node) -> None:
+def test_runtime_queries_for_unidentified_pause_container_stop_after_one_minute(node: Node) -> None:
     node.make("u-1", DB, PAUSE)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     assert node.asked_in(50) == 6
@@ -114,7 +114,7 @@ def test_unreachable_runtime_is_retried_and_its_last_response_is_kept(node: Node
     assert node.find() == {"db", "web"}
 
 
-def test_runtime_is_not_queried_while_it_is_blocked_on_the_agent(node: Node) -> None:
+def test_runtime_is_not_queried_while_waiting_for_the_agents_response(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     with node.cgroups.only("u-1"):

@@ -134,7 +134,7 @@ def test_setting_that_systemd_does_not_apply_is_written_directly_and_reported(su
     assert "systemd accepted AllowedCPUs, but the cgroup has a different value" in subtree.writer.problems()[0]
 
 
-def test_ineffective_cpuset_is_attributed_to_the_parent_not_systemd(subtree: Subtree) -> None:
+def test_cpuset_limited_by_parent_cgroup_is_not_reported_as_systemd_problem(subtree: Subtree) -> None:
     subtree.kernel.write(subtree.kernel.root / QOS.parent / "cpuset.cpus", "4-7")
     with pytest.raises(NotEffectiveError):
         subtree.writer.write(QOS, Settings(cpus=CPUSet.parse("3-4")))
@@ -245,7 +245,7 @@ def test_second_command_joins_the_existing_scope(subtree: Subtree, process: Proc
     assert subtree.asked.count("StartTransientUnit") == 2, "slice and scope, once"
 
 
-def test_pod_started_without_systemd_keeps_its_non_systemd_cgroups(subtree: Subtree, process: Process) -> None:
+def test_pod_created_without_systemd_keeps_using_plain_cgroups(subtree: Subtree, process: Process) -> None:
     before = ExecCgroups(subtree.hierarchy)
     before.open()
     before.prepare(MAIN, Settings(), NARROW)
@@ -296,7 +296,7 @@ def test_slice_without_the_cpuset_controller_inherits_its_cpus(subtree: Subtree)
         subtree.writer.write(empty, NARROW)
 
 
-def test_neither_systemd_nor_the_caller_waits_for_pages_to_migrate(tmp_path):
+def test_memory_page_migration_runs_in_the_background(tmp_path):
     subtree, migrated, ended, waiters = Subtree(tmp_path), threading.Event(), threading.Semaphore(0), []
     scope = QOS / "db.scope"
     subtree.hierarchy.create(scope)

@@ -63,7 +63,7 @@ def test_disabling_one_kind_of_isolation_restores_its_settings(host):
     assert changed(before, host.values()) == {"workqueues": "0-1,4-7"}
 
 
-def test_an_empty_cpuset_is_restored_as_empty_unless_the_cgroup_has_tasks(host):
+def test_originally_empty_cpuset_is_restored_as_all_cpus_if_cgroup_has_tasks(host):
     host.cgroup("machine.slice")
     host.isolator().apply(goal("2"))
     host.isolator().apply(Goal())
@@ -176,7 +176,7 @@ def test_partitions_and_passthrough_irqs_are_not_modified(host):
     assert (host.values()["realtime"], host.values()["40"]) == ("2,6", "2")
 
 
-def test_new_irq_that_inherited_restricted_affinity_is_restored_to_original_default(host):
+def test_irq_created_during_isolation_gets_original_default_affinity_on_restore(host):
     host.irq(27, "old", "0-1,4-7")
     host.isolator().apply(goal("2-3"))
     host.irq(41, "new", "0-1,4-7")
@@ -186,7 +186,7 @@ def test_new_irq_that_inherited_restricted_affinity_is_restored_to_original_defa
     assert [host.values()[name] for name in ("27", "41", "42", "25")] == ["0-1,4-7", "0-7", "0-3", "0-1"]
 
 
-def test_an_irq_is_restored_although_its_device_was_closed(host):
+def test_irq_affinity_is_restored_after_its_device_is_closed_and_reopened(host):
     isolator = host.isolator()
     isolator.apply(goal("2"))
     host.irq(25, "", host.values()["25"])
@@ -204,7 +204,7 @@ def test_removed_cgroups_and_irqs_are_dropped_from_the_record(host):
     assert not (host.state / NAME).exists()
 
 
-def test_a_cgroup_without_the_cpuset_controller_is_not_isolated_and_needs_no_restoring(host):
+def test_missing_cpuset_controller_fails_isolation_and_is_ignored_on_restore(host):
     host.isolator().apply(goal("2"))
     for name in ("system.slice", "user.slice"):
         (host.cgroups / name / "cpuset.cpus").unlink()

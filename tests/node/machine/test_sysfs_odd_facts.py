@@ -30,7 +30,7 @@ def test_reads_the_topology_of_this_host() -> None:
     assert [cpu.id for cpu in topology.cpus] == list(topology.lists.online)
 
 
-def test_cpu_without_online_file_is_online_if_cpu_lists_are_missing(tmp_path: Path) -> None:
+def test_cpu_defaults_to_online_if_its_online_file_and_cpu_lists_are_missing(tmp_path: Path) -> None:
     machine = regular(cores=4)
     cpus = tuple(replace(cpu, online=cpu.id != 2) for cpu in machine.cpus)
     topology = read_edited(tmp_path, replace(machine, cpus=cpus), {f"{CPU}/cpu3/online": None}, Style(cpu_lists=False))
@@ -45,7 +45,7 @@ def test_cpu_without_topology_or_online_file_is_treated_as_offline(tmp_path: Pat
     assert str(topology.lists.online) == "0-2"
 
 
-def test_without_topology_files_all_cpus_not_listed_as_offline_are_online(tmp_path: Path) -> None:
+def test_online_cpus_are_derived_from_offline_list_if_topology_files_are_missing(tmp_path: Path) -> None:
     for cpu in range(4):
         (tmp_path / CPU / f"cpu{cpu}").mkdir(parents=True)
     (tmp_path / CPU / "offline").write_text("3-1023\n")
@@ -134,7 +134,7 @@ def test_per_numa_node_sibling_lists_do_not_split_a_package(tmp_path: Path) -> N
     assert groups(read_edited(tmp_path, machine, edits).packages) == ["0-3", "4-7"]
 
 
-def test_per_node_package_id_does_not_merge_two_packages(tmp_path: Path) -> None:
+def test_sibling_lists_split_packages_that_share_a_package_id(tmp_path: Path) -> None:
     """On some ia64 kernels the ID is per node, while the sibling sets and repeated core IDs show two packages."""
     machine = regular(packages=2, nodes=1, cores=4)
     edits: dict[str, str | None] = {}

@@ -110,7 +110,7 @@ REMOVALS: dict[str, Callable[[str], bool]] = {
 
 
 @pytest.mark.parametrize("removal", REMOVALS)
-def test_one_missing_topology_file_changes_no_group(tmp_path: Path, removal: str) -> None:
+def test_cpu_topology_is_unchanged_if_one_sysfs_file_is_missing(tmp_path: Path, removal: str) -> None:
     machine = regular(packages=2, nodes=2, caches=2, cores=2, threads=2, near_siblings=False)
     whole = read_topology(write_tree(tmp_path, machine))
     for name in filter(REMOVALS[removal], tree_files(tmp_path)):

@@ -54,7 +54,7 @@ class FullDisk(FileOps):
         super().fsync(fd)
 
 
-def test_a_full_disk_leaves_nothing_half_written_and_the_next_report_is_tried(tmp_path: Path) -> None:
+def test_spool_recovers_from_full_disk_without_partial_files(tmp_path: Path) -> None:
     disk = FullDisk(2)
     spool = ReportSpool(tmp_path, keep=10, files=disk)
     spool.put("e-1", b"one")

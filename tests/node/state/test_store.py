@@ -253,7 +253,7 @@ def test_a_damaged_file_is_moved_aside_and_the_previous_generation_loaded(tmp_pa
     assert load_state(tmp_path) == small_state(5)
 
 
-def test_when_both_generations_are_damaged_both_are_kept_and_nothing_is_loaded(tmp_path: Path) -> None:
+def test_damaged_state_and_backup_files_are_both_moved_aside(tmp_path: Path) -> None:
     save_states(tmp_path, small_state(1), small_state(2))
     (tmp_path / "pinfold_state").write_bytes(b"one")
     (tmp_path / "pinfold_state.previous").write_bytes(b"two")

@@ -117,7 +117,7 @@ def test_administrator_can_release_a_node(site: AccountantUnderTest) -> None:
         site.post("/v1/release", {"node": "n9"})
 
 
-def test_queue_response_includes_ancestors_fair_share_explanation_and_jobs(site: AccountantUnderTest) -> None:
+def test_queue_response_includes_ancestors_and_jobs_and_explains_fair_share(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     found = site.get("/v1/queue", name="leaf")
     assert [each["name"] for each in found["path"]] == ["leaf", "dept"]

@@ -66,7 +66,7 @@ def test_standby_is_ready_and_forwards_requests_to_leader(tmp_path):
                 stub.GetQueue(v1.GetQueueRequest(name="none"), **options)
 
 
-def test_new_leader_counts_resize_that_api_server_has_not_stored_yet(tmp_path):
+def test_new_leader_counts_in_flight_resize(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         assert review_status_code(holder, growth("p0", 1, 9)) == 200
@@ -98,7 +98,7 @@ def test_a_terminating_replica_is_unready_and_still_forwards(tmp_path):
         assert [review_status_code(holder, growth("p0", 1, cores)) for cores in (10, 9)] == [403, 200]
 
 
-def test_next_leader_waits_for_pod_events_its_predecessor_saw(tmp_path):
+def test_new_leader_is_unready_until_its_pod_watch_catches_up(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         with site.api.delaying_last_pod_watch():

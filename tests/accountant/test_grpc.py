@@ -290,7 +290,7 @@ class BlockingService(AccountantService):
         return super().jobs()
 
 
-def test_searches_run_one_at_a_time_and_do_not_block_short_requests(
+def test_running_simulation_rejects_second_simulation_and_allows_other_requests(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_questions, "SEARCH_WAIT_SECONDS", 0.01)

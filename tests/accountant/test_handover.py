@@ -100,7 +100,7 @@ def start_replica(
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_handover_never_admits_the_same_quota_twice(tmp_path: Path, seed: int) -> None:
+def test_leader_handover_never_overcommits_quota(tmp_path: Path, seed: int) -> None:
     lease, objects = LeaseStore(), FakePodStore()
     lease.put("", 1)
     admitted: list[str] = []

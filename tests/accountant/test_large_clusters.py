@@ -53,7 +53,7 @@ def test_pod_group_index_matches_latest_objects(history):
         assert known.directory.pod_groups == Directory.of((), groups).pod_groups
 
 
-def test_listing_jobs_by_queue_equals_filtering_all_jobs():
+def test_jobs_can_be_filtered_by_queue():
     found = service(objects=cluster())
     found.take_objects(None, pods())
     found.take_objects(None, {"p0": None, "p2": None, "p122": None})
@@ -71,7 +71,7 @@ def test_template_cache_does_not_change_decoded_pods():
         assert reader.read(document) == slim(decode_objects([document]).pods[0], {})
 
 
-def test_heartbeat_fast_path_is_not_used_after_missed_report_or_for_stale_node():
+def test_heartbeat_fast_path_requires_up_to_date_node_report():
     found = service(clock=(clock := Clock()))
     heartbeat = NodeReport("n1", (EPOCH, 1), (EPOCH, 1))
     assert not found.record_heartbeat(heartbeat)

@@ -95,7 +95,7 @@ def test_failure_to_create_lease_is_reported(store: LeaseStore) -> None:
         assert candidate.reason().startswith("lease pinfold/queues does not exist yet; ")
 
 
-def test_lease_of_another_holder_expires_by_local_clock(store: LeaseStore) -> None:
+def test_lease_expiry_is_measured_with_local_clock(store: LeaseStore) -> None:
     store.put("b", 15, renewTime="1999-01-01T00:00:00.000000Z")
     clock = Clock()
     with serve_leases(store) as part, make_candidate(part, clock=clock) as candidate:
@@ -206,7 +206,7 @@ def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> No
         wait_until(lambda: candidate.term() == 2)
 
 
-def test_lost_response_does_not_grant_leadership(store: LeaseStore) -> None:
+def test_candidate_retries_lease_update_when_response_is_lost(store: LeaseStore) -> None:
     store.put("")
     lost = threading.Event()
 

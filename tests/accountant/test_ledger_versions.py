@@ -45,7 +45,7 @@ def test_ledger_of_each_release_loads_completely(tmp_path, name, expected):
         assert (ledger.reservations, kept) == ({"p1": expected}, JournalStatus.WHOLE)
 
 
-def test_ledger_fields_match_schema_number():
+def test_ledger_format_matches_sample_of_current_schema_version():
     """If this fails, increment SCHEMA and add a sample. Do not edit an existing one."""
     assert encode_head(1) + encode_line("p1", FULL) == (SAMPLES / f"{SCHEMA}.jsonl").read_bytes()
     assert set(Reservation.__slots__) == set(json.loads(encode_line("p1", FULL)[9:])["reservation"])
@@ -62,7 +62,7 @@ def test_newer_ledger_is_logged_and_preserved(tmp_path, caplog):
 @pytest.mark.parametrize("content", [NEWER, DAMAGED], ids=["newer", "damaged"])
 @pytest.mark.parametrize("watched", [True, False], ids=["watched pods", "pods from a file"])
 @pytest.mark.parametrize("starts", [1, 2])
-def test_upsizes_are_not_checked_while_lost_reservations_may_be_unexpired(tmp_path, content, watched, starts):
+def test_resize_checks_resume_after_lost_reservations_expire(tmp_path, content, watched, starts):
     (tmp_path / "ledger.jsonl").write_bytes(content)
     clock, (old, new) = Clock(), (decode_pod(pod("p2", cores, nodeName="n1")) for cores in "45")
     for _ in range(starts):

@@ -134,7 +134,7 @@ def test_rejects_directory_with_too_many_files(tmp_path: Path, monkeypatch: pyte
         ObjectFiles([tmp_path]).read()
 
 
-def test_finds_line_by_kind_name_and_key_in_long_files() -> None:
+def test_line_index_locates_objects_and_keys_in_long_file() -> None:
     text = (
         "# blank\n" * 20_000
         + "kind: Node\nmetadata: {name: a}\n---\nkind: Queue\nmetadata:\n  name: 'a'\nspec:\n  qouta: 1\n"

@@ -151,7 +151,7 @@ def test_undecodable_update_retains_last_valid_object() -> None:
         assert [(each.name, each.limit.cpu) for each in read(found, part).queues] == [("leaf", 1000), ("other", -1)]
 
 
-def test_irrelevant_event_is_not_a_change() -> None:
+def test_watch_ignores_update_that_changes_only_resource_version() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}
     with watching_cluster(cluster) as (found, part):
@@ -204,7 +204,7 @@ def test_relist_returns_differences_from_cache() -> None:
         assert (found.pods() or {}).keys() == {"p1", "p3"}
 
 
-def test_nothing_is_read_before_every_kind_was_listed() -> None:
+def test_read_returns_none_until_all_kinds_are_listed() -> None:
     cluster = Cluster()
     cluster.refusing.set()
     with watching_cluster(cluster) as (found, part):

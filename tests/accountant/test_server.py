@@ -269,7 +269,7 @@ def test_non_loopback_api_requires_certificates(tmp_path: Path, key_pairs: tuple
                 pass
 
 
-def test_the_agent_hosts_the_accountant_for_its_own_node(tmp_path: Path) -> None:
+def test_embedded_accountant_charges_pods_of_local_node(tmp_path: Path) -> None:
     objects = tmp_path / "objects.yaml"
     write_objects(objects, [queue("dept"), queue("leaf", "dept", 3000)])
     path = str(tmp_path / "q.sock")

@@ -163,14 +163,14 @@ def two_containers(first: str, second: str, **limits: Any) -> dict[str, Any]:
     return pod("p1", "1", containers=containers)
 
 
-def test_moving_requests_between_containers_and_changing_limits_is_not_growth(start: Start) -> None:
+def test_webhook_checks_only_increases_in_total_pod_requests(start: Start) -> None:
     hook = start(service_with_report(p1=10))
     assert hook.allows(review(two_containers("5", "5"), two_containers("9", "1")))
     assert hook.allows(review(two_containers("5", "5"), two_containers("5", "5", limits={"cpu": "20"})))
     assert not hook.allows(review(two_containers("5", "5"), two_containers("6", "5")))
 
 
-def test_infeasible_old_spec_is_not_growth_but_resizing_down_from_it_can_be(start: Start) -> None:
+def test_resize_from_infeasible_spec_is_checked_against_allocated_resources(start: Start) -> None:
     hook = start(service_with_report(p1=2))
 
     def infeasible(cpu: str) -> dict[str, Any]:
@@ -258,7 +258,7 @@ def test_reviews_are_counted_by_result_and_reason(start: Start) -> None:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: path.name)
-def test_recorded_reviews_for_other_scheduler_are_admitted_and_echo_uid(start: Start, path: Path) -> None:
+def test_webhook_admits_recorded_reviews_of_non_kai_pods(start: Start, path: Path) -> None:
     document = json.loads(path.read_bytes())
     response = start(service_with_report(p1=10), fail_open=False).ask(path.read_bytes())
     assert (response["uid"], response["allowed"]) == (document["request"]["uid"], True)
@@ -338,7 +338,7 @@ def test_reservations_survive_a_restart_of_the_accountant(start: Start, tmp_path
         assert "reserved by admitted resizes 2" in response["status"]["message"]
 
 
-def test_growth_that_cannot_be_recorded_is_not_admitted(
+def test_upsize_is_rejected_if_reservation_cannot_be_saved(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail_with_enospc(descriptor: int) -> None:

@@ -80,7 +80,7 @@ def test_standby_admits_reviews_that_need_no_accounting(body: bytes) -> None:
         pytest.param([WHY, ""], id="lease acquired during the decision"),
     ],
 )
-def test_resize_decision_is_discarded_unless_replica_was_leader_throughout(said: list[str]) -> None:
+def test_resize_is_rejected_if_leadership_changes_during_review(said: list[str]) -> None:
     left = iter(said)
     response = send_review(nearly_full_service(), upsize("p1", "4", "5"), lambda: next(left), fail_open=False)
     assert not response["allowed"]

@@ -10,7 +10,7 @@ mappings = st.dictionaries(st.sampled_from("abcd"), st.sampled_from([None, 1, 2]
 
 
 @given(st.lists(st.tuples(mappings, mappings, st.sampled_from("xxxy")), max_size=6))
-def test_cached_results_equal_recomputed_results_and_are_never_modified(calls) -> None:
+def test_cached_results_match_recomputed_results(calls) -> None:
     derived, found, expected = Derived(), [], []
     for keys, other, context in calls:
         full = {key: (value, other.get(key, "absent"), context) for key, value in keys.items()}
@@ -20,7 +20,7 @@ def test_cached_results_equal_recomputed_results_and_are_never_modified(calls) -
 
 
 @given(st.lists(st.booleans(), max_size=5), st.lists(st.booleans(), max_size=5))
-def test_replacing_the_changed_span_gives_the_new_sequence(before, after) -> None:
+def test_changed_span_covers_all_differences_between_sequences(before, after) -> None:
     old, new = changed_span(before, after)
     assert bool(before[old] or after[new]) == (before != after)
     before[old] = after[new]

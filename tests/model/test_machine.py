@@ -19,7 +19,7 @@ def test_core_id_is_its_lowest_cpu() -> None:
     assert lists(dict(topology.core_masks)) == {0: "0,2", 1: "1,3"}
 
 
-def test_same_core_id_in_different_socket_or_node_is_different_core() -> None:
+def test_core_ids_are_scoped_to_socket_and_numa_node() -> None:
     topology = discover([RawCPU(0, 0, 0, 0), RawCPU(1, 0, 1, 0), RawCPU(2, 0, 1, 1), RawCPU(3, 0, 1, 1)])
     assert lists(dict(topology.core_masks)) == {0: "0", 1: "1", 2: "2-3"}
 
@@ -34,7 +34,7 @@ def test_core_uses_first_reported_uncore_cache() -> None:
     assert [cpu.uncore for cpu in topology.cpus] == [5, 5, 6, 6]
 
 
-def test_same_cache_id_in_different_sockets_is_one_cache() -> None:
+def test_uncore_cache_ids_are_global_across_sockets() -> None:
     topology = discover([RawCPU(0, 0, 0, 0, 1), RawCPU(1, 0, 1, 1, 1)])
     assert lists(dict(topology.uncore_masks)) == {1: "0-1"}
 

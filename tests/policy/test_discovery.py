@@ -127,7 +127,7 @@ def test_cores_come_from_sibling_lists_when_ids_repeat() -> None:
     assert machine.distances[2] == (80, 80, 10)
 
 
-def test_l3_cache_without_id_that_covers_numa_node_is_uncore_cache() -> None:
+def test_per_numa_l3_cache_without_id_is_detected_as_uncore_cache() -> None:
     machine = policy_machine(read_topology(FIXTURES / "arm64-l3-per-node"))
     assert sorted(machine.topology.uncore_masks.values()) == sorted(machine.topology.numa_masks.values())
     assert list(machine.topology.socket_masks) == [36, 8442]

@@ -68,7 +68,7 @@ def test_pod_level_resources_are_defaulted_as_in_kubernetes_1_37(spec, before, s
         ({"resourceClaims": [{"name": "cpus"}]}, {}, "note"),
     ],
 )
-def test_field_from_newer_kubernetes_warns_and_resource_claims_add_note(spec, container, severity):
+def test_unsupported_pod_fields_produce_warning_or_note(spec, container, severity):
     assert [each.severity for each in decode_pod_spec(spec, **container).pods[0].findings] == [severity]
 
 
@@ -108,7 +108,7 @@ def test_unsupported_kubelet_versions_are_rejected(tmp_path, version):
 
 
 @pytest.mark.parametrize(("version", "expected"), [("1.37", "2-5"), ("1.38", "2,4,6,8")])
-def test_cpus_are_spread_by_topology_since_1_38(tmp_path, version, expected):
+def test_distribute_cpus_across_cores_depends_on_kubelet_version(tmp_path, version, expected):
     options = {"distribute-cpus-across-cores": "true"}
     gates = {"CPUManagerPolicyAlphaOptions": True}
     config = load_config_with(

@@ -131,7 +131,7 @@ def test_growth_cannot_be_checked_until_every_node_has_reported() -> None:
     assert resize(found, "u0", 2, 4) == (ResizeReason.FITS, None)
 
 
-def test_missing_nodes_are_accounted_for_once_their_pods_are_known() -> None:
+def test_initial_pod_list_clears_missing_nodes() -> None:
     taken = objects(queue("dept"))
     found = accountant(taken=taken)
     assert found.missing_nodes() == {"n0", "n1", "n2"}
@@ -236,7 +236,7 @@ def test_reservation_is_released_on_pod_deletion_node_release_or_expiry() -> Non
         found.take_report(full("n0", 3, u0=reported(2, "p0")), 1)
 
 
-def test_larger_size_is_charged_when_report_and_api_server_keep_differing() -> None:
+def test_persistent_mismatch_between_report_and_api_server_charges_larger_size() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = report_all_nodes(accountant(taken=objects(pods=(seen,))))
     assert allocated_millicores(found, "leaf") == 6000
@@ -286,7 +286,7 @@ def test_recreated_node_starts_without_charges() -> None:
     assert allocated_millicores(found) == 5000
 
 
-def test_late_report_of_deleted_node_is_dropped_once_stale() -> None:
+def test_report_from_deleted_node_is_dropped_after_stale_timeout() -> None:
     found = report_all_nodes(accountant())
     found.take_objects(objects(nodes=NODES[1:]), 1)
     found.take_report(full("n0", 2, u0=reported(2, "p0")), 2)

@@ -110,7 +110,7 @@ def test_api_server_pods_are_charged_only_until_node_reports() -> None:
     assert allocated_cores(found) == 5
 
 
-def test_larger_size_is_charged_when_report_and_api_server_keep_differing() -> None:
+def test_persistent_mismatch_between_report_and_api_server_charges_larger_size() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"same": cores(1), "smaller": cores(1), "larger": cores(9)}, 0)
     found.observe("n1", {"same": cores(1), "smaller": cores(4), "larger": cores(2), "unknown": cores(16)}, 10)

@@ -372,7 +372,7 @@ def fragmented_cluster(*more: list[dict[str, Any]]) -> QueueObjects:
     return read([node(f"n{number}", gpu=5) for number in range(6)], queues, *runs, *more)
 
 
-def test_steady_fair_share_reclaims_despite_unusable_free_gpus() -> None:
+def test_steady_fair_share_option_allows_reclaim_in_fragmented_cluster() -> None:
     objects = fragmented_cluster(job("new", "c", gpu=2))
     without: dict[str, Any] = {"actions": ("allocate", "reclaim", "preempt")}  # pods cannot move
     assert answer(objects, "new", **without).event is None

@@ -122,7 +122,7 @@ def test_leader_reacquires_lease_recreated_by_another_candidate() -> None:
     assert not after_reading(GIVEN_BACK, 2.0, standing).holds(2.0)
 
 
-def test_missing_lease_is_never_assumed_to_have_expired() -> None:
+def test_candidate_recreates_missing_lease_without_holder() -> None:
     """b creates a Lease that is deleted between two reads by a, so b still leads when a finds it missing again."""
     standing = after_reading(None, 25.0, after_reading(None, 0.0))
     record = claim(standing, A, 25.0, WALL)

@@ -185,7 +185,7 @@ def test_main_profile_assigns_rounding_remainder_before_next_priority_level() ->
     assert gpus(5, *shares, options=QueueOptions(profile=Profile.MAIN)) == {"a": 3, "b": 2, "c": 0}
 
 
-def test_the_k_value_is_irrelevant_without_usage_and_never_negative() -> None:
+def test_k_value_has_no_effect_without_usage_and_is_clamped_at_zero() -> None:
     shares = [requesting_queue("a", 9, weight=3), requesting_queue("b", 9)]
     assert gpus(8, *shares) == gpus(8, *shares, options=QueueOptions(k_value=100.0)) == {"a": 6, "b": 2}
     assert QueueOptions(k_value=-3.0).k_value == 0.0

@@ -91,7 +91,7 @@ def test_older_infeasible_condition_does_not_release_new_reservation() -> None:
     assert ask(found, stored("y", 2, 1), 6, now=2) is ResizeReason.REJECTED
 
 
-def test_stale_resize_condition_reserves_no_more_than_spec_requests() -> None:
+def test_reservation_is_released_despite_stale_deferred_condition() -> None:
     found = two_pods()
     assert ask(found, stored("x", 2, 1), 8) is ResizeReason.FITS
     found.take_objects(objects(), 2, {"x": stored("x", 2, 2, reason="Deferred", about=1)})  # another change was stored
@@ -154,7 +154,7 @@ def test_growth_right_after_downsize_is_measured_from_charged_size(reports: bool
 
 
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with a node report"])
-def test_upsize_to_previous_size_stays_reserved_after_late_downsize_report(reports: bool) -> None:
+def test_late_downsize_report_preserves_reservation_of_newer_upsize(reports: bool) -> None:
     found = two_pods(reports=reports)
     assert ask(found, stored("x", 1, 2), 2) is ResizeReason.FITS
     found.take_report(full("n0", 2, x=reported(2, "x"), y=reported(2, "y")), 1)  # predates the downsize
@@ -170,7 +170,7 @@ def test_growth_is_measured_from_node_report_if_pod_status_is_older() -> None:
     assert ask(found, stored("x", 1, 2, actual=2), 2) is ResizeReason.REJECTED
 
 
-def test_growth_back_to_previous_size_is_released_once_applied() -> None:
+def test_reservation_for_upsize_to_previous_size_is_released_once_applied() -> None:
     found = two_pods()
     assert ask(found, stored("x", 1, 2), 2) is ResizeReason.FITS
     assert found.ledger.reservations

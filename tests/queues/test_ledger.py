@@ -185,7 +185,7 @@ def test_concurrent_resizes_never_exceed_the_limit(
     assert with_reserved({}, ledger, directory).get("dept", QueueCharge()).reserved == cores(sum(sizes.values()) - 10)
 
 
-def test_queue_status_is_used_if_nodes_are_missing_or_status_stays_larger() -> None:
+def test_queue_status_is_charged_when_reports_are_incomplete_or_persistently_lower() -> None:
     found = replace(queue("a"), status=QueueStatus({"cpu": Quantity.parse("5")}))
     tree, _ = build([found])
     totals, watch = Totals(tree), StatusWatch(patience_seconds=60)

@@ -94,7 +94,7 @@ def test_growth_that_appears_late_at_api_server_is_reserved() -> None:
     assert reserved(found) == {"u0": 2000}
 
 
-def test_without_pod_list_upsizes_are_unchecked_until_lost_reservations_expire() -> None:
+def test_without_pod_list_resize_checks_resume_after_lost_reservations_expire() -> None:
     found = accountant(ledger=True, taken=objects(nodes=NODES[:1]))
     found.take_report(full("n0", 1, u0=reported(4)), 0)
     assert not found.rebuild_ledger(0)

@@ -54,7 +54,7 @@ def document(**changes: Any) -> bytes:
     ).encode()
 
 
-def test_amounts_are_exact_and_gpus_come_from_resources_unless_given() -> None:
+def test_amounts_decode_exactly_and_gpus_field_overrides_gpu_resource() -> None:
     pod = {
         "namespace": "a",
         "name": "b",

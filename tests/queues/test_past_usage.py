@@ -107,7 +107,7 @@ def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
         run(FLAT, "status", "--usage", str(tmp_path / "absent.yaml"))
 
 
-def test_invalid_usage_among_objects_is_rejected_and_deleted_queue_is_reported() -> None:
+def test_status_reports_invalid_usage_and_usage_of_deleted_queue() -> None:
     status, output = answer([*FLAT, usage(a={"gpu": 24})], "status")
     assert (status, gpu_shares(output)) == (2, {"a": 4, "b": 4})
     assert output["problems"][0].startswith("standard input: QueueUsage: queues[a].gpu")

@@ -107,9 +107,7 @@ def contended_cluster(
 @pytest.mark.parametrize(
     ("options", "low"), [((), 8), (("--in-quota-priority",), 8), (("--quota-by-priority",), 0), (DESIGN, 0)]
 )
-def test_quota_by_priority_is_off_by_default_and_independent_of_in_quota_reclaim(
-    options: tuple[str, ...], low: int
-) -> None:
+def test_quota_by_priority_applies_only_when_explicitly_enabled(options: tuple[str, ...], low: int) -> None:
     assert gpu_shares(answer(contended_cluster(), "status", *options)[1]) == {"high": 8, "low": low}
 
 

@@ -345,7 +345,7 @@ sizes = st.integers(0, 8).map(lambda cpu: {"cpu": str(cpu)})
 
 
 @given(sizes, sizes, sizes, st.sampled_from(["", "Infeasible", "Deferred"]), st.booleans(), st.integers(-1, 12))
-def test_strict_mode_only_adds_rejections_and_non_growth_is_always_admitted(
+def test_strict_mode_rejects_superset_of_resizes_and_only_upsizes(
     spec: Sizes, actual: Sizes, wanted: Sizes, reason: str, preemptible: bool, bound: int
 ) -> None:
     old, new = pod(spec, actual=(actual,), reason=reason), pod(wanted)

@@ -198,7 +198,7 @@ def test_in_quota_reclaim_is_reversible_only_if_limit_is_below_quota(found: Recl
 
 
 @given(arbitrary)
-def test_enabling_in_quota_priority_never_rejects_an_allowed_reclaim(found: ReclaimCase) -> None:
+def test_allowed_reclaim_stays_allowed_with_in_quota_priority_enabled(found: ReclaimCase) -> None:
     if reclaimable(found.shares, found.reclaimer, found.victims, QueueOptions()).allowed:
         assert reclaimable(found.shares, found.reclaimer, found.victims, ON).allowed
 

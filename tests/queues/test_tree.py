@@ -68,7 +68,7 @@ def test_first_of_duplicate_queues_wins() -> None:
     assert tree.queues["a"].priority == 7
 
 
-def test_negative_quota_other_than_minus_one_is_not_treated_as_unlimited() -> None:
+def test_only_quota_of_minus_one_means_unlimited() -> None:
     tree, problems = build([Queue("a", deserved=ResourceQuantities(-5.0, -1.0, 0.0))])
     assert not problems
     assert tree.queues["a"].deserved.cpu == -5.0

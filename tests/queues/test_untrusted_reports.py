@@ -60,7 +60,7 @@ def test_bound_pod_and_its_upsize_are_charged_before_node_reports_them(now):
     assert cores(found) == 9
 
 
-def test_report_raises_pod_size_only_while_node_is_not_stale():
+def test_charge_falls_back_to_api_server_size_when_node_is_stale():
     found = accountant_watching_pods(stored("x", 2, 1))
     report = full("n0", 1, x=reported(8, "x"))
     found.take_report(report, 0)

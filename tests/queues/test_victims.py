@@ -110,7 +110,7 @@ def test_moved_pod_is_reported_with_new_node():
     assert "moves: t/y of queue a, gpu 2 GPUs, on n2, to n1" in answer_lines(found)
 
 
-def test_gang_running_with_enough_subgroups_is_not_stale():
+def test_gang_starts_without_eviction_when_min_subgroups_fit():
     parts = [{"name": name, "minMember": 1} for name in "xy"]
     gang = job("gang", "a", 2, spec={"minMember": None, "minSubGroup": 1, "subGroups": parts}, gpu=4)
     for name, pod in zip("xy", gang[2:], strict=True):

@@ -327,7 +327,7 @@ def is_path_compared(want: Any, path: Path) -> bool:
         ),
     ],
 )
-def test_known_difference_is_counted_only_if_it_explains_mismatch(
+def test_known_differences_are_counted_separately_from_other_mismatches(
     kind: str, want: dict[str, Any], output: dict[str, Any], known: bool
 ) -> None:
     tally = Tally()

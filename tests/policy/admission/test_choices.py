@@ -43,7 +43,7 @@ def test_align_by_socket_needs_a_topology_policy(policy: str, given: str) -> Non
     assert str(grants.cpu.held_by("second")) == given
 
 
-def test_emulated_numa_nodes_make_best_effort_reject_pod_that_policy_none_admits() -> None:
+def test_best_effort_policy_can_reject_pod_on_emulated_numa_nodes() -> None:
     """kubernetes#138495: `numa=fake=8` leaves all CPUs on node 0, where a small pod already has memory."""
     small, large = named("small", guaranteed("1", "100Mi")), named("large", guaranteed("1", "600Mi"))
     outcomes = {}
@@ -67,7 +67,7 @@ def test_best_effort_prefers_hugepages_locality_over_free_cpus() -> None:
     assert str(admitted(managers, named("plain", guaranteed("6")), grants=first).cpu.held_by("plain")) == "8-13"
 
 
-def test_memory_of_cpuless_gpu_numa_node_is_allocated_unless_reserved() -> None:
+def test_memory_of_cpuless_numa_node_is_allocatable_unless_reserved() -> None:
     """kubernetes/enhancements#5726: node 2 has memory and no CPUs."""
     memory = {numa: {"memory": 8 * GIB} for numa in range(3)}
     large = [named(name, guaranteed("1", "6Gi")) for name in ("first", "second")]

@@ -96,7 +96,7 @@ def test_lists_pods_whose_deletion_alone_would_admit_pod() -> None:
     assert found.all_in_the_way == ()
 
 
-def test_lists_newest_pods_to_delete_together_when_one_is_not_enough() -> None:
+def test_suggests_deleting_several_newest_pods_to_make_room() -> None:
     managers = node(regular(8))
     found = explain_admission(managers, small_pods(7), named("p", guaranteed("3")))
     assert found.pods_in_the_way == ()
@@ -195,7 +195,7 @@ def explanation_text(managers: Managers, running: Sequence[Pod], holding: Sequen
     return explain(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records), pod).text
 
 
-def test_pod_admitted_before_static_policy_was_enabled_shows_current_cpus() -> None:
+def test_explanation_shows_shared_cpus_for_pod_that_predates_static_policy() -> None:
     pod = named("db", guaranteed("2"))
     text = explanation_text(node(regular(8)), [pod], [], pod)
     assert "  app  CPUs 0-7 (shared)" in text

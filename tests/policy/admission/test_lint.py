@@ -111,7 +111,7 @@ def test_cpu_request_below_one_is_reported_as_note_not_warning() -> None:
     assert [finding.severity for finding in lint(pod(guaranteed("2500m")))] == [LintSeverity.WARNING]
 
 
-def test_warns_when_pod_is_guaranteed_only_because_totals_are_equal() -> None:
+def test_warns_about_guaranteed_pod_with_unequal_container_requests_and_limits() -> None:
     web = pod(app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi"), app("cpu=2 memory=1Gi", "cpu=1 memory=1Gi", "b"))
     assert ("unequal-but-guaranteed", "spec.containers[0].resources") in finding_rules_and_paths(web)
 
@@ -205,7 +205,7 @@ def test_warns_about_empty_pod_level_resources_that_override_containers() -> Non
         ),
     ],
 )
-def test_warns_when_container_in_pod_level_allocation_misses_exclusive_cpus(
+def test_warns_when_container_in_pod_level_allocation_gets_no_exclusive_cpus(
     container: Container, expected: tuple[str, str]
 ) -> None:
     assert finding_rules_and_paths(pod(app(name="a"), container, resources=pod_level_resources_of("4"))) == [expected]

@@ -78,7 +78,7 @@ def test_rejection_for_too_few_free_cpus_has_a_hint() -> None:
     assert verdict.hint == "request fewer CPUs, or wait for other pods to terminate"
 
 
-def test_rejection_returns_the_same_grants_object() -> None:
+def test_rejection_leaves_allocations_unchanged() -> None:
     managers = node(T4)
     grants = admitted(managers, named("a", guaranteed("1")))
     verdict = admit(managers, grants, named("b", guaranteed("1"), guaranteed("2", name="second")))
@@ -258,7 +258,7 @@ def test_rejection_for_memory_reports_requested_and_free_amounts() -> None:
     assert verdict.hint
 
 
-def test_devices_set_minimum_numa_node_count_for_distributed_cpus() -> None:
+def test_cpus_are_distributed_across_all_numa_nodes_with_pod_devices() -> None:
     """kubernetes#139430: the pod gets five CPUs on each of the four NUMA nodes that have its devices."""
     managers = node(
         regular(32, numa=4), cpu_options={"distribute-cpus-across-numa": "true"}, topology_policy="best-effort"
@@ -392,7 +392,7 @@ def test_pod_level_rejection_uses_pod_scope_message() -> None:
     )
 
 
-def test_pod_level_memory_rejection_reports_amounts_even_if_shared_cpu_pool_is_empty() -> None:
+def test_pod_level_memory_shortage_is_reported_before_empty_cpu_pool() -> None:
     managers = node(
         T8N2, cpu_policy="none", memory_policy="Static", memory_gib=10, **config_with_scope("pod", "single-numa-node")
     )
@@ -404,7 +404,7 @@ def test_pod_level_memory_rejection_reports_amounts_even_if_shared_cpu_pool_is_e
     )
 
 
-def test_pod_level_cpu_rejection_reports_amounts_even_if_shared_memory_pool_is_empty() -> None:
+def test_pod_level_cpu_shortage_is_reported_before_empty_memory_pool() -> None:
     managers = node(T8N2, **config_with_scope("pod", "single-numa-node"))
     pod = pod_with_pod_level_resources("5", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
     assert (
@@ -428,7 +428,7 @@ def test_pod_level_allocation_records_its_numa_affinity(cpus: str, *, said: bool
     assert (step.providers[1] is not None) is said
 
 
-def test_container_without_hugepages_request_takes_none_from_pod() -> None:
+def test_unrequested_pod_level_hugepages_go_to_shared_containers() -> None:
     managers = node(
         T8N2,
         memory_policy="Static",
@@ -524,7 +524,7 @@ def test_removing_pod_level_allocation_does_not_affect_other_pods() -> None:
     assert after.cpu.pod_entries.keys() == after.memory.pod_entries.keys() == {"first"}
 
 
-def test_memory_only_allocation_is_kept_and_released() -> None:
+def test_memory_only_allocation_survives_readmission_and_is_released_on_removal() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static")
     pod = named("p", guaranteed("1", "2Gi"))
     grants = admitted(managers, pod)
@@ -601,7 +601,7 @@ def test_pod_level_resources_get_no_exclusive_cpus_with_managers_gate_off() -> N
 
 
 @pytest.mark.parametrize("machine", [T4, T6], ids=["T4", "T6"])
-def test_restored_pod_level_allocation_is_unchanged(machine: CPUTopology) -> None:
+def test_readmission_preserves_pod_level_allocation(machine: CPUTopology) -> None:
     """kubernetes#140989: readmitting the pod twice moves nothing."""
     managers = node(machine, **config_with_scope("pod", "restricted"))
     pod = named("a", guaranteed("2", name="main"), resources=sized(cpu_and_memory("2"), cpu_and_memory("2")))

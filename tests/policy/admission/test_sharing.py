@@ -186,7 +186,7 @@ def test_reason_names_the_field_or_setting(managers: Managers, pod: Pod, text: s
     assert text in str(main_sharing_reason(pod, why_shared(pod, managers)))
 
 
-def test_pod_admitted_before_scope_change_is_advised_to_be_recreated() -> None:
+def test_advises_recreating_pod_admitted_before_scope_change() -> None:
     pod = named("a", app(), resources=FOUR)
     reason = why_shared(pod, POD_SCOPE, (PodRecord(pod), admitted(STATIC, pod)))["app"]
     assert (reason.cause, reason.advice) == (SharingCause.ADMITTED_EARLIER, "recreate the pod")

@@ -128,9 +128,7 @@ def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, 
         pytest.param("2", "1", 1_000, id="nothing left gives the minimum quota"),
     ],
 )
-def test_shared_containers_divide_pod_cpu_limit_left_by_exclusive_containers(
-    level: str, limit: str, quota: int
-) -> None:
+def test_shared_container_quota_is_capped_at_pod_limit_minus_exclusive_cpus(level: str, limit: str, quota: int) -> None:
     one = pod(
         guaranteed("2", name="db"),
         app("", f"cpu={limit}" if limit else "", "side"),

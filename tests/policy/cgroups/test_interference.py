@@ -71,7 +71,7 @@ _KNOWN = st.none() | _SECONDS
         )
     )
 )
-def test_interference_fractions_are_between_0_and_1_or_have_reason_for_being_unknown(samples):
+def test_interference_fractions_are_in_range_and_unknown_values_have_a_reason(samples):
     track = START
     for sample in samples:
         track = advance(track, sample)

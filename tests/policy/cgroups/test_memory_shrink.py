@@ -105,7 +105,7 @@ def test_postponed_pod_memory_limit_message_refers_to_pod() -> None:
     ]
 
 
-def test_memory_limit_is_not_postponed_without_usage_above_it() -> None:
+def test_memory_limit_applies_immediately_unless_usage_exceeds_it() -> None:
     observed = observed_cgroups(two_container_pod((500, 64), (500, 64)))
     plan = pins_of(
         Intents(Grants(CPUState(ALL)), {"p": two_container_pod((500, 32), (500, 96))}, CgroupOptions(frozenset({"p"}))),

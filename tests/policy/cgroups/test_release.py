@@ -30,7 +30,7 @@ def test_node_release_restores_all_cpus_and_cfs_quotas() -> None:
     assert (other.cpus, other.mems, other.quota_us) == (ALL, None, 50_000)
 
 
-def test_node_release_changes_only_cpuset_of_pod_without_allocation() -> None:
+def test_node_release_resets_only_cpuset_for_shared_pod() -> None:
     managers = node(regular(8))
     web = named("web", app("cpu=100m", "cpu=500m"))
     intents = released(admitted(managers, web), {"web": web}, CgroupOptions(), ALL, 1)

@@ -122,7 +122,7 @@ def test_whole_numa_node_is_selected_before_uncore_caches() -> None:
     assert select_cpus(topology, "1-7", 3, UNCORE) == "1-3"
 
 
-def test_cache_spanning_numa_nodes_is_selected_once() -> None:
+def test_uncore_alignment_handles_cache_spanning_numa_nodes() -> None:
     topology = drawn("0 1 2 3 |; 4 5 6 7")
     shared = drawn("0 1 2 3 |;/ 4 5 6 7")
     assert select_cpus(topology, "1-7", 6, UNCORE) == select_cpus(shared, "1-7", 6, UNCORE) == "1-2,4-7"

@@ -200,7 +200,7 @@ def test_distribution_respects_minimum_numa_node_count(available: str, n: int, f
 UNEVEN_NODES = drawn("0 1 2 3 4 5 |; 6 7")
 
 
-def test_numa_node_count_to_try_first_is_based_on_average_node_size() -> None:
+def test_distribution_estimates_numa_node_count_from_average_node_size() -> None:
     """Six CPUs exceed an average node's four, so the search starts with two nodes, although one node has six free.
 
     Two nodes cannot provide three each, so the CPUs are packed, starting with the smaller node.

@@ -75,17 +75,17 @@ def test_request_above_free_cpus_is_rejected(pick: Pick, excess: int) -> None:
 
 
 @given(selection_inputs(even_machines()))
-def test_selection_matches_reference_on_even_machines(pick: Pick) -> None:
+def test_selection_matches_reference_on_symmetric_topologies(pick: Pick) -> None:
     assert take_cpus(*pick) == reference_take_cpus(*pick)
 
 
 @given(selection_inputs(any_machines()))
-def test_selection_matches_reference_on_uneven_machines(pick: Pick) -> None:
+def test_selection_matches_reference_on_asymmetric_topologies(pick: Pick) -> None:
     assert take_cpus(*pick) == reference_take_cpus(*pick)
 
 
 @given(selection_inputs(even_machines()), st.integers(2, 6))
-def test_minimum_node_count_matters_only_if_fewer_nodes_would_suffice(pick: Pick, floor: int) -> None:
+def test_selection_is_unchanged_if_minimum_numa_node_count_is_already_met(pick: Pick, floor: int) -> None:
     topology, available, n, way = pick
     plain = take_cpus(topology, available, n, way)
     nodes = sum(1 for node in topology.numa_masks.values() if node & plain.mask)

@@ -118,7 +118,7 @@ def test_full_pcpus_only_rejects_growth_by_partial_core() -> None:
         pytest.param(PLAIN, "1,4,6", "4", 2, "4,6", id="remote CPUs are released first"),
     ],
 )
-def test_shrinking_gives_same_cpus_as_growing_from_initial_allocation(
+def test_shrinking_selects_cpus_by_regrowing_from_initial_allocation(
     options: StaticOptions, held: str, first: str, total: int, expected: str
 ) -> None:
     assert str(shrink(manager(SMT, options), CPUSet.parse(held), CPUSet.parse(first), total)) == expected

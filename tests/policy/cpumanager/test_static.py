@@ -116,7 +116,7 @@ def test_only_whole_cpus_are_exclusive(cpu: str, count: int) -> None:
     assert exclusive_cpus(app(f"cpu={cpu}" if cpu else "memory=1Gi")) == count
 
 
-def test_integer_request_is_detected_in_rounded_up_millicores() -> None:
+def test_cpu_request_is_rounded_up_to_millicores_before_integer_check() -> None:
     assert exclusive_cpus(app("cpu=1999999999n")) == 2  # 2000 millicores, rounded up, are two CPUs
 
 
@@ -205,7 +205,7 @@ def test_cpus_are_taken_from_hinted_numa_nodes_first(
     assert str(given) == expected
 
 
-def test_rejection_counts_cpus_left_after_hinted_nodes_are_used() -> None:
+def test_rejection_reports_cpu_shortage_outside_hinted_numa_nodes() -> None:
     with pytest.raises(NotEnoughCPUs, match="requested=5, available=4"):
         allocate(manager(), SMT.all, 8, 0b01, CPUSet())
 
@@ -216,7 +216,7 @@ def test_cpus_are_distributed_over_numa_nodes_required_by_devices() -> None:
     assert str(allocate(spread, spread.topology.all, 4, 0b11, CPUSet())) == "8-11"
 
 
-def test_full_pcpus_only_allocates_only_whole_cores_on_uneven_machine() -> None:
+def test_full_pcpus_only_allocates_whole_cores_on_asymmetric_topology() -> None:
     whole = manager(HYBRID, WHOLE, reserved="5")
     assert str(allocate(whole, HYBRID.all, 3, None, CPUSet())) == "0-1,4"
     assert str(allocate(whole, CPUSet.parse("1-3,5"), 2, None, CPUSet())) == "2-3"

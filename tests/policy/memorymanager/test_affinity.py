@@ -51,7 +51,7 @@ def test_large_machine_is_searched_without_enumerating_hints() -> None:
 @pytest.mark.parametrize(
     ("mask", "broken"), [(0b1, False), (0b11, True), (0b110, False), (0b1110, True), (0b11000, False), (0b10, False)]
 )
-def test_numa_node_serves_single_node_allocations_or_one_group(mask: int, broken: bool) -> None:
+def test_detects_masks_that_conflict_with_existing_numa_groups(mask: int, broken: bool) -> None:
     assert breaks_groups(HELD, mask) is broken
 
 

@@ -70,7 +70,7 @@ def test_numa_nodes_of_resized_memory(
     assert blocks == (MemoryBlock("memory", gib * GIB, nodes),)
 
 
-def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
+def test_resize_fails_if_extended_hint_is_no_longer_preferred() -> None:
     """The request would fit on the large NUMA node alone, but pod-scope alignment has put the container on another."""
     machine = {0: memory_node(0, 4), 1: memory_node(1, 8), 2: memory_node(2, 32)}
     request = {"memory": 6 * GIB}

@@ -94,7 +94,7 @@ def test_non_preferred_placement_is_rejected_when_merged_hint_is_preferred() -> 
         allocated_numa_nodes(machine(n01=2, n23=2), 3, Hint(None, True))
 
 
-def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
+def test_allocation_fails_if_extended_hint_is_no_longer_preferred() -> None:
     with pytest.raises(AllocationError, match="failed to find the extended preferred hint"):
         allocated_numa_nodes(machine(), 4, Hint(0b1, True))
 

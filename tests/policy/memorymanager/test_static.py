@@ -129,7 +129,7 @@ def test_multi_node_block_is_charged_and_released_in_node_order() -> None:
     assert release(after, [MemoryBlock("memory", 3 * GIB, 0b11)]) == machine()
 
 
-def test_numa_node_without_requested_resource_still_joins_group() -> None:
+def test_allocation_groups_all_numa_nodes_in_mask_even_without_hugepages() -> None:
     state = charge(machine(), 0b11, "hugepages-2Mi", GIB)
     assert format_memory_tables(state) == "0: 0/6 1x{0,1} 1: 0/8 1x{0,1}"
     assert format_memory_tables(state, "hugepages-2Mi") == "0: 1/1 1x{0,1}"
@@ -146,7 +146,7 @@ def test_release_handles_zero_sized_blocks_and_removed_numa_nodes() -> None:
     assert release({1: last}, [MemoryBlock("memory", 8 * GIB, 0b11)]) == {1: machine()[1]}
 
 
-def test_release_does_not_free_memory_that_no_longer_exists() -> None:
+def test_release_leaves_no_free_memory_on_overcommitted_numa_node() -> None:
     smaller = Machine(TWO.topology, {0: {"memory": 4 * GIB}, 1: {"memory": 8 * GIB}}, {})
     fresh = fresh_machine_state(reserve(smaller, RESERVED, {"memory": GIB}))
     table = fresh[0].memory["memory"]
@@ -181,7 +181,7 @@ def test_peak_memory_request_of_pod(containers: list[object], gib: int) -> None:
     assert pod_request(named("p", *containers)) == {"memory": gib * GIB}  # type: ignore[arg-type]
 
 
-def test_zero_request_stays_zero() -> None:
+def test_zero_memory_and_hugepages_requests_are_preserved() -> None:
     pod = named("p", init("memory=2Gi hugepages-2Mi=0"), app("memory=1Gi"))
     assert pod_request(pod) == {"memory": 2 * GIB, "hugepages-2Mi": 0}
     assert pod_request(named("p", sidecar("hugepages-2Mi=0"), app("memory=0"))) == {"memory": 0, "hugepages-2Mi": 0}

@@ -55,7 +55,7 @@ def test_pod_is_admitted_if_it_fits_with_deferred_resize_counted(deferred: Node)
     assert said(deferred.want(pod("new", "memory=3Gi"))) == ["admitted"]
 
 
-def test_rejection_does_not_mention_resize_of_other_resource(host: Node) -> None:
+def test_rejection_omits_unrelated_resize(host: Node) -> None:
     host.want(pod("cache", "cpu=12 memory=28Gi"))
     (refused,) = host.want(pod("new", "memory=4Gi"))
     assert (refused.reason, "resize" in refused.message) == ("OutOfmemory", False)
@@ -86,7 +86,7 @@ def test_memory_stays_charged_until_scale_down_is_applied(host: Node, name: str,
     assert said(host.reconcile(retry=True)) == [outcome]
 
 
-def test_the_maximum_is_taken_per_container_and_resource() -> None:
+def test_resizing_pod_is_charged_maximum_per_container_and_resource() -> None:
     def two(first: str, second: str) -> Pod:
         return named("p", app(first, name="a"), app(second, name="b"))
 

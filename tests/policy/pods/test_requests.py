@@ -57,7 +57,7 @@ def test_unsupported_pod_level_resources_are_ignored() -> None:
     assert spelt(pod_requests(web, SPEC)) == "cpu=1 ephemeral-storage=1Gi"
 
 
-def test_skipping_containers_affects_requests_but_not_limits() -> None:
+def test_skip_container_level_resources_option_applies_only_to_requests() -> None:
     web = pod(app("cpu=1 memory=1Gi", "cpu=1"), resources=sized("cpu=4"))
     alone = SizingOptions(skip_container_level_resources=True)
     assert spelt(pod_requests(web, alone)) == "cpu=4"
@@ -195,7 +195,7 @@ def test_any_supported_resource_marks_pod_level_resources_as_set(
 
 
 @given(pods)
-def test_status_resources_never_reduce_requests_unless_resize_is_infeasible(any_pod: Pod) -> None:
+def test_requests_are_at_least_spec_values_unless_resize_is_infeasible(any_pod: Pod) -> None:
     if resize_infeasible(any_pod):
         return
     spec, status = pod_requests(any_pod, SPEC), pod_requests(any_pod, POD_STATUS)

@@ -67,7 +67,7 @@ def listed(name: str, cpus: str = "", *, terminal: bool = False, running: str = 
     return DesiredPod(replace(pod, deletion_timestamp=deleted), "kubelet", terminal=terminal, running=running)
 
 
-def test_a_pod_that_does_not_fit_runs_in_the_shared_pool_with_its_reason() -> None:
+def test_pod_that_does_not_fit_is_marked_unplaced_and_runs_in_shared_pool() -> None:
     here = Node()
     assert here.reconcile(listed("a", "5"), listed("b", "4")) == [
         (DecisionKind.ADMITTED, "a"),
@@ -183,7 +183,7 @@ def test_unreachable_source_releases_nothing() -> None:
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_pod_moves_to_source_that_now_lists_it() -> None:
+def test_pod_source_is_updated_when_another_source_lists_the_pod() -> None:
     """Imported records have the source `apiserver`; if only the kubelet is configured, it takes them over."""
     here = Node()
     here.reconcile(replace(listed("a", "2"), source="apiserver"))
@@ -191,7 +191,7 @@ def test_pod_moves_to_source_that_now_lists_it() -> None:
     assert here.state.pods["a"].source == "kubelet"
 
 
-def test_accepted_resize_that_does_not_fit_keeps_allocation_and_degrades_pod() -> None:
+def test_pod_is_degraded_when_kubelet_accepts_resize_that_does_not_fit() -> None:
     here = Node(node(regular(8)))
     here.reconcile(listed("a", "2"), listed("b", "4"))
     here.reconcile(listed("a", "5"), listed("b", "4"))
@@ -307,7 +307,7 @@ def test_paused_agent_makes_no_exclusive_allocations() -> None:
     assert here.reconcile(listed("a", "2"), listed("shared"), retry=True) == [(DecisionKind.PLACED, "a")]
 
 
-def test_pod_keeps_init_container_memory_that_scheduler_still_counts() -> None:
+def test_pod_keeps_init_container_memory_after_app_container_starts() -> None:
     """The pod keeps the larger of its init and other requests, because init containers rerun in a recreated sandbox."""
     here = Node(node(regular(8), memory_policy="Static"))
     sizes = "cpu=1 memory=4Gi"

@@ -56,7 +56,7 @@ def test_container_start_releases_init_container_memory_once() -> None:
     assert start_container(here.state, "a", "app") is here.state
 
 
-def test_container_start_keeps_its_allocation_and_terminating_phase() -> None:
+def test_starting_container_keeps_its_memory_and_preserves_terminating_phase() -> None:
     here = Node(node(regular(8), memory_policy="Static"))
     here.reconcile(named("a", init(INIT, INIT), init(INIT, INIT, name="own"), guaranteed("1", "2Gi")))
     before = here.state
@@ -107,9 +107,7 @@ def test_first_failed_check_determines_rejection_reason(pod: Pod, reason: str) -
 
 
 @given(st.lists(st.lists(st.sampled_from([A, B, C]), unique_by=lambda pod: pod.uid, max_size=3), max_size=8), st.data())
-def test_only_desired_pods_have_allocations_after_any_reconciliations(
-    iterations: list[list[Pod]], data: st.DataObject
-) -> None:
+def test_only_desired_or_running_pods_have_allocations(iterations: list[list[Pod]], data: st.DataObject) -> None:
     here = Node()
     for pods in iterations:
         alive = frozenset((uid, "app") for uid in here.state.pods if data.draw(st.booleans()))

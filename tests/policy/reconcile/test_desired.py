@@ -88,7 +88,7 @@ def test_unlisted_and_unknown_pods_are_terminated() -> None:
     assert ending(unknown, [DesiredPod(A), DesiredPod(B, "apiserver")]) == set()
 
 
-def test_manifest_gets_no_uid_when_fresh_uids_run_out() -> None:
+def test_manifest_uid_stays_empty_when_generated_uids_run_out() -> None:
     wanted = [DesiredPod(pod_without_uid(name)) for name in ("one", "two", "three")]
     assert [each.pod.uid for each in with_uids(START, wanted, ["x"])] == ["x", "", ""]
 
@@ -135,7 +135,7 @@ def test_pod_missing_from_kubelet_list_counts_as_alive_for_grace_period(
     assert not missing.alive(state, now, ending(state, now), {}, 25.0)
 
 
-def test_two_kubelet_responses_do_not_prove_deletion() -> None:
+def test_pod_counts_as_alive_until_missing_from_three_kubelet_responses() -> None:
     state = reconcile(START, [RUNS]).state
     missing = MissingPods()
     for heard, seconds, alive in (

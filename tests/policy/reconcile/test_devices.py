@@ -142,7 +142,7 @@ def test_pod_is_placed_immediately_when_no_devices_are_awaited(
     assert here.plan.state.pods.keys() <= {"a"}
 
 
-def test_pod_keeps_waiting_for_devices_if_response_predates_it() -> None:
+def test_pod_waits_for_device_query_made_after_its_creation() -> None:
     before = replace(reported_devices(), allocatable={}, asked=frozenset({"other"}))
     here = Node()
     assert here.reconcile(before, pod_with_device()) == [DecisionKind.WAITING]
@@ -293,7 +293,7 @@ def test_admission_decision_records_devices_of_pod() -> None:
     assert here.plan.decisions[0].devices == reported_devices(1).of("a")
 
 
-def test_decision_for_other_pod_records_no_devices() -> None:
+def test_admission_decision_omits_devices_of_other_pods() -> None:
     here = Node()
     here.reconcile(reported_devices(1, uid="other"), named("a", app("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")))
     assert here.plan.decisions == (Decision(DecisionKind.ADMITTED, here.plan.state.pods["a"].pod),)

@@ -108,7 +108,7 @@ def test_only_unplaced_pods_are_evicted(change: dict[str, Any], seen: dict[str, 
     assert pod_to_evict(replace(state, pods={"a": record}), observed, a=1) == ""
 
 
-def test_placed_pod_does_not_prevent_eviction_of_later_pods() -> None:
+def test_eviction_skips_placed_pod_and_selects_next_unplaced_pod() -> None:
     state, seen = node(pod("a"), pod("b"))
     placed = replace(state.pods["a"], unplaced=None)
     assert pod_to_evict(replace(state, pods={**state.pods, "a": placed}), seen, a=1, b=1) == "b"

@@ -33,7 +33,7 @@ def test_a_pod_keeps_its_grant_until_its_containers_have_stopped() -> None:
     assert here.reconcile() == "released a"
 
 
-def test_pods_are_released_if_source_is_empty_but_not_if_unreachable() -> None:
+def test_unlisted_pods_are_released_only_when_source_is_reachable() -> None:
     here = Node()
     here.reconcile(A)
     assert here.reconcile(silent_sources=frozenset({"manifests"})) == ""
@@ -78,7 +78,7 @@ def test_grants_of_an_unknown_pod_without_containers_are_released() -> None:
     assert here.cpus == "b/app=3-6 shared=0-2,7"
 
 
-def test_pod_moves_to_other_source_that_lists_it() -> None:
+def test_pod_source_is_updated_when_another_source_lists_the_pod() -> None:
     here = Node()
     here.reconcile(DesiredPod(A, "apiserver"))
     assert here.reconcile(A, silent_sources=frozenset({"apiserver"})) == ""

@@ -236,7 +236,7 @@ def test_two_pods_that_wait_for_one_predecessor_are_reported_once() -> None:
     assert here.reconcile(*heirs, alive=alive) == ""
 
 
-def test_duplicate_uid_does_not_hide_other_rejection_of_same_name() -> None:
+def test_duplicate_uid_rejection_preserves_earlier_rejection_reason() -> None:
     here = Node()
     twin = replace(C, uid="a")
     assert here.reconcile(A, B, C, twin) == "admitted a, admitted b, refused c"

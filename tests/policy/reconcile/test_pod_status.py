@@ -215,7 +215,9 @@ def test_stale_status_of_finished_init_container_is_not_a_resize() -> None:
         ({"observedGeneration": 1}, "pending"),
     ],
 )
-def test_uncreated_container_keeps_resources_until_resize_is_accepted(cpus: str, status: Json, state: str) -> None:
+def test_allocation_changes_only_after_kubelet_accepts_resize_of_uncreated_container(
+    cpus: str, status: Json, state: str
+) -> None:
     node = Node()
     node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"))))
     node.reconcile(decode_desired_pod(pod(guaranteed_resources(cpus), **status)))

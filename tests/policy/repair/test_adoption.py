@@ -66,7 +66,7 @@ def test_unpinned_container_does_not_prevent_adoption() -> None:
     assert steps == [(RepairRule.ADOPTED, "5-6")]
 
 
-def test_pinned_pod_is_adopted_while_sources_are_down_and_unpinned_container_runs() -> None:
+def test_pinned_pod_is_adopted_while_kubelet_is_unreachable() -> None:
     sets = {"a": "5-6", "web": "0-4,7", "agent": "0-7"}
     seen = Running({uid: {"app": EffectiveCpuset(CPUSet.parse(text), 0b11)} for uid, text in sets.items()})
     silent = Observation((), frozenset({"kubelet"}))

@@ -254,7 +254,7 @@ def test_switch_to_policy_none_is_safe_without_allocations() -> None:
     assert found.safe.cpu == cpus("0-7"), "strictly reserved CPUs are for everybody too"
 
 
-def test_pods_without_a_record_keep_their_grants_and_are_named() -> None:
+def test_repair_reports_unknown_pods_and_keeps_their_allocations() -> None:
     found = plan(managers(T8), cpus("0,3-7", x={"app": "1-2"}), was=saved_policy("0-7"))
     assert [(step.rule, step.pods) for step in found.steps] == [(RepairRule.UNKNOWN_POD, ("x",))]
     assert "x" in found.safe.cpu.entries

@@ -220,7 +220,7 @@ def test_empty_node_simulation_keeps_memory_when_memory_manager_is_disabled() ->
     assert alone(off, replace(held, memory=replace(held.memory, machine={})), "p").memory.entries == held.memory.entries
 
 
-def test_unchanged_size_is_not_validated_again() -> None:
+def test_memory_resize_skips_full_pcpus_check_of_unchanged_cpu_count() -> None:
     """The pod has three threads from before full-pcpus-only was enabled, and its memory may still grow."""
     managers = node(regular(16, smt=2), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("3"))
@@ -237,7 +237,7 @@ def test_partial_core_rejection_suggests_valid_count() -> None:
     assert caught.value.hint.startswith("request a multiple of 2 CPUs")
 
 
-def test_pod_admitted_without_memory_manager_has_no_minimum_memory() -> None:
+def test_pod_admitted_before_memory_manager_was_enabled_can_shrink_memory() -> None:
     before = node(regular(16, numa=2), feature_gates=EXCLUSIVE)
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **BOTH)
     pod = named("p", guaranteed("2", "4Gi"))

@@ -211,9 +211,7 @@ APART_CPUS = "b/main=2 b/side=3 x/app=1 y/app=4-7 b=2-3 shared=0"
         pytest.param(pod_with_pod_level_resources(2, 1), APART_CPUS, id="nothing more"),
     ],
 )
-def test_strict_policy_rejects_only_increases_when_cpus_and_memory_are_misaligned(
-    after: Pod, expected: str | None
-) -> None:
+def test_restricted_policy_rejects_only_scale_up_of_misaligned_pod(after: Pod, expected: str | None) -> None:
     """Admitted under best-effort: CPUs were left on NUMA node 0 only, memory on node 1 only."""
     before = managed(regular(8, numa=2), topology_policy="best-effort", **APART)
     pods = (named("x", guaranteed("1", "14Gi")), named("y", guaranteed("4", "1Gi")), pod_with_pod_level_resources(2, 1))

@@ -134,7 +134,7 @@ def test_shortfall_does_not_count_current_numa_node_twice() -> None:
     assert pinned_shortfall(managers, held, resized_pod(10)) == ()
 
 
-def test_no_shortfall_for_cpus_spanning_more_nodes_than_policy_allows() -> None:
+def test_shortfall_is_empty_if_pod_already_violates_topology_policy() -> None:
     before, now = (node(regular(12, numa=3), **config) for config in (BEST, SINGLE))
     assert cpus_of(admitted(before, resized_pod(7))) == "p/app=1-7 shared=0,8-11"
     assert pinned_shortfall(now, refit(now, admitted(before, resized_pod(7))), resized_pod(8)) == ()

@@ -183,7 +183,7 @@ def test_init_container_memory_is_reusable_only_on_same_numa_nodes() -> None:
     assert format_hints(hints["memory"]) == "0+"
 
 
-def test_reusable_init_memory_counts_on_unused_node() -> None:
+def test_memory_hints_include_reusable_init_container_memory() -> None:
     machine = {0: memory_node(0, 1, allocatable=4), 1: memory_node(1, 1, allocatable=4)}
     hints = memory_hints(machine, {"memory": 3 * GIB}, {0b01: {"memory": 2 * GIB}})
     assert format_hints(hints["memory"]) == "0+"

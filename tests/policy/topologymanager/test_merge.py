@@ -179,7 +179,7 @@ def test_rejection_names_all_resources_when_preferred_masks_differ() -> None:
     assert [item.resource for item in deciding(result, 0b11, RESTRICTED)] == ["cpu", "memory"]
 
 
-def test_single_numa_node_rejection_names_resource_needing_more_nodes() -> None:
+def test_single_numa_node_rejection_names_resource_that_spans_nodes() -> None:
     result = merge(0b11, {}, SINGLE, [{"cpu": parse_hints("01+"), "memory": parse_hints("0+ 1+")}])
     assert [item.resource for item in deciding(result, 0b11, SINGLE)] == ["cpu"]
 

@@ -58,7 +58,7 @@ def fits_slack(slack: Slack, nodes: list[int]) -> bool:
 
 @example([Slack((1,), ONE_EACH), Slack((1,), ONE_EACH)], 0b11111)
 @given(slacks(), st.integers(1, 2**NODES - 1))
-def test_mask_is_intersection_if_all_other_nodes_can_be_excluded(families: list[Slack], nodes: int) -> None:
+def test_packing_allows_mask_only_if_all_other_nodes_can_be_excluded(families: list[Slack], nodes: int) -> None:
     packing = Packing(nodes, families, Budget())
     packing.start(3**NODES)
     for mask in range(2**NODES):
@@ -78,7 +78,7 @@ def test_the_lowest_mask_of_each_size_is_found(families: list[Slack], nodes: int
 @example([Slack((5,), {1: (3,), 3: (4,), 4: (1,)}), FIVE_EACH], 0b11111, (1, 2))
 @example([Slack((5,), {2: (4,), 4: (2,)}), replace(FIVE_EACH, costs=OTHER_COSTS)], 0b11111, (1, 2))
 @given(slacks(), st.integers(1, 2**NODES - 1), st.sampled_from([(1,), (2,), (1, 2)]))
-def test_narrow_beam_search_never_marks_wrong_result_as_exact(
+def test_beam_search_result_is_correct_whenever_marked_exact(
     families: list[Slack], nodes: int, beams: tuple[int, ...]
 ) -> None:
     common = masks_in_common(families, nodes)

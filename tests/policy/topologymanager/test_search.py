@@ -261,7 +261,7 @@ def uniform_capacity_hints(nodes: int, amount: int, at_least: int, preferred: in
 
 
 @pytest.mark.parametrize("nodes", [16, 34, 64])
-def test_large_machine_search_finds_lowest_common_nodes_exactly(nodes: int) -> None:
+def test_search_finds_exact_preferred_mask_on_large_machine(nodes: int) -> None:
     half = nodes // 2
     cpu, memory = (
         uniform_capacity_hints(nodes, 8, 8 * half, half),
@@ -338,7 +338,7 @@ def test_exhausted_budget_returns_inexact_but_valid_intersection() -> None:
     assert any(isinstance(o.hints, CapacityHints) and o.hints.admits(all_nodes_mask(64)) for o in offers_)
 
 
-def test_merge_is_inexact_after_exhausted_budget_even_without_preferred_hint() -> None:
+def test_non_preferred_merge_is_inexact_when_search_budget_runs_out() -> None:
     said: list[ProviderHints] = [{"r": offer.hints} for offer in irregular_hints(64)]
     policy = TopologyPolicy(TopologyPolicyName.BEST_EFFORT)
     assert not merge(all_nodes_mask(64), {}, policy, [*said, {"impossible": ()}]).exact
@@ -353,7 +353,7 @@ def test_search_is_always_exact_up_to_twelve_nodes() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "proven"), [(9, True), (12, True), (13, False)])
-def test_table_search_is_fallback_for_inexact_packing_up_to_twelve_nodes(
+def test_search_falls_back_to_exact_tables_for_up_to_twelve_nodes(
     monkeypatch: pytest.MonkeyPatch, nodes: int, *, proven: bool
 ) -> None:
     for module in (hint_search, hint_narrowest, hint_preferred, hint_intersections):

@@ -50,7 +50,7 @@ _UNAVAILABLE = (StandbyError, NotInSyncError, BusyError)
 class QueueAPI:
     """The HTTP routes of one accountant.
 
-    Busy threads compete with admission reviews for the GIL, so reads are limited to one thread and reports to two.
+    Reads use one thread and reports use two, because more threads would compete with admission reviews for the GIL.
 
     forward: sends a standby's request to the Lease holder; None if forwarding is disabled.
     """

@@ -90,9 +90,9 @@ def _read_json(text: str) -> Iterator[object]:
 
 
 def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generator[object, None, int]:
-    """Parse one JSON object, yielding each of its `items` that has a `kind`, and then the rest of the object.
+    """Parse one JSON object incrementally, and return the offset after it.
 
-    The generator's return value is the offset after the object.
+    Yields each element of `items` that has a `kind`, followed by the rest of the object.
     """
     members: dict[str, object] = {}
     mark, position = _next_token(text, position + 1)
@@ -118,9 +118,9 @@ def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generat
 def _read_items(
     decoder: json.JSONDecoder, text: str, position: int
 ) -> Generator[object, None, tuple[list[object], int]]:
-    """Parse a JSON list, yielding each element that has a `kind`.
+    """Parse a JSON list incrementally, yielding each element that has a `kind`.
 
-    The generator's return value is a pair: the elements without a `kind`, and the offset after the list.
+    Returns the remaining elements and the offset after the list.
     """
     others: list[object] = []
     mark, position = _next_token(text, position)
@@ -252,13 +252,13 @@ class ObjectFiles:
     def read(self) -> list[object]:
         """Return the documents of all files.
 
-        Raises ObjectFileError, and records nothing as read, if a file is unreadable. A file that had documents and is now
-        empty also raises it, because its writer may have just truncated it or run out of space.
+        Raises ObjectFileError if a file is unreadable or has become empty; no file is then marked as read. An empty file
+        may mean that its writer has just truncated it or run out of disk space.
         """
         return [document for _, documents in self.read_each(list) for document in documents]
 
     def read_each(self, take: Callable[[Iterable[object]], _Taken]) -> Sequence[tuple[Path, _Taken]]:
-        """Read the files as `read` does, and return each path with the result of calling `take` on the file's objects."""
+        """Read all files, and return a (path, `take(objects)`) pair for each. Raises the same errors as `read`."""
         self._failed = True
         signatures = self._stat_files()
         found: list[tuple[Path, _Taken]] = []

@@ -1,9 +1,11 @@
 """The leadership state of one accountant replica, and the ledger handover between leaders.
 
-Resizes that one leader admitted must be counted by the next. After a crash, the Lease expires late enough for the
-API server to have stored them. After a release, the successor fetches the ledger and waits for the pod events that
-its predecessor had seen; if it cannot, it waits as long as after a crash. Without forwarding, the predecessor
-delays the release instead.
+A new leader must count the resizes that the previous leader admitted:
+
+* After a crash, the Lease expires only after the API server has had time to store those resizes.
+* After a clean release, the new leader fetches the ledger and catches up with the previous leader's pod events.
+  If that fails, the new leader waits as long as after a crash.
+* If forwarding is disabled, the previous leader delays releasing the Lease instead.
 """
 
 from __future__ import annotations
@@ -108,7 +110,7 @@ class Replica:
     def handover(self) -> Handover:
         """Return the reservations and the last pod resourceVersion for the next leader.
 
-        Raises StandbyError if this replica has not completed a takeover or has not released the Lease.
+        Raises StandbyError if this replica still holds the Lease or its ledger may be incomplete.
         """
         if self._lease is None or self._forwarding is None or self._lease.term():
             raise StandbyError("this replica has not released the lease")

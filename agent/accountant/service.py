@@ -117,8 +117,10 @@ class AccountantService:
     def take_over(self) -> bool:
         """Rebuild the ledger after this replica becomes the leader.
 
-        Pod requests that exceed the reported allocations are reserved again. Returns False if the pods have not been
-        listed yet. Upsizes then cannot be checked until the pods are listed or all earlier reservations have expired.
+        Pod requests that exceed the reported allocations are reserved again.
+
+        Returns False if the initial pod list is incomplete. Upsize checks then resume once the list completes or all
+        earlier reservations expire.
         """
         with self._lock:
             done = self._accountant.rebuild_ledger(self._clock())
@@ -281,7 +283,10 @@ class AccountantService:
     def _on_write_done(
         self, done: Future[None], uid: str, reservation: Reservation, before: Reservation | None
     ) -> None:
-        """Roll back a reservation whose write failed. The delay is safe: an extra reservation can only cause rejections."""
+        """Roll back a reservation if its ledger write failed.
+
+        A late rollback is safe, because an extra reservation can only cause rejections.
+        """
         if done.exception() is None:
             return
         with self._lock:
@@ -342,7 +347,7 @@ class AccountantService:
         self._changes += 1
 
     def _write_store(self, write: Callable[[AccountantStore], None]) -> None:
-        """Write a node's report file and record any error. A lost write only costs the node one full report."""
+        """Write a node's report file and record any error. If a write is lost, the node resends a full report."""
         store, problem = self._store, ""
         if store is None:
             return

@@ -160,7 +160,7 @@ class ResizeWebhook:
         self._counters.add(REVIEWS, answer=answer, reason=reason)
 
     def _log_rejection(self, review: AdmissionRequest, answer: AdmissionAnswer, reason: str) -> None:
-        """Log a rejected resize, unless the cause is a ledger write error, which the journal logs itself."""
+        """Log a rejected resize. Ledger write errors are skipped, because the journal already logs them."""
         if not answer.allowed and reason != LEDGER_WRITE:
             say(
                 log,

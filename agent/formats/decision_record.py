@@ -53,7 +53,7 @@ _EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING}
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Return whether all of these decisions are replayable. If so, the next record can be incremental."""
+    """Return whether all of these decisions can be replayed, which lets the next record omit the full state."""
     return all(
         each.event in _REPLAYABLE_KINDS
         and each.reason != DEVICES_AWAITED

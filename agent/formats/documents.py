@@ -61,7 +61,7 @@ class DocumentError(BadInputError):
 
 
 class InvisibleCharacterError(DocumentError):
-    """An invisible character that changes the structure of a document."""
+    """An error for an invisible character that changes the structure of a document."""
 
     def __init__(self, line: int, character: str) -> None:
         super().__init__(

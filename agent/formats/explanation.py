@@ -300,7 +300,7 @@ def _analyze_admission(
     owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
 
     def try_admission(grants: Grants, changed: Pod) -> AdmissionResult:
-        """Dry-run admission against `grants`. A pod whose allocation is omitted from `grants` counts as deleted."""
+        """Dry-run admission against `grants`. Pods whose allocations were removed from `grants` are treated as deleted."""
         here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
         here_now = replace(state, grants=grants, pods=here)
         found = admit_pod(managers, capacity, here_now, changed, hugepages, devices, amounts)

@@ -91,9 +91,9 @@ def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[st
 
 
 def micro_time(seconds: float, unlike: str = "") -> str:
-    """Format a Unix time as a Kubernetes MicroTime that differs from `unlike`, adding one microsecond if needed.
+    """Format a Unix time as a Kubernetes MicroTime, adding one microsecond if the result would equal `unlike`.
 
-    A no-op update gets no new resourceVersion, so other replicas would not notice the renewal.
+    Every Lease renewal must change the object, because other replicas detect renewals by a new resourceVersion.
     """
     moment = datetime.fromtimestamp(seconds, UTC)
     text = _format_micro_time(moment)

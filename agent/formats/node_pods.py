@@ -139,10 +139,10 @@ def container_id(text: str) -> str:
 
 
 def _with_allocated_sizes(pod: Pod) -> Pod:
-    """Return the pod with the allocated resources from its status (KEP-1287), and with its QoS class.
+    """Return the pod with the allocated resources (KEP-1287) and the QoS class from its status.
 
-    If an allocated request differs from the spec, a resize is pending and the actual limit is used. Otherwise the
-    spec's resources are the allocated ones.
+    While a resize is pending, the allocated request differs from the spec, and the actual limit is used as the
+    allocated limit. Otherwise the resources come from the spec.
     """
     statuses = _statuses_by_name(pod)
     containers = tuple(

@@ -131,8 +131,8 @@ def encode_node_resource_topology(
 def offers_less(before: Occupancy, after: Occupancy) -> bool:
     """Return whether a NUMA node's available resources shrank while the set of pods stayed the same.
 
-    This happens after a pause or a resize. A caching scheduler rereads an object only if pods did not fit on the node
-    or its attributes changed (attr_watch.go).
+    This happens after a pause or a resize. A caching scheduler can miss such a change: it rereads the object only
+    after pods fail to fit on the node or an attribute changes (attr_watch.go).
     """
 
     def amounts(report: Occupancy) -> dict[tuple[int, str], int]:
@@ -149,10 +149,10 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
 
 
 def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
-    """Return whether the last pod that the scheduler counts on this node has just been removed.
+    """Return whether the node has just become empty, as the scheduler counts pods.
 
-    The scheduler's cache does not compare the fingerprint of an empty node (overreserve.go), so it considers the node
-    full until an attribute changes.
+    The scheduler's cache skips the fingerprint check for an empty node (overreserve.go). The node then appears full
+    until an attribute changes.
     """
     if any(_pods_counted_by_scheduler(after, running_pods_only)):
         return False

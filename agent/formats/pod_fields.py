@@ -68,7 +68,7 @@ def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
 
 
 def is_invalid_resources_key(key: str) -> bool:
-    """Return whether an unknown `resources` key is a mistake (misspelt or misplaced), not a newer Kubernetes field."""
+    """Return whether an unknown `resources` key looks misspelt or misplaced, rather than added by a newer Kubernetes."""
     is_resource = key in ("cpu", "memory", "ephemeral-storage") or "/" in key or key.startswith("hugepages-")
     return is_resource or bool(_suggest_fix(key, frozenset(_RESOURCES_FIELDS)))
 

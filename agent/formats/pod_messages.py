@@ -39,7 +39,7 @@ def decode_pod_message(data: bytes) -> JSONObject:
 
 
 def _message_to_dict(message: Message) -> dict[str, object]:
-    """Convert a message to a dict of its set fields. Omitting zero values is safe: they decode like absent ones."""
+    """Convert a protobuf message to a dict of its set fields. Zero values are omitted, which decodes the same way."""
     return {field.name: _to_json_value(value) for field, value in message.ListFields()}
 
 

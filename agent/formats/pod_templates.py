@@ -227,7 +227,7 @@ class _TemplateReader:
 
 
 def _looks_like_pod(value: Mapping[str, Value], kind: str) -> bool:
-    """Return whether an object may be a Pod with a missing or misspelt kind, which must not be skipped."""
+    """Return whether an object looks like a Pod whose `kind` is missing or misspelt."""
     if not kind:
         return any(key.lower() in ("spec", "items") for key in value)
     spec = value.get("spec")

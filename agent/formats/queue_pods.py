@@ -112,7 +112,7 @@ class QueuePods:
 def _extract_template_fields(
     spec: Mapping[str, object], status: Mapping[str, object], *, placed: bool
 ) -> Mapping[str, object]:
-    """Return a Pod object with only the template fields and the status fields that many pods share."""
+    """Return a minimal Pod object with the spec and status fields that pods of one template have in common."""
     wanted = {key: spec[key] for key in (*_SPEC, *_PLACEMENT_FIELDS) if key in spec}
     for listed in ("initContainers", "containers"):
         wanted[listed] = _select_keys(spec.get(listed), _CONTAINER)

@@ -34,7 +34,7 @@ _ADDRESS_KEYS = frozenset({"url", "server", "host", "address", "name"})
 class Redaction:
     """The pseudonyms of one support bundle.
 
-    Redact structured fields before free-text messages: a name is replaced in a message only once it has been seen.
+    Redact structured fields first: free-text messages are searched only for names that already have a pseudonym.
     """
 
     key: bytes  # random, and never saved
@@ -114,7 +114,7 @@ class Redaction:
         )
 
     def _redact_isolated_cpu_annotations(self, pod: Pod) -> dict[str, str]:
-        """Return annotations that request isolated CPUs for the same containers, under their pseudonyms."""
+        """Return the pod's isolated-CPU annotations, with container names replaced by pseudonyms."""
         return {
             f"{PREFER_ISOLATED}/container.{self.name(each.name, 'c')}": str(wish).lower()
             for each in pod.containers
@@ -263,7 +263,7 @@ class Redaction:
         return [{**each, "pod": self.full_name(each["pod"])} for each in held]
 
     def config(self, value: Any, key: str = "") -> Any:
-        """Return the configuration with server addresses redacted. It contains paths to secrets, but no secrets."""
+        """Return the configuration with server addresses redacted. Secrets appear only as file paths, which are preserved."""
         if isinstance(value, Mapping):
             return {name: self.config(each, name) for name, each in value.items()}
         return REDACTED if key in _ADDRESS_KEYS and value and isinstance(value, str) else value

@@ -162,10 +162,12 @@ def _encode_pod(
 
 
 def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
-    """Return the `notPinned` and `whyShared` status fields, which explain why a pod has no exclusive CPUs.
+    """Return the status fields that explain why a pod has no exclusive CPUs.
 
-    `notPinned` is a problem: the pod would be pinned if it were recreated. `whyShared` is advice for a healthy pod.
-    Both are empty if the pod does not seem to expect exclusive CPUs, or if the status already reports the reason.
+    notPinned: a problem that recreating the pod would fix.
+    whyShared: advice for a healthy pod that appears to request exclusive CPUs.
+
+    Reasons that appear elsewhere in the status are omitted.
     """
     pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
     if record.phase is PodPhase.TERMINAL or (reason := main_sharing_reason(pod, reasons)) is None:

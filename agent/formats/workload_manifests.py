@@ -1,6 +1,6 @@
-"""Manifests of workloads that are not in a cluster yet, and the pods that their controllers would create.
+"""Workload manifests that have not been applied yet, and the pods that their controllers would create.
 
-An object exported from a cluster has a UID or a status, and its pods are exported with it, so it yields none here.
+Workloads exported from a cluster (with a UID or a status) are skipped, because the export includes their pods.
 Pod groups are derived in `agent.queues.scheduler.pod_grouper`.
 Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
 """

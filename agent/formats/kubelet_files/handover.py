@@ -128,8 +128,8 @@ def export(state: State, forms: Forms) -> Export:
 def with_isolated_cpus_shared(state: State) -> State:
     """Return the state with the unallocated `isolcpus=` CPUs added to the shared pool.
 
-    A kubelet rejects a checkpoint that omits them. In a saved state, they are the CPUs that are neither in the shared
-    pool nor allocated to a pod.
+    The kubelet requires these CPUs in its checkpoint. They are identified as the CPUs outside both the shared pool
+    and all pod allocations.
     """
     cpu, policy = state.grants.cpu, state.policy
     if policy.cpu_policy != "static":
@@ -356,10 +356,12 @@ def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:
 def record_pods(
     imported: Imported, pods: Iterable[Pod], *, beside_kubelet: bool = False
 ) -> tuple[dict[str, PodRecord], dict[str, str]]:
-    """Return records for the kubelet's pods that have allocations, and the UIDs of static pods by "namespace/name".
+    """Build pod records for the kubelet's pods that have allocations.
 
-    beside_kubelet: the kubelet continues to run the pods, so their names are unchanged. In standalone mode, the node
-        name that the kubelet appends to a static pod's name is removed, so that the pod matches its manifest.
+    beside_kubelet: True if the kubelet continues to run the pods. If False, the node name suffix is removed from
+        static pod names, so that each pod matches its manifest.
+
+    Returns the records by UID, and the UIDs of static pods by "namespace/name".
     """
     records: dict[str, PodRecord] = {}
     uids: dict[str, str] = {}

@@ -45,7 +45,7 @@ class CheckpointView:
 
     @property
     def usable(self) -> bool:
-        """Whether the content is valid or unverified, and can therefore be used."""
+        """Whether the file can be used: its checksum result is either valid or unverified."""
         return self.verdict in (ChecksumResult.VALID, ChecksumResult.UNVERIFIED)
 
     def as_json(self) -> dict[str, Any]:

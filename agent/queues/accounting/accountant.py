@@ -324,18 +324,18 @@ class Accountant:
         return report.pods.keys() | gone
 
     def rebuild_ledger(self, now: float) -> bool:
-        """Reserve any growth that another replica may have admitted: all pod requests that exceed the current charges.
+        """Rebuild the ledger by reserving every pod request that exceeds the pod's current charge.
 
-        Call it when no ledger was found, or when another replica was the leader. Existing reservations are retained, and
-        growth that appears in the API server's pods shortly afterwards is reserved too.
+        Call this when the ledger is missing or another replica was the leader. Existing reservations are retained.
+        Growth that the API server reports shortly afterwards is also reserved.
 
-        Returns False if the API server's pods are not known yet. The rebuild then runs as soon as they are. Resizes cannot
-        be checked until then, or until every reservation that might exist has expired.
+        Returns False if the rebuild is deferred until the API server's pods are known. Resize checks resume once the
+        rebuild runs or all possible reservations expire.
         """
         return self.ledger_watch.rebuild(now, pods_known=self.pods_known)
 
     def resume(self, report: NodeReport, now: float) -> None:
-        """Restore a report saved before a restart. It is charged, but the node is stale until it reports again."""
+        """Restore a node report saved before a restart. The node's pods are charged, and the node is marked stale."""
         if self.take_report(report, now) is Taken.APPLIED:
             self._registry.mark_stale(report.node)
             self.accounting.silent(report.node, now)
@@ -367,9 +367,9 @@ class Accountant:
         return known
 
     def tick(self, now: float) -> Collection[str]:
-        """Advance time: mark stale nodes, expire reservations and resolve lasting disagreements between sources.
+        """Run periodic work: mark stale nodes, expire reservations and resolve persistent pod size mismatches.
 
-        Returns the stale nodes that were released because they have no Node object, if Node objects are known.
+        If Node objects are known, stale nodes without one are removed from accounting. Returns the removed nodes.
         """
         for node, heard in self._registry.silent(now, self.options.silent_seconds):
             if not self.accounting.is_stale(node):

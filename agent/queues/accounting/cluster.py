@@ -200,7 +200,7 @@ class NodeRegistry:
         self._last_heartbeat[node] = now
 
     def mark_stale(self, node: str) -> None:
-        """Mark a node as stale until the first message after its saved report was restored."""
+        """Mark a node as stale after restoring its saved report. The node's next message clears the mark."""
         del self._last_heartbeat[node]
 
     def silent(self, now: float, seconds: float) -> Iterator[tuple[str, float]]:

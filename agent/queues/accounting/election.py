@@ -55,8 +55,8 @@ def next_standing(standing: Standing, found: LeaseRecord | None, options: Electi
     found: the Lease, or None if it does not exist.
     now: when the response arrived.
 
-    Leadership is lost immediately if the Lease has another holder or was released, because others can acquire a
-    released Lease at once. It is not lost if the Lease merely has no holder.
+    Leadership ends immediately if the Lease has another holder or was cleanly released. An empty holder field alone
+    does not end leadership.
     """
     lost = found is not None and (found.holder not in ("", options.identity) or is_released(found))
     return replace(
@@ -105,7 +105,7 @@ def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, s
     record: the stored record, with its version.
     sent: when the write was sent.
 
-    Acquiring the Lease, or renewing it after any gap, starts a new term. A record without a holder does not.
+    A new term starts when the candidate acquires the Lease, or renews it after its leadership has lapsed.
     """
     if record.holder != options.identity:
         return replace(standing, seen=record, seen_since=now)

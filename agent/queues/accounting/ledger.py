@@ -183,9 +183,9 @@ def admit(
 def _build_reservation(
     ledger: Ledger, old: Pod, new: Pod, directory: Directory, more: CPUMemory, seen: CPUMemory, expires: float
 ) -> Reservation | None:
-    """Return the pod's reservation if this growth is admitted.
+    """Build the reservation for a pod's growth, or return None if the pod has no pod group.
 
-    The target is the pod's current size plus the growth, or an earlier admitted target if that is larger.
+    The reserved target is the larger of the pod's size after the growth and its previously admitted target.
     """
     if (group := pod_group_of(old, directory)) is None:
         return None
@@ -216,12 +216,12 @@ def settle(
     decided: Mapping[str, CPUMemory] | None = None,
     kept: Collection[str] = (),
 ) -> Ledger:
-    """Update reservations from the pods' current charges. Release those of completed resizes and deleted pods.
+    """Update reservations from the pods' current charges, and release those of completed resizes and deleted pods.
 
     occupied: the charged size by pod UID.
     gone: the UIDs of deleted pods.
-    decided: the target sizes that the API server has stored, which replace the admitted targets.
-    kept: pods whose charge may predate the resize; a matching size does not release their reservations.
+    decided: the target sizes stored by the API server, which replace the admitted targets.
+    kept: pods whose charge may predate the resize; their reservations stay even if the sizes match.
     """
     concerned = ledger.reservations.keys() & (occupied.keys() | set(gone))
     if not concerned:
@@ -292,10 +292,10 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
     """Reserve each pod's uncharged growth: its requests at the API server minus its charge.
 
-    wanted: by pod UID; `target` is the size of the API server's pod, and `seen` is its charge.
+    wanted: the new reservations by pod UID; `target` is the requested size and `seen` is the charge.
 
-    For a pod that already has a reservation, the larger target and the later expiry win. The ledger's capacity is
-    ignored: all resizes in progress are reserved, and no more are admitted until the ledger has space.
+    An existing reservation is merged, using the larger target and the later expiry. The ledger may exceed its
+    capacity as a result; new growth is then rejected until there is space.
     """
     changes: dict[str, Reservation | None] = {}
     for uid, new in wanted.items():

@@ -144,9 +144,9 @@ class LedgerWatch:
         return True
 
     def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
-        """Reserve pod growth that appeared after the ledger was rebuilt.
+        """Reserve pod growth that appears shortly after a ledger rebuild.
 
-        first: the pods come from a node's first report, so the time limit does not apply.
+        first: True for the pods of a node's first report, which are handled at any time after the rebuild.
         """
         if now < self._catching_up_until or (first and self._rebuilt):
             self._reserve_uncharged_growth(uids, now)

@@ -1,6 +1,6 @@
-"""Comparison of the accountant's sums with `Queue.status`, which KAI's controller computes from the pods.
+"""Comparison of the accountant's queue totals with `Queue.status`, which KAI's controller computes from the pods.
 
-The resize check falls back to the larger value if node data is missing or a mismatch persists.
+The resize check uses the larger of the two values if node data is missing or a mismatch persists.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
 
 
 def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
-    """Return a lookup index in which a semi-preemptible pod group is preemptible only if this pod is."""
+    """Return a lookup index in which a semi-preemptible pod group takes the preemptibility of this pod."""
     key, directory = (group.namespace, group.name), accountant.directory
     if (core := accountant.cores.get(key)) is None:
         return directory
@@ -195,7 +195,10 @@ def _unready_reason(accountant: Accountant, queue: str, now: float) -> Unready |
 
 
 def _depends_on_charges(accountant: Accountant, answer: ResizeAnswer) -> bool:
-    """Return whether more complete data could change the result. Rejections are final: more data only adds charges."""
+    """Return whether more complete accounting data could change the result of a resize check.
+
+    Rejections are final, because more data can only add charges.
+    """
     if not accountant.has_objects:
         return answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(answer.delta)
     return answer.reason is ResizeReason.FITS

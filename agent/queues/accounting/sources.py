@@ -311,9 +311,9 @@ class Accounting:
             self._differing.discard(node)
 
     def _merged_charges(self, state: _NodeState, uids: Iterable[str], now: float) -> Mapping[str, PodCharge | None]:
-        """Return the charges of these pods, merged from the node report and the API server and capped to the node's capacity.
+        """Return the charges of these pods, merged from the node report and the API server.
 
-        If the cap may apply, the result includes the node's other pods too.
+        Charges are capped to the node's capacity. Capping can affect the node's other pods, so the result may include them.
         """
         views = {uid: self._merged_charge(state, uid, now) for uid in uids}
         capacity = self._capacity.get(state.name) if self.watched or self._untrusted else None
@@ -382,8 +382,8 @@ class Accounting:
 def _select_claims_to_charge(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
     """Deduplicate the charges of a pod that several nodes report, and return them largest first.
 
-    A smaller charge is dropped only if the largest charge covers it, so that one node cannot cancel the charge of another
-    node's pod. The result does not depend on the order of the reports.
+    Only charges that the largest one covers are dropped. This prevents one node from cancelling the charge of another
+    node's pod. The result is independent of report order.
     """
     if len(claims) < 2:
         return claims

@@ -92,9 +92,9 @@ def larger(a: PodCharge, b: PodCharge) -> PodCharge:
 
 
 def with_core(charge: PodCharge, core: Collection[str] | None) -> PodCharge:
-    """Return the charge with its preemptibility set from its semi-preemptible group.
+    """Return the charge with `preemptible` set according to the pod's role in a semi-preemptible group.
 
-    core: the group's non-preemptible pods, or None if the group is not semi-preemptible.
+    core: the group's non-preemptible pods; None for any other kind of group, which leaves the charge unchanged.
     """
     return charge if core is None else charge._replace(preemptible=charge.pod not in core)
 
@@ -129,11 +129,11 @@ def occupies(pod: Pod) -> CPUMemory:
 
 
 def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCharge | None:
-    """Return the charge of a pod from the API server, or None unless its phase is Pending or Running.
+    """Return the charge of a Pending or Running pod from the API server, or None for any other phase.
 
-    The allocated amount is the largest of the desired, allocated and actual resources, including pod-level requests and
-    overhead. A pod with a scheduling gate requests nothing yet. A pod without a pod group is preemptible unless it
-    specifies otherwise, as is any pod whose preemptibility cannot be resolved.
+    The allocated amount is the largest of the desired, allocated and actual resources, including pod-level requests
+    and overhead. A pod with a scheduling gate requests nothing yet. A pod defaults to preemptible if it has no pod
+    group or its preemptibility is unknown.
     """
     if pod.status.phase not in ("Pending", "Running"):
         return None
@@ -149,7 +149,7 @@ class PodCharges:
         self._pods: list[Pod] = []  # references that prevent the ids in the cache keys from being reused
 
     def of(self, pod: Pod) -> PodCharge | None:
-        """Return the pod's charge, or None unless its phase is Pending or Running."""
+        """Return the charge of a Pending or Running pod, or None for any other phase."""
         if pod.status.phase not in ("Pending", "Running"):
             return None
         gpus = tuple(pod.annotations.get(key) for key in (FRACTION, MEMORY_MIB, DEVICES))

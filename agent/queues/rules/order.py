@@ -122,7 +122,7 @@ def _compare(left: Standing, right: Standing, options: QueueOptions) -> Order:
 
 
 def _in_quota_with_different_priority(left: Standing, right: Standing) -> bool:
-    """Return whether both queues stay within quota with their jobs and have different priorities."""
+    """Return whether two queues differ in priority and both stay within quota after starting their next job."""
     return not left.values[1] and not right.values[1] and left.values[2] != right.values[2]
 
 
@@ -131,7 +131,7 @@ def _order_by_rule(rule: OrderRule, left: float, right: float) -> Order:
 
 
 def _dominant_share(held: ResourceQuantities, share: ResourceQuantities, total: ResourceQuantities) -> float:
-    """Return the largest ratio of allocation to share across the resources, and at least 0."""
+    """Return the dominant share: the highest ratio of allocation to share among the resources, clamped at 0."""
     dominant = 0.0
     for amount, due, whole in zip(held, share, total, strict=True):
         basis = whole if due == UNLIMITED else due

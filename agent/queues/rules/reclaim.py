@@ -36,7 +36,7 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueLevel:
-    """The branches that a reclaim compares: the reclaiming and the victim queue's ancestors just below their common ancestor."""
+    """The two queues that a reclaim compares, taken where the reclaimer's and the victim's paths from the root diverge."""
 
     reclaimer_side: QueueShare
     victim_side: QueueShare
@@ -71,9 +71,9 @@ class ReclaimResult:
 
 
 def level_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> QueueLevel | None:
-    """Return the pair of queues at which the two paths from the root diverge, or None for an unknown queue.
+    """Return the two queues at which the reclaimer's and the victim's paths from the root diverge.
 
-    If one path ends first, the last pair is used, so a queue and its ancestor yield the same queue twice.
+    If one queue is an ancestor of the other, that ancestor is used for both sides. Returns None for an unknown queue.
     """
     return _diverging_queues(ancestry(shares, reclaimer_queue), ancestry(shares, victim_queue))
 
@@ -106,14 +106,14 @@ def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
 def _within_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Check that every resource fits its bound. If one does not, the returned step fails and names it."""
+    """Check that every resource is within its bound. A failed step names the resource that exceeds its bound."""
     return _check_bound(rule, share, held, bounds, options, holds_within=True, label="would be")
 
 
 def _exceeds_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Check that some resource exceeds its bound. If one does, the returned step passes and names it."""
+    """Check that at least one resource exceeds its bound. A passed step names that resource."""
     return _check_bound(rule, share, held, bounds, options, holds_within=False, label="held")
 
 
@@ -205,7 +205,7 @@ class ReclaimScenario:
         return None
 
     def add(self, group: Victims) -> QueueStep | None:
-        """Add victims if the scenario stays valid. Otherwise change nothing and return the step that rejects them."""
+        """Try to add victims to the scenario. On failure, roll back and return the failed check."""
         remaining, involved, taken = dict(self._remaining), dict(self._involved), len(self.taken)
         refusal = self.take(group) or self.out_of_bounds()
         if refusal is not None:
@@ -327,7 +327,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 
 
 def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, options: QueueOptions) -> ReclaimResult:
-    """Check whether a queue's pods are candidates for reclaim. As in KAI, those of an unknown queue are."""
+    """Check whether a queue's pods are candidates for reclaim. As in KAI, an unknown queue passes the check."""
     level = level_queues(shares, reclaimer.queue, victim_queue)
     if level is None:
         return ReclaimResult(True, ())
@@ -349,8 +349,8 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
 def _check_quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
     """Check whether a queue is a reclaim candidate based on its quota.
 
-    A candidate exceeds a finite quota in some requested resource, or is under quota in no requested resource. The
-    comparison has no tolerance in any profile.
+    Only requested resources with a finite quota are compared. The queue is a candidate if it is above quota in any of
+    them, or exactly at quota in all of them. The comparison is exact in every profile.
     """
     under: QueueStep | None = None
     for resource, more, held, quota in zip(RESOURCES, wanted, victim.allocated, victim.queue.deserved, strict=True):

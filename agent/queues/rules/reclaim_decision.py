@@ -1,9 +1,10 @@
 """The complete reclaim decision for one job: the three reclaim checks, and the detection of take-backs.
 
-A take-back is a reclaim that its victims could immediately reverse. KAI's in-quota design argues that reclaim by
-queue priority never loops. That is true for victims that only the in-quota strategy allows, provided that the
-reclaimer's limit is not below its quota. The other cases are found by trial: after the reclaim, each victim, and
-then all victims of a queue together, try to reclaim from the job that replaced them.
+A take-back is a reclaim that the evicted jobs could immediately reverse. To detect one, the reverse reclaim is
+simulated for each victim, and then for all victims of a queue together.
+
+KAI's in-quota design argues that reclaim by queue priority never loops. That holds under two conditions: only the
+in-quota strategy allows the victims, and the reclaimer's limit is at least its quota.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from agent.queues.rules.tree import ancestry
 class TakeBackKind(StrEnum):
     """The reason why the evicted jobs could immediately reverse a reclaim.
 
-    Only LIMIT_BELOW_QUOTA affects victims that the in-quota strategy alone allowed.
+    For victims allowed solely by the in-quota strategy, the only possible reason is LIMIT_BELOW_QUOTA.
     """
 
     MIXED_STRATEGIES = "mixed-strategies"  # another strategy allowed this victim in a scenario with in-quota victims
@@ -68,11 +69,11 @@ def after_reclaim(shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[V
 def take_backs(
     shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims], verdict: ReclaimResult, options: QueueOptions
 ) -> Iterator[TakeBack]:
-    """Yield every way in which the victims of an accepted scenario could immediately reclaim from the reclaimer.
+    """Yield the ways in which the evicted jobs could immediately reverse an accepted reclaim.
 
     verdict: the result of `reclaimable` for this scenario.
 
-    A non-preemptible reclaimer cannot become a victim, so it has no take-backs.
+    Yields nothing if the reclaiming job is non-preemptible.
     """
     if not reclaimer.preemptible:
         return

@@ -56,9 +56,9 @@ def is_allocated(pod: Pod) -> bool:
 def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
     """Return the amount that a resize adds to the pod, for each resource that grows.
 
-    For each resource whose total request changes, this is the new total minus the pod's current size (the largest of
-    desired, allocated and actual). Moving requests between containers and changing limits therefore add nothing, but
-    reducing an infeasible request can still be growth.
+    Growth is the new total request minus the pod's current size (the largest of desired, allocated and actual).
+    Resources with an unchanged total request are skipped, so changing limits or moving requests between containers
+    adds nothing. A reduced infeasible request counts as growth if it still exceeds the current size.
 
     pod_level: use the request of the whole pod, so that containers can grow within a pod-level request. If False,
         only container requests count.

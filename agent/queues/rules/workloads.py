@@ -52,7 +52,7 @@ class Directory:
         return (level,) if asked is None else tuple(names[: asked + 1])
 
     def lost_topologies(self, group: PodGroup) -> list[str]:
-        """Return the topologies that a pod group names but that do not exist. Empty if the input has no topologies."""
+        """Return the missing topologies that a pod group refers to. The check is skipped if no topologies are known."""
         named = [group.topology, *(each.topology for each in group.subgroups)]
         return [name for name in named if name and self.topologies and name not in self.topologies]
 
@@ -175,7 +175,10 @@ def _matches_spec(status: ContainerStatus, container: Container | None) -> bool:
 
 
 def changed_groups(before: Directory, after: Directory) -> set[GroupKey]:
-    """Return the pod groups that were added, removed or edited, or whose preemptibility a priority class has changed."""
+    """Return the pod groups that were added, removed or edited.
+
+    Groups whose preemptibility changed through a priority class are included.
+    """
     old, new = before.pod_groups, after.pod_groups
     if old is new and before.priority_classes is after.priority_classes:
         return set()

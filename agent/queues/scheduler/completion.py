@@ -162,7 +162,7 @@ class _PodGroupAssignment:
                 yield _with_group_annotation(pod, name)
 
     def _group_ownerless_pod(self, pod: Pod) -> Pod:
-        """Assign a group to a pod whose owner is unknown or does not determine it, and create the group if it is missing."""
+        """Assign a pod group based on the pod itself rather than its owner, creating the group if needed."""
         name = _group_name(pod)
         if _skips_pod_grouper(pod) and not pod.node_name:
             if name:

@@ -275,7 +275,10 @@ class Cycle:
             self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
 
     def _bind_to_idle_capacity(self, pods: Sequence[JobPod]) -> bool:
-        """Bind all pods to idle node capacity and return True, or bind none if any pod must wait for a terminating pod."""
+        """Bind all pods to idle node capacity, and return whether that succeeded.
+
+        If any pod must wait for a terminating pod, no pod is bound.
+        """
         for count, pod in enumerate(pods):
             if not self._idle.fits(pod, pod.node or ""):
                 for bound in pods[:count]:

@@ -1,4 +1,4 @@
-"""The constraints that the simulation does not check and that could change its result."""
+"""Detection of scheduling constraints that the simulation ignores, and that could change the real outcome."""
 
 from __future__ import annotations
 

@@ -331,7 +331,7 @@ _GENERATED_NAME = re.compile(r"pg-(.+)-[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{1
 
 
 def workload_of(group: str) -> str:
-    """Return NAME for a KAI-generated pod group name pg-NAME-UID, and any other name unchanged."""
+    """Shorten a KAI-generated pod group name from pg-NAME-UID to NAME. Other names are returned unchanged."""
     made = _GENERATED_NAME.fullmatch(group)
     return group if made is None else made[1]
 

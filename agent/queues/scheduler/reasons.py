@@ -189,7 +189,7 @@ def why_no_preemption(
 
 
 def why_no_scenario(found: Finding, precedent: str) -> str:
-    """Describe why the scheduler evicts nothing for a job although victims would free enough resources.
+    """Explain why the scheduler's victim search fails for a job even though evictions could free enough resources.
 
     precedent: a similar job for which the search already failed.
     """

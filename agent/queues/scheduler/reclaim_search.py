@@ -26,7 +26,7 @@ from agent.queues.scheduler.turns import Turns, Work
 
 @dataclass(frozen=True, slots=True)
 class VictimPiece:
-    """Pods of a running job that are evicted together: one pod above the gang's minimum, or all pods within it."""
+    """A unit of eviction: either one surplus pod of a running job, or all the pods that form its minimum gang."""
 
     job: Job
     resources: ResourceQuantities
@@ -92,7 +92,7 @@ class Trial:
     def may_help(self, pods: Iterable[JobPod]) -> bool:
         """Return whether evicting any of these pods could help the job start.
 
-        That is the case if a pod uses a resource that its node is short of, or if a limit or quota blocks the job.
+        Eviction can help if a limit or quota blocks the job, or if a pod uses a resource that the job lacks on that node.
         """
         if self._is_bounded is None:
             self._is_bounded = not self.capacity().schedulable
@@ -135,10 +135,11 @@ class Trial:
 
 
 def may_stop(victim: Job, reclaimer_queue: str, shares: QueueShares, now: float, options: QueueOptions) -> bool:
-    """Return whether a job has run for its minimum runtime. Until then, only its pods above the minimum can be evicted.
+    """Return whether a job has completed its minimum runtime, before which only its surplus pods can be evicted.
 
-    For preemption, the nearest setting from the job's queue up to the root applies. For reclaim, the search starts
-    below the lowest common ancestor, so a team's setting protects it from its siblings.
+    The minimum runtime is the first setting found on the path to the root. For preemption, the lookup starts at the
+    job's queue. For reclaim, it starts just below the lowest common ancestor, so a team's setting protects the team
+    from its siblings.
     Source: KAI-Scheduler plugin minruntime.
     """
     if victim.started is None:
@@ -215,7 +216,7 @@ def search_reclaim(
 class Givers:
     """A cached check of which queues one pending job may reclaim from.
 
-    The result is cached per branch: a subtree that splits off the reclaiming queue's path to the root.
+    One result is cached for each subtree that branches off the path from the root to the job's queue.
     """
 
     def __init__(self, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:

@@ -181,7 +181,7 @@ class Room:
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Return whether a running pod uses a resource that its node lacks for the request `wanted`."""
+        """Return whether a running pod uses a resource that is too scarce on its node to satisfy `wanted`."""
         if pod.node is None or (free := self.free.get(self.home(pod.node))) is None:
             return False
         held = pod.amounts
@@ -241,9 +241,9 @@ class Room:
         return not joins, waits, wastes_gpus, fullness, node
 
     def may_hold(self, pods: Sequence[JobPod]) -> bool:
-        """Quickly check whether the pods might fit on the nodes.
+        """Run a fast, optimistic check of whether the pods fit on the nodes.
 
-        False means that they do not fit. True guarantees a fit only for identical pods without constraints.
+        A False result is definitive. A True result is definitive only for identical pods without constraints.
         """
         if not self.has_in_all(pods):
             return False

@@ -129,7 +129,7 @@ def _record_placement(outcome: Outcome, job: str, pods: Sequence[JobPod], before
 def _other_pending_jobs(session: Session, players: Mapping[str, Work]) -> dict[str, Work]:
     """Return the other pending jobs in the affected queues.
 
-    They are not placed, but the order of a queue depends on the size of its next job.
+    These jobs are used only for ordering: a queue's position depends on the size of its next job.
     """
     queues = {share.queue.name for each in players.values() for share in ancestry(session.shares, each.job.queue)}
     groups = (session.waiting.get(queue, ()) for queue in sorted(queues))

@@ -88,7 +88,7 @@ class Part:
         )
 
     def _non_default_settings(self) -> Iterator[str]:
-        """Yield the keys of non-default settings that neither shard selection nor accounting applies."""
+        """Yield the keys of non-default settings that shard selection and accounting both ignore."""
         for key in sorted(self.settings.keys() - _APPLIED_SETTINGS):
             if self.settings[key] != _KAI_DEFAULTS.get(key) and not (key == "usageDBConfig" and self.whole.usage):
                 yield key

@@ -95,9 +95,10 @@ def _nodes_of_pods(room: Room, pods: Sequence[JobPod]) -> list[str]:
 
 
 def _single_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
-    """Yield sets of victims that each free a single node.
+    """Yield sets of victims that each free capacity on a single node.
 
-    Each new candidate yields one set per node that its job runs on. The set has all candidates so far with a job on that node.
+    After each new candidate, one set is yielded for every node that the candidate's job runs on. The set contains all
+    candidates seen so far whose jobs run on that node.
     """
     has_room = room.may_hold(pods)  # if so, only a limit can block the job
     sizes = {pod._replace(name="") for pod in pods}
@@ -124,9 +125,10 @@ def _single_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Itera
 
 
 def _multi_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
-    """Yield sets of victims that span several nodes, after each new candidate.
+    """Yield sets of victims that span several nodes.
 
-    The first uses the fewest nodes that provide the GPUs, smallest nodes first. Later ones add 1, 2, 4, ... more nodes.
+    After each new candidate, the first set uses the fewest nodes that provide enough GPUs, smallest nodes first. Later
+    sets add 1, 2, 4, ... more nodes.
     """
     smallest = min(pod.amounts.gpu for pod in pods)
     # GPUs needed beyond those free on nodes without a candidate

@@ -1,7 +1,8 @@
-"""Steady fair share reclaim, which uses the fair shares that would result if every borrowing queue requested all GPUs.
+"""Reclaim by steady fair shares: the shares that would result if every borrowing queue requested all GPUs.
 
-The normal fair share follows the queues' current requests. While there are free GPUs that a job cannot use, no queue
-is above its share and nothing can be reclaimed. Steady shares do not have this problem. Only GPUs are compared.
+Normal fair shares follow the queues' current requests. Free GPUs therefore keep every queue within its share and
+block reclaim, even if the pending job cannot use those GPUs. Steady shares avoid this. Only GPUs are compared.
+
 KAI-Scheduler does this only if a shard sets `steadyFairShareReclaim`.
 Source: KAI-Scheduler docs/developer/designs/steady-fair-share-reclaim.md.
 """

@@ -35,7 +35,7 @@ class Work:
         self._first: Sequence[JobPod] = ()
 
     def first(self, count: int) -> Work:
-        """Return a copy of the job that needs to start only the first `count` of its pending pods."""
+        """Return a copy of the job whose next pods to start are limited to the first `count`."""
         part = copy(self)
         part._first = self.next_pods()[:count]
         return part
@@ -192,7 +192,7 @@ class Turns:
         return fork
 
     def _drop_outdated_entries(self) -> None:
-        """Drop the outdated queue entries, which every fork would otherwise have to skip."""
+        """Remove outdated entries from the queue heaps, so that copies made by `fork` need not skip them."""
         self._outdated = 0
         for turns in self._queues.values():
             turns[:] = [each for each in turns if each.version == self._version("queue", each.name)]

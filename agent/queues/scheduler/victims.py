@@ -156,7 +156,10 @@ class VictimSearch:
     def _candidates_by_node(
         self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
     ) -> Iterator[VictimPiece]:
-        """Yield each candidate victim with the other candidates on the same nodes. Skip nodes that can never fit a pod."""
+        """Yield each candidate victim, followed by the other candidates on its nodes.
+
+        Nodes that cannot fit a pending pod even after all evictions are skipped.
+        """
         room, seen, left = self._session.room, set[str](), _MAX_NODES_SHORTENED * len(pods)
         sizes, has_room = {pod._replace(name="") for pod in pods}, room.may_hold(pods)
 
@@ -196,7 +199,7 @@ class VictimSearch:
 
     @cached_property
     def _capacity_without_victims(self) -> Room:
-        """The free capacity with all preemptible pods removed. A job that does not fit here fits in no scenario."""
+        """The free capacity with all preemptible pods removed, which is the upper bound for every scenario."""
         return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
 
 
@@ -223,8 +226,9 @@ def _group_evictions(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]
 
 
 class Failures:
-    """A record of the jobs that an action failed to start, used to skip similar jobs of the same or a larger size, as
-    KAI does.
+    """A record of the jobs that an action failed to start.
+
+    As in KAI, similar jobs that are at least as large are then skipped.
     """
 
     def __init__(self, *, by_queue: bool) -> None:

@@ -1,8 +1,7 @@
-"""Per-pod results that are recomputed only if their inputs change.
+"""A cache of per-pod results, each recomputed only when its inputs change.
 
-Values are immutable, and a decision copies only what it changes. An entry that is the same object as before
-therefore has the same content. Comparing identities finds the changes between any two states, so no code has to
-track its own changes.
+Changes are detected by object identity, so no code has to track them. This works because values are immutable,
+and a decision copies only the values that it changes.
 """
 
 from __future__ import annotations

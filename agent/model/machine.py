@@ -72,9 +72,9 @@ class CPUTopology:
 
     @cached_property
     def without_uncore(self) -> frozenset[int]:
-        """The masks in `uncore_masks` that are placeholders for CPUs without an uncore cache.
+        """The placeholder masks in `uncore_masks`, which group the CPUs that have no uncore cache.
 
-        Only a machine where some CPUs have an uncore cache and others do not has such placeholders.
+        Placeholders exist only on machines where some of the CPUs have an uncore cache.
         """
         return frozenset(mask for uncore, mask in self.uncore_masks.items() if uncore < 0)
 

@@ -133,7 +133,7 @@ class Epoch:
     def after(cls, previous: Epoch | None, *, now_millis: int, nonce: str) -> Self:
         """Return a new epoch that sorts after `previous`.
 
-        now_millis: Unix time in milliseconds, which also orders it after an epoch that can no longer be read.
+        now_millis: the Unix time in milliseconds. It preserves the ordering if the previous epoch is unreadable.
         nonce: 16 random hex digits.
         """
         return cls(min(max(now_millis, previous.number + 1 if previous else 0), _LAST_EPOCH), nonce)
@@ -181,10 +181,9 @@ class Shortfall:
 
 @dataclass(frozen=True, slots=True)
 class Resize:
-    """A pod's resize state, with the desired and actual resources that differ from the allocated ones.
+    """A pod's resize state. Desired and actual resources are stored only if they differ from the allocated ones.
 
-    Two resizes can be active at once: a pending one (PENDING, DEFERRED or INFEASIBLE), and one that is allocated but not
-    yet applied.
+    A pod can have two resizes at once: one pending (PENDING, DEFERRED or INFEASIBLE) and one in progress.
     """
 
     state: ResizeState = ResizeState.NONE  # of the pending resize if there is one, otherwise of the allocated one
@@ -247,9 +246,9 @@ class FirstGrant:
         )
 
     def within(self, grants: Grants, uid: str) -> FirstGrant:
-        """Return the original allocation, reconciled with the pod's current allocation in `grants`.
+        """Return the pod's original allocation, updated for any CPUs or memory that the pod has since lost.
 
-        An original CPU set or memory allocation that the pod has partly lost falls back to the current one.
+        If part of an original CPU set or memory allocation is lost, the current one in `grants` replaces it.
         """
         now = FirstGrant.of(grants, uid)
         return FirstGrant(

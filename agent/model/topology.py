@@ -68,9 +68,9 @@ class Package:
 
 @dataclass(frozen=True, slots=True)
 class Cache:
-    """The last-level cache of `cpus`: the highest-level Data or Unified cache that sysfs reports for them.
+    """A last-level cache: the highest-level Data or Unified cache that sysfs reports for a set of CPUs.
 
-    If `level` is None, sysfs reports no usable cache, and `cpus` has the remaining CPUs of the package.
+    An entry with `level` None groups the CPUs of a package for which sysfs reports no usable cache.
     """
 
     key: int
@@ -147,7 +147,7 @@ class Topology:
 
     @property
     def llc_is_package(self) -> bool:
-        """Whether sysfs reports no usable cache, so that `llc` only repeats the packages."""
+        """Whether `llc` falls back to one entry per package because sysfs reports no usable cache."""
         return all(cache.level is None for cache in self.llc)
 
     @property

@@ -62,9 +62,9 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
 def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: str) -> Grants:
     """Release the CPUs and memory that only the pod's init containers needed, once container `name` is running.
 
-    Schedulers count the larger of the init containers' and the other containers' requests for the pod's whole lifetime
-    (KEP-753). The pod's allocation exceeds that if later containers did not reuse all CPUs or memory of the init
-    containers; the excess is released here. An init container that reruns in a new sandbox uses what the pod still has.
+    Schedulers account for the pod's peak request (KEP-753). The allocation can be larger if later containers reused
+    only part of the init containers' resources. This function releases the excess.
+    An init container that reruns in a new sandbox uses the pod's remaining allocation.
     """
     init = {each.name for each in pod.containers if each.kind is ContainerKind.INIT}
     if not init or memory_static.finished_before(pod.containers, name) != init:

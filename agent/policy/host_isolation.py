@@ -1,7 +1,7 @@
 """Decides which CPUs the host's services, interrupts and workqueues may use while some CPUs are exclusive.
 
-Every value is derived from the exclusive CPUs and the setting's original value, never from the previous write, so a missed
-or repeated step cannot accumulate. A value that pinfold did not write becomes the new original.
+Each setting is computed from its original value and the exclusive CPUs, so skipping or repeating a write is safe.
+If another program changes a setting, the new value is treated as the original.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Decides when a node's allocations move between its kubelet and pinfold.
+"""Decides when to migrate a node's allocations between the kubelet and pinfold.
 
-A kubelet does not start if a state file was written by another policy than the configured one (cpu_manager.go, Start). The
-files are converted only then, while it is down: an ordinary restart of the kubelet never migrates a node.
+A kubelet fails to start if its state file and its config have different policies (cpu_manager.go, Start).
+pinfold converts the files only in that case, while the kubelet is down. An ordinary restart never migrates a node.
 """
 
 from __future__ import annotations

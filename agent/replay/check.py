@@ -130,7 +130,7 @@ def _find_safety_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet]
 
 @dataclass(frozen=True, slots=True)
 class KnownDifference:
-    """A deliberate difference from recorded decisions."""
+    """A known, intentional difference between pinfold's decisions and the recorded ones."""
 
     name: str  # as in docs/reference/differences.md
     reason: str

@@ -172,7 +172,7 @@ def _encode_capacity_result(answer: CapacityAnswer) -> Mapping[str, Any]:
 
 
 def resize_admission(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay a `resize_admission` record. As upstream, pod-level requests are ignored in both profiles."""
+    """Replay a `resize_admission` record. Pod-level requests are always ignored, as in KAI-Scheduler."""
     options = record_input["options"]
     directory = Directory.of(
         map(decode_queue, record_input["queues"]),

@@ -93,8 +93,8 @@ def _largest_admitted_cpu_count(
 ) -> int:
     """Return the largest CPU request with which this pod would be admitted now, or 0.
 
-    The candidates are all free CPUs and those of one NUMA node. Returns 0 unless exactly one container requests
-    exclusive CPUs, because otherwise it is unclear which request to reduce.
+    Tries the number of free CPUs on the whole machine, and on the NUMA node with the most free CPUs.
+    Applies only to pods in which exactly one container requests exclusive CPUs.
     """
     asked = refused.claims
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:

@@ -50,7 +50,8 @@ def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
 def requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveRequests:
     """Return the pod's requests for exclusive CPUs and pinned memory under the node's topologyManagerScope.
 
-    Scope container makes no pod-level allocation. In scope pod, containers get CPUs only from their pod's allocation.
+    With container scope, pod-level requests are ignored.
+    With pod scope, a pod with pod-level resources needs pod-level CPUs for its containers to get exclusive CPUs.
     """
     asked = exclusive_requests(pod, managers.gates)
     if managers.effective_scope is not TopologyScope.POD:

@@ -175,7 +175,7 @@ def _lint_missed_guaranteed_qos(pod: Pod) -> Iterator[LintFinding]:
 
 
 def _lint_requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
-    """Yield a note for each integer CPU request that has no limit. Users often expect these to get exclusive CPUs."""
+    """Yield a note for each integer CPU request without a limit, which users often expect to get exclusive CPUs."""
     for path, container in pod.spec_paths():
         count = exclusive_cpus(container)
         if 0 < count <= _MAX_PLAUSIBLE_CPUS and CPU not in container.resources.limits:

@@ -107,9 +107,10 @@ def check_node_fit(
 def describe_resize_reservations(
     resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]
 ) -> str:
-    """Return a rejection message suffix that lists the unfinished resizes reserving this resource; "" if there are none.
+    """List the unfinished resizes that reserve this resource, largest first, for a rejection message.
 
-    The largest reservation comes first. A resize reserves the pod's charged amount minus min(allocated, desired).
+    A resize reserves the amount that the pod is charged for, minus min(allocated, desired).
+    Returns "" if there are no such resizes.
     """
     holders = []
     for record in records:

@@ -101,7 +101,7 @@ def admit_pod(
 def name_ending_pods(
     managers: Managers, node: NodeCapacity | None, state: State, pod: Pod, refused: AdmissionResult
 ) -> AdmissionResult:
-    """Add a hint to wait to the rejection, if terminating pods will free enough resources for this pod."""
+    """Add advice to wait if the rejected pod will fit once the terminating pods have exited."""
     ending = [
         record.pod
         for uid, record in state.pods.items()

@@ -124,7 +124,7 @@ def slice_memory(
 
 
 def _reject_if_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
-    """Raise TopologyAffinityError if the pod shared pool would be empty, to report that as the cause of misalignment."""
+    """Raise TopologyAffinityError if the pod shared pool would be empty. The error names the empty pool as the cause."""
     managers, pod = draft.managers, draft.pod
     try:
         if managers.cpu is not None and asked.pod_cpus:

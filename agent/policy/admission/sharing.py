@@ -252,7 +252,7 @@ def _fractional_cpu_reason(holder: _ResourcesField) -> SharingReason:
 
 
 def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder: _ResourcesField) -> SharingReason:
-    """Return the reason for requests that differ from their limits.
+    """Explain that a container runs in a shared pool because requests and limits differ.
 
     message: a format string with the fields `name` and `facts`.
     """
@@ -296,9 +296,9 @@ def _cpu_request(resources: ResourceRequirements) -> Quantity:
 def _reasons_for_running_pod(
     reasons: Mapping[str, SharingReason], managers: Managers, record: PodRecord, grants: Grants
 ) -> Iterator[tuple[str, SharingReason]]:
-    """Yield why each shared container of a running pod has no exclusive CPUs, based on the pod's actual allocation.
+    """Yield the reason why each container of a running pod is in a shared pool, based on the pod's actual allocation.
 
-    The allocation may date from an earlier configuration, because a change takes effect only when the pod is recreated.
+    The allocation may reflect an earlier configuration, because configuration changes apply only to new pods.
     """
     pod, mark = record.pod, record.unplaced or record.degraded
     placed = {each.container: each.isolation for each in placements(grants, pod, managers.gates)}

@@ -15,11 +15,11 @@ Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, wit
 
 
 def isolation_gap(exclusive: CPUSet, timeline: Timeline, started: float) -> float:
-    """Return the isolation gap of one change: the longest time, in seconds, that an exclusive CPU remained shared.
+    """Return the longest time, in seconds, that an exclusive CPU remained shared during one change.
 
-    For each exclusive CPU, the gap runs from the owner's write (or `started`, if there is none) to the last write that
-    removed the CPU from another cgroup. All times are seconds on one clock. Failed writes are skipped: their gap is
-    still open, and is reported as an error of that cgroup.
+    A CPU's gap starts when it is written to its owner's cpuset, or at `started` if there is no such write. The gap
+    ends when the CPU is removed from the last other cgroup. All times are seconds on one clock.
+    Failed writes are skipped here and reported as cgroup errors.
     """
     granted: dict[int, float] = {}
     left: dict[int, float] = {}

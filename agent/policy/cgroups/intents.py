@@ -205,9 +205,9 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
 
 
 def _pod_shared_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
-    """Return the pod shared pool for a container without a CPU entry, such as a debug container.
+    """Return the pod shared pool, for a container that has no CPU allocation (such as a debug container).
 
-    If the exclusive slices use all CPUs, return the whole pod-level allocation: the pod's cgroup has no other CPUs.
+    If all of the pod's CPUs are exclusive to other containers, fall back to the whole pod-level allocation.
     """
     pod_cpus, entries = cpu.pod_entries.get(uid, CPUSet()), cpu.entries.get(uid, {})
     if pod is None or not pod_cpus:
@@ -240,11 +240,10 @@ def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: Cgrou
 
 
 def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
-    """Return the CPU limit, in millicores, of a container without exclusive CPUs in a pod with a pod-level limit.
+    """Return a shared container's part of the pod-level CPU limit, in millicores.
 
-    The pod limit minus the exclusive allocations is split among the shared containers. Each gets its request plus
-    an equal share of the remainder, capped at its own limit. This prevents them from throttling exclusive
-    containers.
+    The shared containers split the pod limit minus the exclusive CPUs, so they cannot throttle exclusive containers.
+    Each gets its request plus an equal share of the remainder, capped at its own limit.
     """
     kinds = (
         (ContainerKind.SIDECAR, ContainerKind.APP)

@@ -117,7 +117,7 @@ class Reading:
     def level(self) -> Level:
         """The overall interference level.
 
-        A low `others` value alone is enough for the level quiet: CPU time can be lost only to other tasks.
+        QUIET requires only the `others` measure to be available, because CPU time can be lost only to other tasks.
         """
         if self.excess:
             return Level.DISTURBED

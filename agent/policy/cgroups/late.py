@@ -31,7 +31,7 @@ class LateStarts:
         return names
 
     def may_restart(self, key: ContainerCgroup, listed: DesiredPod | None) -> bool:
-        """Return whether pinfold may restart the container: it has not done so before, and the kubelet would recreate it."""
+        """Return whether pinfold may restart the container: at most once, and only if the kubelet would recreate it."""
         if listed is None or replace(key, instance="") in self.restarted:
             return False
         return key.container in listed.restartable and not (listed.terminal or listed.pod.terminating)
@@ -48,8 +48,8 @@ def was_never_pinned(
 ) -> bool:
     """Return whether a container still has its inherited cpuset instead of its exclusive CPUs (`own`).
 
-    A pinned container can also have the wrong CPUs after a resize or move. Only an unpinned container has the pod's
-    whole cpuset, or reserved CPUs.
+    An inherited cpuset equals the pod's cpuset or includes reserved CPUs. This distinguishes it from a cpuset that
+    is only out of date after a resize or move.
     """
     cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
     return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))

@@ -69,7 +69,7 @@ def pins(
 
 
 def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
-    """Plan the cgroup writes from cached desired settings; see `pins`. This is the only work of an idle iteration."""
+    """Plan the cgroup writes like `pins`, using cached desired settings. An idle iteration runs only this function."""
     planned: list[Pin] = []
     starved: list[CgroupKey] = []
     for key, seen in observed.items():
@@ -105,11 +105,15 @@ def _plan_cgroup_writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in
 
 
 def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tuple[PinStep, CPUSet]]:
-    """Return the sequence of cpusets that takes a cgroup from its current CPUs to the desired ones.
+    """Return the sequence of cpuset writes that moves a cgroup from its current CPUs to the desired ones.
 
-    The sequence is: the CPUs that it keeps, then those plus its exclusive CPUs, then the final set.
-    A cpuset cannot be empty in between. So a shared cgroup that keeps no CPU moves immediately, preferably to CPUs that its
-    pod already has. An exclusive one waits for the GRANT step, and until then loses only the CPUs that its pod loses.
+    1. SHRINK: remove the CPUs that the cgroup loses.
+    2. GRANT: add its exclusive CPUs.
+    3. WIDEN: write the final cpuset.
+
+    A cpuset must never be empty, so SHRINK differs if the current and desired CPUs are disjoint.
+    A shared cgroup moves immediately, preferably to CPUs that its pod already has.
+    An exclusive cgroup drops only the CPUs that its pod loses, and moves in the GRANT step.
     """
     final = wanted.settings.cpus
     if final is None or seen.has_cpus(final):

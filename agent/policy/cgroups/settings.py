@@ -28,9 +28,9 @@ def weight_of(shares: int) -> int:
 
 
 def cpu_shares_for_pods_parent_cgroup(allocatable_millis: int, cgroup_version: int) -> int:
-    """Return `cpu.shares` for the parent cgroup of all pods, from the allocatable CPUs, as the kubelet does for kubepods.
+    """Convert the allocatable CPUs to `cpu.shares` for the parent cgroup of all pods, as the kubelet does for kubepods.
 
-    The result is never below the kernel's default, unlike the kubelet's on cgroup v2 with fewer than three CPUs.
+    The result is at least the kernel's default. The kubelet goes below that on cgroup v2 with fewer than three CPUs.
     Source: kubelet cm/node_container_manager_linux.go (getCgroupConfig).
     """
     return max(shares_of(allocatable_millis), _DEFAULT_SHARES[cgroup_version])

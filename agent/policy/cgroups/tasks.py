@@ -70,9 +70,8 @@ def adjust_intents(
 def _can_remove_quota(tasks: Collection[Tasks], own: CPUSet) -> bool:
     """Return whether a pod's CFS quota can be removed safely.
 
-    The pod quota is the only host-side limit on a sandboxed pod.
-
-    All containers of a pod use one runtime, so one container with tasks in its own cgroup rules out a sandbox.
+    A sandboxed pod needs the quota, which is its only limit on the host. If any container's tasks are in that
+    container's cgroup, the pod is not sandboxed, because all containers of a pod use the same runtime.
     """
     if any(each.is_managed for each in tasks):
         return True

@@ -249,10 +249,10 @@ def _format_quota(quota_us: int | None) -> str:
 def mark_unenforced_on_released_node(
     verdicts: Mapping[ContainerCgroup, Verdict], allocated: Intents
 ) -> Mapping[ContainerCgroup, Verdict]:
-    """Mark the containers whose exclusive CPUs or memory nodes are not enforced because the node is released.
+    """Mark containers with exclusive CPUs or pinned memory as not enforced, because pinning is removed from the node.
 
-    verdicts: checked against the settings of a released node, so that a failed release keeps its reason.
-    allocated: the intents that would otherwise apply.
+    verdicts: the results of verifying the unpinned settings. Failures keep their original reason.
+    allocated: the settings that would apply with pinning enabled.
     """
 
     def holds(key: ContainerCgroup) -> bool:
@@ -272,7 +272,7 @@ def apply_grace_period(
 
     Returns the updated verdicts and the next `missing_since`.
 
-    outdated: UIDs of pods whose source is unreachable, so that their status may never catch up.
+    outdated: UIDs of pods whose source is unreachable. Their status may be stale, so their grace period is extended.
     """
     since = {
         key: now if key.pod in outdated else missing_since.get(key, now)

@@ -96,11 +96,11 @@ def _take_full_second_topology_level(topology: CPUTopology, free: int, need: int
 
 
 def _take_cpus_by_uncore_cache(topology: CPUTopology, free: int, need: int) -> int:
-    """Select whole free uncore caches, then the remainder from a single cache if it fits exactly.
+    """Select whole free uncore caches, then the remaining CPUs from a single cache if they fit exactly.
 
-    Whole caches are considered only if at least an average cache is needed, which is the kubelet's threshold. CPUs
-    without an uncore cache come last. The kubelet rechecks whole caches for every cache that it visits; one pass is
-    equivalent, because a cache that did not fit the first time never fits later.
+    As in the kubelet, whole caches are taken only if `need` is at least the average cache size.
+    CPUs without an uncore cache come last.
+    One pass gives the same result as the kubelet's repeated passes, because `need` only decreases.
     """
     order = _sort_available_uncore_caches(topology, free)
     if topology.without_uncore:
@@ -182,7 +182,7 @@ def _lowest_numbered_cpus(mask: int, count: int) -> int:
 def _take_cpus_from_one_uncore_cache(cores: Iterable[int], free: int, need: int) -> int:
     """Select exactly `need` CPUs from one uncore cache, in core order. Return 0 if there is no exact fit.
 
-    For an odd need, one surplus CPU is dropped, so that an odd request also stays within one cache
+    An odd request may take only part of the last core, so that it still fits in one cache
     (kubernetes/kubernetes#131850).
     """
     part = threads = 0
@@ -256,12 +256,12 @@ def _sort_available_uncore_caches(topology: CPUTopology, free: int) -> list[int]
 
 
 def _pick_distributed(topology: CPUTopology, free: int, need: int, options: PickOptions, min_numa_nodes: int) -> int:
-    """Select `need` CPUs from `free` in whole groups, from the fewest NUMA nodes that can share them evenly.
+    """Distribute `need` CPUs evenly across as few NUMA nodes as possible, in whole CPU groups.
 
-    `free` must have enough CPUs. Falls back to packed selection if `need` is not a multiple of the group size, or if no
-    number of nodes works.
+    Falls back to packed selection if `need` is not a multiple of the group size, or if no even split exists.
 
-    min_numa_nodes: the number of nodes to try first; if that many cannot share evenly, the largest number that can.
+    free: must contain enough CPUs.
+    min_numa_nodes: the node count to try first. Larger counts are tried next, then smaller ones.
     """
     group_size = options.cpu_group_size
     if need % group_size == 0:

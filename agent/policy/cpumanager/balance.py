@@ -78,7 +78,7 @@ class _BalanceScoreConverter:
         return (isqrt(4 * deviations // self.nodes) + 1) // 2
 
     def max_cost_for_score(self, score: int) -> int:
-        """Return the largest balance cost whose rounded score is at most this score. No cost has a negative score."""
+        """Return the largest cost whose rounded balance score is at most `score`. A negative score excludes all costs."""
         if score < 0:
             return -_NEVER
         deviations = (self.nodes * (2 * score + 1) ** 2 - 1) // 4
@@ -237,10 +237,11 @@ class _Remainder:
         return range(1, min(self._left, max(self._groups)) + 1)
 
     def _find_subset_with_one_group_per_node(self, limit: int) -> Sequence[int] | None:
-        """Find the first assignment that takes at most one CPU group per NUMA node and costs at most `limit`.
+        """Find the first distribution that takes at most one CPU group per NUMA node and costs at most `limit`.
 
-        Returns the groups per node, or None. In a subset of at least `left` nodes, the first `left` provide one group each. So
-        the larger the subset, the fewer nodes at the end of the order can provide one.
+        Returns the groups per node, or None.
+        The kubelet tries large node subsets first, and takes one group from each of a subset's first `left` nodes.
+        Distributions that use only early nodes are therefore found first.
         """
         left = self._left
         wanted = -((limit - left * self._size) // 2)  # the total spare CPUs that the contributing nodes need
@@ -262,9 +263,9 @@ class _Remainder:
         return given
 
     def _possible_node_contributions(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
-        """Return a NUMA node's options in the round-robin distribution, as (CPU groups taken, continues) pairs.
+        """Return the numbers of CPU groups that a NUMA node can contribute to the round-robin distribution.
 
-        continues: whether the final, partial round goes on to the next node.
+        Each item is (number of groups, whether the final partial round continues to the next node).
         """
         groups = self._groups[place]
         if groups <= rounds:
@@ -277,8 +278,8 @@ class _Remainder:
     def _lowest_cost_for_rounds(self, rounds: int) -> int:
         """Return the lowest balance cost of a round-robin distribution with `rounds` full rounds and one partial round.
 
-        Uses dynamic programming from the last NUMA node to the first. Two tables hold the cost by CPU group count: one
-        while the partial round continues, and one after it has ended.
+        Uses dynamic programming from the last NUMA node to the first. Two tables map a CPU group count to its cost:
+        `going_on` for nodes within the partial round, and `ended` for nodes after it.
         """
         going_on = ended = [0] + [_NEVER] * self._left
         for place in reversed(range(len(self._spare))):

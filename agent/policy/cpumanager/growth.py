@@ -1,7 +1,7 @@
 """Resizes a set of exclusive CPUs: `grow` adds CPUs, and `shrink` removes some.
 
-A larger set contains the previous one, and a smaller set contains the initial allocation (KEP-5554). CPUs are chosen
-by the admission rules, so a set that has grown is as well aligned as possible without moving the container.
+Scaling up keeps all current CPUs, and scaling down keeps the initial allocation (KEP-5554). New CPUs are chosen
+by the admission rules, which gives the best alignment possible without moving the container.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ def _choose_enlarged_cpuset(
 def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
     """Shrink the cpuset `held` to `total` CPUs, keeping its initial allocation.
 
-    The other CPUs are chosen as if the initial allocation grew again, preferring its own NUMA nodes.
+    The remaining CPUs are selected from `held` with `grow`, preferring the NUMA nodes of the initial allocation.
 
-    first: the initial allocation; CPUs that are no longer in `held` (they went offline) are ignored.
+    first: the initial allocation. CPUs that have gone offline are ignored.
     """
     kept = first & held
     if total >= len(held):
@@ -75,7 +75,10 @@ def _cpus_if_newly_admitted(
 
 
 def _grow_on_each_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
-    """Grow the cpuset `held` to match the per-NUMA-node CPU counts of `ideal`. Return None if any count is exceeded."""
+    """Grow the cpuset `held` until it has as many CPUs on each NUMA node as `ideal`.
+
+    Returns None if `held` already has more CPUs than `ideal` on some node.
+    """
     result = held
     for mask in manager.topology.numa_masks.values():
         node = CPUSet(mask)

@@ -45,10 +45,10 @@ def requests_isolated_cpus(pod: Pod, container: str) -> bool | None:
 def ordinary_or_isolated_choices(
     manager: CPUManager, pod: Pod, counts: Mapping[str, int], free: CPUSet, min_shared: int
 ) -> Iterator[dict[str, CPUSet]]:
-    """Yield the possible choices of ordinary or isolated CPUs per container, preferred first. Yields at least one.
+    """Yield the ways to assign ordinary or isolated CPUs to each container, in order of preference.
 
-    Combinations that need more CPUs than are free are skipped. If all do, each container gets the kind with more free
-    CPUs, so that the rejection reports the larger number.
+    Only combinations that fit in the free CPUs are yielded. If none fits, one fallback is yielded: each container
+    gets the kind with more free CPUs, so that the rejection reports the larger number.
 
     counts: exclusive CPUs by container, or by `POD`.
     free: see `CPUManager.free`.
@@ -138,7 +138,7 @@ def describe_free_ordinary_and_isolated_cpus(manager: CPUManager, free: CPUSet) 
 
 
 def describe_missing_load_balancing(manager: CPUManager | None, cpu: CPUState, pod: Pod) -> str:
-    """Describe the pod's containers whose threads the kernel does not spread over their CPUs; "" if there are none."""
+    """Describe the pod's containers that lack kernel load balancing because they use isolated CPUs; "" if there are none."""
     if manager is None or not manager.isolated:
         return ""
     texts = []

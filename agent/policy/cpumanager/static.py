@@ -71,7 +71,7 @@ class CPUManager:
 
     @property
     def group_size(self) -> int:
-        """The SMT width: the machine-wide integer average that the kubelet's messages quote."""
+        """The average number of threads per core (the SMT width), rounded down as in the kubelet's messages."""
         return self.topology.cpus_per_core
 
     @property
@@ -108,9 +108,11 @@ def pick_options(topology: CPUTopology, options: StaticOptions) -> PickOptions:
 def reserve(
     topology: CPUTopology, options: StaticOptions, explicit: CPUSet, count: int, isolated: CPUSet = _NO_CPUS
 ) -> CPUManager:
-    """Create the static policy with its reserved CPUs: the explicit set, or `count` CPUs selected as for a container.
+    """Create the static policy and reserve CPUs for the system.
 
+    explicit: the CPUs to reserve. If empty, `count` CPUs are selected with the normal allocation algorithm.
     isolated: CPUs that are never shared. They are selected last.
+
     Raises CPUReservationError if the set's size is not `count`, a CPU does not exist, or the shared pool would be empty.
     """
     reserved = explicit
@@ -140,9 +142,9 @@ def reserve(
 
 
 def exclusive_cpus(container: Container) -> int:
-    """Return the number of exclusive CPUs for a container of a Guaranteed pod; 0 unless its request is an integer.
+    """Return the number of exclusive CPUs for a container of a Guaranteed pod; 0 if its CPU request is fractional.
 
-    A request is an integer if its rounded-up value times 1000 equals its rounded-up value in millicores.
+    The request is first rounded up to whole millicores.
     """
     quantity = container.resources.requests.get("cpu")
     if quantity is None or quantity.value() * 1000 != quantity.milli_value():

@@ -65,7 +65,9 @@ def _is_one_node_of_numa_group(machine: MachineState, nodes: NodeMask) -> bool:
 
 
 def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
-    """Return the topology hints for a memory increase. Each includes the current NUMA nodes; empty tuples if none fits.
+    """Return the topology hints for a memory increase, by resource. Every hint includes the current NUMA nodes.
+
+    If the increase does not fit, each resource has an empty tuple.
 
     machine: the state without the container's current allocation.
     """
@@ -88,7 +90,7 @@ def staying_hints(machine: MachineState, request: Request, held: NodeMask) -> Pr
 
 
 def containing(family: CapacityHints, held: NodeMask) -> CapacityHints | tuple[Hint, ...]:
-    """Return the hints of `family` whose mask contains the NUMA nodes `held`."""
+    """Filter a resource's topology hints to those that include all NUMA nodes in `held`."""
     others = tuple(mask for mask in family.others if not held & ~mask)
     narrowed = replace(family, required=family.required | held, others=others)
     return narrowed if others or narrowed.is_open() else ()

@@ -51,7 +51,7 @@ class MissingHugepages:
 
 
 class HugepagesInUse(AllocationError):  # noqa: N818 - a negative result, not a failure
-    """The hugepages are not allocated to any pod, but the kernel reports them in use."""
+    """Too few hugepages are free, because pages are in use outside the memory manager's allocations."""
 
     def __init__(self, missing: tuple[MissingHugepages, ...]) -> None:
         super().__init__(

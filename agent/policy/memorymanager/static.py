@@ -186,7 +186,8 @@ def shrink_init_blocks(
 ) -> dict[str, Blocks]:
     """Subtract the memory that `container` reuses from the blocks of earlier init containers, stopping at zero.
 
-    Only blocks of the same type on the same NUMA nodes are reused, so the pod's blocks still add up to what is charged.
+    This keeps the sum of the pod's blocks equal to the memory charged for the pod.
+    Only blocks of the same type on the same NUMA nodes are reused.
     """
     result = dict(entries)
     for block in blocks:

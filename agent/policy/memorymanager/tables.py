@@ -179,7 +179,7 @@ def _restrict_to_pods(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
 def _block_bytes_by_numa_node(left: Split, blocks: Blocks) -> Split:
     """Return the bytes of these blocks per NUMA node.
 
-    left: the reserved bytes beyond single-node blocks; multi-node blocks are subtracted from it.
+    left: each node's reserved bytes that remain for multi-node blocks. Updated in place.
     """
     result: Split = {}
     for block in blocks:
@@ -194,7 +194,7 @@ def _block_bytes_by_numa_node(left: Split, blocks: Blocks) -> Split:
 
 
 def cut(left: Split, blocks: Blocks) -> Split:
-    """Carve a container's memory blocks out of the pod-level remainder `left`, and return the bytes per NUMA node."""
+    """Subtract a container's memory blocks from the pod's remaining memory (`left`), and return their bytes per NUMA node."""
     result: Split = {}
     for block in blocks:
         size = block.size

@@ -17,17 +17,20 @@ def charged(record: PodRecord) -> Pod:
 
 
 def effective(record: PodRecord) -> Pod:
-    """Return the pod as schedulers count it: max(desired, allocated, actual), without the desired sizes if infeasible."""
+    """Return the pod with its effective resources, as schedulers count them: max(desired, allocated, actual).
+
+    The desired resources are ignored if the resize is infeasible.
+    """
     resize = record.resize
     held = largest(resize.actual, record.pod)
     return held if resize.desired is None or resize.state is ResizeState.INFEASIBLE else largest(held, resize.desired)
 
 
 def occupied(record: PodRecord) -> Pod:
-    """Return the pod with the requests that count when other pods are resized: allocated, plus memory not yet released.
+    """Return the pod with the resources that it currently occupies: its allocation, plus memory not yet released.
 
-    Desired sizes do not count, or two deferred resizes would block each other. CPU is compressible, so it is released
-    immediately.
+    Other pods' resizes are checked against this size. Desired sizes are ignored, so that two deferred resizes cannot
+    block each other. CPU is compressible, so it is released immediately.
     """
     actual = record.resize.actual
     if actual is None:
@@ -54,7 +57,10 @@ def largest(one: Pod | None, other: Pod) -> Pod:
 
 
 def _max_pod_level_resources(one: Pod, other: Pod) -> ResourceRequirements | None:
-    """Return the larger pod-level resources. If a resize adds them, the earlier size counts as the sum of its containers."""
+    """Return the maximum of the pod-level resources before and after a resize.
+
+    If the pod had no pod-level resources before, the total requests of its containers are used instead.
+    """
     if other.resources is None:
         return None
     own = _max_requirements(one.resources or other.resources, other.resources)

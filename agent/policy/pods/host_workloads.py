@@ -61,7 +61,7 @@ def uid_of_workload_slice(unit: str) -> str:
 
 
 def container_engine(command: Sequence[str]) -> str:
-    """Return the container engine (such as docker) with which this command starts a container in another cgroup; else ""."""
+    """Return the container engine (such as docker) if this command starts a container in a separate cgroup; otherwise ""."""
     text = " ".join(command)
     words = [PurePosixPath(word).name for word in text.split()]
     if not words or _SAME_CGROUP.search(text):

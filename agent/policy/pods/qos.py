@@ -15,10 +15,11 @@ _QOS_RESOURCES = (CPU, MEMORY)  # no other resource affects the QoS class
 def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
     """Compute the QoS class from the pod spec.
 
-    If `.spec.resources` is set, even if empty, only it counts; otherwise all containers do, including init containers.
+    Uses `.spec.resources` if it is set (even if empty), and otherwise all containers, including init containers.
     A zero amount counts as unset.
+
     BestEffort: no requests or limits.
-    Guaranteed: cpu and memory limits everywhere, and the sums of requests and of limits are equal.
+    Guaranteed: all cpu and memory limits are set, and total requests equal total limits.
     Burstable: all other pods.
 
     pod_level_resources: the feature gate PodLevelResources.

@@ -24,7 +24,7 @@ _APISERVER = "apiserver"
 
 @dataclass(frozen=True, slots=True)
 class UnconfirmedPods:
-    """The pods not yet seen in any pod list since the agent started or their source was last unreachable."""
+    """The known pods that no pod list has confirmed yet, after an agent start or an outage of their source."""
 
     uids: frozenset[str] = frozenset()  # these keep their allocations although they may be missing from the list
     listed: frozenset[str] = frozenset()  # at the last update

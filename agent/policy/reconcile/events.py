@@ -87,7 +87,10 @@ def _pod_events(reported: _ReportedReasons, record: PodRecord, unplaced: PodProb
 
 
 def _unplaced_reason_to_report(record: PodRecord, *, accepted: bool) -> PodProblem | None:
-    """Return the unplaced reason to report; None while the pod waits for devices, or the kubelet may still reject it."""
+    """Return the reason why the pod is unplaced, or None if it is too early to report one.
+
+    It is too early while the pod waits for devices, or while the kubelet may still reject the pod.
+    """
     uncertain = record.phase is PodPhase.ADMITTED and not accepted
     return None if uncertain or is_awaiting(record.unplaced) else record.unplaced
 

@@ -18,10 +18,10 @@ _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
 
 
 def may_hold(qos: QOSClass | None, managers: Managers) -> bool:
-    """Return whether a pod of this QoS class may get exclusive CPUs or pinned memory, and so must be admitted first.
+    """Return whether pods of this QoS class can get exclusive CPUs or pinned memory, and so must wait for admission.
 
-    Uses only the QoS class, which the runtime knows before the pod is listed. One container's fractional CPU
-    request is inconclusive: a later container of the pod may request exclusive CPUs.
+    The runtime knows the QoS class before the pod is listed. A single container's CPU request is not checked,
+    because another container of the pod may request exclusive CPUs.
 
     qos: None for a container that the kubelet does not manage.
     """
@@ -37,10 +37,12 @@ def needs_cpuset_before_start(qos: QOSClass | None, managers: Managers, grants: 
 def container_start_delay_reason(
     managers: Managers, record: PodRecord | None, listed: DesiredPod | None, default: str, *, is_restart: bool
 ) -> str:
-    """Return why a container of this pod must not be created yet; "" if it may start.
+    """Return why a container of this pod must wait before it is created; "" if it may start.
+
+    An unknown pod (`record` and `listed` are both None) never waits, because it may be critical.
 
     record: None if no decision about the pod is saved yet.
-    listed: the pod as its source lists it now. If both are None the pod may be critical, so it starts.
+    listed: the pod as its source lists it now.
     default: `enforcement.unplaced`.
     is_restart: the container has run before.
     """

@@ -67,7 +67,7 @@ class Refused:
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
 
     def after(self, last: Refused | None) -> Refused:
-        """Return a copy of this rejection that carries over the reason history of `last`, if the pod is the same."""
+        """Return this rejection with the earlier reasons copied from `last`, if both are for the same pod."""
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
         return replace(self, earlier_reasons=last.earlier_reasons | {last.reason})

@@ -1,8 +1,7 @@
 """Finds the pods that a reconciliation can skip.
 
-A pod is steady if its record already reflects what its source lists and it waits for nothing, so that no step would
-change it, whatever happens to other pods. Skipping is only an optimization: `decide` returns the same plan with and
-without a `Scope`.
+A pod is steady, and can be skipped, if its record matches its source and nothing is pending for it.
+Skipping is only an optimization: `decide` returns the same plan with and without a `Scope`.
 """
 
 from __future__ import annotations

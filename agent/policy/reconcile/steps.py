@@ -95,7 +95,7 @@ class Reconciliation:
         self.released = True
 
     def free_for(self, record: PodRecord) -> Grants:
-        """Return the allocations to check this pod's resize against, with other pods' unreleased memory reserved."""
+        """Return the allocations used to check this pod's resize. Memory that other pods have yet to release counts as used."""
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:

@@ -231,8 +231,7 @@ def _recover_memory_allocation(
 ) -> tuple[dict[str, Blocks], Blocks]:
     """Return the memory recovered from a pod's cgroups: the blocks by container, and the pod-level blocks.
 
-    A container that is bound to a subset of the NUMA nodes has its memory there. One that may use all nodes proves
-    nothing, unless the machine has only one.
+    Memory is recovered only for containers bound to a subset of the NUMA nodes, or on a machine with one NUMA node.
     """
     if managers.memory is None:
         return {}, ()

@@ -22,7 +22,7 @@ from agent.policy.repair.plan import Change, Holders, RepairPlan, RepairRule, Re
 def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRecord], change: Change) -> RepairPlan:
     """Compare the grants with the machine and the configuration in `managers`, and return the repair plan.
 
-    If the grants already match, the plan has no steps, and its `safe` and `whole` equal them.
+    If everything matches, the plan has no steps and leaves the grants unchanged.
 
     records: the pods of the state, in admission order.
     """

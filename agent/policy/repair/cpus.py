@@ -1,7 +1,7 @@
-"""The CPU part of a repair: every CPU must be exactly one of shared, allocated to one pod, reserved, or free and isolated.
+"""Repairs the CPU state, and decides which changes can be applied automatically.
 
-The shared pool is derived: it is all managed CPUs that are not allocated. This module decides which changes to the
-pool and to the allocations can be applied automatically.
+Every CPU must be in exactly one category: shared, allocated to one pod, reserved, or isolated and free.
+The shared pool is recomputed as all managed CPUs minus the allocated ones.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _repair_with_policy_none(cpu: CPUState, change: Change, holders: Holders, he
 def _config_change_steps(
     manager: CPUManager, cpu: CPUState, change: Change, held: Mapping[str, CPUSet]
 ) -> list[RepairStep]:
-    """Return the steps that report configuration changes. They are listed before their consequences."""
+    """Return the repair steps that report configuration changes. These come before the steps that the changes cause."""
     was, now = change.was, change.now
     steps = []
     if was is not None and was.cpu_policy == "none":

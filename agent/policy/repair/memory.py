@@ -1,7 +1,7 @@
-"""The memory part of a repair: a NUMA node's free memory must be its total minus reservation, hugepages and allocations.
+"""Repairs the memory state by recomputing the NUMA nodes' memory tables from the pods' allocations.
 
-The pods' blocks record the allocations, so the tables can be recomputed. Totals differ slightly after every boot;
-what matters is whether all allocated memory still exists.
+On each NUMA node, free memory must equal the total minus the reservation, hugepages and allocations.
+Totals differ slightly after every boot. This is harmless as long as all allocations still fit.
 """
 
 from __future__ import annotations

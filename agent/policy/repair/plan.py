@@ -51,7 +51,7 @@ class RepairStep:
 
 @dataclass(frozen=True, slots=True)
 class RepairPlan:
-    """A repair's steps, with the resulting grants if only the safe steps are applied and if all steps are."""
+    """The steps of a repair and two resulting sets of grants: after the safe steps only, and after all steps."""
 
     steps: tuple[RepairStep, ...]
     safe: Grants  # after the safe steps; the allocations of running pods are unchanged
@@ -62,8 +62,8 @@ class RepairPlan:
     def policy_until_applied(self, change: Change) -> PolicyInForce:
         """Return the policies to persist in the state while repair steps are pending.
 
-        For each pending step, the previous policy is kept, so that the step is still pending after a restart. Unconfirmed
-        new CPUs are omitted. A policy stays in effect while pods still have allocations from it.
+        The result keeps the old settings for pending steps, so that a restart detects the same steps again.
+        A disabled policy is kept while pods still have allocations from it, and unconfirmed new CPUs are omitted.
         """
         was, now = change.was, change.now
         unconfirmed = union(step.cpus for step in self.waiting if step.rule is RepairRule.CPUS_ADDED)

@@ -124,10 +124,10 @@ def _check_infeasible(
 
 
 def _is_request_changed(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
-    """Return whether the resize changes a container's request for this resource, or that of a pod-level allocation.
+    """Return whether the resize changes the request for this resource, for a container or a pod-level allocation.
 
-    Regular init containers are ignored. The kubelet checks only containers, and would leave a resized pod's allocation
-    unchanged (docs/reference/differences.md).
+    Regular init containers are ignored. The kubelet differs: it checks only containers, so it leaves a pod-level
+    allocation unchanged (docs/reference/differences.md).
     """
     before = {container.name: container.resources.requests.get(resource) for container in allocated.containers}
     if any(

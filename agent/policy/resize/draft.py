@@ -120,9 +120,10 @@ class ResizeDraft:
         return merged.best
 
     def cpu_provider(self, held: CPUSet, total: int, *, of_containers: bool = False) -> ProviderHints:
-        """Return the topology hints for `total` CPUs that include `held`.
+        """Return the topology hints for resizing the cpuset `held` to `total` CPUs.
 
-        of_containers: whether `held` is the union of all containers' CPUs, each of which grows within its own kind.
+        of_containers: whether `held` combines the CPUs of all containers. Each container then keeps its CPU kind
+        (ordinary or isolated).
         """
         manager = self.managers.cpu
         if manager is None or not held:

@@ -99,7 +99,7 @@ def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGra
 
 
 def _lower_minimum_to_new_request(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
-    """Drop the parts of the minimum allocation that exceed the new request, so that the pod can shrink to that request."""
+    """Relax the pod's minimum allocation so that the pod can shrink: drop any part that exceeds the new request."""
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
         {name: _drop_blocks_if_above_request(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},

@@ -69,9 +69,9 @@ def _hints_by_device_resource(nodes: NodeMask, held: DeviceNodes, allocatable: D
 def _hints_for_device_resource(
     nodes: NodeMask, held: Sequence[NodeMask], existing: Sequence[NodeMask]
 ) -> ResourceHints:
-    """Return the hints for one device resource; None (no preference) if a device is not local to any NUMA node.
+    """Return the hints for one device resource; None (no preference) if a device has no NUMA affinity.
 
-    The kubelet treats that case as impossible. But it has already allocated the device, so the pod must still be placed.
+    The kubelet would treat such a request as unsatisfiable. pinfold accepts it, because the device is already allocated.
     """
     near = [mask & nodes for mask in held]
     if not near or not all(near):

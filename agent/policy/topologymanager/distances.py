@@ -57,16 +57,19 @@ def _numa_distances(numa_nodes: NodeMask, rows: tuple[tuple[int, ...], ...]) -> 
 
 
 def nearest(pair: Sequence[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
-    """Return each NUMA node's prefix sums of distances to the other nodes, nearest first."""
+    """Return, for each NUMA node, the total distance to its nearest 0, 1, 2, ... other nodes."""
     return tuple(tuple(accumulate(sorted([*row[:rank], *row[rank + 1 :]]), initial=0)) for rank, row in enumerate(pair))
 
 
 def fittest(masks: Iterable[NodeMask], target: int, distances: NUMADistances | None) -> NodeMask | None:
     """Return the best NUMA node mask, or None if there are no masks.
 
-    Masks with `target` nodes are best, then the next smaller ones, then the next larger ones. Among masks of one size, the
-    closest nodes win if distances are given, and then the lowest value. This order is equivalent to the kubelet's pairwise
-    comparison of non-preferred hints or, with target 1, of preferred hints.
+    Masks are ranked by:
+    1. Node count: exactly `target`, then fewer (largest first), then more (smallest first).
+    2. Shortest total distance, if `distances` is given.
+    3. Lowest mask value.
+
+    This matches the kubelet's order for non-preferred hints. With `target` 1, it matches the order for preferred hints.
     """
     by_size: dict[int, list[NodeMask]] = {}
     for mask in masks:

@@ -36,9 +36,9 @@ class Requirement:
 class CapacityHints:
     """All topology hints of one resource, described by a rule instead of a list.
 
-    The hints are every mask within `nodes` that contains `required` and meets all `needs`, plus the masks in `others`.
-    A hint is preferred if it has `preferred_size` nodes or, with `sockets` (align-by-socket), if it spans exactly
-    `socket_count` sockets.
+    A mask is a hint if it is a subset of `nodes`, contains `required` and meets all `needs`. `others` lists extra hints.
+    A hint is preferred if it has `preferred_size` nodes.
+    With align-by-socket, a hint that spans exactly `socket_count` sockets is also preferred.
     """
 
     nodes: NodeMask

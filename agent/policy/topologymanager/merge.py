@@ -135,10 +135,10 @@ def _prefers_node(offer: MergeHints, node: NodeMask) -> bool:
 
 
 def deciding(merged: Merged, numa_nodes: NodeMask, policy: TopologyPolicy) -> tuple[Considered, ...]:
-    """Return the resources that prevent a preferred merged hint; () if it is preferred or nothing was merged.
+    """Return the resources that prevent a preferred NUMA alignment; () if the result is preferred or the policy is none.
 
-    These are the resources without any preferred hint (with single-numa-node: without a single-node one). If each has
-    one but they have none in common, all resources with a NUMA preference are returned.
+    A resource prevents alignment if it has no preferred hint. With single-numa-node, that hint must have one node.
+    If the resources only conflict with each other, all resources with a NUMA preference are returned.
     """
     if merged.best.preferred or policy.name is TopologyPolicyName.NONE:
         return ()

@@ -1,12 +1,12 @@
-"""Finds the sets of NUMA nodes that can be the intersection of several hints, without enumerating the hints.
+"""Finds intersections of topology hints by bin packing, without enumerating the hints.
 
-A node is missing from an intersection if at least one mask excludes it. A resource's mask can exclude nodes as long as
-the remaining ones have enough capacity; that surplus is the resource's slack. So an intersection is possible if every
-node outside it can be charged to one resource without exceeding any slack. This is bin packing, which is hard in
-theory but easy on machines with similar nodes. The search is exact unless its budget runs out, and reports which.
+A resource's slack is its spare capacity beyond the request. Its hint can exclude NUMA nodes until the slack is
+used up. A set of nodes is a possible intersection if each remaining node can be excluded by some resource.
+Bin packing is hard in theory, but fast on machines with similar nodes.
+The result is exact unless the search budget runs out, in which case it is marked as inexact.
 
-`Packing.lowest` finds the intersection of a given size with the lowest mask value, and `closest` the one whose nodes
-are closest together (prefer-closest-numa-nodes).
+`Packing.lowest` finds the intersection of a given size with the lowest mask value.
+`closest` finds the one whose nodes are closest together (prefer-closest-numa-nodes).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Room: TypeAlias = tuple[int, ...]  # the remaining slack for each requirement
 
 @dataclass(frozen=True, slots=True)
 class Slack:
-    """A resource's slack (capacity beyond the request), and the slack consumed by excluding each NUMA node."""
+    """A resource's spare capacity, and how much of it is lost if a given NUMA node is excluded."""
 
     limits: tuple[int, ...]  # for each requirement, the amount that may be excluded
     costs: Mapping[int, tuple[int, ...]]  # node -> the slack that excluding it uses; unlisted nodes are required
@@ -56,7 +56,7 @@ class BudgetExhaustedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Rooms:
-    """The beam search states: each is the slack remaining per resource after excluding some NUMA nodes."""
+    """The states of the beam search. Each state is the spare capacity left per resource after excluding some NUMA nodes."""
 
     each: list[Room]
     complete: bool = True  # False if `each` was truncated to the beam width
@@ -94,9 +94,9 @@ class Packing:
         self._beam, self.doubtful = beam, False
 
     def _costs_of_excluding_node(self, node: int) -> list[Room]:
-        """Return the slack cost of excluding this NUMA node, with one option per resource.
+        """Return the ways to exclude this NUMA node, as the spare capacity that each resource would lose.
 
-        If any option costs nothing, only that option is returned.
+        If one resource would lose nothing, only that option is returned.
         """
         ways = []
         for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
@@ -123,7 +123,7 @@ class Packing:
         return SearchResult(best, False)
 
     def _search_lowest_mask(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
-        """Find the lowest mask by depth-first search, excluding the highest-numbered NUMA nodes below `index` first."""
+        """Find the lowest NUMA node mask by depth-first search, trying to exclude the highest-numbered nodes first."""
         if self._can_one_resource_exclude_nodes(index, drops, rooms):
             return kept | sum(1 << node for node in self.ids[: index - drops])
         rooms = self.promising(index, drops, kept, rooms)
@@ -135,7 +135,10 @@ class Packing:
         return self._search_lowest_mask(index - 1, drops, kept | 1 << self.ids[index - 1], rooms)
 
     def allows(self, mask: NodeMask) -> bool:
-        """Return whether the mask is an intersection of one hint per resource. A narrow beam can cause a false negative."""
+        """Return whether the mask can be formed by intersecting one hint per resource.
+
+        The beam search is approximate, so false negatives are possible.
+        """
         if any(_has_enough_slack(self.room, load) for load in self._costs_of_excluding_other_nodes(mask)):
             return True
         rooms = Rooms([self.room])
@@ -145,7 +148,7 @@ class Packing:
         return bool(rooms.each)
 
     def _costs_of_excluding_other_nodes(self, mask: NodeMask) -> Iterator[Room]:
-        """Yield each resource's slack cost of excluding all NUMA nodes outside the mask."""
+        """Yield the spare capacity that each resource would lose if all NUMA nodes outside the mask were excluded."""
         outside = [rank for rank, node in enumerate(self.ids) if not mask >> node & 1]
         for sums, stuck in self._exclusion_cost_prefix_sums:
             if all(stuck[rank + 1] == stuck[rank] for rank in outside):
@@ -153,7 +156,7 @@ class Packing:
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
 
     def charge(self, index: int, rooms: Rooms) -> Rooms:
-        """Exclude the NUMA node at `index`, and return the next search states; empty if no resource has enough slack."""
+        """Exclude the NUMA node at `index` and return the next search states; empty if no resource can spare the node."""
         ways = self._charges[index]
         self.budget.spend(len(rooms.each) * len(ways) + 1)
         left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
@@ -167,7 +170,7 @@ class Packing:
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
     def _normalize_remaining_slack(self, room: Room) -> Room:
-        """Canonicalize a search state by sorting the slack of resources with identical hints."""
+        """Normalize a search state so that equivalent states compare equal. Resources with identical hints are sorted."""
         if not self._identical_families:
             return room
         result = list(room)
@@ -177,7 +180,7 @@ class Packing:
         return tuple(result)
 
     def _can_one_resource_exclude_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
-        """Return whether a single resource has enough surplus to exclude the `drops` highest NUMA nodes below `index`."""
+        """Return whether one resource alone has enough spare capacity to exclude the next `drops` NUMA nodes below `index`."""
         if drops > index or not rooms.each:
             return False
         if drops == 0:
@@ -192,7 +195,7 @@ class Packing:
 
     @cached_property
     def _exclusion_cost_prefix_sums(self) -> list[tuple[list[Room], list[int]]]:
-        """Per-resource prefix sums over the NUMA nodes: (exclusion costs, counts of non-excludable nodes)."""
+        """Running totals over the NUMA nodes, per resource: (capacity lost by excluding them, number of required nodes)."""
         result = []
         for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
             total = [0] * len(self.room)
@@ -207,9 +210,9 @@ class Packing:
         return result
 
     def promising(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> Rooms:
-        """Prune the search states that lack the slack to exclude `drops` more NUMA nodes below `index`.
+        """Discard search states with too little spare capacity to exclude `drops` more NUMA nodes below `index`.
 
-        Sets `doubtful` if no state survives but a state dropped by the beam might have.
+        Sets `doubtful` if no state remains and the beam limit may have discarded a valid one.
 
         kept: the nodes at `index` or above that stay in the intersection.
         """
@@ -225,7 +228,7 @@ class Packing:
         return Rooms(each, rooms.complete)
 
     def _exclusions_exceed_total_slack(self, index: int, drops: int, kept: NodeMask) -> bool:
-        """Return whether excluding `drops` more NUMA nodes would exceed the total slack of all resources."""
+        """Return whether excluding `drops` more NUMA nodes would exceed the combined spare capacity of all resources."""
         out = [rank for rank in range(index, len(self.ids)) if not kept >> self.ids[rank] & 1]
         self.budget.spend(len(out))
         return any(
@@ -235,13 +238,13 @@ class Packing:
 
     @cached_property
     def _pruning_bounds(self) -> list[tuple[Room, list[int], list[list[int]]]]:
-        """The lower bounds used to prune the search. Each is a tuple (weights, costs, cheapest).
+        """Lower bounds on the cost of excluding NUMA nodes, used to prune the search.
 
-        weights: one per requirement. A bound uses one requirement per resource, and weights all slacks equally.
+        A search state is pruned if a bound exceeds its weighted spare capacity. Each bound is (weights, costs, cheapest).
+
+        weights: one per requirement. They select one requirement per resource and normalize its spare capacity.
         costs: the minimum weighted cost of excluding each NUMA node.
-        cheapest: for the nodes below each index, the minimum total cost of excluding 0, 1, 2, ... of them.
-
-        For any weights, the total cost cannot exceed the remaining slack.
+        cheapest: `cheapest[i][k]` is the minimum total cost of excluding k of the first i nodes.
         """
         result = []
         for chosen in list(
@@ -264,7 +267,7 @@ class Packing:
 
 
 def _requirement_index_ranges(slacks: Sequence[Slack]) -> list[slice]:
-    """Return the index range of each resource's requirements within a `Room` tuple."""
+    """Return the slice that each resource occupies in a tuple of spare capacities (`Room`)."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
 
@@ -274,7 +277,7 @@ def _has_enough_slack(room: Room, load: Room) -> bool:
 
 
 def _keep_pareto_optimal(rooms: list[Room], budget: Budget) -> list[Room]:
-    """Return the Pareto front of the slack tuples, dropping every dominated tuple.
+    """Return the Pareto-optimal search states, dropping any state that another matches or beats in every resource.
 
     `rooms` must be sorted, largest first.
     """
@@ -367,7 +370,7 @@ class _ClosestNodesSearch:
             )
 
     def _can_improve_best_mask(self, index: int, kept: NodeMask, inside: int, cross: list[int], wanted: int) -> bool:
-        """Return whether the nearest nodes below `index` could produce a better mask than the best so far."""
+        """Return whether this branch of the search can still find a better NUMA node mask than the best so far."""
         if self._bound is None:
             return True
         total, mask = self._bound
@@ -381,7 +384,10 @@ class _ClosestNodesSearch:
         return kept | sum(1 << node for node in self._ids[:wanted]) < mask
 
     def _min_added_distance(self, index: int, cross: list[int], wanted: int) -> int:
-        """Return a nearest-neighbour lower bound for the distance added by choosing `wanted` more nodes below `index`."""
+        """Return a lower bound on the distance added by choosing `wanted` more NUMA nodes below `index`.
+
+        The bound assumes that each node is chosen together with its nearest neighbours.
+        """
         if wanted == 0:
             return 0
         near = self._nearest_distance_sums(index)
@@ -391,7 +397,7 @@ class _ClosestNodesSearch:
         return sum(sorted(each)[:wanted])
 
     def _nearest_distance_sums(self, index: int) -> Sequence[Sequence[int]]:
-        """Return each NUMA node's prefix sums of distances, nearest first, among the nodes below `index`. Cached."""
+        """Return each NUMA node's total distance to its nearest 0, 1, 2, ... neighbours below `index`. The result is cached."""
         if index not in self._near:
             self._packing.budget.spend(4 * index)
             self._near[index] = nearest([row[:index] for row in self._pair[:index]])
@@ -442,10 +448,9 @@ class _EquidistantNodeGroups:
         return cls(size, ids, masks, [own[group[0]] for group in groups], within, between)
 
     def min_total_distance(self, index: int, kept: NodeMask) -> int:
-        """Return the minimum total distance of a mask that consists of `kept` and nodes below `index`.
+        """Return the smallest total distance achievable by adding NUMA nodes below `index` to `kept`.
 
-        Distances are shortest within a node group, so the optimum is at a boundary: every group but one contributes its
-        minimum or maximum number of nodes.
+        Nodes in the same group are closest, so the optimum uses at most one group partially. Only such cases are tried.
         """
         least = [(kept & mask).bit_count() for mask in self.masks]
         key = (index, *least)

@@ -159,7 +159,7 @@ def least_size(hints: CapacityHints) -> int:
 
 
 def _slack_of(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeMask = 0) -> Slack | None:
-    """Return how much capacity `nodes` have beyond the requirements of all these hints; None if they have too little."""
+    """Return the spare capacity of `nodes` after meeting these hints' requirements; None if the capacity is insufficient."""
     needs: list[Requirement] = []
     for family in families:
         if family.required & ~nodes:
@@ -189,7 +189,7 @@ def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances
 
 @dataclass(frozen=True, slots=True)
 class _SearchSubspace:
-    """A subspace of the hint search: all intersections that are subsets of `nodes`."""
+    """One part of the search space: the hint intersections that use only the NUMA nodes in `nodes`."""
 
     nodes: NodeMask
     slacks: tuple[Slack, ...]  # what each offer's masks can exclude
@@ -199,7 +199,7 @@ class _SearchSubspace:
         return self.nodes.bit_count()
 
     def lowest_mask_of_size(self, size: int) -> NodeMask:
-        """Return the lowest possible mask of `size` NUMA nodes in this subspace."""
+        """Return the mask of the `size` lowest-numbered NUMA nodes in `nodes`."""
         rest = self.nodes
         for _ in range(size):
             rest &= rest - 1
@@ -236,9 +236,9 @@ class _IntersectionSearch:
         return size
 
     def _split_search_space(self) -> list[_SearchSubspace]:
-        """Split the search space into one part for each combination of the resources' explicitly listed hints.
+        """Split the search space into parts that can be searched separately.
 
-        In each part, the remaining resources use their capacity-based hints.
+        Each part fixes an explicitly listed hint for some resources. The other resources use their capacity-based hints.
         """
         ways: dict[_Combination, None] = {(self._default, ()): None}
         rules: list[CapacityHints] = []
@@ -280,7 +280,7 @@ class _IntersectionSearch:
         return best
 
     def _find_fallback_mask(self, parts: Sequence[_SearchSubspace], size: int) -> NodeMask | None:
-        """Find a fallback mask of this size after the search budget is exhausted, using only one resource's slack."""
+        """Find a fallback mask of `size` NUMA nodes after the search budget runs out, trying one resource at a time."""
         for part in parts:
             for slack in part.slacks if part.size >= size else ():
                 found = Packing(part.nodes, (slack,), Budget(LAST_STEPS)).lowest(size)
@@ -289,9 +289,9 @@ class _IntersectionSearch:
         return None
 
     def _best_mask_of_nearest_size(self, parts: Sequence[_SearchSubspace], target: int) -> NodeMask | None:
-        """Return the largest intersection below the target size, or else the smallest one above it.
+        """Return the hint intersection nearest to the target size, preferring fewer NUMA nodes over more.
 
-        Within a subspace, the full node set and every superset of an intersection are also intersections.
+        Each part's full node set is itself an intersection, so only sizes above the target need a search.
         """
         smaller = [part.nodes for part in parts if part.size < target]
         if smaller:

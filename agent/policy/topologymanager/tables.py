@@ -38,7 +38,7 @@ class Universe:
         return 1 << len(self.nodes)
 
     def number(self, mask: NodeMask) -> int:
-        """Return the table index of a mask. All its nodes must belong to the universe."""
+        """Return the table index of a NUMA node mask. The mask must contain only nodes that the table covers."""
         if self.nodes[-1:] == (len(self.nodes) - 1,):
             return mask
         return sum(1 << self.nodes.index(node) for node in bits(mask))
@@ -92,7 +92,10 @@ def preferred_sizes(hints: CapacityHints, universe: Universe) -> Table:
 
 
 def _build_node_subsets_table(universe: Universe, nodes: NodeMask, required: NodeMask) -> Table:
-    """Build the table of the non-empty subsets of `nodes` that contain `required`. `nodes` must be in the universe."""
+    """Build the table of the non-empty subsets of `nodes` that contain `required`.
+
+    `nodes` must be among the table's NUMA nodes.
+    """
     inside = b"\1"
     for node in universe.nodes:
         without = bytes(len(inside)) if required >> node & 1 else inside
@@ -113,10 +116,10 @@ def of_size(size: int, nodes: int) -> Table:
 
 
 def intersections(one: Table, other: Table, universe: Universe) -> Table:
-    """Build the table of all pairwise intersections of the sets of two tables.
+    """Build the table of all pairwise intersections of the node sets in two tables.
 
-    The number of pairs whose intersection contains a set is the product of its superset counts in the two tables.
-    Inverting the superset sum gives the number of pairs whose intersection is exactly that set.
+    For each set, multiplying its superset counts in the two tables counts the pairs whose intersection contains it.
+    Inclusion-exclusion then gives the number of pairs whose intersection equals the set.
     """
     count = len(universe.nodes)
     ways = _superset_counts(one, universe)
@@ -146,7 +149,7 @@ def _superset_bit_offset(step: int) -> int:
 
 @cache
 def _bitmask_of_sets_without_node(step: int, count: int) -> int:
-    """Return a bitmask that selects the 32-bit lanes of the sets without node `step`."""
+    """Return a bitmask that selects the counters of the node sets without node `step`. Each counter has 32 bits."""
     lanes = b"".join(bytes(4) if number >> step & 1 else b"\xff" * 4 for number in range(1 << count))
     return int.from_bytes(lanes, "little")
 

@@ -181,7 +181,7 @@ def repair_command(
 
 
 def _overrides_config(flags: tuple[str, ...]) -> bool:
-    """Return whether --set overrides any key other than those that locate the agent."""
+    """Return whether --set changes the configuration. Keys that only locate the agent are ignored."""
     return not parse_flags(flags).keys() <= _LOCATION_KEYS
 
 

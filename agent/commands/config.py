@@ -224,7 +224,7 @@ def flatten_config(section: Section, prefix: str = "") -> Iterator[tuple[str, An
 
 
 def _present_optional_sections(section: Section, prefix: str = "") -> Iterator[str]:
-    """Yield the dotted keys of the optional sections that are present."""
+    """Yield the dotted key of each optional configuration section that is set."""
     for key, field in type(section).model_fields.items():
         inner = getattr(section, key)
         if isinstance(inner, Section):

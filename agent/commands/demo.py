@@ -158,7 +158,7 @@ def _demo_exclusive_pod(directory: Path, client: ControlClient, pids: Sequence[i
 
 
 def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int]) -> str:
-    """Return a line with the CPUs of the shared pool, and with the affinity that the kernel reports for `pids`."""
+    """Describe the shared pool's CPUs and the actual CPU affinity of the processes `pids` in one line."""
     client.call("look", {})  # returns once the cpusets are applied
     pool = CPUSet.parse(client.call("status", {})["cpus"]["shared"])
     text = f"the shared pool {verb} {cpu_names(pool)}"

@@ -221,9 +221,9 @@ def _load_offline_node(
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
-    """Print the mistakes in manifest files. Return 1 if a pod would be rejected on every node, otherwise 0.
+    """Lint manifest files and print the findings. Return 1 if a pod would be rejected on every node, otherwise 0.
 
-    config: provides the feature gates and the topology scope; with the default configuration, both scopes are checked.
+    config: provides the feature gates and the topology scope. With the default configuration, both scopes are checked.
     output: the output format.
     """
     gates = FeatureGates.of(feature_gates(config), kubelet_version=config.kubeletVersion)

@@ -40,9 +40,9 @@ def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded
 
 
 def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
-    """Return the measured interference, and its causes, for each container or pod that has exclusive CPUs.
+    """Return the measured interference and its causes for each container or pod that has exclusive CPUs.
 
-    `causes` is None in a result for which the causes were not checked.
+    In each result, `causes` is None if the search for causes was skipped.
 
     site: the agent's response to the `interference` request.
     """

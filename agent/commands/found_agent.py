@@ -53,7 +53,10 @@ def find_config(named: Path | None) -> Path | None:
 
 
 def _configured_socket() -> Path:
-    """Return the socket path from the installed configuration. This is the last fallback, because loading the file is slow."""
+    """Return the control socket path from the installed configuration.
+
+    Loading the configuration is slow, so callers try other locations first.
+    """
     from agent.config.load import DEFAULT_PATH, load
 
     with contextlib.suppress(AgentError, OSError):

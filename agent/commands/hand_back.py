@@ -139,10 +139,10 @@ def _update_runtime_cpusets(
 
 
 def _find_container_cgroups(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Mapping[str, ContainerCgroup]:
-    """Return the containers of kubelet-managed pods by container ID.
+    """Return the containers of kubelet-managed pods, keyed by container ID.
 
-    A container with exclusive CPUs is matched to its name by its cpuset. Other containers get an empty name, because they all
-    receive the same settings.
+    The name of a container with exclusive CPUs is found by looking up its cpuset in the state. Shared containers all
+    receive the same settings, so their names are left empty.
     """
     found: dict[str, ContainerCgroup] = {}
     for key, group in (find_kubepods(hierarchy, top, {}) if top is not None else {}).items():
@@ -180,9 +180,10 @@ def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bo
 
 
 def persist_unlimited_quotas(config: Config, state: State, endpoint: str) -> None:
-    """Store an unlimited CPU quota in the runtime for each pinned container that has no quota. Raises CgroupError.
+    """Tell the container runtime which pinned containers run without a CPU quota. Raises CgroupError.
 
-    Otherwise the runtime's next update would restore the quota that was set under the kubelet's none policy.
+    The runtime still stores the quota that was set under the kubelet's none policy, and would reapply it on the
+    container's next update.
     """
     from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
 

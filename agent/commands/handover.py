@@ -196,7 +196,7 @@ def import_command(
 
 
 def _locate_kubelet_as_stopped(config: Config, saved_settings: Path | None) -> Kubelet:
-    """Locate the kubelet as if it were stopped, so that --plan and --apply use the same settings."""
+    """Locate the kubelet, ignoring its running process, so that --plan and --apply see the same settings."""
     kubelet = locate_kubelet(config, stopped=True)
     if saved_settings is None:
         return kubelet
@@ -239,9 +239,10 @@ def _read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
 
 
 def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
-    """Return the backups of the checkpoints that an interrupted import had already replaced.
+    """Return the backed-up kubelet checkpoints that are needed to resume an interrupted import.
 
-    An import was interrupted if one checkpoint has the none policy and the other is still the kubelet's original.
+    An interrupted import is recognized by a mix of checkpoints: one is already replaced (none policy), and the other
+    is still the original.
 
     own: pinfold's state directory.
     """
@@ -256,7 +257,7 @@ def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -
 
 
 def _was_exported_to_kubelet(own: Path, state: State) -> bool:
-    """Return whether the export marker matches `state`, meaning that the kubelet now owns these allocations."""
+    """Return whether the allocations in `state` were exported to the kubelet, according to the export marker file."""
     with suppress(BadInputError):
         return read_file(own / HANDED_BACK) == encode_export_marker(state)
     return False
@@ -269,7 +270,7 @@ def encode_export_marker(state: State) -> bytes:
 def _report_nothing_to_import(directory: Path, own: Path) -> int:
     """Report that the node is already migrated, and return exit status 0.
 
-    Raises BadInputError if pinfold has no state either, which means that the kubelet never allocated anything.
+    Raises BadInputError if pinfold's state is missing: in that case the kubelet never had allocations to migrate.
     """
     with suppress(BadInputError):
         held = len(Holders.of(read_state(own).grants, {}).order)
@@ -336,12 +337,12 @@ def _next_epoch(before: Epoch | None) -> Epoch:
 def save_imported_state(
     store: StateStore, rules: NodeRules, theirs: KubeletState, *, whole: bool = True, replace_any: bool = False
 ) -> bool:
-    """Save the kubelet's allocations as pinfold's state. Return False if the state already contains them.
+    """Save the kubelet's allocations as pinfold's state. Return False if they were already imported.
 
-    whole: True if the whole node is being migrated. The import can then be repeated, and it undoes `pinfold release`.
+    whole: True for a full node migration, which is idempotent and also undoes `pinfold release`.
     replace_any: overwrite the existing state even if it contains pods.
 
-    Raises BadInputError if the existing state contains pods that may not be overwritten.
+    Raises BadInputError if the import would overwrite existing pods.
     """
     directory, change = store.path.parent, rules.policy_change_from(None)
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)

@@ -194,7 +194,7 @@ def _print_file_sizes(prefix: str, files: Mapping[str, bytes]) -> None:
 
 
 def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
-    """Return the configuration, without `full-pcpus-only` if the kubelet would terminate running pods under that option."""
+    """Return the configuration, removing `full-pcpus-only` if that option would make the kubelet terminate running pods."""
     if not (ended := list(ended_by_whole_cores(with_isolated_cpus_shared(state), read_machine(config).topology))):
         return config
     click.echo(

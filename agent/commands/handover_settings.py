@@ -52,10 +52,10 @@ _MANAGER_GATES = {
 def select_settings_to_import(
     loaded: LoadedConfig, kubelet: Kubelet, imported: Imported, drop_in: Path
 ) -> dict[str, Any]:
-    """Return the kubelet settings to import, excluding keys that pinfold's configuration already sets.
+    """Return the kubelet settings to import. Keys that are already set in pinfold's configuration are skipped.
 
-    imported: the kubelet's checkpoints. They record the active policies and reserved memory, even if the config has changed.
-    drop_in: the configuration file written by an earlier import; its settings are imported again.
+    imported: the kubelet's checkpoints, which record the policies and reserved memory that are actually in effect.
+    drop_in: the configuration file written by an earlier import. Keys set in this file are imported again.
     """
     config, kubelet_values = loaded.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
     if imported.cpu_policy == "static":
@@ -109,9 +109,10 @@ def find_missing_kubelet_settings(
 
 
 def _feature_gates_to_import(kubelet_values: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
-    """Return the kubelet's feature gates, filtered to the gates that pinfold supports.
+    """Return the kubelet's feature gates that pinfold supports.
 
-    PodLevelResourceManagers is always set explicitly, because pinfold's default (enabled) could move running pods.
+    The result always includes PodLevelResourceManagers. pinfold enables that gate by default, which could change the
+    CPUs of running pods.
     """
     gates = {name: on for name, on in _get_map(kubelet_values, _GATES).items() if name in known_gates()}
     in_use = bool(imported.grants.cpu.pod_entries or imported.grants.memory.pod_entries)
@@ -230,10 +231,10 @@ def kubelet_settings(
 
 
 def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
-    """Return the configuration with the kubelet's CPU reservation, if both round up to the same number of CPUs.
+    """Return the configuration, using the kubelet's CPU reservation if it rounds up to the same CPU count as pinfold's.
 
-    Changing the kubelet's reservation from 500m to 1 would reserve the same CPU, but lower the node's allocatable CPU. The
-    restarted kubelet would then reject running pods that no longer fit.
+    For example, 500m and 1 both reserve one CPU. Raising the kubelet's value to 1 would lower the node's allocatable
+    CPU, and the restarted kubelet would reject running pods that no longer fit.
     """
     if kubelet_values.get("reservedSystemCPUs") or reserved_by_kubelet(kubelet_values) != reserved_by_kubelet(
         config.model_dump()
@@ -248,9 +249,10 @@ def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, An
 
 
 def _required_reservation_changes(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the kubelet's resource reservations that must change for its static policies to start.
+    """Return the changes to the kubelet's resource reservations that its static policies require.
 
-    The static policies require a CPU reservation, and memory reservations that add up to `reservedMemory`.
+    The static CPU policy needs a CPU reservation. The static memory policy needs the memory reservations to add up
+    to `reservedMemory`.
     """
     counts_cpus = config.cpuManagerPolicy == "static" and not config.reservedSystemCPUs
     counts_memory = config.memoryManagerPolicy == "Static"

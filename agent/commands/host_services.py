@@ -119,10 +119,10 @@ def cpus_for_host_services(config: Config, *, shared: bool) -> tuple[CPUSet, lis
 
 
 def commands_to_apply_drop_ins(changes: Sequence[FileChange], config: Config) -> list[str]:
-    """Return the commands that root must run to apply these changes.
+    """Return the shell commands that root must run to apply the drop-in changes.
 
-    After a drop-in is removed, the unit's cpuset must be widened with a direct write. systemd would write an empty
-    cpuset, which the kernel rejects while the cgroup has processes.
+    Removing a drop-in also requires writing the unit's cpuset directly. systemd tries to reset the cpuset to empty,
+    and the kernel rejects that for a cgroup with processes.
     """
     if all(each.verb is FileAction.KEEP for each in changes):
         return []
@@ -168,7 +168,10 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
 
 
 def _require_pods_outside_host_units(config: Config) -> None:
-    """Raise ConfigError if container cgroups are inside a host unit, where they would be restricted to the reserved CPUs."""
+    """Raise ConfigError if container cgroups are nested in a host unit such as system.slice.
+
+    Such containers would be restricted to the reserved CPUs along with the host services.
+    """
     parent, root = group_path(config.enforcement.parent), kubelet_cgroup_root(config)
     for key, group, workloads in (
         ("enforcement.parent", parent, workload_cgroups(parent)),

@@ -1,7 +1,7 @@
-"""`pinfold checkpoint migrate`: imports or exports a node's allocations when its kubelet is restarted with other policies.
+"""`pinfold checkpoint migrate`: imports or exports a node's allocations when the kubelet restarts with new policies.
 
-It runs as a sidecar of the agent in the DaemonSet's pod. No container is restarted while the kubelet is down, so it
-retries every failure instead of exiting. pinfold's configuration is never changed: it comes only from the chart's values.
+The command runs as a sidecar in the agent's pod. It retries after every failure instead of exiting, because containers
+cannot be restarted while the kubelet is down. It never modifies pinfold's configuration, which the Helm chart manages.
 """
 
 from __future__ import annotations

@@ -207,7 +207,7 @@ def _build_pod_manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -
 
 
 def _fetch_pod_status(host: Host, pod: str) -> Mapping[str, Any] | None:
-    """Return the status of the pod if it is admitted. Raises BadInputError if another pod has its name."""
+    """Return the pod's status, or None if it is not admitted. Raises BadInputError if another pod has the same name."""
     status = host.agent.call("status", {})
     for each in (*status["pods"], *status["refused"]):
         if (each["namespace"], each["name"]) == ("default", pod) and each["uid"] != pod_uid(pod):

@@ -256,7 +256,7 @@ def shared_queue_options(*, reclaim: bool = False, only_files: tuple[str, ...] =
     """Add the options that all queue commands share, and pass them to the command as `context`.
 
     reclaim: also add the options of the reclaim rules.
-    only_files: additional parameters of the command that are a usage error with --server.
+    only_files: the command's own parameters that cannot be combined with --server.
     """
     if "files" in only_files:
         only_files = (*only_files, "more")

@@ -296,9 +296,9 @@ def format_pod_table(
 
 
 def _shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
-    """Return the reasons why a pod uses the shared pool, omitting duplicates of the pod's warnings.
+    """Return the reasons why a pod uses the shared pool. Reasons already shown as pod warnings are omitted.
 
-    every: include the reason of each container.
+    every: return the reason of each container instead of the pod's.
     """
     reasons = dict.fromkeys(each.get("whyShared", "") for each in (pod["containers"] if every else [pod]))
     return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]

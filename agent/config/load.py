@@ -42,7 +42,7 @@ class LoadedConfig:
     own: frozenset[str] = frozenset()
 
     def origin(self, key: str) -> str:
-        """Return the origin of the key's value or of its nearest parent key; "default" if neither was set."""
+        """Return where a key was set, falling back to its nearest parent key and then to "default"."""
         while key:
             if key in self.origins:
                 return self.origins[key]

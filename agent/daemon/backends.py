@@ -54,7 +54,7 @@ def conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyConflict, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """An enforcement backend, built but not yet opened for writing.
+    """An enforcement backend that has not written any cgroup yet.
 
     conflicts: the conflicting kubelet policies; any conflict makes the backend observe-only.
     manager: the result of probing systemd; None if it was not probed.

@@ -1,7 +1,7 @@
 """Tracks the desired configuration, machine topology and mode until they are applied.
 
-A reload, a hotplug event, `pause` and `release` only change the desired values. Every loop iteration calls `apply` until the
-snapshot matches. Meanwhile the agent is not ready and makes no decisions, because its rules are outdated.
+A reload, a hotplug event, `pause` and `release` only change the desired values. The reconcile loop then calls `apply` in
+every iteration until they are in effect. While a change is pending, the agent is not ready and makes no allocation decisions.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class ChangePendingError(AgentError):
 
 
 class DesiredSettings:
-    """The desired rules and mode, which the reconcile loop applies until they are in effect. Used only by the loop.
+    """The desired rules and mode of the agent. Used only by the reconcile loop, which applies them.
 
     source: provides the rules; None if they never change.
     """
@@ -75,7 +75,7 @@ class DesiredSettings:
             self.invalidate_machine()
 
     def pause(self) -> None:
-        """Stop making new exclusive allocations. A released node stays released."""
+        """Pause new exclusive allocations. This has no effect after `pinfold release`."""
         if self._mode is Mode.RUNNING:
             self._mode = Mode.PAUSED
 

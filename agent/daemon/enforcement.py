@@ -326,7 +326,8 @@ class Enforcement:
     def alive(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's running containers.
 
-        The result also contains "" (meaning the pod itself) if the pod's kubepods cgroup has tasks.
+        If the pod's cgroup under kubepods has tasks, the result also includes an empty name that represents the pod.
+
         Raises CgroupError.
         """
         containers = self.running(uid)

@@ -114,10 +114,10 @@ class EventRecorder:
         return tuple(lines)
 
     def record_enforcement(self, done: EnforcementResult, narrow: AgentError | None, at_risk: Iterable[str]) -> None:
-        """Update the health check `enforcement`.
+        """Update the `enforcement` health check from the result of an enforcement pass.
 
-        narrow: the error if a parent cgroup excludes some of the machine's CPUs.
-        at_risk: applied settings that other programs may undo; the agent stays ready.
+        narrow: the error to report if a parent cgroup's cpuset lacks some of the machine's CPUs.
+        at_risk: warnings about settings that other programs may undo. They do not affect readiness.
         """
         self._problems.warn("units", "; ".join(at_risk), "may not stay in force")
         self._counters.observe("pinfold_isolation_gap_seconds", done.gap_seconds)
@@ -146,8 +146,9 @@ class EventRecorder:
             self._problems.clear("enforcement")
 
     def _record_admission_durations(self, decisions: tuple[Decision, ...], seconds: float) -> None:
-        """Record each admission's latency as the iteration's duration divided evenly, because the kubelet's histogram
-        is per pod.
+        """Record the admission latency of each pod.
+
+        The kubelet's histogram has one sample per pod, so the iteration's duration is divided evenly among the pods.
         """
         pods = sum(decision.event in (DecisionKind.ADMITTED, DecisionKind.REFUSED) for decision in decisions)
         for _ in range(pods):

@@ -98,7 +98,8 @@ class Evictions:
     def _back_off(self, pod: Pod, result: EvictionResult, now: float) -> float:
         """Schedule the next attempt to evict this pod, and return the backoff in seconds.
 
-        The backoff also applies after a successful eviction. A failure that is not specific to the pod delays all evictions.
+        The backoff applies after every attempt, including a successful one. A general failure, such as an API server
+        error, also delays the eviction of all other pods.
         """
         failures = self._failures[pod.uid] = self._failures.get(pod.uid, 0) + 1
         doubled = self._rule.interval_seconds * float(1 << min(failures, _MAX_DOUBLINGS))

@@ -1,7 +1,10 @@
 """Loads the saved state at startup, and finds the containers that are already running.
 
-If a newer pinfold version wrote the file, the agent is observe-only. A fallback to an older or empty state starts a new
-epoch. The first iteration adapts the state to the rules and adopts unknown running containers before it admits any pod.
+If the state file was written by a newer pinfold version, the agent runs in observe-only mode. If the file is unusable, the
+agent falls back to an older or empty state and starts a new epoch.
+
+Before admitting any pod, the first reconcile iteration adapts the state to the current rules and adopts running containers
+that are missing from the state.
 """
 
 from __future__ import annotations
@@ -55,7 +58,10 @@ def resume(
 
 
 def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
-    """Return the previous state generation, or an empty state, with an epoch newer than all known epochs."""
+    """Return the fallback state: the previous generation if available, otherwise an empty state.
+
+    The result has a new epoch, which is greater than every known epoch.
+    """
     damaged = {*path.parent.glob(f"{path.name}.damaged-*"), *(aside.kept_as for aside in loaded.set_aside)}
     epochs = [epoch for each in damaged if (epoch := _read_epoch_from_damaged_file(each)) is not None]
     if loaded.state is None:
@@ -69,7 +75,10 @@ def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
 
 
 def _read_epoch_from_damaged_file(path: Path) -> Epoch | None:
-    """Extract the epoch from a damaged state file, so that epochs stay ordered even if the clock was set back."""
+    """Read the epoch from a damaged state file; None if it is not found.
+
+    The next epoch must be greater than this one, even if the system clock was set back.
+    """
     try:
         with path.open("rb") as stream:
             found = _EPOCH.search(stream.read(4096))

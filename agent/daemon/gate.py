@@ -1,9 +1,10 @@
-"""The start gate: the runtime delays a container's first instruction until its cpuset is applied.
+"""The start gate: an NRI plugin that makes the runtime delay a container's start until its cpuset is applied.
 
-At StartContainer the loop writes the container's cgroup and reads it back. That includes shared containers: after a boot, and
-in a Guaranteed pod, their parent cgroups still span exclusive CPUs. The runtime always gets its response within a deadline;
-after a timeout the container starts unpinned, and the next iteration pins it. A plugin cannot wait longer, so a container that
-must wait for free CPUs is rejected at CreateContainer, which the kubelet retries.
+On StartContainer, the reconcile loop writes the container's cgroup and verifies it. Shared containers are gated too, because
+their parent cgroups can include exclusive CPUs (after a boot, or in a Guaranteed pod).
+
+The plugin must respond to the runtime within a deadline. On timeout, the container starts unpinned and is pinned in the next
+iteration. A container that has to wait for free CPUs is rejected on CreateContainer instead, and the kubelet retries it.
 """
 
 from __future__ import annotations
@@ -166,8 +167,9 @@ class StartGate:
 
     @property
     def _sets_cpuset_in_spec(self) -> bool:
-        """Whether the cpuset goes into the container's spec at creation. If so, the runtime reapplies the cpuset on
-        every resize.
+        """Whether the cpuset is added to the container's spec at creation.
+
+        The runtime reapplies a cpuset from the spec on every resize.
         """
         return self.options.required or (self._runtime is not None and self._runtime.wants_cpusets_at_creation)
 

@@ -118,9 +118,9 @@ class HostIsolation:
             self._request_goal(goal)
 
     def wait(self, seconds: float = inf) -> None:
-        """Block a container start until host isolation is applied, or until a timeout.
+        """Block a container start until host isolation is applied or a timeout expires.
 
-        The timeout is shared: if a write hangs, containers that start after the deadline do not wait.
+        All container starts share one deadline, so a hung write cannot delay each of them in turn.
         """
         with self._changed:
             if self._completed != self._requested:
@@ -170,7 +170,7 @@ class HostIsolation:
         return (*stalled, *_describe_problems(self._report))
 
     def stop(self) -> None:
-        """Stop the worker thread without restoring the host settings, because containers also stay pinned."""
+        """Stop the worker thread. Host isolation stays in effect, as does the pinning of containers."""
         self._worker.stop()
         if not self._worker.is_alive():
             self._isolator.irqbalance.close()

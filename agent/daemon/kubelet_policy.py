@@ -39,7 +39,7 @@ class LeftoverStateFile:
 
     @property
     def hint(self) -> str:
-        """The remedy, which depends on the direction of the migration."""
+        """A hint on how to fix the mismatch between the kubelet's state file and its configured policy."""
         if own_pod() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
@@ -64,12 +64,12 @@ class KubeletConflictError(AgentError):
 
 @dataclass(frozen=True, slots=True)
 class KubeletPolicy:
-    """A kubelet's CPU and memory policies, now and after its next start.
+    """A kubelet's current CPU and memory policies, and those configured for its next start.
 
-    complete: whether `configured` fully determines the policies of the next start.
-    configured: key -> (value, origin).
-    active: the policies in its state files; "" if a file is missing.
-    configz: the policies from /configz, which are preferred to `active`.
+    complete: whether all settings that affect the next start are known.
+    configured: the value and origin of each configured policy, by key.
+    active: the policies in the kubelet's state files; "" if a file is missing.
+    configz: the policies from /configz, which take precedence over `active`.
     """
 
     directory: Path

@@ -94,7 +94,10 @@ class UnpinnedStartTracker:
         return self._late.by_pod()
 
     def _may_restart(self, key: ContainerCgroup) -> bool:
-        """Return whether a restart would pin the container: the kubelet must restart it, and the start gate must be connected."""
+        """Return whether the container can be restarted in order to pin it.
+
+        This requires a connected start gate, and a container that the kubelet will start again once it is stopped.
+        """
         if self._restart is None or self._gate is None or not self._gate.is_connected:
             return False
         is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None

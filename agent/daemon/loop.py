@@ -173,7 +173,7 @@ class Daemon:
     def _wait_for_nri_connection(self) -> None:
         """Keep reconciling until NRI is connected or the startup timeout expires.
 
-        This delays the readiness notification, after which systemd starts the kubelet.
+        systemd starts the kubelet once the agent reports readiness, so this wait also delays the kubelet.
         """
         if self._gate is not None:
             end = time.monotonic() + self._gate.options.startup_seconds
@@ -225,7 +225,7 @@ class Daemon:
         self._publish()
 
     def _handle_start_request(self, request: StartRequest) -> None:
-        """Pin a container that is waiting to start. If its pod is undecided or unplaced, reconcile first."""
+        """Pin a container that is waiting to start. Run a reconcile iteration first if its pod is new or unplaced."""
         self._starts.add(request)
         if request.pin and self._starts.respond():
             return
@@ -234,9 +234,9 @@ class Daemon:
             self._observer.refresh()
 
     def _run_iteration(self, *, resync: bool = False) -> None:
-        """Run one iteration.
+        """Run one reconcile iteration.
 
-        resync: also check what changes without a notification: cgroups, sockets, the state file, the machine.
+        resync: also check the cgroups, sockets, state file and topology, which can change without a notification.
         """
         self._outputs.publisher.begin(time.monotonic())
         self._handle_change_notifications()
@@ -369,9 +369,9 @@ class Daemon:
         self._problems.warn("sockets", error, "a socket cannot be made again")
 
     def _check_storage(self) -> None:
-        """Check the state directory and schedule a rewrite of missing files.
+        """Check that the state directory is writable, and schedule a rewrite of missing files.
 
-        An idle node writes nothing, so this check warns about a storage problem before the next write fails.
+        An idle agent never writes its state, so a storage problem would otherwise go unnoticed until a write fails.
         """
         directory = self._state_manager.directory
         try:

@@ -43,7 +43,8 @@ _log = logging.getLogger("pinfold")
 class MergedPods:
     """The pods of all pod sources, merged into one list.
 
-    If several sources list a pod, the first one wins, unless another reports that the pod has terminated.
+    If several sources list a pod, the first source takes precedence. A report that the pod has terminated overrides
+    this order.
     """
 
     wanted: tuple[DesiredPod, ...] = ()
@@ -208,8 +209,9 @@ def any_pod_awaits_devices(state: State) -> bool:
 
 
 def _devices_by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
-    """Index the kubelet's devices by pod UID. Pods admitted after the devices were fetched are skipped, even if the
-    name matches.
+    """Index the devices that the kubelet reported by pod UID.
+
+    Pods admitted after the devices were fetched are skipped, because the data may belong to an older pod with the same name.
     """
     if not passed.nodes:
         return {}
@@ -383,9 +385,9 @@ class Observer:
     def _find_running_containers_of_terminating_pods(
         self, listed: MergedPods, state: State, wanted: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
-        """Return (pod UID, container name) for the live or restartable containers of terminating pods.
+        """Return (pod UID, container name) for each container of a terminating pod that is running or may restart.
 
-        An empty container name stands for the pod itself.
+        An empty container name represents the whole pod.
         """
         self._unconfirmed = self._unconfirmed.updated(
             self._state_manager.state, listed.wanted, listed.unreachable, listed.last_response, time.monotonic()
@@ -402,10 +404,10 @@ class Observer:
         return frozenset(alive)
 
     def _pods_of_unreadable_manifests(self, listing: Listing, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
-        """Return the saved pods to retain because their manifest may be unreadable.
+        """Return the saved pods whose manifests may have become invalid while the agent was down.
 
-        This covers only pods not listed since startup: a file that became invalid while the agent was down must not
-        terminate its pods.
+        These pods are retained, because an invalid file must not terminate them. A pod qualifies only until it is first
+        listed after startup.
         """
         if not self._unlisted:
             return ()

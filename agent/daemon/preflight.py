@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 def prepare(
     config: Config, loop: EventLoop, stack: ExitStack, on_late_write: Callable[[], None], located: Callable[[], Kubelet]
 ) -> tuple[Sequence[Feed], Backend]:
-    """Build the pod sources and the backend, and run all other checks. Raises the first of `config_errors`.
+    """Build the pod sources and the backend, and run the startup checks. Raises the first configuration error found.
 
     loop: runs the sources.
     stack, on_late_write, located: see `build_backend`.

@@ -182,7 +182,10 @@ class KubeletCheckpointWriter:
         self._last: tuple[State, Call[str]] | None = None  # a write that succeeded or is in progress
 
     def write(self) -> None:
-        """Write the applied state to the kubelet-format files. After a timeout, a later call collects the result of the write."""
+        """Write the applied state to the kubelet-format files.
+
+        A write that times out continues in the background, and a later call checks its result.
+        """
         files, state = self._files, self._state_manager.state
         if files is None or (self._last is not None and not self._last[1].result.done()):
             return

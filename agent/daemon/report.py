@@ -82,7 +82,7 @@ class DeliveryStatus:
         self._since: deque[float] = deque(maxlen=1)  # when the oldest undelivered change was observed
 
     def queued(self, since: float) -> None:
-        """Record that a report was queued. If reports are coalesced, the delivery delay is measured from the oldest change."""
+        """Record that a report was queued. The delivery delay is measured from the oldest undelivered change."""
         if not self._since:
             self._since.append(since)
 

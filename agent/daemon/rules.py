@@ -82,7 +82,7 @@ class ConfiguredRules:
 
 
 def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
-    """Return the `loaded` configuration, with every non-reloadable key reset to its running value."""
+    """Return the `loaded` configuration, keeping the `running` values of keys that require a restart."""
     sections = {
         name: getattr(running, name).model_copy(update={key: getattr(getattr(loaded, name), key) for key in keys})
         for name, keys in RELOADABLE_KEYS.items()

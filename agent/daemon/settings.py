@@ -96,10 +96,10 @@ def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
 
 
 def feature_gates(config: Config) -> Mapping[str, bool]:
-    """Return the configured feature gates with pinfold's defaults.
+    """Return the configured feature gates, with pinfold's defaults added.
 
-    The pod-level managers are on by default, unless a kubelet's configuration is used or AllAlpha is false.
-    `resize.exclusive` enables the gates for resizing pinned pods.
+    PodLevelResourceManagers is enabled by default. The kubelet's default applies instead if a kubelet config is used or
+    AllAlpha is false. Setting `resize.exclusive` enables the gates for resizing pinned pods.
     """
     gates = dict(config.featureGates)
     on = FeatureGates.of({**gates, POD_LEVEL_MANAGERS: False})
@@ -152,7 +152,9 @@ def _supported_options(options: Mapping[str, str], config: Config) -> Mapping[st
 
 
 def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepages | None:
-    """Return the free hugepage counts and the `node.freeHugepages` rule; None if the rule is `ignore` or sysfs is unreadable.
+    """Read the free hugepage counts, and return them with the `node.freeHugepages` setting.
+
+    Return None if that setting is `ignore`, or if sysfs is unreadable.
 
     root: overrides `node.root`.
     """
@@ -172,5 +174,5 @@ def _warn_hugepages_unknown(error: str) -> None:
 
 
 def hugepages_for_report(config: Config) -> FreeHugepages | None:
-    """Read the free hugepages for an occupancy report. Returns None without reading unless `node.freeHugepages` is `refuse`."""
+    """Return the free hugepages for an occupancy report if `node.freeHugepages` is `refuse`; otherwise None."""
     return read_free_hugepages(config) if config.node.freeHugepages == "refuse" else None

@@ -90,8 +90,8 @@ def access(section: ServerSource, url: str = "", account: Path | None = None) ->
 def accountant_access(section: ServerSource, environment: Mapping[str, str] = os.environ) -> Access:
     """Return the connection settings for the accountant.
 
-    A Service in the pod's own namespace is reached by its address from the environment. That keeps reports independent of
-    cluster DNS, which may start after the agent or may not serve the host network.
+    For a Service in the pod's own namespace, the IP address is taken from the Service's environment variable. This avoids
+    cluster DNS, which may start after the agent or be unavailable on the host network.
     """
     found, pod = access(section), own_pod(environment)
     url = urlsplit(found.url)
@@ -115,7 +115,7 @@ def _pods_api_socket_path(config: Config, section: PodsSourceSection) -> Path:
 
 
 def _kubelet_connection_settings(config: Config, section: ServerSource, environment: Mapping[str, str]) -> Access:
-    """Return the connection settings for the kubelet, whose certificate contains the node name, not its address."""
+    """Return the connection settings for the kubelet, accepting a server certificate issued for the node name."""
     return replace(access(section), other_name=node_name(config, environment))
 
 

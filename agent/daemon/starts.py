@@ -78,7 +78,7 @@ class PendingStarts:
         self._waiting.append(request)
 
     def respond(self) -> bool:
-        """Pin and unblock the containers whose pods have a decision; return whether no request is left."""
+        """Pin and start each waiting container whose pod has an allocation decision. Return True if none is still waiting."""
         if self._waiting:
             now = time.monotonic()
             self._waiting = [each for each in self._waiting if not self._try_respond(each) and now < each.due]
@@ -136,10 +136,12 @@ def start_outcome(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcom
 def exclusive_cgroup_settings(
     snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False
 ) -> Settings | None:
-    """Return a container's CPUs, memory nodes and quota; None if it has no exclusive resources or the node is released.
+    """Return the cgroup settings (CPUs, memory nodes, quota) of a container with exclusive resources.
 
-    shared_too: also return settings for the shared containers of a pod with exclusive resources. Such a container would
-        otherwise inherit the exclusive CPUs from the pod's cgroup.
+    Return None for other containers, and after `pinfold release`.
+
+    shared_too: also return settings for a shared container in a pod with exclusive resources, so that the container
+        does not inherit the exclusive CPUs from the pod's cgroup.
     """
     state = snapshot.state
     record = state.pods.get(container.pod)

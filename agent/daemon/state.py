@@ -63,7 +63,7 @@ class NodeRules:
     options: LoopOptions = field(default_factory=LoopOptions)
 
     def policy_change_since(self, state: State) -> Change:
-        """Return the policy change since `state` was saved. A new state has no previous policy."""
+        """Return the change from the policy saved in `state` to the current policy. A new state has no saved policy."""
         return self.policy_change_from(state.policy if state.generation else None)
 
     def policy_change_from(self, was: PolicyInForce | None) -> Change:
@@ -194,7 +194,7 @@ class StateManager:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a state write is in progress and below the threshold for reporting it as hung."""
+        """Whether a state write is in progress and not yet considered hung."""
         return self._write is not None and self._write.call.seconds < _SLOW_WRITE_SECONDS
 
     def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
@@ -230,7 +230,7 @@ class StateManager:
         return self._commit_state(after, self.rules, on_commit)
 
     def settle(self, done: Actuation) -> tuple[Decision, ...]:
-        """Commit the results of resizes that the kernel has completed or that have failed."""
+        """Save the outcome of completed and failed resizes in the state."""
         if self.frozen is not None:
             return ()
         plan = settle(self.state, done)
@@ -346,9 +346,11 @@ class StateManager:
     def _commit(
         self, snapshot: Snapshot, path: Path, write: Callable[[], None] | None, on_commit: _OnCommit
     ) -> tuple[Decision, ...]:
-        """Save a change to disk, install `snapshot`, and return the result of `on_commit`.
+        """Save a change to disk, make `snapshot` the current snapshot, and return the result of `on_commit`.
 
-        Put all effects of the change in `snapshot` or `on_commit`, because a timeout skips the caller's remaining code.
+        If the write times out, this method raises and the commit finishes later. Callers must therefore put every side
+        effect in `snapshot` or `on_commit`, not in code after the call.
+
         write: saves the change to `path`; None if no file changes.
         """
         if write is None:

@@ -165,7 +165,7 @@ def _get_admission_inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str,
 def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:
     """Return an OutOfResource error if the pod exceeds the node's remaining allocatable resources, otherwise None.
 
-    The requests of all other pods are treated as one pod.
+    The node's existing pods are represented by a single pod with their total requests.
     """
     allocatable = dict(node.allocatable)
     if (max_pods := allocatable.pop("pods", None)) is not None and inputs.pod_count >= max_pods.value():

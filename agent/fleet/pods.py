@@ -114,7 +114,7 @@ def _pod_resources_cache_key(root: Field) -> str:
 
 @lru_cache(maxsize=4096)
 def _why_pod_uses_shared_pool(sizes: str) -> str:
-    """Return why a pod uses the shared pool regardless of its node; "" if the outcome depends on the node."""
+    """Return why a pod would use the shared pool on any node; "" if some node could pin it."""
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned
         return ""

@@ -236,9 +236,9 @@ class ListWatch:
 
 
 def _is_newer_resource_version(version: str, than: str) -> bool:
-    """Return whether `version` is newer than `than`.
+    """Return whether the resourceVersion `version` is newer than the resourceVersion `than`.
 
-    Numeric resourceVersions increase monotonically (KEP-5504); any other version counts as newer if it differs.
+    Numeric versions are compared as numbers (KEP-5504). A non-numeric version counts as newer if the two differ.
     """
     if version.isdecimal() and than.isdecimal():
         return int(version) > int(than)

@@ -33,9 +33,9 @@ class ReportMailbox:
     def next(self, done: Occupancy | None, *, wait: float = 0.0, quiet: float | None = None) -> Occupancy | None:
         """Wait for a new report or a timeout, and return the newest report; None after `stop`.
 
-        done: the last delivered report; the wait ends as soon as there is a different one.
-        wait: if nonzero, wait exactly this many seconds instead, as a backoff.
-        quiet: the longest wait for a different report, in seconds; None for no limit.
+        done: the last delivered report. Any other report counts as new.
+        wait: a backoff in seconds. If nonzero, wait this long even if a new report arrives.
+        quiet: the timeout in seconds; None to wait indefinitely.
         """
         with self._changed:
             if wait:

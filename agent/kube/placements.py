@@ -1,7 +1,7 @@
 """Writes pod annotations: the exclusive resources per NUMA node, the reason why a pod is not pinned, or its status.
 
-Each merge patch includes the pod's UID, so it never affects a new pod with the same name. If another program also writes
-the annotation, it is reported and its value is left unchanged, unless `force` is set.
+Each merge patch includes the pod's UID, so it never affects a new pod with the same name. If another program writes the
+same annotation, pinfold reports the conflict and keeps that program's value, unless `force` is set.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ def _status_annotations_by_uid(report: Occupancy) -> Mapping[str, str | None]:
 
 
 def _pod_may_still_exist(report: Occupancy, namespace: str, name: str) -> bool:
-    """Return whether the Pod object may still exist in the API server: true for a terminated pod, false for a deleted pod."""
+    """Return whether the Pod object may still exist in the API server, as it does after termination until it is deleted."""
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 

@@ -1,7 +1,7 @@
-"""Writes the node's NodeResourceTopology object, and restores it if it is changed.
+"""Writes the node's NodeResourceTopology object, and reverts manual edits and deletions.
 
-It uses server-side apply, so the API server reports conflicts with other field managers. Manual edits and deletions are
-reverted. Another exporter is reported, and its object is left alone until it is deleted or unchanged for ten minutes.
+Writes use server-side apply, so the API server detects conflicts with other field managers. If another exporter owns the
+object, pinfold reports the conflict. It takes over only after the object is deleted or stays unchanged for ten minutes.
 """
 
 from __future__ import annotations
@@ -189,8 +189,9 @@ class TopologyObject:
         self._uid = uid or self._uid
 
     def _may_take_ownership(self, node: str, conflict: StatusError) -> bool:
-        """Return whether to force ownership of the object after an apply conflict. A suspected competing exporter is
-        reported once.
+        """Return whether to force ownership of the object after an apply conflict.
+
+        If another exporter appears to own the object, the conflict is reported once.
         """
         owners = _OWNERS.findall(str(conflict))
         if owners and all(owner.startswith(_MANUAL_EDIT_PREFIX) for owner in owners):

@@ -114,9 +114,10 @@ class Kubectl:
 
     @cached_property
     def _server_path_prefix(self) -> str:
-        """The path of the API server URL, if it must be prepended to each request; otherwise "".
+        """The path prefix to add to each request, taken from the API server URL; "" if none is needed.
 
-        Proxies such as Rancher use such a path, and `kubectl get --raw` drops it before 1.34 (kubernetes/kubernetes#131165).
+        Proxies such as Rancher serve the API under a path prefix. Before 1.34, `kubectl get --raw` drops that prefix
+        (kubernetes/kubernetes#131165).
         """
         cluster = self._find_kubeconfig_entry(
             "cluster", self._get_flag_value("cluster") or self._kubeconfig_context.get("cluster")
@@ -164,7 +165,7 @@ def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
 def _forward_stderr(descriptor: int, *, show_log: bool) -> str:
     """Forward kubectl's standard error as it arrives, including prompts without a newline.
 
-    The error message is returned instead of being forwarded.
+    kubectl's final error message is held back and returned to the caller.
     """
     message, decoder = "", codecs.getincrementaldecoder("utf-8")("replace")
     while data := os.read(descriptor, 1 << 16):

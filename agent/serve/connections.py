@@ -32,7 +32,7 @@ class DescriptorLimitError(AgentError):
 
 @dataclass(frozen=True, slots=True)
 class ConnectionBudget:
-    """The fraction of its default connection limit that each server may use."""
+    """A scale factor for the default connection limits of all servers."""
 
     share: Fraction = Fraction(1)
 

@@ -1,11 +1,12 @@
-"""The read-only gRPC service `pinfold.node.v1.Node`, served on its own unix socket with health and reflection.
+"""The read-only gRPC service `pinfold.node.v1.Node`, served on its own unix socket with health checks and reflection.
 
-NodeFeed turns each change of the node into one event and retains the newest events. A watcher stores only the number of the
-last event that it received, so a slow watcher delays no other. One that falls behind the retained events gets the full state.
-OccupancyFeed builds occupancy reports on demand. A watcher gets the delta between its last report and the newest one.
+NodeFeed turns each change of the node into an event, and buffers the newest events. Each watcher tracks its own position in
+that buffer, so a slow watcher never delays the others. A watcher that falls too far behind receives the full state.
 
-Clients are limited in request size, number of calls and watchers, concurrent explanations (one), and the bytes and time
-allowed for unread responses.
+OccupancyFeed builds occupancy reports on demand. A watcher receives the delta between its last report and the newest one.
+
+The server limits the request size, the number of calls and watchers, and the size and age of unread responses. Only one
+Explain request is evaluated at a time.
 """
 
 from __future__ import annotations
@@ -147,7 +148,7 @@ class NodeFeed:
         return v1.State(position=self._position, node=self._node)
 
     def find(self, position: tuple[str, int]) -> int | None:
-        """Return the sequence number of the first buffered change at `position`; None if a watch cannot resume there."""
+        """Return the sequence number at which a watch resumes from `position`; None if that position is not in the buffer."""
         self._build_pending_event()
         return next((change.number for change in self._changes if change.position == position), None)
 

@@ -52,12 +52,13 @@ class UpstreamAccess:
 class Upstream:
     """Polls the upstream PodResources server between `start` and `stop`.
 
-    Every call wakes gRPC's threads dozens of times, so polling backs off: it polls immediately when the set of pods changes,
-    then after 1 s, 2 s, 4 s and so on up to the period (the kubelet prepares dynamic resources after admission).
+    The server is polled immediately when the set of pods changes. Further polls follow after 1 s, 2 s, 4 s and so on, up to
+    the period, because the kubelet prepares dynamic resources after admission. The backoff saves CPU time: every call wakes
+    gRPC's threads dozens of times.
 
     uids: returns the UIDs of the pods on the node.
     changed: called after a response that differs from the previous one.
-    awaited: returns whether a pod is waiting for its devices; if so, polling is faster and `changed` is called after
+    awaited: returns whether a pod is waiting for its devices. If so, polling is faster and `changed` is called after
         each poll.
     machine_nodes: returns the machine's NUMA nodes.
     """

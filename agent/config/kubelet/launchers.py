@@ -21,7 +21,7 @@ _KUBELET_ARG = "kubelet-arg"
 class LaunchArguments:
     """The arguments with which a distribution starts its kubelet.
 
-    originals: the source path of each drop-in that the distribution copies at every start, by drop-in name.
+    originals: maps a drop-in's name to its source path, for drop-ins that the distribution copies at every start.
     """
 
     arguments: tuple[str, ...]

@@ -72,11 +72,11 @@ class Kubelet:
 def locate_kubelet(
     config: Config, configz: bytes = b"", *, stopped: bool = False, earlier: KubeletCommandLine | None = None
 ) -> Kubelet:
-    """Discover this node's kubelet. Never raises; errors are reported in `Kubelet.problem`.
+    """Discover this node's kubelet. Errors are reported in `Kubelet.problem` instead of being raised.
 
     configz: the kubelet's response to GET /configz, which takes precedence over its files.
-    stopped: ignore the kubelet's process, and use only what remains after it has been stopped.
-    earlier: a previous result. Inside a container, this is the only way to find the files and unit of a stopped kubelet.
+    stopped: ignore the kubelet's process, and use only its systemd unit and files.
+    earlier: the command line from a previous call. A process in a container needs it to find a stopped kubelet.
     """
     root = Path(config.node.root)
     configured = root / config.node.kubeletRoot.lstrip("/")
@@ -106,7 +106,8 @@ def _why_flags_are_incomplete(start: KubeletCommandLine) -> str:
 def _resolve_root_directory(configured: Path, start: KubeletCommandLine | None, *, is_explicit: bool) -> Path:
     """Return the kubelet's root directory.
 
-    The kubelet's --root-dir is preferred. `configured` is used if it is a mount of --root-dir or was set explicitly.
+    This is normally the kubelet's --root-dir. The `configured` path is used instead if it is a mount of the same
+    directory, or if the user set it explicitly.
     """
     if start is None or start.flags is None:
         return configured

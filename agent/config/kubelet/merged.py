@@ -67,10 +67,10 @@ def read_kubelet_config(
 ) -> KubeletConfig:
     """Merge the kubelet's --config file, --config-dir and flags.
 
-    The default eviction thresholds are added to the file before the drop-ins are applied. Without a file there are none.
+    The default eviction thresholds apply only if there is a --config file. Drop-ins can override them.
 
-    file: the --config file. A directory is treated as the --config-dir of a kubelet without a file.
-    directory: the --config-dir; by default the one in the flags of `start`.
+    file: the --config file. If this is a directory, it is used as --config-dir instead.
+    directory: the --config-dir; by default taken from `start`.
     start: the kubelet's command line; None to read only the files.
 
     Raises ConfigError if a file is unreadable or invalid.
@@ -184,7 +184,8 @@ def _read_config_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
 def _find_drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
     """Yield every *.conf file under the directory, recursively and in lexical order, as the kubelet does.
 
-    originals: entry name -> source path, for drop-ins that a distribution copies here. The source is read instead.
+    originals: the source paths of drop-ins that a distribution copies into the directory, by file name. Each source
+        is yielded instead of its copy.
     """
     try:
         entries = {entry.name: entry for entry in directory.iterdir()} | dict(originals or {})

@@ -34,9 +34,9 @@ class _PodEntry:
 
 
 class _PodIndex:
-    """The contents of a source view, updated one pod at a time.
+    """The index of pods behind a source's view, updated one pod at a time.
 
-    Keys are object UIDs. For a mirror pod, the key differs from the UID of the static pod that it represents.
+    Pods are keyed by the UID of their API object. A static pod is therefore keyed by the UID of its mirror pod.
     """
 
     def __init__(self) -> None:
@@ -113,7 +113,9 @@ class ListedPods:
     def replace(self, objects: Sequence[object], unreadable: Sequence[AgentError] = ()) -> None:
         """Replace all stored pods with a new list.
 
-        No pod is removed if any object is `unreadable` or has no UID, because that object could be any stored pod.
+        If the list has an unreadable object or one without a UID, stored pods that are missing from the list are kept,
+        because that object could be any of them.
+
         Raises AccessError if there are too many pods.
         """
         if len(objects) > MAX_PODS:

@@ -122,9 +122,7 @@ def _view_change_needs_reconcile(before: SourceView, now: SourceView) -> bool:
 
 
 def _without_metadata(wanted: DesiredPod) -> DesiredPod:
-    """Return the pod without labels and annotations. Changes to those fields alone never trigger admission, resize or
-    eviction.
-    """
+    """Return the pod without its labels and annotations, which do not trigger admission, resize or eviction."""
 
     def strip_metadata(pod: Pod) -> Pod:
         return replace(pod, labels={}, annotations={}, generation=0)

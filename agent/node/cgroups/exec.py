@@ -52,9 +52,9 @@ class ExecUnits:
     def prepare(self, group: PurePosixPath, pod: Settings, container: Settings, process: Process | None) -> None:
         """Ensure that the scope `group` and its slice exist and have these settings.
 
-        process: the scope's first process, unless the scope is already running.
+        process: the process with which to start the scope, if it is not running yet.
 
-        Raises CgroupError, TaskError if the process has exited, and BadInputError if `process` is None.
+        Raises BadInputError if `process` is None, TaskError if the process has exited, or CgroupError.
         """
         if process is None:
             hint = "the agent and the pinfold command have different versions; install the same version of both"

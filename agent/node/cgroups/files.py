@@ -77,11 +77,13 @@ class KernelFiles:
 class BoundedFiles:
     """Cgroup file operations with a timeout on writes.
 
-    A write can block while the kernel migrates or reclaims memory, or waits for another program's write. A write that
-    times out raises TimeoutError but still takes effect. Until it completes, new writes to that file raise TimeoutError.
+    A write can block while the kernel migrates or reclaims memory, or waits for another program's write. On timeout,
+    TimeoutError is raised and the write continues in the background. Further writes to that file raise TimeoutError
+    until it completes.
 
-    A write to `cpuset.mems` takes effect at once but returns only when the pages have migrated, and it blocks the return
-    of all other cpuset writes (cpuset_write_resmask in kernel/cgroup/cpuset.c). The caller waits only for the effect.
+    A write to `cpuset.mems` takes effect immediately, but the system call blocks until the pages have migrated. Other
+    cpuset writes block during that time too (cpuset_write_resmask in kernel/cgroup/cpuset.c). For these writes, the
+    caller waits only until the new value is in effect.
     """
 
     def __init__(self, calls: BoundedCalls, files: CgroupFiles) -> None:

@@ -72,7 +72,7 @@ class KubepodsScan:
     """A single scan of the kubelet's cgroups. Its methods raise CgroupError if the hierarchy cannot be read.
 
     before: the previous scan. Its parsed paths are reused, because parsing is slower than listing directories.
-    complete: list every pod cgroup, even if `before` found all its known containers. `container_ids` requires this.
+    complete: list every pod cgroup again instead of using cached results. Required by `container_ids`.
     """
 
     def __init__(
@@ -118,10 +118,10 @@ class KubepodsScan:
     def _cached_container_cgroups(
         self, pod: PurePosixPath, own: set[str], ids: Mapping[str, ContainerCgroup]
     ) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return a pod's container cgroups, from the previous scan's cache if possible.
+        """Return a pod's container cgroups, using the previous scan's result if possible.
 
-        Caching is safe because container cgroups never move, and a deleted cgroup is detected when it is read. A result is
-        cached only after two scans agree, because crun creates its inner cgroup shortly after the scope.
+        Container cgroups never move, and a deleted one is detected when it is read, so caching is safe.
+        A result is cached only after two scans agree, because crun creates its inner cgroup shortly after the scope.
         """
         settled, found = self._found_before.get(pod, (None, None))
         if found is None or settled != own or self._complete:
@@ -177,7 +177,8 @@ def _find_pod_cgroup(hierarchy: Hierarchy, top: Kubepods, uid: str) -> PurePosix
 def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
     """Return whether the scope contains the inner cgroup that crun creates.
 
-    In a scope with tasks or other children, a cgroup of that name is assumed to belong to the workload.
+    The inner cgroup must be the only child of a scope that has no tasks of its own. Otherwise it is assumed that the
+    workload created it.
     """
     with contextlib.suppress(CgroupGoneError):
         return (
@@ -204,15 +205,16 @@ _REFRESH_SECONDS = 600.0  # the maximum age of the runtime's list, which may sti
 
 
 class KubeletCgroups:
-    """The cgroups of the kubelet's pods, mapped to containers by the pod statuses or the runtime.
+    """The cgroups of the kubelet's pods, mapped to containers through the pod statuses or the container runtime.
 
-    The runtime is queried only while there are containers that no pod source lists, because each call wakes gRPC's
-    threads dozens of times. Pause containers are never listed, so an unknown ID triggers queries only for a limited time.
+    Runtime queries are expensive (each wakes gRPC's threads dozens of times), so they are made only for container IDs
+    that are missing from the pod statuses. Queries for an ID stop after a while, because it may be a pause container,
+    which is never listed.
 
     cgroup_root: the kubelet's `cgroupRoot`.
-    ask: queries the runtime for container ID -> container; None to never query it.
+    ask: returns the runtime's containers by ID; None to disable runtime queries.
     clock: returns monotonic seconds.
-    listed: container ID -> container, from the pod statuses. The reconcile loop sets it before each iteration.
+    listed: the containers in the pod statuses, by ID. The reconcile loop sets it before each iteration.
     """
 
     def __init__(

@@ -132,11 +132,11 @@ class CRIClient:
 class RuntimeWriter:
     """The enforcement backend `cri`, which writes container cgroups through the runtime.
 
-    The CRI cannot update pod and QoS cgroups. These are written directly, so that a new container stays off
-    exclusive CPUs until its own cgroup is written.
+    Pod and QoS cgroups are written directly, because the CRI cannot update them. Their cpusets keep a new container
+    off exclusive CPUs until its own cgroup is written.
 
     around: the writer for pod and QoS cgroups; `hierarchy` by default.
-    is_migrating: returns whether a `cpuset.mems` write is in progress. A runtime call would then block systemd.
+    is_migrating: returns whether a `cpuset.mems` write is in progress, during which a runtime call would block systemd.
     """
 
     def __init__(
@@ -252,7 +252,10 @@ class StoredCpusets:
         self._stored = stored
 
     def replace(self, container_id: str, cpus: CPUSet) -> None:
-        """Replace the container's stored cpuset with `cpus`, if it has one. Raises CgroupError."""
+        """Set the cpuset that the runtime stores for a container to `cpus`. Do nothing if no cpuset is stored.
+
+        Raises CgroupError.
+        """
         if self._client.stored_cpus(container_id) not in (CPUSet(), cpus):
             self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))
 

@@ -1,8 +1,10 @@
 """The per-pod systemd slices of `pinfold pin`. Services join with `Slice=`, and containers with `--cgroup-parent`.
 
-The slice is the cgroup of the pod's only container, so no process is moved. Slice properties are persistent, so
-systemd applies the last allocation at boot, even without the agent. There is no ordering dependency on the agent:
-a hung agent would delay the service, and the agent's own dependencies would form a cycle.
+The slice itself serves as the container's cgroup, so pinfold never has to move a process. Slice properties are
+persistent: systemd applies the last allocation at boot, even without the agent.
+
+Pinned services do not depend on the agent's unit. Such a dependency would let a hung agent delay them, and would form a
+cycle with the agent's own dependencies.
 """
 
 from __future__ import annotations

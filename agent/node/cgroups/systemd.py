@@ -203,9 +203,10 @@ class SystemdBus:
             return self._send_and_receive(peer, parser, message, 2, deadline)
 
     def _authenticate(self, peer: socket.socket, deadline: float) -> bytes:
-        """Authenticate, and return any bytes received after the handshake, such as systemd's first signals.
+        """Authenticate to D-Bus, and return any bytes received after the handshake, such as systemd's first signals.
 
-        BEGIN is sent with the first line, as in sd-bus. systemd would drop a message that arrives in the same read as BEGIN.
+        The BEGIN command is sent early, with the first line, as sd-bus does. If BEGIN were sent just before the first
+        message, systemd could read both at once and drop the message.
         """
         dialogue = Authenticator()
         self._with_deadline(peer, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))

@@ -22,7 +22,10 @@ _MONITOR = "conmon-"  # CRI-O's monitor has the container's id in its cgroup's n
 
 
 class TaskFinder:
-    """Locates the tasks of containers. The search for a container outside its pod's cgroup runs once and is cached."""
+    """Locates the tasks of containers.
+
+    If a container runs outside its pod's cgroup, the hierarchy is searched once and the result is cached.
+    """
 
     def __init__(self, hierarchy: Hierarchy) -> None:
         self._hierarchy = hierarchy
@@ -31,7 +34,7 @@ class TaskFinder:
     def locate(
         self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
     ) -> Mapping[ContainerCgroup, Tasks]:
-        """Return the location of each container's tasks. Containers without tasks are omitted unless they are in `running`.
+        """Return the location of the tasks of each container that has tasks or is listed in `running`.
 
         groups: the cgroups that pinfold writes.
         running: the containers that are running according to the pod status.

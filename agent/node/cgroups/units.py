@@ -1,7 +1,7 @@
-"""Writes systemd-managed cgroups through unit properties, which survive a daemon-reload, and other cgroups directly.
+"""Writes cgroup settings as systemd unit properties, so that they survive a daemon-reload.
 
-The cgroup is read back after each call, and any missing setting is written directly to its file. Such a setting is in
-effect but would not survive a daemon-reload, which the agent reports until it is resolved.
+Cgroups that systemd does not manage are written directly. A direct write is also the fallback if systemd fails to apply
+a setting. A daemon-reload would revert such a setting, so the agent warns about it until systemd has stored it.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from agent.policy.cgroups.systemd_units import NO_SETS, OLDEST_VERSION, properti
 class UnitWriter:
     """Writes cgroup settings through systemd unit properties.
 
-    Memory nodes are written directly first, because systemd (PID 1) would hang while the kernel migrates pages.
+    `cpuset.mems` is first written directly, because systemd (PID 1) would hang while the kernel migrates pages.
 
-    hierarchy: the cgroup v2 hierarchy that contains the slices and scopes of the manager behind `bus`.
-    is_migrating: returns whether a `cpuset.mems` write is in progress. During that time the files are written
-        directly, and `hold` sets the properties afterwards.
+    hierarchy: the cgroup v2 hierarchy that contains systemd's slices and scopes.
+    is_migrating: returns whether a `cpuset.mems` write is in progress. If so, all files are written directly, and
+        `hold` sets the unit properties later.
     """
 
     def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, is_migrating: Callable[[], bool] = lambda: False) -> None:

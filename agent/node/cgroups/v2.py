@@ -109,9 +109,10 @@ class CgroupV2:
         return self._partitions[1]
 
     def _partitions_below(self, parent: PurePosixPath) -> Iterator[tuple[PurePosixPath, CPUSet]]:
-        """Yield the partitions under `parent`, with their CPUs.
+        """Yield the cpuset partitions under `parent`, with their CPUs.
 
-        Every ancestor of a partition is a partition too or, since Linux 6.7, has `cpuset.cpus.exclusive`.
+        The search descends only into cgroups that can contain a partition: other partitions and, since Linux 6.7,
+        cgroups with `cpuset.cpus.exclusive`.
         """
         for name in self.children(parent) if len(parent.parts) < MAX_DEPTH else ():
             group = parent / name

@@ -90,8 +90,8 @@ class Isolator:
     def _update_banned_cpus(self, pid: int, exclusive: CPUSet) -> None:
         """Update the banned CPUs of one irqbalance process.
 
-        The original ban list is read once and saved. Later reads are unreliable, because irqbalance keeps reporting
-        pinfold's previous list until the next balancing round.
+        irqbalance's original list is read only once, and saved. A later read could return the list that pinfold set,
+        which irqbalance keeps reporting until its next balancing round.
         """
         record, is_running = self._load_record(), self.irqbalance.is_running(pid)
         if is_running and pid not in record.bans:

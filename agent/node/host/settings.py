@@ -1,7 +1,7 @@
 """Reads and writes the CPUs of the host's cgroups, IRQs and unbound workqueues.
 
-Cgroups are written directly, not through `AllowedCPUs=`. A runtime property would override or merge with the
-administrator's value, and removing the property's drop-in would require a daemon-reload.
+Cgroups are written directly rather than through systemd's `AllowedCPUs=`. Setting that property would interfere with the
+administrator's own value, and undoing it would require a daemon-reload.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class HostSettings:
                 raise _to_setting_error(path, error) from error
 
     def read_raw_cpusets(self, names: Collection[str]) -> dict[str, str]:
-        """Return the raw cpusets of these cgroups and the top-level ones, as a cheap check for changes."""
+        """Read the unparsed `cpuset.cpus` of the named cgroups and all top-level cgroups, to detect changes cheaply."""
         values = {}
         for name in {*names, *self._child_cgroups(PurePosixPath())}:
             with suppress(OSError):
@@ -150,7 +150,10 @@ class HostSettings:
     def _list_setting_names(
         self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]
     ) -> dict[str, bool]:
-        """Return the setting names of one part of the host, each mapped to whether it is exempt from isolation."""
+        """List the CPU settings of the host's services, IRQs or workqueues.
+
+        The result maps each setting's name to True if the setting is exempt from isolation.
+        """
         if part is Part.WORKQUEUES:
             return {"": False}
         if part is Part.INTERRUPTS:
@@ -171,9 +174,9 @@ class HostSettings:
                 yield from self._find_workloads(group, known)
 
     def _host_cgroups(self, parent: PurePosixPath, workloads: Collection[PurePosixPath]) -> Iterator[tuple[str, bool]]:
-        """Yield the name of each host cgroup (a topmost cgroup without pods) and whether it is exempt from isolation.
+        """Yield (name, is exempt from isolation) for each topmost cgroup that contains no pods.
 
-        A service or scope that contains pods is exempt, because it manages its own subtree.
+        A service or scope that contains pods is yielded as exempt, because it manages its own subtree.
         """
         for name in self._child_cgroups(parent):
             if (group := parent / name) in workloads:

@@ -33,8 +33,8 @@ class _CacheEntry:
 def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[Cache, ...]:
     """Return the last-level caches, ordered by lowest CPU.
 
-    A cache is used if its CPUs report consistent sharing; otherwise the next lower level is tried. The CPUs of a package
-    that have no usable cache form one group with `level` None.
+    If the CPUs disagree about which of them share a cache, the next lower cache level is used. CPUs without a usable
+    cache are grouped by package, with `level` set to None.
     """
     shown = {cpu: _read_cpu_caches(sysfs, cpu) for cpu in online}
     levels = sorted({level for caches in shown.values() for level in caches}, reverse=True)
@@ -70,7 +70,7 @@ def _read_cpu_caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
 def _shared_cpu_groups(
     sysfs: Sysfs, name: str, indexes: Mapping[int, _CacheEntry], rest: CPUSet, online: CPUSet
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
-    """Return the CPU groups described by the file `name` of these caches, and the CPUs that are in no group."""
+    """Group the CPUs by shared cache, using the sysfs file `name`. Return the groups and the ungrouped CPUs."""
     sets = {cpu: sysfs.read_cpu_set(f"{index.directory}/{name}") for cpu, index in indexes.items()}
     claims = {cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}
     groups, left = partition(claims, rest)

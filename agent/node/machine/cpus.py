@@ -1,8 +1,8 @@
 """Reads the online CPUs and groups them into packages, cores, dies and clusters (/sys/devices/system/cpu/cpuN/topology).
 
-The IDs alone are not enough: `core_id` repeats across packages and even within one, and `physical_package_id` can be
-missing, -1 or assigned per NUMA node. Cores therefore follow the sibling sets, and packages follow the ID unless the
-sibling sets contradict it.
+The kernel's IDs are unreliable: `core_id` can repeat even within a package, and `physical_package_id` can be missing, -1
+or assigned per NUMA node. Cores are therefore derived from the sibling sets. Packages are derived from the package ID,
+unless the sibling sets contradict it.
 
 Sources: the kernel's Documentation/admin-guide/cputopology.rst and ABI/testing/sysfs-devices-system-cpu.
 """
@@ -127,10 +127,11 @@ def read_topology_ids(sysfs: Sysfs, cpu: int) -> TopologyIds:
 def read_sibling_groups(
     sysfs: Sysfs, stated: Mapping[int, TopologyIds], names: tuple[str, ...]
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
-    """Return the CPU groups described by the topology files `names`, and the CPUs that are in no group.
+    """Group the CPUs by the sibling sets in their topology files. Return the groups and the ungrouped CPUs.
 
-    A set is accepted if it contains its own CPU and all its online members report the same set. The next file name is
-    tried for the remaining CPUs.
+    `partition` decides which sets are consistent enough to use.
+
+    names: the file names to try, in order. Each is read only for the CPUs that are still ungrouped.
     """
     online = CPUSet.of(stated)
     rest = online
@@ -220,8 +221,8 @@ def _is_per_node_package_id(
 ) -> bool:
     """Return whether a package ID actually identifies a NUMA node, as on some ia64 kernels.
 
-    Such a "package" contains several sibling sets with duplicate core IDs. If the sibling sets match NUMA nodes
-    instead, the package has several nodes and the ID is correct.
+    This is assumed if the package has exactly the CPUs of one NUMA node, and consists of several sibling sets with
+    duplicate core IDs.
     """
     if len(parts) < 2 or union(parts) != group or len(nodes) < 2 or group not in nodes:
         return False
@@ -250,9 +251,9 @@ def _assign_cpus_without_package_id(sysfs: Sysfs, groups: list[CPUSet], unnamed:
 
 
 def _group_by_core(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups:
-    """Group the CPUs into cores by their sibling sets. Fall back to the package and core IDs.
+    """Group the CPUs into cores by their sibling sets, falling back to the package and core IDs.
 
-    The fallback may merge two cores into one. That is safe, because they are then never split between containers.
+    The fallback may mistake two cores for one. This is safe, because both are then allocated to the same container.
     """
     cores, rest = read_sibling_groups(sysfs, stated, CORE_SETS)
     if not rest:

@@ -8,13 +8,14 @@ from agent.model.cpuset import CPUSet
 
 
 def partition(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet, ...], CPUSet]:
-    """Return disjoint groups within `cpus`, ordered by lowest CPU, and the CPUs that are in no group.
+    """Split `cpus` into disjoint sibling groups. Return the groups, ordered by lowest CPU, and the ungrouped CPUs.
 
-    Kernels and edited dumps can report inconsistent sets. A set within `cpus` is accepted if all its members that report
-    a set report exactly this one. Of the remaining sets, one is accepted if more than half of its members report it, so
-    that one corrupt mask does not split a group.
+    Kernels and edited dumps can report inconsistent sibling sets, so sets are accepted in two passes:
 
-    claims: CPU -> the set that it reports. A set that lacks its own CPU is ignored.
+    1. Sets on which all reporting members agree.
+    2. Sets that more than half of their members report, so that one corrupt mask does not split a group.
+
+    claims: the sibling set that each CPU reports. A set must contain the reporting CPU and lie within `cpus`.
     """
     claimants: dict[int, int] = {}
     for cpu, claim in claims.items():

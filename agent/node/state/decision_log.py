@@ -97,7 +97,7 @@ class DecisionLog:
         return [*lines, compact(record) if follows else self._snapshots.encode(record, before)]
 
     def _preceding_record_id(self, before: State, managers: Managers, node: NodeCapacity) -> str:
-        """Return the ID of the last record if that record's resulting state is `before`; otherwise ""."""
+        """Return the ID of the last logged record if it ended in the state `before`; otherwise ""."""
         if self._last is None:
             return ""
         state, last_managers, last_node, ident = self._last

@@ -1,8 +1,10 @@
 """The epoch of occupancy reports, which increases with every start of the agent.
 
-Reports are numbered by an in-memory counter within an epoch. The state's generation cannot be used, because a report
-also changes on a pause, on a reload, and when the state cannot be saved. The epoch is derived from both the clock and
-the file `report_epoch`, so it increases even if the disk is unwritable or the clock was set back.
+Within an epoch, an in-memory counter numbers the reports. It is separate from the state's generation, because a pause,
+a reload or a failed save changes the report without changing the state.
+
+The epoch is derived from both the clock and the file `report_epoch`, so it increases even if the disk is unwritable or
+the clock was set back.
 """
 
 from __future__ import annotations

@@ -275,7 +275,8 @@ class StateStore:
     def save(self, state: State) -> None:
         """Save the state atomically and durably. On failure, the previous state stays in place.
 
-        Raises StateWriteError, after which the caller rolls back and may retry, or the NewerStateFileError from `load`.
+        Raises StateWriteError if the write fails; the caller must roll back and may retry.
+        Raises NewerStateFileError if `load` found a file from a newer version.
         """
         if self._newer is not None:
             raise self._newer.with_traceback(None)
@@ -374,10 +375,10 @@ class StateStore:
             raise
 
     def _back_up_current_file(self) -> bool:
-        """Hard-link the current file as `previous`. Return False if there is no current file.
+        """Hard-link the current state file as `previous`. Return False if there is no current file.
 
-        The current file always stays in place, except on file systems without hard links, where it is renamed to `previous`.
-        If an earlier save failed after this step, both names already refer to one file, and rename(2) does nothing.
+        On a file system without hard links, the file is renamed instead. Repeating this step after a failed save is
+        safe, because rename(2) does nothing if both names refer to the same file.
         """
         link = self._directory / f".{NAME}.previous"
         with contextlib.suppress(FileNotFoundError):

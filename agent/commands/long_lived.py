@@ -8,6 +8,7 @@ counting.
 from __future__ import annotations
 
 import gc
+from itertools import starmap
 
 _YOUNG = 10_000  # size of the young generation; collecting it takes a few milliseconds
 _MAX_COLLECTED = 3 * _YOUNG  # larger batches are frozen without being collected first
@@ -16,6 +17,15 @@ _NEVER = 1 << 30
 # objects far exceeds what the pods account for.
 _OBJECTS_PER_POD = 20
 _MIN_FROZEN = 300_000
+
+
+def _count_unfrozen_objects() -> int:
+    """Return the number of objects that the collector tracks, without letting another thread run while they are listed.
+
+    The list references tuples that other threads are still building, and resizing such a tuple raises SystemError
+    (bpo-15108). `len(gc.get_objects())` can switch threads between its two calls; these chained C iterators cannot.
+    """
+    return sum(map(len, starmap(gc.get_objects, [()])))
 
 
 class GarbageCollectionPolicy:
@@ -31,7 +41,7 @@ class GarbageCollectionPolicy:
 
         kept: the number of pods in the state.
         """
-        if (unfrozen := len(gc.get_objects())) < _YOUNG:
+        if (unfrozen := _count_unfrozen_objects()) < _YOUNG:
             return
         if unfrozen <= _MAX_COLLECTED:
             gc.collect()

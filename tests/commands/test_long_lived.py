@@ -19,3 +19,34 @@ print(most)
 def test_frozen_reference_cycles_are_eventually_garbage_collected():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=120)
     assert 50_000 < int(done.stdout) < 700_000
+
+
+CONCURRENT_TUPLES = """
+import sys, threading, time
+from agent.commands.long_lived import GarbageCollectionPolicy
+
+def slow_items():
+    for item in range(30):
+        time.sleep(0)
+        yield item
+
+def build_tuples():
+    for _ in range(20):
+        tuple(slow_items())
+
+sys.setswitchinterval(1e-6)
+policy = GarbageCollectionPolicy()
+policy.collect(0)
+kept = [[] for _ in range(5000)]
+thread = threading.Thread(target=build_tuples)
+thread.start()
+while thread.is_alive():
+    policy.collect(0)
+"""
+
+
+def test_collection_does_not_break_a_tuple_that_another_thread_is_building() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", CONCURRENT_TUPLES], capture_output=True, text=True, timeout=120, check=True
+    )
+    assert done.stderr == ""

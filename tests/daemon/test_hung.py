@@ -157,7 +157,8 @@ def test_hung_cgroup_write_does_not_block_other_writes_and_is_corrected_later(tm
     def start(uid: str, ident: str, cpu: str | None = None) -> None:
         made = pod(uid, cpu=cpu) if cpu else pod(uid)
         kubelet.pods = [*kubelet.pods, made]
-        hierarchy.create(pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, uid) / (ident * 64))
+        group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, uid) / (ident * 64)
+        detect(kernel.root, kernel).create(group)  # the kubelet's writes are not subject to the agent's timeout
         kubelet.instances[ident * 64] = ContainerCgroup(uid, "app")
 
     def cpus(uid: str, ident: str) -> str:

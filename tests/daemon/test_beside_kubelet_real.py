@@ -226,4 +226,4 @@ def test_doctor_names_processes_of_the_host_that_may_run_on_exclusive_cpus(besid
     (found,) = [each for each in findings if each["check"] == "strangers"]
     assert found["level"] == "warning"
     assert "can run on the exclusive CPUs 1: " in found["text"]  # this test's own process is one of them
-    assert "AllowedCPUs=0," in found["hint"]
+    assert "AllowedCPUs=0`" in found["hint"]

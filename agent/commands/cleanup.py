@@ -11,7 +11,6 @@ import click
 from agent.commands.hand_back import release_node
 from agent.commands.handover import HANDED_BACK
 from agent.commands.options import config_options, parse_flags
-from agent.commands.output import plural
 from agent.commands.release import render_changes
 from agent.commands.state_files import lock_state, read_state
 from agent.config.load import load
@@ -21,6 +20,7 @@ from agent.formats.safe_text import visible
 from agent.kube.access import AccessError
 from agent.kube.cleanup import AGENTS, CLEANUP, daemonsets, is_rolled_out, remove_reports, unready_nodes
 from agent.kube.client import Server
+from agent.model.plurals import format_count
 from agent.model.state import Epoch, State
 from agent.node.state.store import NAME
 
@@ -85,7 +85,7 @@ def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
             (directory / name).unlink(missing_ok=True)
         for report in remove_reports(server, node_name(values)):
             click.echo(f"removed: {visible(report)}")
-    click.echo(f"node {node_name(values)} is released: {plural(len(result['changes']), 'cgroup')} changed")
+    click.echo(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
 
 

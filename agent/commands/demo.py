@@ -18,12 +18,11 @@ from typing import Any
 import click
 import yaml
 
-from agent.commands.output import plural
 from agent.commands.run_directory import writable_hierarchy
 from agent.commands.status import format_numa_table, format_pod_table
 from agent.errors import AgentError
-from agent.formats.table import cpu_names
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count, format_cpus
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
@@ -108,7 +107,7 @@ def _demo_this_machine(directory: Path) -> None:
     reserved = CPUSet.of([next(iter(cpus))])
     hierarchy = writable_hierarchy(f"pinfold-demo-probe-{os.getpid()}")
     parent = PurePosixPath(f"pinfold-demo-{os.getpid()}")
-    click.echo(f"This machine: {plural(len(cpus), 'CPU')}, with {cpu_names(reserved)} reserved for the system")
+    click.echo(f"This machine: {format_count(len(cpus), 'CPU')}, with {format_cpus(reserved)} reserved for the system")
     if hierarchy is None:
         click.echo("You cannot write cgroups here, so CPUs are allocated but no process is pinned; that requires root.")
     config = {
@@ -148,7 +147,7 @@ def _demo_exclusive_pod(directory: Path, client: ControlClient, pids: Sequence[i
     status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
     for pod in status["pods"]:
         if pod["name"] == "pinned":
-            _print_result([f"pod default/pinned: exclusive {cpu_names(CPUSet.parse(pod['containers'][0]['cpus']))}"])
+            _print_result([f"pod default/pinned: exclusive {format_cpus(CPUSet.parse(pod['containers'][0]['cpus']))}"])
     _print_result(f"pod default/pinned: {pod['reason']}: {pod['message']}" for pod in status["refused"])
     _print_result([_describe_shared_pool(client, "is still" if status["refused"] else "shrinks to", pids)])
     _print_step(3, "The pod is deleted" + ("." if status["refused"] else ", and its CPU returns to the shared pool."))
@@ -161,9 +160,9 @@ def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int])
     """Describe the shared pool's CPUs and the actual CPU affinity of the processes `pids` in one line."""
     client.call("look", {})  # returns once the cpusets are applied
     pool = CPUSet.parse(client.call("status", {})["cpus"]["shared"])
-    text = f"the shared pool {verb} {cpu_names(pool)}"
+    text = f"the shared pool {verb} {format_cpus(pool)}"
     affinity = CPUSet.of(cpu for pid in pids for cpu in os.sched_getaffinity(pid))
-    return f"{text}; the kernel runs its {len(pids)} processes on {cpu_names(affinity)}" if pids else text
+    return f"{text}; the kernel runs its {len(pids)} processes on {format_cpus(affinity)}" if pids else text
 
 
 @contextmanager
@@ -310,6 +309,6 @@ def _wait_for_status(
 def _format_podresources_list(directory: Path) -> Iterator[str]:
     """Call List on the PodResources API, and yield a line with the exclusive CPUs of each pod."""
     for pod in query(directory / "pod-resources" / "kubelet.sock", None, WAIT_SECONDS).found:
-        parts = [f"pod-level {cpu_names(cpu_set(pod.cpu_ids))}"] if pod.cpu_ids else []
-        parts += [f"{each.name} on {cpu_names(cpu_set(each.cpu_ids))}" for each in pod.containers if each.cpu_ids]
+        parts = [f"pod-level {format_cpus(cpu_set(pod.cpu_ids))}"] if pod.cpu_ids else []
+        parts += [f"{each.name} on {format_cpus(cpu_set(each.cpu_ids))}" for each in pod.containers if each.cpu_ids]
         yield f"{pod.namespace}/{pod.name}: {'; '.join(parts) or 'no exclusive CPUs'}"

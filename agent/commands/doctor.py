@@ -12,7 +12,7 @@ import click
 
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, parse_flags
-from agent.commands.output import output_option, plural, show
+from agent.commands.output import output_option, show
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
@@ -29,6 +29,7 @@ from agent.formats.safe_text import visible
 from agent.formats.table import Tone, toned
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.node import doctor as doctor_checks
 from agent.node.cgroups.hierarchy import detect
 from agent.node.cgroups.kubepods import locate_kubepods
@@ -78,7 +79,7 @@ def render(findings: Sequence[CheckResult]) -> Iterator[str]:
     failures = sum(each.level is Severity.FAILURE for each in findings)
     warnings = sum(each.level is Severity.WARNING for each in findings)
     summary = "pinfold cannot run correctly on this node" if failures else "pinfold can run on this node"
-    yield f"{plural(failures, 'failure')}, {plural(warnings, 'warning')}: {summary}"
+    yield f"{format_count(failures, 'failure')}, {format_count(warnings, 'warning')}: {summary}"
 
 
 def run_checks(config: Config) -> Iterator[CheckResult]:
@@ -168,9 +169,7 @@ def _check_machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[Che
         yield CheckResult("machine", Severity.FAILURE, str(error), error.hint)
         return
     nodes = len(machine.numa_memory)
-    yield CheckResult(
-        "machine", Severity.OK, f"{machine.topology.num_cpus} CPUs, {nodes} NUMA node{'s' if nodes != 1 else ''}"
-    )
+    yield CheckResult("machine", Severity.OK, f"{machine.topology.num_cpus} CPUs, {format_count(nodes, 'NUMA node')}")
     for note in topology.notes:
         yield CheckResult("machine", Severity.WARNING, note, "run `pinfold topology` to see the detected topology")
     if config.reports.kubernetes is not None and config.reports.kubernetes.nodeResourceTopology:

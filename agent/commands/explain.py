@@ -12,7 +12,7 @@ import click
 from agent.commands.explain_interference import add_interference_findings
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, namespace_option, parse_flags, socket_option
-from agent.commands.output import output_option, plural, show
+from agent.commands.output import output_option, show
 from agent.commands.pods import MAX_FILE_BYTES, files_option, is_file_argument, read_files
 from agent.commands.state_files import read_state
 from agent.config.load import load
@@ -25,6 +25,7 @@ from agent.formats.explanation import explain_each
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import NoPodError, PodTemplate, Templates, decode_templates, describe_skipped
 from agent.formats.table import Tone, toned
+from agent.model.plurals import format_count
 from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
@@ -253,7 +254,7 @@ def _collect_lint_findings(
 
 def _format_lint_result(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
     name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
-    yield f"{place}: {name}: {plural(len(findings), 'problem') if findings else 'no problems'} found"
+    yield f"{place}: {name}: {format_count(len(findings), 'problem') if findings else 'no problems'} found"
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")

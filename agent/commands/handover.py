@@ -21,7 +21,6 @@ from agent.commands.handover_settings import (
     select_settings_to_import,
 )
 from agent.commands.options import config_options, parse_flags
-from agent.commands.output import plural
 from agent.commands.state_files import read_file, read_state
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.merged import read_kubelet_config
@@ -46,6 +45,7 @@ from agent.formats.kubelet_files.show import guess_manager, view
 from agent.formats.node_pods import decode_node_pod
 from agent.formats.safe_text import visible
 from agent.formats.status import encode_steps, render_steps
+from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.state import Epoch, PodRecord, State
 from agent.node.state.files import FileOps, replace_file
@@ -183,7 +183,7 @@ def import_command(
         with StateStore(Path(values.state.directory)) as store:
             known = save_imported_state(store, rules, KubeletState(files, imported, records, uids), whole=whole)
         click.echo(
-            f"{'written' if known else 'unchanged'}: {values.state.directory}, {plural(len(records), 'pod')} identified by name"
+            f"{'written' if known else 'unchanged'}: {values.state.directory}, {format_count(len(records), 'pod')} identified by name"
         )
     if whole:
         _finish_migration(values, drop_in, settings, directory, files, apply_=apply_)
@@ -275,7 +275,7 @@ def _report_nothing_to_import(directory: Path, own: Path) -> int:
     with suppress(BadInputError):
         held = len(Holders.of(read_state(own).grants, {}).order)
         click.echo(
-            f"nothing to import: the kubelet has no allocations in {directory}, and {own} has {plural(held, 'pod')}"
+            f"nothing to import: the kubelet has no allocations in {directory}, and {own} has {format_count(held, 'pod')}"
         )
         return 0
     raise BadInputError(

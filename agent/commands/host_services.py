@@ -10,7 +10,6 @@ from pathlib import Path, PurePosixPath
 import click
 
 from agent.commands.options import config_options, parse_flags
-from agent.commands.output import plural
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config
 from agent.daemon.backends import group_path
@@ -19,6 +18,7 @@ from agent.daemon.settings import manager_config
 from agent.errors import BadInputError
 from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.node import host_services as drop_in_files
 from agent.node.cgroups.hierarchy import detect
 from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, drop_ins, every_path, host_unit_of
@@ -153,7 +153,7 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
     if not count:
         yield "nothing to change"
     elif done:
-        yield f"{plural(count, 'file')} changed"
+        yield f"{format_count(count, 'file')} changed"
         yield (
             _NEXT_STEP_V1
             if any(map(_is_cgroup_v1_drop_in, changes))
@@ -164,7 +164,7 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
         yield from (f"  {each}" for each in after)
     else:
         hint = hint_for_deployment(on_host="add --apply to write them", in_pod=_IN_POD_HINT)
-        yield f"{plural(count, 'file')} to change; nothing was changed ({hint})"
+        yield f"{format_count(count, 'file')} to change; nothing was changed ({hint})"
 
 
 def _require_pods_outside_host_units(config: Config) -> None:

@@ -31,11 +31,6 @@ def show(output: str, value: object, lines: Iterable[str]) -> None:
         click.echo(text)
 
 
-def plural(count: int, noun: str) -> str:
-    """Format a count with a regular noun, such as "1 pod" or "2 pods"."""
-    return f"{count} {noun}{'' if count == 1 else 's'}"
-
-
 def serialize_json_or_yaml(output: str, value: object) -> str:
     """Serialize a value as JSON or YAML."""
     if output == "json":

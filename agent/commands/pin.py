@@ -17,8 +17,8 @@ from agent.commands.options import socket_option
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
 from agent.formats.safe_text import visible
-from agent.formats.table import cpu_names
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_cpus
 from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.quantity import Quantity, QuantityError
 from agent.node import host_services, services
@@ -258,7 +258,7 @@ def _request_reconcile(host: Host) -> None:
 def _format_pin_result(subject: str, service: str, unit: str, status: Mapping[str, Any]) -> Iterator[str]:
     container = status["containers"][0]
     kind = "shared" if container["isolation"] == "host" else "exclusive"
-    yield f"{subject}: {kind} {cpu_names(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"
+    yield f"{subject}: {kind} {format_cpus(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"
     if status["notPinned"]:
         yield f"No exclusive CPUs: {status['notPinned']}"
     if container["enforcement"] == "applied":

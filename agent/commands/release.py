@@ -12,9 +12,9 @@ import click
 
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, parse_flags, socket_option
-from agent.commands.output import plural
 from agent.errors import BadInputError
 from agent.formats.safe_text import visible
+from agent.model.plurals import format_count
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 
@@ -73,9 +73,9 @@ def render(result: Mapping[str, Any]) -> Iterator[str]:
     yield from render_changes(result)
     count = len(result["changes"]) + len(result.get("host", ()))
     if result["applied"]:
-        yield f"released: {plural(count, 'change')}; no exclusive CPUs are allocated until you run `pinfold pause --off`"
+        yield f"released: {format_count(count, 'change')}; no exclusive CPUs are allocated until you run `pinfold pause --off`"
     else:
-        yield f"{plural(count, 'change')} planned; nothing was changed (add --apply to release the node)"
+        yield f"{format_count(count, 'change')} planned; nothing was changed (add --apply to release the node)"
 
 
 def render_changes(result: Mapping[str, Any]) -> Iterator[str]:

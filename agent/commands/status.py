@@ -16,10 +16,11 @@ from agent.errors import BadInputError
 from agent.formats.interference import MEASURES, is_disturbed, percent, summary, with_readings
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.safe_text import visible
-from agent.formats.table import POD_MARKS, Cell, Tone, cpu_names, format_age, table_lines, toned
+from agent.formats.table import POD_MARKS, Cell, Tone, format_age, table_lines, toned
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.isolation import Isolation
+from agent.model.plurals import format_count, format_cpus
 from agent.serve.control_client import ControlClient
 
 WATCH_SECONDS = 1.0
@@ -162,8 +163,8 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
     if now is not None and "agent" in status:  # older agents do not send this field
         yield _format_agent_summary(status["agent"], now)
     cpus = status["cpus"]
-    names = {key: cpu_names(CPUSet.parse(cpus[key])) for key in ("online", "reserved", "shared")}
-    isolated = f", {cpu_names(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
+    names = {key: format_cpus(CPUSet.parse(cpus[key])) for key in ("online", "reserved", "shared")}
+    isolated = f", {format_cpus(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
     yield f"{names['online']} online, {names['reserved']} reserved, {names['shared']} shared{isolated}"
     if policy["cpuManagerPolicy"] == "none":
         yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": cpuManagerPolicy is none"
@@ -174,7 +175,7 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
     elif status["paused"]:  # older agents do not send notEnforced
         yield toned("paused", Tone.WARNING) + ": no new exclusive CPUs (pinfold pause --off)"
     if count := status.get("enforcement", {}).get("not applied"):
-        containers = f"{count} running container{'s' * (count != 1)}"
+        containers = format_count(count, "running container")
         yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
     if isolation := status.get("hostIsolation"):
         yield _format_host_isolation(isolation)
@@ -184,7 +185,7 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
     yield from format_numa_table(status["numa"], wide=wide)
     listed = set(map(_namespaced_name, status["pods"]))
     for held in (held for node in status["numa"] for held in node["held"] if held["pod"] not in listed):
-        yield f"{visible(held['pod'])} is allocated {cpu_names(CPUSet.parse(held['cpus']))}; no source has listed this pod yet"
+        yield f"{visible(held['pod'])} is allocated {format_cpus(CPUSet.parse(held['cpus']))}; no source has listed this pod yet"
     if status["pods"] or status["refused"]:
         yield ""
         yield from format_pod_table(status, now, wide=wide)
@@ -213,7 +214,7 @@ def _format_host_isolation(isolation: Mapping[str, Any]) -> str:
         first, more = ", ".join(part["exempt"][:2]), len(part["exempt"]) - 2
         exempt = f" except {visible(first)}" + (f" and {more} more" if more > 0 else "") if first else ""
         parts.append(f"{name} {state}{exempt}")
-    cpus = cpu_names(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
+    cpus = format_cpus(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
     return f"host isolation ({cpus}): {'; '.join(parts)}"
 
 
@@ -236,7 +237,7 @@ def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iter
                 str(node["node"]),
                 node["cpus"],
                 node["reserved"],
-                f"{held} CPU{'s' if held != 1 else ''}",
+                format_count(held, "CPU"),
                 node["shared"],
                 *(node["freeIsolated"] for _ in isolated),
                 *(free.get(kind, "") for kind in kinds),

@@ -18,6 +18,7 @@ from agent.daemon.problems import Problems
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.log import say
+from agent.model.plurals import format_count
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from agent.node.state.decision_log import DecisionLog
@@ -131,11 +132,11 @@ class EventRecorder:
         faults = {key: fault for key, fault in faults.items() if not isinstance(fault, PartitionError)}
         if faults:
             key, fault = next(iter(faults.items()))
-            count = "1 cgroup differs" if len(faults) == 1 else f"{len(faults)} cgroups differ"
+            count = format_count(len(faults), "cgroup differs", "cgroups differ")
             text = f"{count} from the desired state: {key}: {fault}"
             self._problems.report("enforcement", fault, text, kind=type(fault).__name__)
         elif done.starved:
-            count = "1 cgroup keeps its" if len(done.starved) == 1 else f"{len(done.starved)} cgroups keep their"
+            count = format_count(len(done.starved), "cgroup keeps its", "cgroups keep their")
             what = f"the shared pool is empty: {count} previous CPUs (first: {done.starved[0]})"
             self._problems.report(
                 "enforcement", AgentError(what, hint="delete a pod with exclusive CPUs, or reserve fewer CPUs")

@@ -7,6 +7,7 @@ from agent.config.kubelet.merged import reserved_by_kubelet
 from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.policy.managers import Managers
 
 
@@ -30,7 +31,7 @@ def check_kubelet_reservation(config: Config, managers: Managers, kubelet: Kubel
         return None
     found = "cannot read the kubelet's CPU reservation"
     if theirs is not None:
-        found = f"the kubelet reserves {theirs} CPU{'' if theirs == 1 else 's'}"
+        found = f"the kubelet reserves {format_count(theirs, 'CPU')}"
     return KubeletReservationError(
         f"{found}, and pinfold reserves {len(ours)} ({ours}): "
         "if the kubelet reserves fewer, scheduled pods may get no exclusive CPUs",

@@ -10,6 +10,7 @@ from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
 from agent.log import say
+from agent.model.plurals import format_count
 from agent.node.service_manager import ServiceManager
 from agent.node.state.store import StateWriteError
 from agent.serve.health import Check, HealthChecks
@@ -116,5 +117,5 @@ class Problems:
         state = self._state_manager.state
         failed = self._health_checks.problems()
         ready = f"not ready ({visible('; '.join(failed).replace(chr(10), '; '))})" if failed else "ready"
-        pods = f"{len(state.pods)} pod{'' if len(state.pods) == 1 else 's'}"
+        pods = format_count(len(state.pods), "pod")
         return f"{ready}: {pods}, {len(self._state_manager.refused)} rejected, generation {state.generation}"

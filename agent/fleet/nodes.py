@@ -18,6 +18,7 @@ from agent.formats.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat
 from agent.formats.pods import JSONObject
 from agent.formats.table import format_age
 from agent.model.occupancy import STATUS_ANNOTATION, Amounts, NodePolicies
+from agent.model.plurals import format_count
 from agent.model.quantity import Quantity
 
 _POLICY_ATTRIBUTES = ("cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope")
@@ -201,7 +202,7 @@ class Fleet:
             return Health.STALE, f"pod {pod.name} is not ready"
         problems = list(status.problems)
         if count := status.pod_counts.get(PodState.NOT_APPLIED):
-            problems.append(f"the kernel does not enforce the allocation of {count} pod{'s' * (count > 1)}")
+            problems.append(f"the kernel does not enforce the allocation of {format_count(count, 'pod')}")
         return Health.DEGRADED if problems else Health.READY, "; ".join(filter(None, [status.not_enforced, *problems]))
 
     def _infer_health_without_status(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:

@@ -13,6 +13,7 @@ from agent.fleet.status import AgentMode, ContainerPinning, PodState, encode_pin
 from agent.formats.safe_text import visible
 from agent.formats.table import format_age
 from agent.formats.topology_text import format_bytes
+from agent.model.plurals import format_count
 from agent.model.pod import CPU, MEMORY, is_hugepages
 
 API_VERSION = "pinfold.dev/v1alpha1"
@@ -182,7 +183,7 @@ def fit_summary(fit: WorkloadFit) -> str:
     fitting = [each for each in fit.nodes if each.fits is FitVerdict.YES]
     unknown = sum(each.fits is FitVerdict.UNKNOWN for each in fit.nodes)
     return (
-        f"{fit.workload.name}: {fit.placed} of {fit.wanted} pod{'s' * (fit.wanted != 1)} can be pinned now"
+        f"{fit.workload.name}: {fit.placed} of {format_count(fit.wanted, 'pod')} can be pinned now"
         + (" (estimate)" if any(each.estimate for each in fit.nodes) else "")
         + f"; {len(fitting)} of {len(fit.nodes)} nodes fit"
         + (f", {unknown} unknown" if unknown else "")

@@ -11,10 +11,10 @@ from typing import Any
 
 from agent.formats.pod_templates import PodTemplate
 from agent.formats.safe_text import visible
-from agent.formats.table import cpu_names
-from agent.formats.topology_text import count_of, format_bytes
+from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import node_ids, union_of
 from agent.model.derived import without
+from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.quantity import Quantity
@@ -374,7 +374,7 @@ def _explanation_lines(
                 f"  {block.type} {_format_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
                 for block in placed.memory
             )
-            yield f"  {placed.container}  {cpu_names(placed.cpus)} ({placed.isolation.words}){memory}"
+            yield f"  {placed.container}  {format_cpus(placed.cpus)} ({placed.isolation.words}){memory}"
         if derivation.reason:
             yield f"  unplaced: {derivation.reason}: {derivation.message}"
         yield from _render_shared_pool_reasons(derivation.shared)
@@ -505,7 +505,7 @@ def _describe_request(resource: str, amount: int) -> str:
     if not amount:
         return "nothing exclusive to allocate"
     if resource == "cpu":
-        return f"requests {count_of(amount, 'exclusive CPU')}"
+        return f"requests {format_count(amount, 'exclusive CPU')}"
     return f"requests {format_bytes(amount)}"
 
 
@@ -513,7 +513,7 @@ def _describe_numa_node(resource: str, node: NUMAReport) -> str:
     """Describe the free and allocated amounts of one resource on a NUMA node. Reserved amounts are not counted."""
     free = node.free_in_group or node.free
     if resource == "cpu":
-        text = f"{free} of {count_of(node.capacity, 'assignable CPU')} free"
+        text = f"{free} of {format_count(node.capacity, 'assignable CPU')} free"
     else:
         text = f"{format_bytes(free)} of {format_bytes(node.capacity)} free"
     if node.group:
@@ -545,7 +545,7 @@ def _describe_hints(hints: ResourceHints) -> str:
 
 def _describe_capacity_hints(hints: CapacityHints) -> str:
     required = f" including {aligned_nodes(hints.required)}" if hints.required else ""
-    size = count_of(hints.preferred_size, "node")
+    size = format_count(hints.preferred_size, "node")
     return f"subsets of {aligned_nodes(hints.nodes)}{required} (preferred size: {size})"
 
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.formats.safe_text import visible
-from agent.formats.table import cpu_names
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_cpus
 from agent.policy.cgroups.interference import WHOLE_POD, Amounts, Level, Reading
 
 MEASURES = Amounts._fields
@@ -44,7 +44,7 @@ def summary(reading: Mapping[str, Any]) -> str:
 def describe_owner(reading: Mapping[str, Any]) -> str:
     """Describe the container or pod whose interference was measured, such as "container main on CPUs 2-3"."""
     who = "the whole pod" if reading["container"] == WHOLE_POD else f"container {reading['container']}"
-    return f"{who} on {cpu_names(CPUSet.parse(reading['cpus']))}"
+    return f"{who} on {format_cpus(CPUSet.parse(reading['cpus']))}"
 
 
 def details(reading: Mapping[str, Any]) -> str:

@@ -19,8 +19,9 @@ from agent.formats.interference import describe_owner, details, is_disturbed, su
 from agent.formats.status_page_style import SCRIPT, STYLE
 from agent.formats.table import POD_MARKS
 from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner, render_svg
-from agent.formats.topology_text import count_of, format_bytes
+from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.model.topology import Topology
 from agent.policy.cgroups.interference import WHOLE_POD
 
@@ -209,7 +210,9 @@ def _describe_requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mappi
                 f"{_format_amount(resource, sum(free.values()))} on {len(free)} NUMA nodes; NUMA {most} has the most: "
             )
             every += _format_amount(resource, free[most])
-        requested = count_of(amount, "exclusive CPU") if resource == "cpu" else f"{format_bytes(amount)} of {resource}"
+        requested = (
+            format_count(amount, "exclusive CPU") if resource == "cpu" else f"{format_bytes(amount)} of {resource}"
+        )
         yield f"Requests {requested}; free now: {every}."
 
 
@@ -322,7 +325,7 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
         bars = [(colours.get(pod, ""), len(cpus)) for pod, cpus in held]
         bars += [("shared", len(shared)), ("reserved", len(reserved))]
         parts.append(
-            f'<div class="soft">{count_of(len(every), "CPU")} <span class="cpus">{_wrappable_cpu_list(every)}</span></div>'
+            f'<div class="soft">{format_count(len(every), "CPU")} <span class="cpus">{_wrappable_cpu_list(every)}</span></div>'
             f"{_render_stacked_bar(bars)}<ul>"
         )
         for pod, cpus in held:

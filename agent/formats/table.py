@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from agent.formats.safe_text import visible
-from agent.model.cpuset import CPUSet
 
 NOTHING = "-"  # an empty cell would shift the columns for awk and cut
 # the problems that a running pod can have: status key -> displayed label
@@ -66,11 +65,6 @@ def table_lines(heads: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> I
 def _escape_cell(cell: str | Cell) -> Cell:
     text, tone = (cell.text, cell.tone) if isinstance(cell, Cell) else (cell, Tone.PLAIN)
     return Cell(visible(text) or NOTHING, tone)
-
-
-def cpu_names(cpus: CPUSet) -> str:
-    """Format a set of CPU IDs: "CPU 1", "CPUs 0-3" or "no CPU"."""
-    return f"CPU{'s' if len(cpus) > 1 else ''} {cpus}" if cpus else "no CPU"
 
 
 def format_age(seconds: float) -> str:

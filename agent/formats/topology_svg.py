@@ -13,8 +13,9 @@ from html import escape
 from math import ceil, sqrt
 from typing import Literal
 
-from agent.formats.topology_text import Block, count_of, node_facts, topology_blocks
+from agent.formats.topology_text import Block, node_facts, topology_blocks
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.model.topology import CPU, NUMANode, Topology
 
 MAX_WIDTH = 1180  # pixels; fits on the status page next to a scroll bar
@@ -146,8 +147,8 @@ def _css_selector(scopes: Iterable[str], names: Iterable[str]) -> str:
 
 def _render_svg_header(topology: Topology, width: str, height: str) -> str:
     title = (
-        f"Machine with {count_of(len(topology.packages), 'socket')}, {count_of(len(topology.numa), 'NUMA node')}, "
-        f"{count_of(len(topology.cores), 'core')} and {count_of(len(topology.cpus), 'CPU')}"
+        f"Machine with {format_count(len(topology.packages), 'socket')}, {format_count(len(topology.numa), 'NUMA node')}, "
+        f"{format_count(len(topology.cores), 'core')} and {format_count(len(topology.cpus), 'CPU')}"
     )
     return (
         '<svg xmlns="http://www.w3.org/2000/svg" class="pinfold-machine" role="img" '
@@ -253,7 +254,7 @@ def _build_legend_lines(owners: Mapping[int, CPUOwner]) -> list[tuple[str, str]]
     counts: dict[CPUOwner, int] = {}
     for cpu in sorted(owners):
         counts[owners[cpu]] = counts.get(owners[cpu], 0) + 1
-    return [(owner.classes, f"{owner.label}: {count} CPU{'s' if count > 1 else ''}") for owner, count in counts.items()]
+    return [(owner.classes, f"{owner.label}: {format_count(count, 'CPU')}") for owner, count in counts.items()]
 
 
 def _footer_width(line: tuple[str, str]) -> float:

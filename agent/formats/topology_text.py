@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.model.topology import Cache, NUMANode, Topology
 
 
@@ -124,7 +125,7 @@ def node_facts(node: NUMANode) -> tuple[str, ...]:
     else:
         memory = format_bytes(node.memory_bytes) if node.memory_bytes else "no memory"
     pages = (
-        f"{size.nr} huge page{'s' if size.nr > 1 else ''} of {format_bytes(size.size_kib * 1024)}"
+        f"{format_count(size.nr, 'huge page')} of {format_bytes(size.size_kib * 1024)}"
         + (f" ({size.free} free)" if size.free is not None else "")
         for size in node.hugepages
         if size.nr
@@ -171,10 +172,10 @@ def render_text(topology: Topology) -> str:
 def _render_summary(topology: Topology) -> list[str]:
     threads = topology.threads_per_core
     parts = [
-        count_of(len(topology.packages), "socket"),
-        count_of(len(topology.numa), "NUMA node"),
-        count_of(len(topology.cores), "core"),
-        count_of(len(topology.cpus), "CPU"),
+        format_count(len(topology.packages), "socket"),
+        format_count(len(topology.numa), "NUMA node"),
+        format_count(len(topology.cores), "core"),
+        format_count(len(topology.cpus), "CPU"),
         f"{' or '.join(map(str, threads))} CPU{'s' if threads[-1] > 1 else ''} per core",
         _cache_summary(topology),
     ]
@@ -195,12 +196,7 @@ def _cache_summary(topology: Topology) -> str:
     levels = sorted({cache.level for cache in topology.llc if cache.level is not None})
     if not levels:
         return "no cache reported"
-    return f"last-level cache {'/'.join(f'L{level}' for level in levels)} in {count_of(len(topology.llc), 'group')}"
-
-
-def count_of(number: int, noun: str) -> str:
-    """Format a count with its noun, such as "1 socket" or "2 sockets"."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+    return f"last-level cache {'/'.join(f'L{level}' for level in levels)} in {format_count(len(topology.llc), 'group')}"
 
 
 def _render_tree(blocks: Sequence[Block]) -> list[str]:
@@ -228,7 +224,7 @@ def _build_tree_rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]
 def _render_cores(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
     """Yield the SMT sibling lists, or the core count and a CPU list if every core has one CPU."""
     if all(len(core) == 1 for core in cores):
-        first = f"{indent}{count_of(len(cores), 'core')}  "
+        first = f"{indent}{format_count(len(cores), 'core')}  "
         words = str(CPUSet.of(min(core) for core in cores)).replace(",", ", ")
     else:
         first = f"{indent}{'core' if len(cores) == 1 else 'cores'}  "

@@ -259,6 +259,7 @@ NAMES: Mapping[str, str] = {
     "agent.formats.page_parts.why_link": "agent.formats.status_page._render_explain_link",
     "agent.formats.page_pods.render_pods": "agent.formats.status_page._render_pod_table",
     "agent.formats.scalars.resolve": "agent.formats.documents.resolve",
+    "agent.formats.table.cpu_names": "agent.model.plurals.format_cpus",
     "agent.formats.topology_layout.header": "agent.formats.topology_svg._block_heading",
     "agent.formats.topology_tree.Level": "agent.formats.topology_text.TreeLevel",
     "agent.formats.topology_tree.cache_facts": "agent.formats.topology_text._cache_size_labels",

@@ -19,6 +19,7 @@ from agent.errors import AgentError
 from agent.formats.table import POD_MARKS
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
+from agent.model.plurals import format_count
 from agent.node.cgroups.hierarchy import detect
 from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import Manager
@@ -200,7 +201,7 @@ def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
         pods = [pod for pod in status["pods"] if pod[mark]]
         texts = [f"{pod['namespace']}/{pod['name']} {POD_MARKS[mark]}: {pod[mark]}" for pod in pods[:_LISTED_PODS]]
         if (more := len(pods) - _LISTED_PODS) > 0:
-            texts.append(f"{more} more {'pod is' if more == 1 else 'pods are'} {POD_MARKS[mark]}")
+            texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {POD_MARKS[mark]}")
         found += [CheckResult("containers", level, text) for text in texts[:-1]]
         found += [
             CheckResult("containers", level, text, "run `pinfold status`, and see `pinfold docs enforcement`")
@@ -243,7 +244,7 @@ def host_processes(
         return
     names = Counter(found)
     shown = ", ".join(name for name, _ in names.most_common(6)) + (", ..." if len(names) > 6 else "")
-    subject = "1 host process" if len(found) == 1 else f"{len(found)} host processes"
+    subject = format_count(len(found), "host process", "host processes")
     text = f"{subject} can run on the exclusive CPUs {exclusive}: {shown}"
     hint = hint_for_deployment(
         on_host="`pinfold host-services --apply` confines them to the reserved CPUs; as a temporary fix on cgroup v2, run "

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.systemd import PRIVATE_SOCKET, SystemdBus, SystemdError
@@ -110,8 +111,7 @@ class UnitWriter:
         if not self._not_persisted:
             return ()
         error = next(iter(self._not_persisted.values()))
-        count = len(self._not_persisted)
-        subject = "1 cgroup was" if count == 1 else f"{count} cgroups were"
+        subject = format_count(len(self._not_persisted), "cgroup was", "cgroups were")
         text = f"{subject} written directly, bypassing systemd, so a daemon-reload briefly reverts the settings"
         return (f"{text}: {error} ({error.hint})",)
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from agent.model.cpuset import CPUSet, format_list
+from agent.model.plurals import format_count
 from agent.model.pod import Container, ContainerKind
 from agent.policy.admission.node_fit import in_words
 from agent.policy.managers import Managers
@@ -68,7 +69,7 @@ def _describe_requested_and_free(managers: Managers, now: Situation, resource: s
     unit = "assignable CPUs" if resource == "cpu" else "allocatable bytes"
     listed = [f"NUMA node {node} has {free} of {total} {unit} free" for node, free, total in rows[:_LISTED_NODES]]
     if rest := rows[_LISTED_NODES:]:
-        others = "1 more node has" if len(rest) == 1 else f"{len(rest)} more nodes have"
+        others = format_count(len(rest), "more node has", "more nodes have")
         listed.append(f"{others} {sum(free for _, free, _ in rest)} free")
     return f"{resource}: requested {now.asked[resource]}; {', '.join(listed)}"
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count, format_cpus
 from agent.policy.cgroups.interference import CPUTimes
 from agent.policy.host_isolation import Part
 
@@ -175,7 +176,7 @@ def _find_competing_tasks(scene: MachineSamples, victim: Victim) -> Iterator[Cau
     users = _other_cpu_users(scene, victim.cpus, victim.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
-            message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {_format_cpus(cpus)}"
+            message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {format_cpus(cpus)}"
             yield Cause(kind, name, message, _remedy_for_competing_task(scene, kind, name))
     unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
@@ -227,7 +228,7 @@ def _find_frequent_interrupts(scene: MachineSamples, victim: Victim) -> Iterator
             if irq.movable is False:
                 remedy = "the kernel routes this IRQ to the CPUs that submit the I/O; submit the I/O from other CPUs"
             what = f"IRQ {number} ({irq.devices or 'no device'})"
-            message = f"{what} fired {rate:.0f} times a second on {_format_cpus(CPUSet.of(fired[number]))}; {movable}"
+            message = f"{what} fired {rate:.0f} times a second on {format_cpus(CPUSet.of(fired[number]))}; {movable}"
             yield Cause(Kind.INTERRUPT, what, message, remedy)
 
 
@@ -279,9 +280,5 @@ def _detect_thread_oversubscription(scene: MachineSamples, victim: Victim) -> It
         for tid, thread in scene.after.threads.items()
     )
     if busy > (count := len(victim.cpus)):
-        message = f"{busy} of its own threads compete for {count} CPU{'s' * (count != 1)}; this is not interference"
+        message = f"{busy} of its own threads compete for {format_count(count, 'CPU')}; this is not interference"
         yield Cause(Kind.OWN_THREADS, "", message, f"request more CPUs, or limit the number of busy threads to {count}")
-
-
-def _format_cpus(cpus: CPUSet) -> str:
-    return f"CPU{'s' * (len(cpus) != 1)} {cpus}"

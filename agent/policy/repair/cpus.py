@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.plurals import format_cpus
 from agent.model.state import CPUState, PodProblem
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.static import CPUManager, allocate, numa_nodes_of
@@ -185,8 +186,8 @@ def _find_lost_cpus(
             (RepairRule.RESERVED_HELD, reserved, "CPUsReserved", "now reserved"),
         ):
             if part:
-                noun, verb, them = ("CPU", "is", "it") if len(part) == 1 else ("CPUs", "are", "them")
-                text = f"{noun} {part} of pod {name} {verb} {condition}"
+                verb, them = ("is", "it") if len(part) == 1 else ("are", "them")
+                text = f"{format_cpus(part)} of pod {name} {verb} {condition}"
                 lost[uid] = lost.get(uid, CPUSet()) | part
                 marks.setdefault(uid, PodProblem(reason, text))
                 steps.append(

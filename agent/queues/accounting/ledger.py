@@ -19,11 +19,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
 
+from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Queue
 from agent.policy.pods.requests import RESIZE_PENDING
 from agent.queues.rules.charge import occupies
-from agent.queues.rules.quantities import format_count
 from agent.queues.rules.resize_admission import (
     NOTHING,
     CPUMemory,

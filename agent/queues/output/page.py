@@ -11,10 +11,11 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 
 from agent.formats.html_text import safe
+from agent.model.plurals import format_count
 from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.text import remark_lines, time_of_day
-from agent.queues.rules.quantities import format_amount, format_count
+from agent.queues.rules.quantities import format_amount
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
 STYLE = """

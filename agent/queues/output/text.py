@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
+from agent.model.plurals import format_count
 from agent.model.queue import RESOURCES, UNLIMITED, Constraint, QueueShare, QueueShares, ResourceName
 from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.capacity import BoundViolation
 from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
-from agent.queues.rules.quantities import format_amount, format_count, summed
+from agent.queues.rules.quantities import format_amount, summed
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
 from agent.queues.rules.tree import QueueTree
 from agent.queues.scheduler.cycle import EventKind, JobAnswer, SimulatedEvent

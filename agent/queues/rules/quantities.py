@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import reduce
 
+from agent.model.plurals import format_count
 from agent.model.quantity import Quantity
 from agent.model.queue import RESOURCES, UNLIMITED, ZERO, QueueShare, ResourceName, ResourceQuantities
 
@@ -118,14 +119,6 @@ def format_amount(resource: ResourceName, amount: float) -> str:
         if whole and whole % size == 0:
             return f"{whole // size} {unit}"
     return format_count(whole, "byte")
-
-
-def format_count(count: int, singular: str, plural: str = "") -> str:
-    """Format a count with its noun, as in "1 node" or "2 nodes".
-
-    plural: the plural form, if it is not the singular followed by "s".
-    """
-    return f"{count} {singular if count == 1 else plural or f'{singular}s'}"
 
 
 def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[str]:

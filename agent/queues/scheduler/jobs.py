@@ -12,13 +12,14 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from agent.formats.workload_manifests import SKIP_GROUPER_ANNOTATION
+from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities
 from agent.policy.pods.kai import FRACTION, MEMORY_MIB, PRIORITY_CLASS_LABEL, gpu_request
 from agent.policy.pods.requests import resize_deferred
 from agent.queues.rules.charge import NO_AMOUNTS, ChargeOptions, PodCharge, PodCharges, waiting_amounts
 from agent.queues.rules.options import Profile
-from agent.queues.rules.quantities import format_count, summed
+from agent.queues.rules.quantities import summed
 from agent.queues.rules.workloads import DEFAULT_PRIORITY, Directory, pod_group_of, priority_of
 from agent.queues.scheduler.gang import Gang, core_of, gang_of, is_met
 from agent.queues.scheduler.node_fit import needs_of

@@ -182,9 +182,8 @@ def import_command(
     if apply_:
         with StateStore(Path(values.state.directory)) as store:
             known = save_imported_state(store, rules, KubeletState(files, imported, records, uids), whole=whole)
-        click.echo(
-            f"{'written' if known else 'unchanged'}: {values.state.directory}, {format_count(len(records), 'pod')} identified by name"
-        )
+        named = format_count(len(records), "pod")
+        click.echo(f"{'written' if known else 'unchanged'}: {values.state.directory}, {named} identified by name")
     if whole:
         _finish_migration(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:

@@ -354,7 +354,7 @@ NAMES: Mapping[str, str] = {
     "agent.queues.tree.Refusal": "agent.queues.rules.tree.QueueRefusal",
     "agent.queues.violations.Violation": "agent.queues.rules.capacity.BoundViolation",
     "agent.replay.capacity_policy.replay": "agent.replay.queues.capacity_policy",
-    "agent.replay.check_safety.unsafe_ops": "agent.replay.check._first_safety_violation",
+    "agent.replay.check_safety.unsafe_ops": "agent.replay.check._scenario_safety_violation",
     "agent.replay.check_safety.unsafe_pick": "agent.replay.check._cpu_selection_violation",
     "agent.replay.effective_requests.replay": "agent.replay.pods.effective_requests",
     "agent.replay.fair_share.replay": "agent.replay.queues.fair_share",

@@ -19,11 +19,13 @@ from typing import Any
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, union
 from agent.model.quantity import Quantity
+from agent.policy.admission.pod import NO_LOCALITY
+from agent.policy.admission.pod_level import POD_SCOPE_REJECTION
 from agent.replay.runner import BAD_RECORD, JSONObject
 
 _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA Nodes")
-# the amounts that earlier versions appended to a TopologyAffinityError, in a wording that has changed
-_EARLIER_AMOUNTS = re.compile(r": [\w-]+: asked \d+; .*")
+# The details that pinfold appends to the kubelet's rejection messages. Their wording can differ between versions.
+_APPENDED_DETAILS = re.compile(rf"(?:(?<={NO_LOCALITY})|(?<={POD_SCOPE_REJECTION})|(?<=, which is unexpected)).+")
 _FLOAT_TOLERANCE = 1e-9
 _BY_PREFIX = frozenset({"message", "error", "new_error"})
 _AS_SET = frozenset({"hints", "memory", "pod_memory"})
@@ -69,7 +71,7 @@ def _cpu_selection_violation(record_input: JSONObject, output: JSONObject) -> st
     return None
 
 
-def _first_safety_violation(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
+def _scenario_safety_violation(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
     """Return the first safety violation in an admission scenario, or None.
 
     After each op, no CPU may have two owners, terminated pods must have no allocation, and running pods must keep theirs.
@@ -99,7 +101,7 @@ def _first_safety_violation(record_input: JSONObject, outcomes: Sequence[JSONObj
                 continue
             return f"ops[{index}]: unsafe: no state"
         owned = _cpus_by_pod(state)
-        if found := _find_safety_violation(state, owned, running):
+        if found := _state_safety_violation(state, owned, running):
             return f"ops[{index}]: unsafe: {found}"
         for uid in (running & set(held)) - {fresh}:
             if owned.get(uid, CPUSet()) != held[uid]:
@@ -116,7 +118,7 @@ def _cpus_by_pod(state: Mapping[str, Any]) -> dict[str, CPUSet]:
     }
 
 
-def _find_safety_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
+def _state_safety_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
     holders = {*owned, *(state.get("memory_entries") or {}), *(state.get("memory_pod_entries") or {})}
     if gone := sorted(holders - running):
         return f"removed pods still have allocations: {gone}"
@@ -240,7 +242,7 @@ def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
             ops = output.get("ops") or []
             if len(ops) != len(record["input"]["ops"]):
                 return f"{len(ops)} outcomes for {len(record['input']['ops'])} ops"
-            return _first_safety_violation(record["input"], ops)
+            return _scenario_safety_violation(record["input"], ops)
     return None
 
 
@@ -255,7 +257,7 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
     if difference := compare(output.get("init"), want["init"], "init"):
         return difference
     for index in range(record.get("parity_until", len(ops))):
-        wanted = _strip_legacy_message_suffix(want["ops"][index])
+        wanted = _without_appended_details(want["ops"][index])
         where = f"ops[{index}]"
         if (ops[index].get("boot") or {}).get("error"):
             return f"{where}: failed to start: {ops[index]['boot']['error']}"
@@ -263,13 +265,13 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
             return difference
     if record["input"].keys() & {"before", "follows"}:
         return None  # the node starts with existing pods, so the ops do not show who may have allocations
-    return _first_safety_violation(record["input"], ops)
+    return _scenario_safety_violation(record["input"], ops)
 
 
-def _strip_legacy_message_suffix(outcome: Any) -> Any:
-    """Strip the legacy suffix (resource amounts) from a TopologyAffinityError message, so that old logs still match."""
-    if isinstance(outcome, Mapping) and outcome.get("reason") == "TopologyAffinityError" and "message" in outcome:
-        return {**outcome, "message": _EARLIER_AMOUNTS.sub("", outcome["message"])}
+def _without_appended_details(outcome: Any) -> Any:
+    """Return an outcome with only the kubelet's part of its message, so that logs of other versions still match."""
+    if isinstance(outcome, Mapping) and isinstance(outcome.get("message"), str):
+        return {**outcome, "message": _APPENDED_DETAILS.sub("", outcome["message"])}
     return outcome
 
 

@@ -179,6 +179,23 @@ def test_messages_match_by_prefix() -> None:
 
 
 @pytest.mark.parametrize(
+    "kubelet_message",
+    [
+        "Resources cannot be allocated with Topology locality",
+        "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager",
+        "Allocate failed due to not enough cpus available to satisfy request: requested=2, available=1, which is unexpected",
+    ],
+)
+def test_only_the_kubelet_part_of_a_rejection_message_is_compared(kubelet_message: str) -> None:
+    def outcomes(message: str) -> dict[str, Any]:
+        return {"init": {}, "ops": [{"admitted": False, "reason": "R", "message": message}]}
+
+    record = scenario(outcomes(f"{kubelet_message}: details in one wording"))
+    assert check_output(record, outcomes(f"{kubelet_message}: details in another")) is None
+    assert check_output(record, outcomes(f"{kubelet_message[:-1]}: details in one wording")) is not None
+
+
+@pytest.mark.parametrize(
     ("outcomes", "found"),
     [
         pytest.param([{"admitted": True, "state": {"shared_cpus": "0"}}], "no outcome", id="an op without an outcome"),

@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import islice
 
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 from agent.model.pod import Container, Pod, most_at_once
 from agent.model.podresources import PodDevices
 from agent.model.state import Grants, PodPhase, State
@@ -243,8 +244,8 @@ def check_minimum_shared_pool(managers: Managers, before: CPUSet, after: CPUSet,
     raise AllocationError(
         f"not enough cpus available to satisfy request: requested={len(taken)}, available={usable}",
         note=(
-            f": pod {pod.namespace}/{pod.name} would leave {len(after)} CPUs to the shared containers, "
-            f"at least {managers.min_shared_cpus} must stay"
+            f": pod {pod.namespace}/{pod.name} would leave {format_count(len(after), 'CPU')} in the shared pool; "
+            f"the minimum is {managers.min_shared_cpus}"
         ),
         hint="request fewer CPUs, or lower node.minSharedCPUs in the configuration",
         rule="the pod's exclusive CPUs must leave at least node.minSharedCPUs in the shared pool",

@@ -23,7 +23,7 @@ from agent.policy.refusal import AllocationError, EmptyPodSharedPoolError, Topol
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import ProviderHints
 
-_REJECTION_MESSAGE = "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager"
+POD_SCOPE_REJECTION = "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager"
 
 
 def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
@@ -32,7 +32,7 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
     memory = asked.pod_memory or None
     providers = [devices.pod, _pod_level_cpu_hints(draft, asked), _pod_level_memory_hints(draft, asked, memory)]
     try:
-        affinity = draft.merge("", providers, {"cpu": asked.pod_cpus, **(memory or {})}, _REJECTION_MESSAGE)
+        affinity = draft.merge("", providers, {"cpu": asked.pod_cpus, **(memory or {})}, POD_SCOPE_REJECTION)
     except TopologyAffinityError:
         _reject_if_pool_is_empty(draft, asked)
         raise
@@ -132,7 +132,7 @@ def _reject_if_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) ->
         if managers.memory is not None and asked.pod_memory:
             _check_pod_shared_memory_pool(pod, asked, asked.pod_memory)
     except EmptyPodSharedPoolError as empty:
-        raise TopologyAffinityError(f"{_REJECTION_MESSAGE}: {empty}", hint=empty.hint, rule=empty.rule) from empty
+        raise TopologyAffinityError(f"{POD_SCOPE_REJECTION}: {empty}", hint=empty.hint, rule=empty.rule) from empty
 
 
 def _check_pod_shared_memory_pool(pod: Pod, asked: ExclusiveRequests, memory: Mapping[str, int]) -> None:

@@ -625,7 +625,7 @@ def test_strict_reservation_leaves_one_cpu_in_shared_pool() -> None:
     assert verdict.message.startswith(
         "Allocate failed due to not enough cpus available to satisfy request: requested=3, available=2"
     )
-    assert "at least 1 must stay" in verdict.message
+    assert "the minimum is 1" in verdict.message
     assert cpus_of(admitted(managers, named("p", guaranteed("2")))) == "p/app=1-2 shared=3"
 
 

@@ -163,7 +163,7 @@ def test_scale_up_leaves_minimum_shared_pool() -> None:
     node.want(sizes(pod, cpu(3)))
     resize = node.record("p").resize
     assert resize.state is ResizeState.INFEASIBLE
-    assert "at least 1 must stay" in resize.message
+    assert "the minimum is 1" in resize.message
     assert resize.shortfall == (Shortfall("cpu", 1000),)
 
 

@@ -19,7 +19,7 @@ Where to add a feature:
 
 * a reloadable key: a field of `state.NodeRules` or `LoopOptions`, set and listed in `rules`
 * new data to persist: a method of `StateManager` that ends in `_commit`
-* a new input of the cgroups: `enforcement.Target`; of reports: `NodeView.report` and `same_report_as`
+* a new input of the cgroups: `EnforcementTarget`; of reports: `NodeView.build_report` and `has_same_report_as`
 * a backend: its `BackendTraits` in `agent.config.schema`, and `backends.build_backend`
 * a thread: an `agent.worker.Worker` that is given the `inbox`
 """

@@ -210,7 +210,7 @@ def _build_cri_backend(
     units, _ = _build_systemd_writers(manager, hierarchy, files)
 
     def set_slice_properties(settings: Mapping[PurePosixPath, Settings]) -> None:
-        if units is not None:  # the runtime writes the scopes of containers
+        if units is not None:  # the runtime, not pinfold, writes the containers' systemd scopes
             units.hold({group: each for group, each in settings.items() if group.suffix == ".slice"})
 
     from agent.node.cgroups.runtime import RuntimeWriter

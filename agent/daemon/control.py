@@ -49,7 +49,7 @@ class UnknownPodError(BadInputError):
 
 
 class ReconcileCallback(Protocol):
-    """A callable that runs one iteration of the reconcile loop."""
+    """A callback that runs one iteration of the reconcile loop."""
 
     def __call__(self, *, resync: bool = False) -> None: ...
 
@@ -79,7 +79,7 @@ class ControlMethods:
                 self._verify_host_workloads()
                 return self._build_status()
             case "explain":
-                return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain(params)]}
+                return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain_pods(params)]}
             case "interference":
                 return self._get_interference_inputs(str(params.get("pod")))
             case "reload":
@@ -174,7 +174,10 @@ class ControlMethods:
         return host.added_to({"applied": True, "changes": changes, "failed": shown})
 
     def _repair_state(self, directory: str, *, apply: bool) -> Mapping[str, Any]:
-        """Plan or apply a state repair. In the response, `steps` is None if `directory` is not this agent's state directory."""
+        """Plan or apply a state repair.
+
+        If `directory` is not this agent's state directory, nothing is repaired and `steps` is None in the response.
+        """
         own = self.state_manager.directory.resolve()
         if Path(directory) != own:
             return {"directory": str(own), "steps": None}
@@ -197,7 +200,7 @@ class ControlMethods:
 
     # --- explain ---
 
-    def _explain(self, params: Mapping[str, Any]) -> list[Explanation]:
+    def _explain_pods(self, params: Mapping[str, Any]) -> list[Explanation]:
         """Explain the pods of a manifest, or a known pod by name."""
         state_manager = self.state_manager
         if "manifest" not in params:

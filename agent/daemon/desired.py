@@ -35,7 +35,7 @@ class ChangePendingError(AgentError):
 
     hint = (
         "fix the error above; the agent retries until the change is applied and is not ready meanwhile. "
-        "If it restarts before that, check `pinfold status` and repeat the command"
+        "If the agent restarts first, check `pinfold status` and repeat the command"
     )
 
 
@@ -110,7 +110,7 @@ class DesiredSettings:
         return ChangePendingError(f"accepted, but not applied yet: {self.pending}: {cause}")
 
     def apply(self) -> None:
-        """Commit the desired mode and rules if they differ from the applied ones. Raises StateWriteError."""
+        """Save and apply the desired mode and rules if they have changed. Raises StateWriteError."""
         if self._machine_stale:
             self._rediscover_machine()
         if self.mode_pending:

@@ -82,7 +82,7 @@ class EnforcementResult:
     written: int = 0
     drift: tuple[Drift, ...] = ()
     faults: Mapping[CgroupKey, AgentError] = field(default_factory=dict)  # the error for each cgroup that still differs
-    starved: tuple[CgroupKey, ...] = ()  # left unchanged because their shared pool is empty
+    starved: tuple[CgroupKey, ...] = ()  # cgroups that were left unchanged because their shared pool is empty
     gap_seconds: float = 0.0
     seconds: float = 0.0
     actuation: Actuation = field(default_factory=Actuation)  # the progress of resizes
@@ -111,8 +111,9 @@ class Enforcement:
     kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
     kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
     units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
-    observe_reason: str = ""  # why the backend is observe-only although the state has grants
-    conflicting_manager: Callable[[], str] = lambda: ""  # describes another manager that pins on this node
+    observe_reason: str = ""  # the reason for observe-only mode, in which allocations are not applied
+    # returns a description of any other manager that pins CPUs on this node
+    conflicting_manager: Callable[[], str] = lambda: ""
     # for each exclusive container of a kubelet pod: whether it was unpinned when first observed
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
     # the verification result of each running container in the last `apply`; empty if that call failed
@@ -270,7 +271,7 @@ class Enforcement:
         intents, reserved = self._get_cached_intents(target), target.state.policy.reserved_cpus
         for key, found in tasks.items():
             if key.instance and key not in self.found_unpinned and found.is_managed and key in groups:
-                if target.released:  # the administrator unpinned it on purpose
+                if target.released:  # `pinfold release` unpinned the container on purpose
                     self.found_unpinned[key] = False
                 elif own := intents.of(key).own:
                     self.found_unpinned[key] = was_never_pinned(key, own, groups, reserved)
@@ -326,8 +327,7 @@ class Enforcement:
     def alive(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's running containers.
 
-        If the pod's cgroup under kubepods has tasks, the result also includes an empty name that represents the pod.
-
+        An empty name represents the whole pod, and is included if the pod's cgroup under kubepods has tasks.
         Raises CgroupError.
         """
         containers = self.running(uid)
@@ -350,7 +350,7 @@ class Enforcement:
         return pins_of(adjust_intents(self._get_cached_intents(target), seen.groups, tasks), seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
-        """Return one message for each problem that prevents or may undo pinning."""
+        """Return a message for each problem that prevents pinning or could revert it."""
         observing = (f"observe-only mode, no pod is pinned: {self.observe_reason}",) if self.observe_reason else ()
         conflict = (found,) if (found := self.conflicting_manager()) else ()
         units = self.units.problems() if self.units is not None else ()

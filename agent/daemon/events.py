@@ -107,7 +107,8 @@ class EventRecorder:
         for drift in done.drift:
             self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
             facts = {"cgroup": drift.key, "setting": drift.setting, "writer": drift.writer}
-            # both are expected: the kubelet rewrites quotas on every resize, and the kernel removes offline CPUs
+            # expected drift: the kubelet rewrites quotas on every resize, and the kernel removes offline CPUs from
+            # cpusets
             level = logging.INFO if drift.writer in ("kubelet", "kernel") else logging.WARNING
             say(_log, level, "drift repaired", **facts)
             when = datetime.now(UTC).isoformat(timespec="seconds")
@@ -122,7 +123,7 @@ class EventRecorder:
         """
         self._problems.warn("units", "; ".join(at_risk), "may not stay in force")
         self._counters.observe("pinfold_isolation_gap_seconds", done.gap_seconds)
-        # a container has just started in the cgroup, or memory is migrating: an error only if it persists
+        # transient faults (a container has just started, or memory is migrating) are errors only if they persist
         transient = {
             key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupTimeoutError)
         }

@@ -1,10 +1,10 @@
 """Loads the saved state at startup, and finds the containers that are already running.
 
-If the state file was written by a newer pinfold version, the agent runs in observe-only mode. If the file is unusable, the
-agent falls back to an older or empty state and starts a new epoch.
+If a newer pinfold version wrote the state file, the agent runs in observe-only mode.
+If the file is unusable, the agent falls back to an older or empty state and starts a new epoch.
 
-Before admitting any pod, the first reconcile iteration adapts the state to the current rules and adopts running containers
-that are missing from the state.
+Before admitting any pod, the first reconcile iteration adapts the state to the current rules. It also adopts
+running containers that are missing from the state.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ class GateOptions:
     startup_seconds: float = 0.0
     required: bool = False
     unplaced: str = SHARE
-    # pin in CreateContainer: the runtime writes the cgroups, and must not be called during an event
+    # pin during CreateContainer, because the runtime writes the cgroups and must not be called from an NRI event
     in_creation: bool = False
 
 
@@ -75,9 +75,10 @@ class StartGate:
         self._find_pod = find_pod
         self._wait = options.wait_seconds
         self._runtime: Runtime | None = None  # the runtime of the current connection attempt
-        self._validates = False  # whether that attempt subscribes to validation
-        self._skip_validation = False  # whether the next attempt omits validation
-        self._last: StartRequest | None = None  # the oldest request that the loop has not handled, else the newest
+        self._validates = False  # whether the current connection attempt subscribes to NRI validation events
+        self._skip_validation = False  # whether the next connection attempt omits NRI validation events
+        # the oldest unhandled start request, or the newest request if all are handled
+        self._last: StartRequest | None = None
         self._logged: set[str] = set()  # connection errors since the last success
         self._held: frozenset[str] = frozenset()  # pods whose rejection was logged
         self._client = NRIClient(options.socket, self)
@@ -150,7 +151,7 @@ class StartGate:
                 self.starting |= {container.id}
                 self._record_start(container, self._pin_before_start(container))
             case Event.POST_START_CONTAINER if container is not None and container.id in self.starting:
-                self.starting -= {container.id}  # its start began before the plugin connected
+                self.starting -= {container.id}  # the container began starting before the plugin connected
                 self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
                 return exclusive_cgroup_settings(self._snapshot(), _to_container_cgroup(container))
@@ -184,8 +185,8 @@ class StartGate:
             record = snapshot.state.pods.get(key.pod)
             if record is None or record.unplaced is not None:
                 self.created |= {key.pod}
-                # the loop may be blocked in a runtime call that waits for this response, so wait for the loop only if
-                # the pod has no decision at all
+                # Wait for the reconcile loop only if the pod has no decision yet. The loop may be blocked in a runtime
+                # call that is waiting for this response.
                 if not in_creation or not is_decided(snapshot.state, key.pod):
                     outcome = self._wait_for_loop(container, pin=False)
                 self._reject_if_unplaced(container)

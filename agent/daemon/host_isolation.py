@@ -33,7 +33,7 @@ _POLL_SECONDS = 1.0  # poll interval for systemd daemon-reloads, new top-level c
 _RESYNC_SECONDS = 20.0  # interval of the full resync; reading 1,000 IRQs is too slow to do every second
 _STALLED_SECONDS = 10.0
 _CONTESTED_SECONDS = 120.0  # if IRQs are moved back twice within this time, another program is writing them
-_RELEASE_SECONDS = 5.0  # the loop is blocked meanwhile
+_RELEASE_SECONDS = 5.0  # timeout for restoring the host, which blocks the reconcile loop
 _IRQBALANCE_SECONDS = 25.0  # longer than two irqbalance intervals
 
 
@@ -69,7 +69,7 @@ class HostRestoreResult:
     failed: dict[str, str]
 
     def added_to(self, response: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the response to `release` with these host changes and failures added."""
+        """Return the `pinfold release` response with these host changes and failures added."""
         host = {"host": self.changes} if self.changes else {}
         return {**response, **host, "failed": {**response["failed"], **self.failed}}
 
@@ -97,15 +97,16 @@ class HostIsolation:
         self._isolator = isolator
         self._workloads = workloads
         self._enforces = enforces
-        self._worker = Worker("host-isolation", self._work, self._wake)
+        self._worker = Worker("host-isolation", self._run_isolation_passes, self._wake)
         self._changed = threading.Condition()
         self._goal = Goal()
-        self._requested = self._completed = 0  # numbers of passes requested by the loop, and completed
-        self._behind_since = inf  # when the oldest request since the last completed pass was made
+        self._requested = self._completed = 0  # the number of isolation passes requested and completed
+        self._behind_since = inf  # the time of the oldest request that no pass has completed yet
         self._busy_since = inf  # when the pass in progress began
         self._report = _IsolationPassResult(Goal(), Result())
-        self._irq_repairs = deque([-inf, -inf], maxlen=2)  # when IRQs were last moved although the goal was unchanged
-        self._has_leftovers = isolator.file.exists()  # an earlier agent left changed host settings
+        self._irq_repairs = deque([-inf, -inf], maxlen=2)  # the last times at which IRQ affinity drift was reverted
+        # a previous agent process changed host settings and did not restore them
+        self._has_leftovers = isolator.file.exists()
 
     def update(self, snapshot: Snapshot) -> None:
         """Update the desired host isolation from a state snapshot, without waiting for it to be applied."""
@@ -115,7 +116,7 @@ class HostIsolation:
             nodes = {node: CPUSet(mask) for node, mask in machine.topology.numa_masks.items()}
             goal = Goal(parts, snapshot.state.grants.cpu.held, nodes, self._workloads(), machine.isolated)
         if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
-            self._request_goal(goal)
+            self._request_isolation_pass(goal)
 
     def wait(self, seconds: float = inf) -> None:
         """Block a container start until host isolation is applied or a timeout expires.
@@ -128,7 +129,7 @@ class HostIsolation:
                 self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
 
     def plan_release(self) -> HostRestoreResult:
-        """Dry-run `release`: return the host settings to restore, with their saved original values."""
+        """Return the host settings that `pinfold release` would restore, with their saved original values."""
         result = Isolator(self._isolator.settings, self._isolator.file).apply(Goal(), dry_run=True)
         return HostRestoreResult(_encode_changed_settings(result), {})
 
@@ -136,7 +137,7 @@ class HostIsolation:
         """Restore the original host settings now, and return the error message for each one that was not restored."""
         if self._worker.ident is None and not self._has_leftovers:
             return {}
-        self._request_goal(Goal())
+        self._request_isolation_pass(Goal())
         with self._changed:
             if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
                 return {"host isolation": "timed out while restoring the host; the agent continues in the background"}
@@ -178,7 +179,7 @@ class HostIsolation:
     def _is_stalled(self) -> bool:
         return time.monotonic() - self._busy_since > _STALLED_SECONDS
 
-    def _request_goal(self, goal: Goal) -> None:
+    def _request_isolation_pass(self, goal: Goal) -> None:
         with self._changed:
             self._goal, self._requested = goal, self._requested + 1
             self._behind_since = min(self._behind_since, time.monotonic())
@@ -190,7 +191,7 @@ class HostIsolation:
         with self._changed:
             self._changed.notify_all()
 
-    def _work(self) -> None:
+    def _run_isolation_passes(self) -> None:
         stopping, resync, cgroups = self._worker.stopping, -inf, self._read_service_cpusets(Result())
         while not stopping.is_set():
             with self._changed:
@@ -221,7 +222,7 @@ class HostIsolation:
 
     def _read_service_cpusets(self, result: Result) -> Mapping[str, str]:
         if (services := result.parts.get(Part.SERVICES)) is not None:
-            with suppress(HostSettingError):  # the next pass reports it
+            with suppress(HostSettingError):  # the next isolation pass reports the error
                 return self._isolator.settings.read_raw_cpusets([each.key[1] for each in services.isolated])
         return {}
 

@@ -41,7 +41,7 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
     if enforcement.slices is None or not enforcement.slices.can_start:
         raise AgentError(
             "services and containers can only be pinned if the agent writes cgroups through systemd 244 or later",
-            hint="see the agent's log line `cgroups are written directly`, or run the program with `pinfold exec`",
+            hint="search the agent's log for `cgroups are written directly` to see why, or run the program with `pinfold exec`",
         )
     return enforcement.slices
 

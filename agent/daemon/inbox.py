@@ -29,7 +29,7 @@ class Changed(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ControlRequest:
-    """A call from the control socket."""
+    """A request received on the control socket."""
 
     method: str
     params: Mapping[str, Any]

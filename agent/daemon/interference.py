@@ -29,8 +29,8 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.verification import Verification
 
 _MIN_INTERVAL_SECONDS = 2.0  # /proc/stat counts in hundredths of a second
-# With many owners of exclusive CPUs, every second sample at the default period of 10 s is skipped, which halves the
-# cost.
+# The sampling interval grows with the number of containers and pods that have exclusive CPUs. With many of them, every
+# other sample at the default period of 10 s is skipped, which halves the cost.
 _INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS = 0.25, 15.0
 
 
@@ -54,7 +54,8 @@ class InterferenceMeter:
         self._root = root
         self._cgroup_root = cgroup_root
         self._clock = clock
-        self._verdicts: object = None  # the verdicts from which the tracked owners were derived
+        # the verification results from which the measured containers and pods were derived
+        self._verdicts: object = None
         self._sampled_at = -_MIN_INTERVAL_SECONDS
         self.interference = Interference()
 
@@ -111,7 +112,9 @@ class InterferenceMeter:
         return is_virtual(self._root)
 
     def interference_diagnosis_inputs(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
-        """Return the data that `pinfold explain` needs to search for causes of interference in its own process.
+        """Return the data that `pinfold explain` needs to find the causes of interference.
+
+        The search runs in the command's process, not in the agent.
 
         name: the pod's "namespace/name".
         """

@@ -43,10 +43,8 @@ class LeftoverStateFile:
         if own_pod() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
-            return (
-                "migrate its allocations with `pinfold checkpoint import --apply`; if it has none, move the file away"
-            )
-        return "set that policy to none, or hand the allocations back to the kubelet with `pinfold checkpoint export --apply`"
+            return "migrate the file's allocations with `pinfold checkpoint import --apply`, or move the file away if it has none"
+        return "set the kubelet's policy to none, or hand the allocations back to the kubelet with `pinfold checkpoint export --apply`"
 
     def __str__(self) -> str:
         return f"{self.path}: written by policy {self.written}, so the kubelet will not start with policy {self.configured}"
@@ -79,7 +77,7 @@ class KubeletPolicy:
     active: Mapping[str, str]
     edited: Mapping[str, bool]  # whether the configuration file is newer than the state file
     configz: Mapping[str, str] = field(default_factory=dict)
-    is_known: bool = True  # False if neither its settings nor a state file were found
+    is_known: bool = True  # False if the kubelet's settings and state files were all missing
 
     def conflicts(self) -> Iterator[PolicyConflict]:
         """Yield each active or configured kubelet policy that conflicts with pinfold."""

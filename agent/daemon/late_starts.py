@@ -81,7 +81,8 @@ class UnpinnedStartTracker:
         )
         due = [key for key in sorted(self._late.running, key=str) if key in found_unpinned and self._may_restart(key)]
         after = replace(self._late, restarted=self._late.restarted | {replace(key, instance="") for key in due})
-        if self._save(after):  # save first, or a crash-looping agent would restart the containers repeatedly
+        # save before restarting; otherwise a crash-looping agent would restart the containers repeatedly
+        if self._save(after):
             self._late = after
             for key in due:
                 assert self._restart is not None
@@ -128,14 +129,14 @@ def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[Container
 
     client, due = CRIClient(endpoint), queue.SimpleQueue[ContainerCgroup | None]()
 
-    def work() -> None:
+    def stop_queued_containers() -> None:
         while (key := due.get()) is not None and not worker.stopping.is_set():
             try:
                 client.stop(key.instance)
             except CgroupError as error:
                 say(_log, logging.WARNING, "container not restarted", uid=key.pod, container=key.container, error=error)
 
-    worker = Worker("restarts", work, lambda: due.put(None))
+    worker = Worker("restarts", stop_queued_containers, lambda: due.put(None))
     worker.start()
     stack.callback(client.close)
     stack.callback(worker.stop)

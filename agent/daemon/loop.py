@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 _LONGEST_WAIT_SECONDS = 10.0
 _STALLED_SECONDS = 20.0
-_RETRY_SECONDS = 1.0  # after a change that could not be saved or applied
+_RETRY_SECONDS = 1.0  # retry delay after a change could not be saved or applied
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,7 +193,7 @@ class Daemon:
         elif isinstance(request, StartRequest):
             self._handle_start_request(request)
         poll, resync = (time.monotonic() >= deadline for deadline in self._poll_and_resync_deadlines())
-        # a flag waits for its own wakeup, so that requests queued before it are served first
+        # handle change flags only on their own wakeup, so that earlier requests are served first
         if poll or resync or (request is None and self.inbox.has_changes):
             self._run_iteration(resync=resync)
         self._starts.respond()
@@ -251,7 +251,7 @@ class Daemon:
                 self._check_sockets()
             if resync and decisions is not None:
                 self._check_storage()
-            # before adoption, a failed decision leaves a state that would unpin running containers
+            # skip enforcement until running containers are adopted, or they would be unpinned
             if self._recovered or decisions is not None:
                 self._enforce_cgroups(resync=resync)
             self._update_container_statuses(resync=resync)
@@ -295,7 +295,7 @@ class Daemon:
         before, started = self._state_manager.state, time.perf_counter()
         decisions = None
         with self._catch_and_report_errors():
-            seen = self._observer.observe(listing)  # even if not converged: restarted containers must be pinned again
+            seen = self._observer.observe(listing)  # also while changes are pending, to pin restarted containers
             if not converged:
                 return None
             running = None if self._recovered else running_containers(self._enforcement)

@@ -104,13 +104,13 @@ class KubeletWatch:
         self._config = config
         self._changed = changed
         self._due = threading.Event()
-        self.worker = Worker("kubelet-settings", self._work, self.refresh)
+        self.worker = Worker("kubelet-settings", self._poll_kubelet_settings, self.refresh)
 
     def refresh(self) -> None:
         """Make the worker locate the kubelet now. Any thread may call it."""
         self._due.set()
 
-    def _work(self) -> None:
+    def _poll_kubelet_settings(self) -> None:
         while True:
             self._due.wait(REFRESH_SECONDS)
             self._due.clear()

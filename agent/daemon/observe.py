@@ -107,7 +107,8 @@ class PodSources:
                     wanted[each.pod.uid] = each
             instances.update(view.instances)
             ended.update(dict.fromkeys(view.deleted))
-        # A polled list lags behind a watch, which may show the pod's successor already. Static pods reuse their UID.
+        # A polled source lags behind a watch, which may already show the replacement pod. Static pods are skipped
+        # because they reuse their UID.
         ended = {uid: last for uid, last in ended.items() if uid in wanted and not is_static(wanted[uid].pod)}
         for uid, last in ended.items():
             if last is None:
@@ -230,7 +231,7 @@ class Observer:
 
     calls: applies a timeout to reading the manifests, whose disk may hang.
     started: returns the containers that the runtime has reported.
-    refuse_growth: see `Inputs`.
+    refuse_growth: see `LoopInputs`.
     """
 
     def __init__(
@@ -268,7 +269,7 @@ class Observer:
         self._unconfirmed = UnconfirmedPods.at_start(state_manager.state)
         self._terminating: frozenset[str] = frozenset()  # pods that wait for their containers to stop
         self._idle_inputs: tuple[Listing, State] | None = (
-            None  # the inputs of the last iteration, if it decided nothing
+            None  # the inputs of the last iteration, if it made no decision
         )
 
     def listing(self) -> Listing:
@@ -280,7 +281,7 @@ class Observer:
         if self.manifests is None or self.manifests.path != rules.options.manifests:
             self.manifests = ManifestDirectory(rules.options.manifests)
         self.manifests.gates = rules.managers.gates
-        if self.manifests.on_device:  # served from the kernel's cache; another thread would add a wakeup per poll
+        if self.manifests.on_device:  # local disk: read in this thread, because a worker would add a wakeup per poll
             return self.manifests.list()
         try:
             return self._calls.run("manifests", self.manifests.list)
@@ -307,7 +308,7 @@ class Observer:
 
     def observe(self, listing: Listing) -> Observation:
         """Return the current inputs of a decision. Raises CgroupError."""
-        self._idle_inputs = None  # until this iteration has ended
+        self._idle_inputs = None  # set again when this iteration ends
         self._listing = listing
         if listing.readable:
             self._manifests_read = time.monotonic()
@@ -351,7 +352,7 @@ class Observer:
     def _find_requested_resizes(self, state: State, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
         """Return an (allocated, desired) pair of pods for each requested resize.
 
-        Deferred resizes and resizes that a kubelet admits are skipped.
+        Resizes that are deferred, or that the kubelet admits, are skipped.
         """
         records = {record.pod.namespaced_name: record for record in state.pods.values()}
         found: list[tuple[Pod, Pod]] = []
@@ -385,7 +386,7 @@ class Observer:
     def _find_running_containers_of_terminating_pods(
         self, listed: MergedPods, state: State, wanted: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
-        """Return (pod UID, container name) for each container of a terminating pod that is running or may restart.
+        """Return (pod UID, container name) for the containers of terminating pods that are running or may restart.
 
         An empty container name represents the whole pod.
         """

@@ -170,7 +170,8 @@ def _check_certificate(config: Config) -> None:
 def _check_queues(config: Config) -> None:
     if config.queues.enabled:
         from agent.accountant.server import (
-            configured_total,  # the accountant's rules are slow to import, and most agents have none
+            # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
+            configured_total,
         )
 
         configured_total(config.queues)

@@ -35,7 +35,7 @@ class Problems:
         self._write_error: StateWriteError | None = None
         self._status = ""
         self._started = False
-        self._logged: dict[str, str] = {}  # what was last logged about each subject
+        self._logged: dict[str, str] = {}  # the last logged error of each readiness check
 
     def report(self, subject: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
         """Fail the readiness check `subject`.
@@ -68,7 +68,10 @@ class Problems:
         self._logged[subject] = problem
 
     def pending(self, changes: str) -> None:
-        """Fail readiness while `changes`, the description of the pending changes, is not empty."""
+        """Fail readiness while changes are pending.
+
+        changes: a description of the pending changes; empty if there are none.
+        """
         reason = f"not applied yet: {changes} (the agent retries automatically and admits no pod meanwhile)"
         self._health_checks.set("pending", Check(False, reason) if changes else Check(True))
 
@@ -80,7 +83,7 @@ class Problems:
     @contextmanager
     def reloading(self) -> Iterator[None]:
         """Notify the service manager of the start and the end of a reload."""
-        if not self._started:  # the end of a reload would signal readiness before the sockets listen
+        if not self._started:  # during startup, signalling the end of a reload would report readiness too early
             yield
             return
         self._service.reloading()

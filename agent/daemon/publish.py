@@ -67,7 +67,8 @@ class Publisher:
         self._epoch = ReportEpoch(state_manager.directory, state_manager.files, state_manager.state.epoch, unix_clock())
         self._calls = state_manager.calls or BoundedCalls()
         self._generation = 0
-        self._stamped: tuple[NodeView, tuple[BoundPod, ...]] | None = None  # the inputs of that generation
+        # the report inputs of the current generation
+        self._stamped: tuple[NodeView, tuple[BoundPod, ...]] | None = None
         self._since = time.monotonic()
         self._drift: deque[str] = deque(maxlen=_DRIFT_LINES)
         self._response_inputs: tuple[State, Managers, PassedDevices] | None = None
@@ -134,7 +135,7 @@ class Publisher:
             self._stamped = view, bound
             self._generation += 1
             if not self._epoch.saved and self._state_manager.frozen is None:
-                with suppress(OSError):  # retried with the next report; the state's own writes report a failing disk
+                with suppress(OSError):  # retried with the next report; disk failures are reported by the state writes
                     self._calls.run("report epoch", self._epoch.save)
         return replace(view, report_stamp=(self._epoch.epoch, self._generation))
 

@@ -1,6 +1,6 @@
-"""Builds occupancy reports and delivers them.
+"""Builds and delivers occupancy reports after the state is saved and enforced.
 
-The loop calls it after the state is saved and enforced. `Publisher` assigns each report its epoch and generation.
+`Publisher` assigns each report its epoch and generation.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class SpoolSink:
 class DeliveryStatus:
     """Counts the deliveries to one target and logs a persistent error once.
 
-    The loop calls `queued`; the delivering thread calls the rest.
+    The reconcile loop calls `record_queued`; the delivering thread calls the other methods.
     """
 
     def __init__(self, name: str, counters: Counters, clock: Callable[[], float] = time.monotonic) -> None:
@@ -127,7 +127,7 @@ class RemoteSink:
 
 
 class Reporter:
-    """Builds a report for every change and hands it to each target.
+    """Builds an occupancy report for every change and delivers it to each target.
 
     clock: monotonic seconds.
     now: Unix seconds.

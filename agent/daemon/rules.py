@@ -22,8 +22,9 @@ from agent.policy.managers import policy_in_force, start
 
 _log = logging.getLogger("pinfold")
 
-# The sections that are read at start, each with the keys that a reload still applies. All other keys are reloadable. The rules
-# are built from these keys only, so a key is either applied or reported as needing a restart.
+# The configuration sections that require a restart, each with its reloadable keys. Keys outside these sections are
+# always reloadable. The rules use only reloadable keys, so each changed key is either applied or reported as needing a
+# restart.
 RELOADABLE_KEYS = {
     "node": ("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages", "isolatedCPUs"),
     "state": ("memoryTolerance", "confirmNewCPUs"),
@@ -94,7 +95,7 @@ def _read_online_sets(config: Config) -> list[bytes]:
     """Read the kernel's lists of online CPUs and NUMA nodes."""
     lists = []
     for kind in ("cpu", "node"):
-        with suppress(OSError):  # a kernel without NUMA has no second list
+        with suppress(OSError):  # a kernel without NUMA support has no list of online nodes
             lists.append(Path(config.node.root, "sys/devices/system", kind, "online").read_bytes())
     return lists
 

@@ -87,13 +87,13 @@ def run(
         else Kubelet(Path())
     )
 
-    def kubelet_changed() -> None:
+    def on_kubelet_changed() -> None:
         inbox.notify(Changed.MACHINE)
         if backend.conflicts and own_pod() is not None and is_kubelet_pinning_disabled(watch.kubelet):
             say(_log, logging.INFO, "the kubelet no longer pins; restarting to take over")
             inbox.stop()
 
-    watch = KubeletWatch(config, found, kubelet_changed)
+    watch = KubeletWatch(config, found, on_kubelet_changed)
     rules = ConfiguredRules(
         config, lambda: load(path, flags).config, lambda each: kubelet_defaults(each, watch.kubelet)
     )
@@ -111,17 +111,17 @@ def run(
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
         state_manager = resume(store, rules.rules, observe_write, BoundedCalls(ended=inbox.notify))
 
-        def snapshot() -> Snapshot:
+        def get_snapshot() -> Snapshot:
             return state_manager.snapshot
 
         enforces = state_manager.frozen is None and not backend.conflicts
         enforcement = backend.open() if enforces else _build_observe_only_backend(backend, health_checks)
         gate = (
-            _build_start_gate(config, snapshot, counters, inbox, sources)
+            _build_start_gate(config, get_snapshot, counters, inbox, sources)
             if enforces and is_start_gate_enabled(config)
             else None
         )
-        serving = AgentServers(config, loop, snapshot, counters, health_checks, inbox, gate)
+        serving = AgentServers(config, loop, get_snapshot, counters, health_checks, inbox, gate)
         queues = _start_queue_server(config, loop, stack)
         announce = start_event_writer(config, stack)
         evictions = None
@@ -171,7 +171,7 @@ def run(
             target.sender.worker.start()
             stack.callback(target.sender.worker.stop)
         serving.start(daemon, listening, stack)
-        if gate is not None:  # last, because containers wait for the loop from now on
+        if gate is not None:  # started last, because container starts now wait for the reconcile loop
             gate.start()
             stack.callback(gate.stop)
         _log_started(config, state_manager.rules)
@@ -227,12 +227,12 @@ def _start_queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> 
 def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
     """Make hotplug events, pod sources and signals wake the reconcile loop."""
 
-    def machine_changed(events: str) -> None:
+    def on_hotplug(events: str) -> None:
         say(_log, logging.INFO, "hotplug", events=events)
         inbox.notify(Changed.MACHINE)
 
     try:
-        hotplug = Hotplug(KernelEvents(), machine_changed)
+        hotplug = Hotplug(KernelEvents(), on_hotplug)
     except HotplugError as error:
         say(_log, logging.WARNING, "hotplug is not watched", error=error, hint=error.hint)
     else:
@@ -250,7 +250,7 @@ def _build_start_gate(
     """Build the NRI plugin that delays containers until they are pinned."""
     from agent.daemon.gate import GateOptions, StartGate
 
-    def containers_changed() -> None:
+    def on_containers_changed() -> None:
         sources.refresh()
         inbox.notify()
 
@@ -264,7 +264,7 @@ def _build_start_gate(
         unplaced=section.unplaced,
         in_creation=section.traits.through_runtime,
     )
-    return StartGate(options, snapshot, counters, inbox.submit, containers_changed, sources.find)
+    return StartGate(options, snapshot, counters, inbox.submit, on_containers_changed, sources.find)
 
 
 def _build_device_watch(config: Config, state_manager: StateManager, serving: AgentServers) -> DeviceWatch:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class HTTPSockets:
-    """The bound sockets of the sections `http` and `metrics`; None if a section is disabled."""
+    """The bound sockets of the `http` and `metrics` servers; None for a disabled server."""
 
     http: socket.socket | None
     metrics: socket.socket | None
@@ -93,17 +93,19 @@ class AgentServers:
         service = self._start_node_service(stack)
         # Metrics and the status page are loaded at their first request: containers may be waiting for the agent's start.
 
-        def metrics(*, is_private: bool) -> Mapping[str, Route]:
+        def lazy_metrics_routes(*, is_private: bool) -> Mapping[str, Route]:
             pod_names = is_private or self._config.metrics.podNames
             return _lazy_routes(
                 ("/metrics",), partial(self._build_metrics_routes, daemon, service, pod_names=pod_names)
             )
 
         if listening.http is not None:
-            # with TLS it may listen on any address, and /metrics needs no client certificate
-            self._start_http(daemon, metrics(is_private=not self._config.http.certificate), listening.http, stack)
+            # with TLS, the server may listen on any address and /metrics needs no client certificate
+            self._start_http(
+                daemon, lazy_metrics_routes(is_private=not self._config.http.certificate), listening.http, stack
+            )
         if listening.metrics is not None:
-            self._start_public_http(metrics(is_private=False), listening.metrics, stack)
+            self._start_public_http(lazy_metrics_routes(is_private=False), listening.metrics, stack)
         stack.enter_context(self._control)
         self._listening = LocalServers([self.resources, self._control, *([service] if service is not None else [])])
 

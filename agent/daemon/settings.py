@@ -163,7 +163,7 @@ def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepag
         return None
     try:
         return FreeHugepages(rule, free_hugepages(read_hugepages(Sysfs(root or Path(config.node.root)))))
-    except SysfsError as error:  # as if the kernel reported no count: other pods still need their decisions
+    except SysfsError as error:  # treat the counts as unknown, so that other pods can still be admitted
         _warn_hugepages_unknown(str(error))
         return None
 

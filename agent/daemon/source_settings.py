@@ -170,14 +170,14 @@ def probe_sources(
     if pods is not None:
         from agent.kube.sources.pods_api import probe
 
-        yield "pods", _catch_error(lambda: probe(_pods_api_socket_path(config, pods), pods.timeoutSeconds))
+        yield "pods", _call_and_return_error(lambda: probe(_pods_api_socket_path(config, pods), pods.timeoutSeconds))
     if kubelet is not None:
         from agent.kube.client import Server
         from agent.kube.sources.kubelet import MAX_BYTES
 
         yield (
             "kubelet",
-            _catch_error(
+            _call_and_return_error(
                 lambda: Server(_kubelet_connection_settings(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)
             ),
         )
@@ -188,7 +188,7 @@ def probe_sources(
         query = {"fieldSelector": f"spec.nodeName={node_name(config, environment)}", "limit": "1"}
         yield (
             "apiserver",
-            _catch_error(
+            _call_and_return_error(
                 lambda: Server(_apiserver_connection_settings(apiserver, environment)).get(
                     PATH, query, limit=MAX_PAGE_BYTES
                 )
@@ -196,7 +196,7 @@ def probe_sources(
         )
 
 
-def _catch_error(request: Callable[[], object]) -> AgentError | None:
+def _call_and_return_error(request: Callable[[], object]) -> AgentError | None:
     try:
         request()
     except AgentError as error:

@@ -25,7 +25,7 @@ _log = logging.getLogger("pinfold")
 
 
 class StartOutcome(StrEnum):
-    """How a container started."""
+    """The outcome of a container start, such as pinned, shared or late."""
 
     PINNED = "pinned"
     """Pinned to its exclusive CPUs or NUMA nodes before its first instruction."""
@@ -74,7 +74,7 @@ class PendingStarts:
         self._waiting: list[StartRequest] = []
 
     def add(self, request: StartRequest) -> None:
-        """Queue a container start until `respond` handles it."""
+        """Queue a container start until its pod has an allocation decision."""
         self._waiting.append(request)
 
     def respond(self) -> bool:
@@ -88,8 +88,8 @@ class PendingStarts:
         if request.needs_decision and not is_decided(self._state_manager.state, request.container.pod):
             if not request.pod_unknown:
                 request.pod_unknown = True
-                # Pin now, so that after a timeout the container at least avoids other pods' exclusive CPUs. An unsaved
-                # state may lack adopted pods.
+                # Pin now, so that the container avoids other pods' exclusive CPUs even if the wait times out. Skip this
+                # while the state is unsaved, because adopted pods may be missing from it.
                 if not self._state_manager.needs_save:
                     self._pin_container(request)
             return False
@@ -112,7 +112,7 @@ class PendingStarts:
             except Exception as error:  # noqa: BLE001 - the container must start and the loop continue after any error
                 if not isinstance(error, CgroupError):
                     _log.error("pinning a container failed", exc_info=error)
-                elif time.monotonic() < request.due:  # otherwise it has started, and the next iteration pins it
+                elif time.monotonic() < request.due:  # after the deadline, the next iteration pins the container
                     facts = {"pod": request.pod, "container": container.container, "why": error}
                     say(_log, logging.WARNING, "a container starts unpinned", **facts)
                 return StartOutcome.FAILED
@@ -140,8 +140,8 @@ def exclusive_cgroup_settings(
 
     Return None for other containers, and after `pinfold release`.
 
-    shared_too: also return settings for a shared container in a pod with exclusive resources, so that the container
-        does not inherit the exclusive CPUs from the pod's cgroup.
+    shared_too: also return settings for the shared containers of a pod with exclusive resources. Otherwise they
+        would inherit the exclusive CPUs from the pod's cgroup.
     """
     state = snapshot.state
     record = state.pods.get(container.pod)

@@ -32,7 +32,7 @@ from agent.policy.repair.plan import Change, RepairPlan, RepairStep
 from agent.policy.resize.state import Actuation
 
 _log = logging.getLogger("pinfold")
-_SLOW_WRITE_SECONDS = 10.0  # a busy disk may take this long before it counts as an error
+_SLOW_WRITE_SECONDS = 10.0  # a state write that takes longer than this is reported as an error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +46,7 @@ class LoopOptions:
     cfs_quota: bool = True
     host_isolation: frozenset[Part] = frozenset()
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
-    # like `free_hugepages`, but None unless a shortage rejects pods
+    # like `free_hugepages`, but set only if a hugepage shortage rejects pods
     reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None
 
 
@@ -58,7 +58,7 @@ class NodeRules:
     node: NodeCapacity
     policy: PolicyInForce
     boot_id: str = ""
-    tolerance_bytes: int = 64 << 20  # by how much a NUMA node's memory may differ between boots
+    tolerance_bytes: int = 64 << 20  # the allowed difference in a NUMA node's memory between boots
     confirm_added: bool = False  # whether added CPUs need an administrator's confirmation
     options: LoopOptions = field(default_factory=LoopOptions)
 
@@ -109,14 +109,15 @@ class _PendingWrite:
 
 
 class StateManager:
-    """Owns the snapshot and the state files. Other threads may read `snapshot` and nothing else.
+    """Owns the snapshot and the state files. Other threads may read only `snapshot`.
 
-    A method that changes something raises StateWriteError if its write fails or times out, and leaves the snapshot as it was. A
-    timeout does not cancel the write: no other commit is possible until `complete_write` has seen it finish.
+    If a write fails or times out, the method raises StateWriteError and the snapshot is unchanged. A timeout does not
+    cancel the write, and further commits fail until `complete_write` finds that the write has finished.
 
     observe_write: receives the duration of every write, in seconds.
     stored: whether the state file contains exactly `state`.
-    frozen: set if a newer pinfold wrote the state file; it is raised instead of deciding, and the file is never written.
+    frozen: the error to raise instead of making decisions, if a newer pinfold wrote the state file. The file is then
+        never written.
     calls: applies a timeout to each write; None to write in the calling thread.
     """
 
@@ -143,11 +144,11 @@ class StateManager:
         self.bound: tuple[BoundPod, ...] = ()  # pods that an API server has bound to this node, as last observed
         self.devices = NO_DEVICES  # as last observed
         self.write_error: StateWriteError | None = None  # the error of the last write
-        # its waiting steps need an administrator's confirmation
+        # the repair plan, whose waiting steps need an administrator's confirmation
         self.repair = RepairPlan((), state.grants, state.grants)
         self._stored = stored
         self._repaired: tuple[RepairStep, ...] = ()
-        self._is_repaired = False  # whether the loaded state has been fitted to the rules
+        self._is_repaired = False  # whether the loaded state has been adapted to the current rules
         self._amounts = PodAmounts()
         self._decided: Snapshot | None = None  # the result of the last decision
         self._write: _PendingWrite | None = None
@@ -212,7 +213,7 @@ class StateManager:
             state, adopted = recover(self.managers, self.node, state, seen, running, self.refused)
         plan = decide(self.managers, self.node, state, seen, self.refused, retry=retry, amounts=self._amounts)
         after = plan.state
-        if repair.waiting and after.grants != fitted:  # the pod of a waiting step may have terminated
+        if repair.waiting and after.grants != fitted:  # a pod that awaits a repair may have terminated
             repair = _plan_repair(self.rules, after)
             after = with_safe_steps(after, repair, self.rules.policy_change_since(after))
             steps += repair.steps
@@ -384,7 +385,7 @@ class StateManager:
 
     def _record_write_failure(self, error: StateWriteError) -> None:
         self.write_error = error
-        if error.errno == errno.ENOENT:  # the directory was removed, with the other file too
+        if error.errno == errno.ENOENT:  # the directory was removed, so rewrite the state and mode files
             self.mark_unsaved()
 
     def _check_no_pending_write(self) -> None:

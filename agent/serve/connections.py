@@ -21,7 +21,8 @@ QUEUE_REPORTS = 8192  # replaces QUEUE_API if nodes send reports to that port: e
 QUEUE_GRPC = 128
 
 RESERVED = 128  # descriptors for files, outgoing connections and the control socket's clients
-_PER_LISTENER = 4  # its IPv4 and IPv6 sockets, a connection that is being rejected, and the one that it always allows
+# extra descriptors per listener: IPv4 and IPv6 sockets, one connection being rejected and one always allowed
+_PER_LISTENER = 4
 
 
 class DescriptorLimitError(AgentError):

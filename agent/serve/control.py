@@ -25,7 +25,8 @@ from agent.errors import AgentError, BadInputError
 from agent.formats.documents import MAX_BYTES as MAX_MANIFEST_BYTES
 from agent.serve.sockets import SocketAccess, SocketFile
 
-# `explain` carries a manifest, each byte of which may become a six-byte escape (\u0000); other fields are small
+# an `explain` request contains a manifest, and JSON may escape each of its bytes as six (\u0000); other fields are
+# small
 MAX_REQUEST_BYTES = 6 * MAX_MANIFEST_BYTES + 64 * 1024
 MAX_CONNECTIONS = 16
 IDLE_SECONDS = 30.0  # an idle client is disconnected after this time
@@ -157,7 +158,7 @@ class ControlServer:
                 while request := requests.readline(MAX_REQUEST_BYTES + 1):
                     client.sendall(_encode_line(self._handle_request(request)))
                     if not request.endswith(b"\n"):
-                        return  # too long or truncated, so the start of the next request is unknown
+                        return  # the request is too long or truncated, so the next one cannot be located
         except OSError:
             return  # the client disconnected or timed out
         finally:

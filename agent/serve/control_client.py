@@ -74,7 +74,7 @@ class ControlClient:
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
                 connection.settimeout(self._timeout_seconds)
                 connection.connect(os.fspath(self._path))
-                # rejected before the request was read; the response has the reason
+                # the agent rejected the connection before reading; its response has the reason
                 with contextlib.suppress(BrokenPipeError):
                     connection.sendall(request)
                 with connection.makefile("rb") as responses:

@@ -16,7 +16,7 @@ from agent.serve.connections import ConnectionBudget
 
 _OPTIONS = (
     ("grpc.server_handshake_timeout_ms", 10_000),  # for clients that send nothing; gRPC's default is two minutes
-    # If enabled, a call counts until its memory is freed, so even clients within the limit see rejections in a burst.
+    # Overload protection counts a call until its memory is freed, so a burst would reject clients within the limit.
     ("grpc.http.overload_protection", 0),
     # Closes forgotten connections; a client that is still active reconnects transparently.
     ("grpc.max_connection_idle_ms", 120_000),
@@ -28,7 +28,7 @@ _OPTIONS = (
 )
 
 TOO_MANY_UNREAD = (
-    "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `UnreadResponseLimiter.take` returns False
+    "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `UnreadResponseLimiter.try_reserve` returns False
 )
 
 Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]

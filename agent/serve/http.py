@@ -60,7 +60,8 @@ class Limits:
     body_seconds: float = 10.0  # timeout for receiving the body
     idle_seconds: float = 30.0  # timeout between two requests on a connection
     response_seconds: float = 10.0  # timeout for the client to read the response
-    connections: int = HTTP  # concurrent; a new one closes the oldest, so that idle connections cannot lock clients out
+    # concurrent connections; at the limit the oldest is closed, so that idle ones cannot lock clients out
+    connections: int = HTTP
     large_bodies: int = 8  # bodies above 64 KiB that are read concurrently
 
 
@@ -96,7 +97,7 @@ class _Router:
         self._requires_certificate = tls is not None and tls.requests_client_certificates and guard is None
         self._open_paths = open_paths
 
-    def admit(self, head: h11.Request, peer: str, groups: tuple[str, ...]) -> tuple[Request, int]:
+    def validate_request_head(self, head: h11.Request, peer: str, groups: tuple[str, ...]) -> tuple[Request, int]:
         """Validate the request line and headers; return the request without its body, and the body length.
 
         Raises _RequestRejectedError.
@@ -104,7 +105,9 @@ class _Router:
         method, target = head.method.decode("latin-1"), head.target.decode("latin-1")
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers}
         if head.http_version not in (b"1.0", b"1.1") or not target.startswith("/"):
-            raise _RequestRejectedError(HTTPStatus.BAD_REQUEST, "not an HTTP/1.1 request for a path")
+            raise _RequestRejectedError(
+                HTTPStatus.BAD_REQUEST, "the request must use HTTP/1.0 or HTTP/1.1, with a path that starts with /"
+            )
         path, _, query = target.partition("?")
         post = self._posts.get(path)
         if method not in ("GET", "HEAD") and not (method == "POST" and post is not None):
@@ -190,7 +193,7 @@ class _Connection:
 
     def __init__(self, stream: Stream, site: _Router) -> None:
         self._stream = stream
-        self._method = b""  # of the current request
+        self._method = b""  # the HTTP method of the current request
         self._site = site
         self._limits = site.limits
         self._http = h11.Connection(h11.SERVER, self._limits.head_bytes)
@@ -210,7 +213,7 @@ class _Connection:
         try:
             if (head := await self._read_request_head()) is None:
                 return False
-            request, length = self._site.admit(head, self._peer, self._groups)
+            request, length = self._site.validate_request_head(head, self._peer, self._groups)
             guarded = request if self._site.guard is None else await self._site.guard(request)
             if isinstance(guarded, Response):
                 await self._reject(guarded)

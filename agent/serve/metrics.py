@@ -388,10 +388,10 @@ def counter(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Me
 def metrics_route(collector: Collector) -> Route:
     """Return a route that serves the collector's metrics in the Prometheus text format 0.0.4."""
 
-    def metrics(_: Request) -> Response:
+    def serve_metrics(_: Request) -> Response:
         return Response(write_metrics(collector.collect()), CONTENT_TYPE)
 
-    return metrics
+    return serve_metrics
 
 
 def write_metrics(families: Iterable[Metric]) -> str:

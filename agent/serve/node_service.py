@@ -44,7 +44,7 @@ from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 
 KEPT_CHANGES = 256
-# total size of the retained events; with many pods an event has 10 KiB, and the full state is only a few times that
+# size limit of the buffered events; with many pods, an event is 10 KiB and the full state only a few times larger
 KEPT_BYTES = 256 << 10
 
 
@@ -288,7 +288,7 @@ class NodeService:
     ) -> None:
         self._loop = loop
         self._file = SocketFile(access)
-        self._is_subscribed = False  # whether it has subscribed to the snapshots
+        self._is_subscribed = False  # whether the service has subscribed to the snapshots
         self._snapshots = snapshots
         self._feed = NodeFeed(name)
         self._occupancy = OccupancyFeed(origin or NodeIdentity(name))
@@ -331,7 +331,9 @@ class NodeService:
         try:
             server.add_insecure_port(f"unix:{quote(str(path))}")
         except RuntimeError as error:
-            raise SocketPathError(self._file.access.path, f"cannot listen: {error}", "see the log above") from error
+            raise SocketPathError(
+                self._file.access.path, f"cannot listen: {error}", "see gRPC's preceding log message for the cause"
+            ) from error
         self._server = server
         await server.start()
         self._file.expose()
@@ -351,19 +353,19 @@ class NodeService:
     def _build_rpc_handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
         # Without serializers the methods get raw bytes, so that malformed requests cannot flood the log.
         handlers = {
-            "Status": grpc.unary_unary_rpc_method_handler(self._status),
-            "Watch": grpc.unary_stream_rpc_method_handler(self._watch),
-            "Explain": grpc.unary_unary_rpc_method_handler(self._explain),
-            "GetOccupancy": grpc.unary_unary_rpc_method_handler(self._get_occupancy),
-            "WatchOccupancy": grpc.unary_stream_rpc_method_handler(self._watch_occupancy),
+            "Status": grpc.unary_unary_rpc_method_handler(self._handle_status),
+            "Watch": grpc.unary_stream_rpc_method_handler(self._handle_watch),
+            "Explain": grpc.unary_unary_rpc_method_handler(self._handle_explain),
+            "GetOccupancy": grpc.unary_unary_rpc_method_handler(self._handle_get_occupancy),
+            "WatchOccupancy": grpc.unary_stream_rpc_method_handler(self._handle_watch_occupancy),
         }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
-    async def _status(self, data: bytes, context: Context) -> bytes:
+    async def _handle_status(self, data: bytes, context: Context) -> bytes:
         await _decode_request(v1.StatusRequest, data, context)
         return await self._serialize_response(v1.StatusResponse(state=self._feed.full_state()), context)
 
-    async def _watch(self, data: bytes, context: Context) -> None:
+    async def _handle_watch(self, data: bytes, context: Context) -> None:
         await self._stream_events(
             self._iter_watch_events(await _decode_request(v1.WatchRequest, data, context)), context
         )
@@ -403,7 +405,7 @@ class NodeService:
                 lost, at = feed.number - at, feed.number
                 yield _encode_full_state_event(feed, lost)
 
-    async def _get_occupancy(self, data: bytes, context: Context) -> bytes:
+    async def _handle_get_occupancy(self, data: bytes, context: Context) -> bytes:
         await _decode_request(v1.GetOccupancyRequest, data, context)
         report = self._occupancy.of(self._snapshots.read()[1])
         text = self._occupancy.full_state(report)
@@ -411,7 +413,7 @@ class NodeService:
             v1.GetOccupancyResponse(position=_report_position(report), report_json=text), context
         )
 
-    async def _watch_occupancy(self, data: bytes, context: Context) -> None:
+    async def _handle_watch_occupancy(self, data: bytes, context: Context) -> None:
         request = await _decode_request(v1.WatchOccupancyRequest, data, context)
         await self._stream_events(self._iter_occupancy_events(request), context)
 
@@ -435,7 +437,7 @@ class NodeService:
                 yield v1.OccupancyEvent(kind=kind, position=_report_position(sent)).SerializeToString()
             at = feed.number
 
-    async def _explain(self, data: bytes, context: Context) -> bytes:
+    async def _handle_explain(self, data: bytes, context: Context) -> bytes:
         request = await _decode_request(v1.ExplainRequest, data, context)
         if self._waiting >= MAX_WAITING:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent Explain requests")
@@ -459,7 +461,7 @@ class NodeService:
         """Serialize a response. Aborts the call if too many unread responses are pending."""
         response = message.SerializeToString()
         if not self._unread.take(len(response), context):
-            del message, response  # the error's traceback would keep them until the client is gone
+            del message, response  # otherwise the error's traceback retains both until the client disconnects
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
         return response
 

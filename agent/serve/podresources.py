@@ -95,7 +95,7 @@ class PodResourcesCallLabels:
 
 
 class _CallRejectedError(Exception):
-    """A PodResources call fails with a gRPC error status."""
+    """Raised to fail a PodResources call with a gRPC error status."""
 
     def __init__(self, code: grpc.StatusCode, text: str) -> None:
         super().__init__(text)
@@ -199,7 +199,9 @@ class _EndpointServer:
         try:
             server.add_insecure_port(f"unix:{quote(str(path))}")
         except RuntimeError as error:
-            raise SocketPathError(self._endpoint.access.path, f"cannot listen: {error}", "see the log above") from error
+            raise SocketPathError(
+                self._endpoint.access.path, f"cannot listen: {error}", "see gRPC's preceding log message for the cause"
+            ) from error
         self._server = server
         await server.start()
         self._file.expose()

@@ -60,22 +60,24 @@ def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Po
     ) as channel:
         stub = PodResourcesListerStub(channel)
 
-        def call(function: Callable[..., T], request: object) -> T:
+        def call_with_timeout(function: Callable[..., T], request: object) -> T:
             return function(request, timeout=timeout_seconds)
 
         try:
-            allocatable = call(stub.GetAllocatableResources, v1.AllocatableResourcesRequest())
+            allocatable = call_with_timeout(stub.GetAllocatableResources, v1.AllocatableResourcesRequest())
             if pod is None:
                 return PodResourcesResponses(
-                    tuple(call(stub.List, v1.ListPodResourcesRequest()).pod_resources), allocatable
+                    tuple(call_with_timeout(stub.List, v1.ListPodResourcesRequest()).pod_resources), allocatable
                 )
             namespace, name = pod
             try:
-                response = call(stub.Get, v1.GetPodResourcesRequest(pod_name=name, pod_namespace=namespace))
+                response = call_with_timeout(
+                    stub.Get, v1.GetPodResourcesRequest(pod_name=name, pod_namespace=namespace)
+                )
             except grpc.RpcError as error:
                 if "not found" not in (error.details() or ""):
                     raise
-                listed = call(stub.List, v1.ListPodResourcesRequest()).pod_resources
+                listed = call_with_timeout(stub.List, v1.ListPodResourcesRequest()).pod_resources
                 raise _pod_not_found_error(path, namespace, name, listed) from error
             return PodResourcesResponses((response.pod_resources,), allocatable)
         except grpc.RpcError as error:
@@ -173,7 +175,7 @@ def _convert_rpc_error(path: Path, error: grpc.RpcError) -> PodResourcesCallErro
     code = error.code()
     hints = {
         grpc.StatusCode.RESOURCE_EXHAUSTED: "other clients have exhausted the rate limit; try again, or raise podResources.qps",
-        grpc.StatusCode.UNIMPLEMENTED: "this server is too old for the call, or is not a PodResources server",
+        grpc.StatusCode.UNIMPLEMENTED: "upgrade the server, or check that the socket belongs to a PodResources server",
         grpc.StatusCode.DEADLINE_EXCEEDED: "the server did not respond in time; see its log",
     }
     return PodResourcesCallError(

@@ -26,7 +26,7 @@ from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 from agent.serve.health import SourceHealth
 from agent.serve.loop import ServingLoop
 
-_log = logging.getLogger("pinfold")  # facts: see agent.log
+_log = logging.getLogger("pinfold")  # see agent.log for the format of log fields
 RECEIVE_BYTES = 16 * 1024 * 1024
 _CHANNEL = (
     ("grpc.max_receive_message_length", RECEIVE_BYTES),

@@ -46,7 +46,7 @@ Guard = Callable[[Request], Awaitable[Request | Response]]
 
 @dataclass(frozen=True, slots=True)
 class PooledRoute:
-    """A route that runs in the given threads instead of the loop's default pool."""
+    """A route that runs in its own thread pool instead of the event loop's default pool."""
 
     route: Route
     threads: Executor
@@ -99,13 +99,17 @@ def health_routes(health_checks: HealthChecks, *, reasons: bool = True) -> Mappi
     def redact_reasons(checks: Mapping[str, Check]) -> Mapping[str, Check]:
         return checks if reasons else {name: Check(check.ok) for name, check in checks.items()}
 
-    def live(request: Request) -> Response:
+    def serve_liveness(request: Request) -> Response:
         return _health_response(request, redact_reasons(health_checks.live()))
 
-    def ready(request: Request) -> Response:
+    def serve_readiness(request: Request) -> Response:
         return _health_response(request, redact_reasons(health_checks.ready()))
 
-    return {"/livez": InlineRoute(live), "/healthz": InlineRoute(live), "/readyz": InlineRoute(ready)}
+    return {
+        "/livez": InlineRoute(serve_liveness),
+        "/healthz": InlineRoute(serve_liveness),
+        "/readyz": InlineRoute(serve_readiness),
+    }
 
 
 def _health_response(request: Request, checks: Mapping[str, Check]) -> Response:

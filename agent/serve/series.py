@@ -237,7 +237,7 @@ class Counters:
     def _resolve_label_values(self, name: str, labels: Mapping[str, str]) -> LabelValues:
         known = self._series[name].labels
         if labels.keys() != known.keys():
-            raise KeyError(f"{name}: labels {sorted(labels)}, must be {sorted(known)}")
+            raise KeyError(f"metric {name} requires labels {sorted(known)}, but got {sorted(labels)}")
         return tuple(
             labels[one] if labels[one] in values or OTHER not in values else OTHER for one, values in known.items()
         )

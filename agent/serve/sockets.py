@@ -21,7 +21,7 @@ from typing import Protocol
 
 from agent.errors import AgentError
 
-DIRECTORY_MODE = 0o750  # as the kubelet's pod-resources directory
+DIRECTORY_MODE = 0o750  # the same mode as the kubelet's pod-resources directory
 SOCKET_MODE = 0o660
 _MAX_PATH_BYTES = 107  # sun_path of sockaddr_un is 108 bytes with its NUL (unix(7))
 _CONNECT_SECONDS = 1.0
@@ -65,7 +65,7 @@ def check_sockets_not_in_use(paths: Iterable[Path]) -> None:
 
 
 class SocketFile:
-    """The lifecycle of one socket file: `claim` its path, bind a server to it, `expose` it, and finally `release` it."""
+    """Manages a unix socket file, which is bound at a temporary path, renamed into place and finally removed."""
 
     def __init__(self, access: SocketAccess) -> None:
         self.access = access
@@ -77,11 +77,15 @@ class SocketFile:
         path = self.access.path
         if len(os.fsencode(self._bound)) > _MAX_PATH_BYTES:
             limit = _MAX_PATH_BYTES - len(".new") - 1
-            raise SocketPathError(path, f"longer than {limit} bytes", "configure a shorter socket path")
+            raise SocketPathError(
+                path, f"the socket path is longer than {limit} bytes", "configure a shorter socket path"
+            )
         self._resolve_group_id()
         ancestor = next(each for each in path.parents if os.path.lexists(each))
         if not ancestor.is_dir():
-            raise SocketPathError(path, f"{ancestor} is not a directory", "remove it, or configure another socket path")
+            raise SocketPathError(
+                path, f"{ancestor} is not a directory", "remove that file, or configure another socket path"
+            )
         if os.path.lexists(path) and not path.is_socket():
             raise _not_a_socket_error(path)
 
@@ -96,7 +100,8 @@ class SocketFile:
         try:
             _make_directory(path.parent, gid)
             _check_not_in_use(path)
-            self._bound.unlink(missing_ok=True)  # left by a process that died between bind and expose
+            # remove a temporary socket left by a process that died before renaming it
+            self._bound.unlink(missing_ok=True)
         except OSError as error:
             raise _to_socket_path_error(path, error) from error
         return self._bound
@@ -133,7 +138,7 @@ class SocketFile:
         try:
             return grp.getgrnam(group).gr_gid
         except KeyError as error:
-            hint = f"create it (groupadd --system {group}) or configure another one"
+            hint = f"create the group (groupadd --system {group}), or configure another group"
             raise SocketPathError(self.access.path, f"no such group: {group!r}", hint) from error
 
 
@@ -211,13 +216,13 @@ def _check_not_in_use(path: Path) -> None:
 
 
 def _not_a_socket_error(path: Path) -> SocketPathError:
-    return SocketPathError(path, "exists and is not a socket", "remove it, or configure another socket path")
+    return SocketPathError(path, "exists and is not a socket", "remove that file, or configure another socket path")
 
 
 def _describe_process(pid: int) -> str:
     try:
         name = Path(f"/proc/{pid}/comm").read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:  # it has exited, or is in another PID namespace
+    except OSError:  # the process has exited, or is in another PID namespace
         return f"process {pid}"
     return f"process {pid} ({name})"
 

@@ -35,12 +35,13 @@ class StatusPage:
         self._name = name
         self._machine = machine
         self._interference = interference
-        # unique per process, so that an open page does not mistake a restarted agent's view for one it has seen
+        # unique per process, so that an open page detects an agent restart
         self._process_id = secrets.token_hex(6)
         self._lock = threading.Lock()
         self._rendered = (0, "")  # a version number and the rendered body
         self._inputs: tuple[int, Interference] | None = None  # the inputs of the rendered body
-        self._explaining = threading.Lock()  # one at a time: each explanation costs at least as much as a decision
+        # run one explanation at a time, because each costs at least as much as a decision
+        self._explaining = threading.Lock()
 
     def routes(self) -> Mapping[str, Route]:
         """Return the handler for each path."""

@@ -1,7 +1,7 @@
 """TLS for HTTP and gRPC servers: reloads certificates when their files change, and identifies clients.
 
 Every new connection checks the files, so a renewed certificate is picked up without a timer. If the files are invalid (for
-example, only half of a key pair has been renewed), the previous certificate stays in effect and `problem` reports the error.
+example, only half of a key pair has been renewed), the previous certificate stays in effect and `reload_error` reports the error.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ def _load_error_message(error: OSError | ValueError) -> str:
     if isinstance(error, ssl.SSLError):
         if error.reason == "KEY_VALUES_MISMATCH":
             return "the key does not match the certificate"
-        return "not PEM, or the wrong type of PEM file" if "PEM lib" in str(error) else str(error)
+        return "a file is not in PEM format, or has the wrong PEM type" if "PEM lib" in str(error) else str(error)
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)
 
 

@@ -15,7 +15,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.machine import CPUTopology, Machine, RawCPU, discover
 from agent.model.topology import HugePages, NUMANode, Topology, is_container_share
 
-UNCORE_LEVEL = 3  # cAdvisor and the kubelet call a shared cache "uncore" from this level on
+UNCORE_LEVEL = 3  # the lowest cache level at which cAdvisor and the kubelet treat a shared cache as an uncore cache
 LOCAL_DISTANCE, REMOTE_DISTANCE = 10, 20  # the kernel's own defaults (include/linux/topology.h)
 _BINARY_SUFFIXES = ("Ki", "Mi", "Gi", "Ti", "Pi")
 

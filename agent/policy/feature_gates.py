@@ -80,7 +80,8 @@ class FeatureGates:
 
         Raises FeatureGateError if PodLevelResourceManagers is enabled without PodLevelResources (KEP-5526 needs KEP-2837).
         """
-        is_later = is_at_least(kubelet_version, 37)  # the pod-level managers are beta then, but still off by default
+        # from 1.37, PodLevelResourceManagers is beta, but still off by default
+        is_later = is_at_least(kubelet_version, 37)
         alpha = _ALPHA if is_later else _ALPHA | {_MANAGERS}
         beta = _BETA | {_MANAGERS, *_ON_SINCE_1_37} if is_later else _BETA
         stages = {

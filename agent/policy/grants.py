@@ -186,11 +186,11 @@ def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
 
 
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
-    """Undo the temporary memory reservation made by `hold_back`, keeping the pod's admission or resize result.
+    """Undo the temporary memory reservation of `hold_back`, but keep the result of the admission or resize.
 
     before: the original grants.
-    held_back: the result of `hold_back`.
-    after: the result of the decision on `held_back`.
+    held_back: the grants that `hold_back` returned.
+    after: the grants after the admission or resize was decided on `held_back`.
     """
     if held_back is before:
         return after

@@ -32,7 +32,7 @@ class Part(StrEnum):
     WORKQUEUES = "workqueues"
 
 
-Key = tuple[Part, str]  # with a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
+Key = tuple[Part, str]  # the string is a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
 _DEFAULT_IRQ_KEY: Key = (Part.INTERRUPTS, DEFAULT_IRQ)
 
 
@@ -44,7 +44,7 @@ class Goal:
     exclusive: CPUSet = field(default_factory=CPUSet)
     nodes: Mapping[int, CPUSet] = field(default_factory=dict)  # the online CPUs of each NUMA node
     workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
-    boot_isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`; the host is not moved there
+    boot_isolated: CPUSet = field(default_factory=CPUSet)  # the CPUs of `isolcpus=`; host activity is not moved to them
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +52,12 @@ class Setting:
     """The current CPU affinity of one host cgroup, one IRQ, or the unbound workqueues."""
 
     key: Key
-    cpus: CPUSet  # empty for a cgroup that follows its parent
+    cpus: CPUSet  # empty if the cgroup inherits its parent's cpuset
     effective: CPUSet
-    inherited: CPUSet = field(default_factory=CPUSet)  # what an empty `cpus` stands for
-    handlers: tuple[str, ...] = ()  # of an IRQ; they identify it, since numbers are reused
+    inherited: CPUSet = field(default_factory=CPUSet)  # the CPUs that apply if `cpus` is empty
+    handlers: tuple[str, ...] = ()  # an IRQ's handler names, which identify it because IRQ numbers are reused
     local: CPUSet = field(default_factory=CPUSet)  # the CPUs of the NUMA node of an IRQ's device, if it has one
-    exempt: bool = False  # it belongs to pods, so it is only ever restored
+    exempt: bool = False  # a cgroup of pods: it is never restricted, only restored
 
     def __str__(self) -> str:
         return describe(self.key) + (f" ({', '.join(self.handlers)})" if self.handlers else "")
@@ -86,9 +86,10 @@ class Record:
     """The saved original settings that are needed to restore the host. They are valid for one boot."""
 
     saved: Mapping[Key, Saved] = field(default_factory=dict)
-    # the handlers of all IRQs by number, while any interrupt setting is saved; an IRQ that is missing here is new
+    # IRQ number -> handler names, recorded while any interrupt setting is saved. An IRQ that is not listed is new.
     irqs: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    bans: Mapping[int, CPUSet] = field(default_factory=dict)  # by irqbalance's PID, the CPUs that it banned itself
+    # irqbalance's PID -> the CPUs that irqbalance had banned without pinfold
+    bans: Mapping[int, CPUSet] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +119,9 @@ def plan_writes(
     writes = []
     for setting in settings:
         part, name = setting.key
-        original = wanted = _original_value(record, setting)
+        original = wanted = _original_affinity(record, setting)
         if part in goal.parts and not setting.exempt:
-            wanted = _without_exclusive_cpus(setting, original, goal)
+            wanted = _remove_exclusive_cpus(setting, original, goal)
         if written := frozenset({setting.cpus, wanted} - {original}):
             saved[setting.key] = Saved(original, written)
         if wanted != setting.cpus:
@@ -131,7 +132,7 @@ def plan_writes(
     return Record(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
 
 
-def _original_value(record: Record, setting: Setting) -> CPUSet:
+def _original_affinity(record: Record, setting: Setting) -> CPUSet:
     """Return the value that the setting would have without pinfold."""
     if setting.key[0] is Part.INTERRUPTS and _is_new_irq(record, setting):
         # The kernel initialized it from pinfold's default, limited to its device's NUMA node (kernel/irq/manage.c).
@@ -154,7 +155,7 @@ def _is_new_irq(record: Record, setting: Setting) -> bool:
     return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
 
 
-def _without_exclusive_cpus(setting: Setting, original: CPUSet, goal: Goal) -> CPUSet:
+def _remove_exclusive_cpus(setting: Setting, original: CPUSet, goal: Goal) -> CPUSet:
     """Remove the exclusive CPUs from a setting's original affinity. Fall back to the original if no CPU is usable."""
     allowed = original or setting.inherited
     if not allowed & goal.exclusive:
@@ -171,7 +172,7 @@ def _without_exclusive_cpus(setting: Setting, original: CPUSet, goal: Goal) -> C
 def workload_cgroups(parent: PurePosixPath, kubelet_roots: Iterable[str] = ()) -> frozenset[PurePosixPath]:
     """Return the possible parent cgroups of pinfold's and the kubelet's pods, for both cgroup drivers. They need not exist."""
     found = {parent}
-    with suppress(CgroupNameError):  # a name that a driver cannot use has no cgroup of that driver
+    with suppress(CgroupNameError):  # skip a driver for which the cgroup name is invalid
         found.add(exec_slice(parent))
     for root, driver in product(kubelet_roots, Driver):
         with suppress(CgroupNameError):

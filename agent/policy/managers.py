@@ -57,7 +57,8 @@ class ManagerConfig:
     kubelet_version: str = "1.36"
     # the minimum size of the shared pool; None: 1 if no reserved CPU is in the shared pool, else 0
     min_shared_cpus: int | None = None
-    isolated_cpus: CPUSet = field(default_factory=CPUSet)  # of `isolcpus=` with `node.isolatedCPUs: exclusive`
+    # the CPUs of `isolcpus=`, if `node.isolatedCPUs` is `exclusive`
+    isolated_cpus: CPUSet = field(default_factory=CPUSet)
 
 
 @dataclass(frozen=True, slots=True)

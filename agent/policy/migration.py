@@ -27,7 +27,7 @@ class Step(Enum):
     WAIT = auto()  # the kubelet can start without a migration
     IMPORT = auto()
     EXPORT = auto()
-    UNSUPPORTED = auto()  # it cannot start, and its new policies are neither off nor pinfold's
+    UNSUPPORTED = auto()  # the kubelet cannot start, and its new policies are neither disabled nor equal to pinfold's
 
 
 def decide_migration(written: Policies, configured: Policies, own: Policies) -> Step:

@@ -64,7 +64,7 @@ class _PodRequestTotals:
         self._pods: Mapping[str, PodOccupancy] = {}
         self._sums: ResourceList = {}
 
-    def of(self, pods: Mapping[str, PodOccupancy]) -> ResourceList:
+    def update(self, pods: Mapping[str, PodOccupancy]) -> ResourceList:
         changed = changed_keys(self._pods, pods)
         removed = add(*(self._pods[uid].terms.effective for uid in changed if uid in self._pods))
         sums = {}
@@ -119,7 +119,7 @@ class OccupancyMaker:
         )
         zones = tuple(_build_numa_zones(state, managers, pinning, devices, hugepages))
         return _build_occupancy_report(
-            pods, self._totals.of(pods), state, managers, capacity, self._origin, now_seconds, pinning, bound, zones
+            pods, self._totals.update(pods), state, managers, capacity, self._origin, now_seconds, pinning, bound, zones
         )
 
 
@@ -169,7 +169,7 @@ def _node_policy_names(managers: Managers) -> NodePolicies:
 
 
 def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
-    """Return the pods bound to this node, including terminated ones: all that the Kubernetes pod sources list."""
+    """Return the pods bound to this node, as listed by the Kubernetes pod sources. Includes terminated pods."""
     return tuple([each.bound for each in listed if each.source in KUBELET_SOURCES])
 
 

@@ -48,8 +48,8 @@ def podresources_view(
     """
     pods = tuple(pods)
     return PodResourcesView(
-        pods=tuple(_pod_view(pod, grants, shape, passed.get(pod.uid, {})) for pod in pods if not pod.terminal),
-        ended=tuple(_pod_view(pod, Grants(), shape, {}) for pod in pods if pod.terminal),
+        pods=tuple(_build_pod_view(pod, grants, shape, passed.get(pod.uid, {})) for pod in pods if not pod.terminal),
+        ended=tuple(_build_pod_view(pod, Grants(), shape, {}) for pod in pods if pod.terminal),
         allocatable_cpus=allocatable_cpus,
         allocatable_memory=_allocatable_memory(grants),
         allocatable_devices=allocatable_devices,
@@ -61,7 +61,7 @@ class PodResourcesViews:
 
     def __init__(self, shape: Shape = Shape.V1_37) -> None:
         self._shape = shape
-        self._pods: Derived[str, tuple[bool, PodView]] = Derived()  # whether it is terminal, and its view
+        self._pods: Derived[str, tuple[bool, PodView]] = Derived()  # pod UID -> (whether the pod is terminal, its view)
 
     def of(self, state: State, allocatable_cpus: CPUSet, devices: PassedDevices) -> PodResourcesView:
         """Return the PodResources view of a state.
@@ -69,14 +69,14 @@ class PodResourcesViews:
         devices: the devices passed through from another server.
         """
 
-        def view(uid: str) -> tuple[bool, PodView]:
+        def build_entry(uid: str) -> tuple[bool, PodView]:
             pod = state.pods[uid].pod
             if pod.terminal:
-                return True, _pod_view(pod, Grants(), self._shape, {})
-            return False, _pod_view(pod, state.grants, self._shape, devices.of(pod.uid, pod.namespace, pod.name))
+                return True, _build_pod_view(pod, Grants(), self._shape, {})
+            return False, _build_pod_view(pod, state.grants, self._shape, devices.of(pod.uid, pod.namespace, pod.name))
 
         asked = dict.fromkeys(devices.uids) if devices.pods else {}
-        views = self._pods.update(view, state.pods, *state.grants.by_pod, asked, context=devices.pods).values()
+        views = self._pods.update(build_entry, state.pods, *state.grants.by_pod, asked, context=devices.pods).values()
         return PodResourcesView(
             pods=tuple([pod for terminal, pod in views if not terminal]),
             ended=tuple([pod for terminal, pod in views if terminal]),
@@ -86,7 +86,7 @@ class PodResourcesViews:
         )
 
 
-def _pod_view(pod: Pod, grants: Grants, shape: Shape, passed: Mapping[str, Passed]) -> PodView:
+def _build_pod_view(pod: Pod, grants: Grants, shape: Shape, passed: Mapping[str, Passed]) -> PodView:
     ordered = [
         container
         for kind in (ContainerKind.SIDECAR, ContainerKind.APP)
@@ -94,7 +94,7 @@ def _pod_view(pod: Pod, grants: Grants, shape: Shape, passed: Mapping[str, Passe
         if container.kind is kind
     ]
     containers = tuple(
-        _container_view(pod, container, grants, shape, passed.get(container.name, NOTHING_PASSED))
+        _build_container_view(pod, container, grants, shape, passed.get(container.name, NOTHING_PASSED))
         for container in ordered
     )
     if shape is Shape.V1_36:
@@ -103,7 +103,9 @@ def _pod_view(pod: Pod, grants: Grants, shape: Shape, passed: Mapping[str, Passe
     return PodView(pod.name, pod.namespace, containers, pod_cpus, grants.memory.pod_entries.get(pod.uid, ()))
 
 
-def _container_view(pod: Pod, container: Container, grants: Grants, shape: Shape, passed: Passed) -> ContainerView:
+def _build_container_view(
+    pod: Pod, container: Container, grants: Grants, shape: Shape, passed: Passed
+) -> ContainerView:
     cpus = grants.cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
     memory = grants.memory.entries.get(pod.uid, {}).get(container.name, ())
     if shape is Shape.V1_37:

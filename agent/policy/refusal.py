@@ -48,7 +48,8 @@ class SMTAlignmentError(Refusal):
     def uneven(cls, loose: CPUSet, cpus: int) -> SMTAlignmentError:
         return cls(
             f"SMT Alignment Error: requested {cpus} cpus cannot be made of whole cores, CPUs {loose} would share a core",
-            hint="this machine has cores of different sizes; see `pinfold topology` for their threads",
+            hint="this machine's cores have different numbers of threads; request a CPU count that fills whole cores "
+            "(see `pinfold topology`)",
         )
 
 

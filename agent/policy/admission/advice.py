@@ -20,7 +20,8 @@ from agent.policy.topologymanager.options import TopologyPolicyName
 _CAPACITY_HINT = re.compile(
     r"other pods to terminate|delete (other )?pods|use topologyManagerPolicy: (restricted|best-effort)"
 )
-_AMOUNTS_PREFIX = re.compile(r"(.+ (?:free|left)): ")  # "8 GiB of memory left: request less ..."
+# matches the amounts at the start of a hint, as in "8 GiB of memory left: request less ..."
+_AMOUNTS_PREFIX = re.compile(r"(.+ (?:free|left)): ")
 _LESS_STRICT = {  # topology policy -> less strict policies
     TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
     TopologyPolicyName.RESTRICTED: (TopologyPolicyName.BEST_EFFORT,),
@@ -54,7 +55,7 @@ def advised(
         ways.append(f"request at most {in_words('cpu', fewer)}" if fewer else "request less")
     if (
         HELD_BY in refused.message
-        and admit_pod(managers, node, _without_deferred_resizes(state), pod, devices=devices, amounts=amounts).admitted
+        and admit_pod(managers, node, _drop_deferred_resizes(state), pod, devices=devices, amounts=amounts).admitted
     ):
         ways.append("withdraw the deferred resize")
     empty = replace(state, grants=fresh(managers), pods={})
@@ -72,7 +73,7 @@ def advised(
     return replace(refused, hint=hint)
 
 
-def _without_deferred_resizes(state: State) -> State:
+def _drop_deferred_resizes(state: State) -> State:
     """Return the state without its deferred resizes."""
     withdrawn = {
         uid: replace(record, resize=Resize(actual=record.resize.actual))
@@ -106,13 +107,13 @@ def _largest_admitted_cpu_count(
         widest = max((free.mask & mask).bit_count() for mask in managers.machine.topology.numa_masks.values())
         sizes |= {len(free) // step * step, widest // step * step}
     for most in sorted(sizes, reverse=True):
-        fewer = _with_cpu_count(pod, name, most)
+        fewer = _pod_with_cpu_count(pod, name, most)
         if 0 < most < count and admit_pod(managers, node, state, fewer, devices=devices, amounts=amounts).admitted:
             return most
     return 0
 
 
-def _with_cpu_count(pod: Pod, name: str, count: int) -> Pod:
+def _pod_with_cpu_count(pod: Pod, name: str, count: int) -> Pod:
     """Return the pod with one container's CPU request and limit set to `count`."""
     amount = {"cpu": Quantity.of(count)}
     containers = tuple(

@@ -40,12 +40,13 @@ class AdmissionDraft:
     memory_reuse: Mapping[NodeMask, Mapping[str, int]] = field(default_factory=dict)
     affinities: dict[str, Hint] = field(default_factory=dict)
     merges: list[MergeStep] = field(default_factory=list)
-    # container ("" for the pod-level allocation) -> the ordinary or the isolated CPUs; empty if any CPU is acceptable
+    # container ("" for the pod-level allocation) -> the CPUs it may use, either ordinary or isolated. Empty if any CPU
+    # is acceptable.
     kinds: Mapping[str, CPUSet] = field(default_factory=dict)
 
     @property
     def pool(self) -> CPUSet:
-        """The remaining shared pool."""
+        """The CPUs that remain in the shared pool."""
         return self.shared - self.managers.isolated
 
     def eligible_cpus(self, cpus: CPUSet, container: str) -> CPUSet:
@@ -66,13 +67,13 @@ class AdmissionDraft:
         parts = [(self.kinds[container], count)] if container in self.kinds else []
         if counts is not None:
             parts = [
-                (kind, self._peak_cpus_requested_from(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
+                (kind, self._peak_request_for_cpu_kind(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
             ]
         free, reusable = self.shared - manager.reserved, self.eligible_cpus(self.cpu_reuse, container)
         by_socket = manager.options.align_by_socket
         return {"cpu": cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)}
 
-    def _peak_cpus_requested_from(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
+    def _peak_request_for_cpu_kind(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
         containers = (each for each in self.pod.containers if self.kinds.get(each.name) == kind)
         return most_at_once((each.kind, counts[each.name]) for each in containers)
 

@@ -23,7 +23,7 @@ class ExclusiveRequests:
     cpus: Mapping[str, int]  # container -> number of exclusive CPUs; eligible containers only
     memory: Mapping[str, Request]  # container -> resource -> bytes; only containers eligible for pinned memory
     pod_level: bool = False  # the pod has pod-level resources and the managers honour them
-    # the size of the pod-level allocation in scope pod; 0 and None if the pod gets none
+    # the CPUs and memory of the pod-level allocation in scope pod; 0 and None without such an allocation
     pod_cpus: int = 0
     pod_memory: Mapping[str, int] | None = None
 
@@ -31,7 +31,7 @@ class ExclusiveRequests:
 def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
     """Return the exclusive CPUs and pinned memory that the pod is eligible for.
 
-    A pod with pod-level resources gets none unless PodLevelResourceManagers is enabled. If it is, a container is
+    A pod with pod-level resources is eligible only if PodLevelResourceManagers is enabled. In such a pod, a container is
     eligible only if its own cpu and memory requests are set and equal to its limits.
     """
     qos = pod_qos(pod, pod_level_resources=gates.pod_level_resources)

@@ -34,7 +34,7 @@ class NUMAReport:
 
     node: int
     capacity: int
-    free: int  # what one pod can be allocated there now
+    free: int  # the amount that a new pod can be allocated on this NUMA node
     held: Mapping[str, int]  # owner -> amount
     # If the node belongs to a multi-node memory group: the group's nodes, and this node's free bytes within the group.
     group: NodeMask = 0
@@ -56,7 +56,7 @@ class ResourceReport:
 
 @dataclass(frozen=True, slots=True)
 class Nearest:
-    """A smaller request that would be admitted now."""
+    """A reduced request with which a rejected pod would be admitted now."""
 
     container: str  # "" for pod-level resources
     resource: str
@@ -119,7 +119,7 @@ def derive(
         verdict.merges,
         verdict.exact,
         rule=verdict.rule or _describe_admission_rule(managers, grants, pod, verdict),
-        cpu_nodes=_numa_nodes_of_exclusive_cpus(managers, pod, verdict),
+        cpu_nodes=_numa_nodes_by_container(managers, pod, verdict),
         shared=why_shared(pod, managers),
     )
     if verdict.admitted:
@@ -133,7 +133,7 @@ def derive(
     )
 
 
-def _numa_nodes_of_exclusive_cpus(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
+def _numa_nodes_by_container(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
     """Return the NUMA nodes of the allocated exclusive CPUs, by container. They can differ from the merged hint's nodes."""
     entries = verdict.grants.cpu.entries.get(pod.uid, {})
     found = {}
@@ -241,7 +241,7 @@ def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge
         counts = {name: asked.cpus[name] for name in sorted(asked.cpus, key=lambda name: -asked.cpus[name])}
     for name, count in counts.items():
         fits = _bisect_largest_fitting_amount(
-            (count - 1) // cpu_step, _TrialAdmission(grants, pod, name, "cpu", cpu_step, judge).fits
+            (count - 1) // cpu_step, _TrialAdmission(grants, pod, name, "cpu", cpu_step, judge).is_admitted
         )
         if fits is not None:
             return Nearest(name, "cpu", count, fits * cpu_step)
@@ -250,7 +250,7 @@ def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge
         for resource, size in sorted(request.items()):
             step = page_bytes(resource) or _MEMORY_STEP_BYTES
             fits = _bisect_largest_fitting_amount(
-                (size - 1) // step, _TrialAdmission(grants, pod, name, resource, step, judge).fits
+                (size - 1) // step, _TrialAdmission(grants, pod, name, resource, step, judge).is_admitted
             )
             if fits is not None:
                 return Nearest(name, resource, size, fits * step)
@@ -268,7 +268,7 @@ class _TrialAdmission:
     unit: int  # the size of one step, in CPUs or bytes
     judge: Judge
 
-    def fits(self, amount: int) -> bool:
+    def is_admitted(self, amount: int) -> bool:
         changed = _pod_with_resource_amount(self.pod, self.container, self.resource, amount * self.unit)
         return self.judge(self.grants, changed).admitted
 
@@ -343,7 +343,8 @@ def all_in_the_way(
     low, high = 1, len(newest)
     if not newest or not fits_after_deleting(newest):
         return ()
-    while low < high:  # not monotonic (the best hint may change), so the prefix found is only nearly the shortest
+    # The result is not monotonic (the best hint may change), so bisection may miss the shortest prefix.
+    while low < high:
         middle = (low + high) // 2
         low, high = (low, middle) if fits_after_deleting(newest[:middle]) else (middle + 1, high)
     going = newest[:high]

@@ -57,8 +57,8 @@ class LintFinding:
 NEEDS_POD_SCOPE = "needs-pod-scope"
 # lower-cased misspellings of resource names -> the correct name
 _RESOURCE_ALIASES = {"cpu": CPU, "cpus": CPU, "cores": CPU, "mem": MEMORY, "memory": MEMORY, "ram": MEMORY}
-_MAX_PLAUSIBLE_CPUS = 1024  # above the largest machines in use: the "m" of millicores is missing
-_MIN_PLAUSIBLE_BYTES = 1 << 20  # bytes; no process runs in less, so a unit suffix is missing
+_MAX_PLAUSIBLE_CPUS = 1024  # more CPUs than the largest machines have, so the suffix "m" is probably missing
+_MIN_PLAUSIBLE_BYTES = 1 << 20  # bytes; no process runs in less memory, so a unit suffix is probably missing
 _SEVERITY_ORDER = (LintSeverity.ERROR, LintSeverity.WARNING, LintSeverity.NOTE)
 
 
@@ -68,19 +68,19 @@ def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) 
     pod: with API defaults applied.
     scope: the topology manager's scope. If None, both are checked, and each message names the scope it applies to.
     """
-    findings = [*_validation_errors(pod, gates), *_lint_implausible_amounts(pod)]
+    findings = [*_lint_invalid_fields(pod, gates), *_lint_implausible_amounts(pod)]
     if gates.pod_level_resources and pod.resources is not None:
         findings += _lint_pod_level(pod, gates, scope)
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
         findings += [*_lint_fractional_cpu_requests(pod), *_lint_unequal_requests_and_limits(pod)]
     else:
-        findings += _lint_missed_guaranteed_qos(pod)
+        findings += _lint_non_guaranteed_pod(pod)
     if pod_level_resources_set(pod) and not gates.pod_level_resources:
-        findings.append(_pod_level_gate_disabled_finding())
+        findings.append(_build_disabled_gate_finding())
     return tuple(sorted(findings, key=lambda finding: _SEVERITY_ORDER.index(finding.severity)))
 
 
-def _validation_errors(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
+def _lint_invalid_fields(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
     for violation in validate_pod(pod, pod_level_resources=gates.pod_level_resources):
         rule = f"Invalid value: {violation.value}: {violation.rule}" if violation.value else violation.rule
         written = violation.path.rpartition("[")[2].rstrip("]")
@@ -141,7 +141,7 @@ def _lint_unequal_requests_and_limits(pod: Pod) -> Iterator[LintFinding]:
             )
 
 
-def _lint_missed_guaranteed_qos(pod: Pod) -> Iterator[LintFinding]:
+def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
     """Yield the reasons why a pod is not Guaranteed, if a container appears intended for exclusive CPUs."""
     wanting = [container for container in pod.containers if _wants_exclusive(container)]
     if not wanting:
@@ -166,7 +166,7 @@ def _lint_missed_guaranteed_qos(pod: Pod) -> Iterator[LintFinding]:
                     f"requests[{name}]",
                     f"{_describe_container(container)} requests {request} {name} with a limit of {limit}",
                 )
-                advice = f"make them equal: {limit}"
+                advice = f"set the request equal to the limit ({limit})"
             else:
                 continue
             yield LintFinding(
@@ -202,12 +202,12 @@ def _wants_exclusive(container: Container) -> bool:
     return exclusive_cpus(container) > 0 and container.resources.requests[CPU] == container.resources.limits.get(CPU)
 
 
-def _pod_level_gate_disabled_finding() -> LintFinding:
+def _build_disabled_gate_finding() -> LintFinding:
     return LintFinding(
         "pod-level-gate-off",
         LintSeverity.WARNING,
         "spec.resources",
-        "ignored because the feature gate PodLevelResources is off",
+        "the pod-level resources are ignored because the feature gate PodLevelResources is off",
         "enable the feature gate, or set the resources on the containers",
     )
 
@@ -223,16 +223,16 @@ def _lint_pod_level(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) 
         return list(_lint_pod_level_qos_class(pod, pod.resources, qos))
     asked = exclusive_requests(pod, replace(gates, pod_level_resource_managers=True))
     if not gates.pod_level_resource_managers:
-        return list(_lint_disabled_managers_gate(asked))
+        return list(_lint_disabled_pod_level_managers(asked))
     findings = list(_lint_container_eligibility(pod))
     if scope is not TopologyScope.POD and asked.pod_cpus and not asked.cpus:
-        findings.append(_pod_scope_required_finding(scope))
+        findings.append(_build_pod_scope_finding(scope))
     if scope is not TopologyScope.CONTAINER:
         findings += _lint_pod_level_allocation(pod, asked, "" if scope else "with topology manager scope pod, ")
     return findings
 
 
-def _pod_scope_required_finding(scope: TopologyScope | None) -> LintFinding:
+def _build_pod_scope_finding(scope: TopologyScope | None) -> LintFinding:
     return LintFinding(
         NEEDS_POD_SCOPE,
         LintSeverity.NOTE if scope is None else LintSeverity.WARNING,
@@ -250,7 +250,8 @@ def _lint_empty_pod_level_resources(pod: Pod) -> Iterator[LintFinding]:
             "empty-pod-level",
             LintSeverity.WARNING,
             "spec.resources",
-            "sets no cpu, memory or hugepages, which makes the pod BestEffort regardless of its containers' requests",
+            "the pod-level resources have no cpu, memory or hugepages, which makes the pod BestEffort "
+            "regardless of its containers' requests",
             "remove spec.resources, or set cpu and memory in it",
         )
 
@@ -261,8 +262,14 @@ def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSCl
     Unequal requests and limits are reported only if a container appears intended for exclusive CPUs.
     """
     if qos is QOSClass.BEST_EFFORT:
-        message = "sets only hugepages, which makes the pod BestEffort"
-        yield LintFinding("hugepages-alone", LintSeverity.WARNING, "spec.resources", message, "set cpu and memory too")
+        message = "the pod-level resources have only hugepages, which makes the pod BestEffort"
+        yield LintFinding(
+            "hugepages-alone",
+            LintSeverity.WARNING,
+            "spec.resources",
+            message,
+            "also set cpu and memory in spec.resources",
+        )
         return
     wanting = ", ".join(each.name for each in pod.containers if _wants_exclusive(each))
     if not wanting:
@@ -276,11 +283,13 @@ def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSCl
                 f"spec.resources.{'requests' if limit else 'limits'}[{name}]",
                 f"the pod's {name} request ({request}) and limit ({limit}) are missing or unequal, so it is {qos} and {wanting} "
                 "gets no exclusive CPUs; the containers' resources do not affect the QoS class",
-                f"set both to {limit or request}" if limit or request else f"set {name} requests and limits of the pod",
+                f"set the request and the limit to {limit or request}"
+                if limit or request
+                else f"set the pod's {name} request and limit",
             )
 
 
-def _lint_disabled_managers_gate(asked: ExclusiveRequests) -> Iterator[LintFinding]:
+def _lint_disabled_pod_level_managers(asked: ExclusiveRequests) -> Iterator[LintFinding]:
     if asked.cpus or asked.pod_cpus:
         yield LintFinding(
             "managers-gate-off",

@@ -18,7 +18,7 @@ from agent.policy.topologymanager.hints import CapacityHints
 from agent.policy.topologymanager.merge import Considered, Merged, deciding
 from agent.policy.topologymanager.options import TopologyPolicyName
 
-_LISTED_NODES = 8  # in a rejection message; `explain` lists every node
+_LISTED_NODES = 8  # the maximum number of NUMA nodes in a rejection message; `explain` lists every node
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Situation:
 
     asked: Mapping[str, int]  # resource -> CPUs or bytes
     free: CPUSet  # free assignable CPUs
-    reusable: CPUSet  # CPUs of init containers that have terminated by then
+    reusable: CPUSet  # CPUs of init containers that terminate before this container starts
     machine: MachineState
     anchors: tuple[str, ...] = ()  # init containers whose CPUs the next container must reuse
 
@@ -46,7 +46,9 @@ def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalign
     decided = deciding(merged, managers.machine.numa_mask, managers.topology)
     names = [item.resource or f"provider {item.provider}" for item in decided]
     numbers = [
-        _describe_requested_and_free(managers, now, item.resource) for item in decided if item.resource in now.asked
+        _format_requested_and_free_amounts(managers, now, item.resource)
+        for item in decided
+        if item.resource in now.asked
     ]
     note = f": {'; '.join(numbers)}" if numbers else ""
     return Misalignment(
@@ -63,7 +65,7 @@ def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusabl
     )
 
 
-def _describe_requested_and_free(managers: Managers, now: Situation, resource: str) -> str:
+def _format_requested_and_free_amounts(managers: Managers, now: Situation, resource: str) -> str:
     """Format the requested and free amounts: "cpu: requested 4; NUMA node 0 has 1 of 6 assignable CPUs free"."""
     rows = _free_and_total_by_numa_node(managers, now, resource)
     unit = "assignable CPUs" if resource == "cpu" else "allocatable bytes"

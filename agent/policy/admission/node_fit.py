@@ -17,8 +17,8 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.refusal import Refusal
 
 _NO_DEVICES_HINT = "devices are allocated by the kubelet's device plugins: create the pod through the API server"
-HELD_BY = "; held by "  # separates the kubelet's message from the resizes that it does not mention
-_MAX_LISTED_RESIZES = 3  # the most resizes that one message names
+HELD_BY = "; held by "  # in a rejection message, separates the kubelet's text from the list of unfinished resizes
+_MAX_LISTED_RESIZES = 3  # the maximum number of resizes listed in one message
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,11 +27,14 @@ class NodeCapacity:
 
     capacity: Mapping[str, Quantity]  # the node's total resources
     allocatable: Mapping[str, Quantity]  # the part that is available to pods
-    has_kubelet: bool = field(default=False, kw_only=True)  # a kubelet assigns the devices, which are not listed here
+    # if true, the kubelet allocates devices, and they are not listed here
+    has_kubelet: bool = field(default=False, kw_only=True)
 
 
 class OutOfResource(Refusal):
-    """The node has too little left of one resource. `reason` is "OutOf" followed by the resource name.
+    """A rejection because the node has too little of one resource left.
+
+    `reason` is "OutOf" followed by the resource name.
 
     lacking: the shortfall, in the unit of the message.
     """
@@ -65,7 +68,7 @@ class PodAmounts:
         for pod in pods:
             known = before.get(pod.uid)
             if known is None or known[0] is not pod:
-                known = pod, _integer_requests(pod)
+                known = pod, _pod_requests_as_integers(pod)
             self._cache[pod.uid] = known
             found.append(known[1])
         return found
@@ -93,8 +96,8 @@ def check_node_fit(
     allocatable = node.allocatable
     if allocated is None and "pods" in allocatable and len(others) + 1 > allocatable["pods"].value():
         raise OutOfResource("pods", 1, len(others), allocatable["pods"].value())
-    asked, held_by_others = _integer_requests(pod), amounts.of(others)
-    had = {} if allocated is None else _integer_requests(allocated)
+    asked, held_by_others = _pod_requests_as_integers(pod), amounts.of(others)
+    had = {} if allocated is None else _pod_requests_as_integers(allocated)
     for resource in sorted(asked):
         requested, held = asked[resource], sum(each.get(resource, 0) for each in held_by_others)
         total = amount(resource, allocatable.get(resource, ZERO))
@@ -118,7 +121,7 @@ def describe_resize_reservations(
             continue
         deferred = record.resize.desired if record.resize.state is ResizeState.DEFERRED else None
         most, *sizes = (
-            _integer_requests(each).get(resource, 0) for each in (counted, record.pod, deferred or record.pod)
+            _pod_requests_as_integers(each).get(resource, 0) for each in (counted, record.pod, deferred or record.pod)
         )
         if (held := most - min(sizes)) > 0:
             kind = "deferred" if deferred else "unfinished"
@@ -131,7 +134,7 @@ def describe_resize_reservations(
     return HELD_BY + ", ".join(text for _, text in sorted(holders)[:_MAX_LISTED_RESIZES]) + more
 
 
-def _integer_requests(pod: Pod) -> Mapping[str, int]:
+def _pod_requests_as_integers(pod: Pod) -> Mapping[str, int]:
     return {name: amount(name, quantity) for name, quantity in pod_requests(pod, SizingOptions()).items()}
 
 

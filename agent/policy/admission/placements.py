@@ -18,7 +18,7 @@ class Placement:
     """The CPUs, memory and isolation level that one container runs with."""
 
     container: str
-    assigned: CPUSet | None  # its entry in the state; None if it runs in the node's shared pool
+    assigned: CPUSet | None  # the container's CPU allocation in the state; None if it runs in the node's shared pool
     cpus: CPUSet  # the CPUs that it runs on
     isolation: Isolation
     quota_disabled: bool  # no CFS quota, because its CPUs are exclusive

@@ -46,10 +46,12 @@ from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints, device_h
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.options import TopologyScope
 
-UNALIGNED = Hint(None, False)  # topology policy `none` stores no hint, so the kubelet reads the zero value
+# With topology policy `none`, the kubelet stores no hint, and so reads an empty one (Go's zero value).
+UNALIGNED = Hint(None, False)
 NO_LOCALITY = "Resources cannot be allocated with Topology locality"
-_MAX_CHOICES = 32  # combinations of ordinary and isolated CPUs that are tried: all, for up to five containers
-_MAX_LISTED_PODS = 3  # the most terminating pods that one hint names
+# the maximum number of ordinary/isolated CPU combinations to try; covers all of them for up to five containers
+_MAX_CHOICES = 32
+_MAX_LISTED_PODS = 3  # the maximum number of terminating pods listed in one hint
 INVALID_POD = "InvalidPod"  # the reason for a pod that the API server would have rejected
 
 

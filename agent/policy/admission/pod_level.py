@@ -147,7 +147,7 @@ def _pod_level_cpu_hints(draft: AdmissionDraft, asked: ExclusiveRequests) -> Pro
     try:
         check_shared_pool("cpu", draft.pod.containers, asked.cpus, asked.pod_cpus)
     except EmptyPodSharedPoolError:
-        return {"cpu": ()}  # as in the kubelet: no possible hint, so that a strict policy rejects first
+        return {"cpu": ()}  # Like the kubelet, return no hints, so that a strict topology policy rejects the pod first.
     return draft.cpu_provider(asked.pod_cpus)
 
 

@@ -17,7 +17,7 @@ class AdmissionResult:
     """The result of admitting one pod."""
 
     admitted: bool
-    grants: Grants  # after the admission; unchanged if the pod is rejected
+    grants: Grants  # the node's allocations after the admission; unchanged if the pod is rejected
     claims: ExclusiveRequests
     reason: str = ""
     message: str = ""
@@ -35,7 +35,7 @@ class AdmissionResult:
 
     @property
     def exact(self) -> bool:
-        """False if a hint merge exhausted its search budget: the result is valid, but may not be optimal."""
+        """Whether every hint merge finished within its search budget. If not, the result is valid but may not be optimal."""
         return all(step.merged.exact for step in self.merges)
 
 

@@ -35,7 +35,8 @@ from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.topologymanager.options import TopologyScope
 
-# the most permissive feature gates: a container that gets no exclusive CPUs with these gets none on any node
+# The most permissive feature gates. A container that is ineligible for exclusive CPUs with these is ineligible on every
+# node.
 _PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
 _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
@@ -60,7 +61,7 @@ class Change:
     """A suggested change to one pod field or configuration key."""
 
     field: str  # "spec.containers[0].resources.limits[cpu]", "topologyManagerScope"
-    value: str | None  # None: the user has to choose an amount. "": remove the field
+    value: str | None  # None if the user must choose an amount; "" to remove the field
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,7 @@ class SharingReason:
 
 
 @dataclass(frozen=True, slots=True)
-class _ResourcesField:
+class _SpecResourcesField:
     """The `resources` field of a container or of the pod."""
 
     name: str  # for messages
@@ -89,11 +90,11 @@ class _ResourcesField:
 def why_shared(
     pod: Pod, managers: Managers | None = None, running: tuple[PodRecord, Grants] | None = None
 ) -> dict[str, SharingReason]:
-    """Return the reason for every container without exclusive CPUs, by name.
+    """Return, by container name, why each container without exclusive CPUs runs in a shared pool.
 
     pod: with API defaults applied.
     managers: the node's resource managers; None to report only reasons in the pod spec.
-    running: the pod's record and the node's grants, if it is already admitted. Its actual allocation is then used.
+    running: the pod's record and the node's grants, if the pod is already admitted. Its actual allocation is then used.
     """
     reasons = _reasons_for_new_pod(pod, managers)
     return (
@@ -118,7 +119,7 @@ def appears_to_request_exclusive_cpus(resources: ResourceRequirements) -> bool:
 def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, SharingReason]:
     gates = _PERMISSIVE_GATES if managers is None else managers.gates
     pod_level = pod_level_resources_set(pod)
-    if managers is not None and (reason := _node_wide_reason(managers)) is not None:
+    if managers is not None and (reason := _node_config_reason(managers)) is not None:
         return _same_reason_for_all_containers(pod, reason)
     if pod_level and not gates.pod_level_resources:
         return _same_reason_for_all_containers(
@@ -141,25 +142,27 @@ def _same_reason_for_all_containers(pod: Pod, reason: SharingReason) -> dict[str
     return {each.name: reason for each in pod.containers}
 
 
-def _node_wide_reason(managers: Managers) -> SharingReason | None:
+def _node_config_reason(managers: Managers) -> SharingReason | None:
     if not (message := why_nothing_is_pinned(managers)):
         return None
     config, cpus = managers.config, managers.machine.topology.all
     reserve = Change("reservedSystemCPUs", str(min(cpus)))
     if managers.cpu is not None:
-        return _reason_with_config_fix(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
+        return _build_reason_with_config_fix(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
     missing = [] if config.reserved_cpus or config.reserved_cpu_millis else [reserve]
-    return _reason_with_config_fix(SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing)
+    return _build_reason_with_config_fix(
+        SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing
+    )
 
 
 def _disabled_gates_reason(*names: str) -> SharingReason:
     message = f"the pod has pod-level resources, and the feature gate {names[0]} is off"
-    return _reason_with_config_fix(
+    return _build_reason_with_config_fix(
         SharingCause.FEATURE_GATE, message, *(Change(f"featureGates.{name}", "true") for name in names)
     )
 
 
-def _reason_with_config_fix(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
+def _build_reason_with_config_fix(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
     settings = " and ".join(map(_format_setting_as_yaml, changes))
     return SharingReason(cause, message, f"set {settings} in the node's configuration" if changes else "", changes)
 
@@ -199,7 +202,7 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
 
 
 def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[str, SharingReason]]:
-    """Yield the reasons for the shared containers of a Guaranteed pod with pod-level resources (KEP-5526)."""
+    """Yield why each container of a Guaranteed pod with pod-level resources (KEP-5526) runs in a shared pool, if it does."""
     asked = exclusive_requests(pod, _PERMISSIVE_GATES)
     pod_scope = managers is not None and managers.effective_scope is TopologyScope.POD
     if pod_scope and not asked.pod_cpus:
@@ -235,12 +238,12 @@ def _container_scope_reason(managers: Managers) -> SharingReason:
         changes.append(Change("topologyManagerScope", str(TopologyScope.POD)))
     if not managers.aligned:
         changes.append(Change("topologyManagerPolicy", "best-effort"))
-    return _reason_with_config_fix(
+    return _build_reason_with_config_fix(
         SharingCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
     )
 
 
-def _fractional_cpu_reason(holder: _ResourcesField) -> SharingReason:
+def _fractional_cpu_reason(holder: _SpecResourcesField) -> SharingReason:
     name, path, resources = holder.name, holder.path, holder.resources
     whole = str(max(_cpu_request(resources).value(), 1))
     return SharingReason(
@@ -251,7 +254,7 @@ def _fractional_cpu_reason(holder: _ResourcesField) -> SharingReason:
     )
 
 
-def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder: _ResourcesField) -> SharingReason:
+def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder: _SpecResourcesField) -> SharingReason:
     """Explain that a container runs in a shared pool because requests and limits differ.
 
     message: a format string with the fields `name` and `facts`.
@@ -277,16 +280,16 @@ def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder:
     return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
 
 
-def _container_resources_fields(pod: Pod) -> Iterator[tuple[Container, _ResourcesField]]:
+def _container_resources_fields(pod: Pod) -> Iterator[tuple[Container, _SpecResourcesField]]:
     for path, each in pod.spec_paths():
-        yield each, _ResourcesField(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
+        yield each, _SpecResourcesField(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
 
 
-def _pod_level_resources_field(pod: Pod) -> _ResourcesField:
+def _pod_level_resources_field(pod: Pod) -> _SpecResourcesField:
     """Return the pod's `spec.resources` field, with the minimum amounts that its containers require."""
     requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
     least = maximum(requests, *(each.resources.limits for each in pod.containers))
-    return _ResourcesField("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)
+    return _SpecResourcesField("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)
 
 
 def _cpu_request(resources: ResourceRequirements) -> Quantity:

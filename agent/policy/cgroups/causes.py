@@ -16,13 +16,17 @@ from agent.model.plurals import format_count, format_cpus
 from agent.policy.cgroups.interference import CPUTimes
 from agent.policy.host_isolation import Part
 
-_MIN_CPU_SHARE = 0.02  # of one CPU; the kernel counts a thread's time in hundredths of a second
-_MIN_UNNAMED_SHARE = 0.10  # of each CPU
+_MIN_CPU_SHARE = 0.02  # a fraction of one CPU; the kernel counts a thread's time in hundredths of a second
+_MIN_UNNAMED_SHARE = 0.10  # a fraction of each CPU
 _MIN_SIBLING_SHARE = 0.10
 _MIN_INTERRUPTS_PER_SECOND = 10.0
 _MIN_REMOTE_SHARE, _MIN_REMOTE_BYTES = 0.10, 1 << 20
-_MAX_LISTED = 5  # causes of one kind
-_MOVABLE = {True: "it is movable", False: "it is not movable", None: "the kernel does not report whether it is movable"}
+_MAX_LISTED = 5  # the maximum number of causes listed per kind
+_MOVABLE = {
+    True: "the IRQ is movable",
+    False: "the IRQ is not movable",
+    None: "the kernel does not report whether the IRQ is movable",
+}
 
 
 class Kind(StrEnum):
@@ -125,7 +129,7 @@ def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tu
     for tid, thread in after.threads.items():
         earlier = before.threads.get(tid)
         if (used := thread.cpu_seconds - (earlier.cpu_seconds if earlier else 0.0)) > 0:
-            # a thread that slept at the first snapshot may have been on that CPU long ago
+            # If the thread was asleep at the first snapshot, its CPU in that snapshot may be long out of date.
             yield thread, (earlier.cpu, thread.cpu) if earlier and earlier.is_runnable else (thread.cpu,), used
 
 
@@ -141,7 +145,7 @@ def find_causes(scene: MachineSamples, victim: Victim) -> tuple[Cause, ...]:
     )
 
 
-def _other_cpu_users(
+def _rank_other_cpu_consumers(
     scene: MachineSamples, cpus: CPUSet, own: Collection[int]
 ) -> list[tuple[Kind, str, float, CPUSet, str]]:
     """Return the other consumers of these CPUs, busiest first, as (kind, name, CPU usage, CPUs, busiest thread)."""
@@ -167,13 +171,13 @@ def _identify_thread_owner(scene: MachineSamples, thread: Thread) -> tuple[Kind,
         return Kind.CONTAINER, scene.containers[thread.pid]
     parts = scene.cgroups.get(thread.pid, "").split("/")
     unit = next((each for each in reversed(parts) if each.endswith((".service", ".scope"))), None)
-    if any(each.startswith("kubepods") for each in parts):  # a pause container, or one that no source lists
+    if any(each.startswith("kubepods") for each in parts):  # a pause container, or a container that no pod source lists
         return Kind.CONTAINER, unit or parts[-1]
     return (Kind.UNIT, unit) if unit else (Kind.PROCESS, thread.name)
 
 
 def _find_competing_tasks(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
-    users = _other_cpu_users(scene, victim.cpus, victim.pids)
+    users = _rank_other_cpu_consumers(scene, victim.cpus, victim.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
             message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {format_cpus(cpus)}"
@@ -253,10 +257,12 @@ def _find_busy_smt_siblings(scene: MachineSamples, victim: Victim) -> Iterator[C
     for cpu in victim.siblings:
         if (share := _busy_and_steal_fractions(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
             users = [
-                each for each in _other_cpu_users(scene, CPUSet.of([cpu]), victim.pids) if each[2] >= _MIN_CPU_SHARE
+                each
+                for each in _rank_other_cpu_consumers(scene, CPUSet.of([cpu]), victim.pids)
+                if each[2] >= _MIN_CPU_SHARE
             ]
             who = f", mostly with {users[0][0]} {users[0][1]}" if users else ""
-            message = f"CPU {cpu}, an SMT sibling of its CPUs, was {share:.0%} busy{who}"
+            message = f"CPU {cpu}, an SMT sibling of an exclusive CPU, was {share:.0%} busy{who}"
             yield Cause(Kind.SIBLING, str(cpu), message, remedy)
 
 
@@ -266,7 +272,7 @@ def _detect_remote_numa_memory(victim: Victim) -> Iterator[Cause]:
     if victim.nodes and size >= max(_MIN_REMOTE_BYTES, _MIN_REMOTE_SHARE * total):
         nodes = str(CPUSet.of(remote))
         message = (
-            f"{size / total:.0%} of its anonymous memory ({size >> 20} MiB) is on NUMA node {nodes}, "
+            f"{size / total:.0%} of the workload's anonymous memory ({size >> 20} MiB) is on NUMA node {nodes}, "
             f"but its CPUs are on node {CPUSet.of(victim.nodes)}"
         )
         remedy = "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod"
@@ -280,5 +286,7 @@ def _detect_thread_oversubscription(scene: MachineSamples, victim: Victim) -> It
         for tid, thread in scene.after.threads.items()
     )
     if busy > (count := len(victim.cpus)):
-        message = f"{busy} of its own threads compete for {format_count(count, 'CPU')}; this is not interference"
+        message = (
+            f"{busy} of the workload's own threads compete for {format_count(count, 'CPU')}; this is not interference"
+        )
         yield Cause(Kind.OWN_THREADS, "", message, f"request more CPUs, or limit the number of busy threads to {count}")

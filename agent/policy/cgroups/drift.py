@@ -40,7 +40,8 @@ class Drift:
     setting: str  # the file's kind: `cpus`, `mems`, `quota`, `shares`, `memory`
     written: str
     found: str
-    writer: str = "unknown"  # the probable writer, by the kind of change: the kernel does not record who wrote
+    # the probable writer, inferred from the kind of change; the kernel does not record the writer
+    writer: str = "unknown"
 
 
 def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Observed]) -> tuple[Drift, ...]:
@@ -48,11 +49,11 @@ def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Ob
     found: list[Drift] = []
     for key, settings in written.items():
         if key in observed:
-            found += _cgroup_drift(key, settings, observed[key])
+            found += _detect_cgroup_drift(key, settings, observed[key])
     return tuple(found)
 
 
-def _cgroup_drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
+def _detect_cgroup_drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
     found: list[Drift] = []
     if wrote.cpus is not None and not seen.has_cpus(wrote.cpus):
         shown = str(seen.effective) if seen.cpus else f"{seen.effective} (inherited)"

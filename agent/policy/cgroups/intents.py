@@ -57,7 +57,7 @@ class Intent:
 
     settings: Settings
     own: CPUSet = field(default_factory=CPUSet)  # its exclusive CPUs; empty if it runs in the shared pool
-    limit_us: int | None = None  # for a kubelet's pod whose quota is removed: the quota that it would otherwise have
+    limit_us: int | None = None  # for a kubelet-managed pod whose CFS quota is removed: the original quota
 
 
 def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
@@ -69,7 +69,7 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
 
     pods: by UID, with their allocated resources. For a pod that is not listed, only the CPUs are known.
     """
-    wanted = _without_offline_cpus_and_nodes(
+    wanted = _drop_offline_cpus_and_nodes(
         _desired_settings_for_cgroup(key, grants, pods, rules), grants.cpu.default, rules
     )
     if not rules.cfs_quota and wanted.settings.quota_us is not None:
@@ -77,7 +77,7 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
     return wanted
 
 
-def _without_offline_cpus_and_nodes(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
+def _drop_offline_cpus_and_nodes(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
     """Remove offline CPUs and NUMA nodes from the desired settings. If no CPU remains, use the shared pool."""
     cpus, mems, own = wanted.settings.cpus, wanted.settings.mems, wanted.own
     if rules.online is not None and cpus is not None:
@@ -153,12 +153,12 @@ def _desired_pod_settings(uid: str, cpu: CPUState, pod: Pod | None, rules: Cgrou
     bounds = _pod_bounds(pod)
     lifted = _is_pod_quota_disabled(cpu, pod, rules)
     if uid not in rules.owned:
-        quota = _pod_quota(bounds, lifted=lifted) if own or uid in rules.unpinned else None
-        limit = _pod_quota(bounds, lifted=False) if lifted else None
+        quota = _pod_cfs_quota(bounds, lifted=lifted) if own or uid in rules.unpinned else None
+        limit = _pod_cfs_quota(bounds, lifted=False) if lifted else None
         return Intent(Settings(cpus=cpus or None, quota_us=quota), own, limit)
     settings = Settings(
         cpus=cpus or None,
-        quota_us=_pod_quota(bounds, lifted=lifted),
+        quota_us=_pod_cfs_quota(bounds, lifted=lifted),
         shares=shares_of(bounds.cpu_request_millis),
         memory_bytes=_round_down_to_pages(bounds.memory_limit_bytes, rules.page_bytes),
     )
@@ -176,7 +176,7 @@ def _is_pod_quota_disabled(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> boo
     return pod.uid in cpu.pod_entries or any(has_slice(cpu, pod, container) for container in pod.containers)
 
 
-def _pod_quota(bounds: _PodBounds, *, lifted: bool) -> int:
+def _pod_cfs_quota(bounds: _PodBounds, *, lifted: bool) -> int:
     return NO_LIMIT if lifted or bounds.cpu_limit_millis is None else quota_of(bounds.cpu_limit_millis)
 
 
@@ -189,7 +189,7 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
     container = next((one for one in pod.containers if one.name == name), None) if pod else None
     if pod is None or container is None:
         return Intent(base, own)
-    quota = _container_quota(grants.cpu, pod, container, rules)
+    quota = _adjusted_container_quota(grants.cpu, pod, container, rules)
     if uid not in rules.owned:
         return Intent(Settings(base.cpus, base.mems, quota_us=quota), own)
     limits, requests = container.resources.limits, container.resources.requests
@@ -217,11 +217,11 @@ def _pod_shared_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
     return (lasting - union(entries[each.name] for each in slices)) or lasting or pod_cpus
 
 
-def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
+def _adjusted_container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
     """Return the container's CFS quota as adjusted for the pod's CPU allocation; None if no adjustment applies."""
     own = cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
     if has_slice(cpu, pod, container) and rules.lift_quotas:
-        # a kubelet may have resized the container below the CPUs that it keeps
+        # a kubelet may have resized the container's CPU limit below its number of exclusive CPUs
         limit = container.resources.limits.get("cpu")
         return quota_of(limit.milli_value()) if limit and limit.milli_value() < 1000 * len(own) else NO_LIMIT
     # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
@@ -232,7 +232,7 @@ def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: Cgrou
     total = _pod_bounds(pod).cpu_limit_millis
     if total is None:
         return _quota_from_cpu_limit(container)
-    rest = total - 1000 * len(_exclusive_cpus_in_use_alongside(cpu, pod, container))
+    rest = total - 1000 * len(_concurrent_exclusive_cpus(cpu, pod, container))
     if pod.resources is not None and pod.resources.limits.get("cpu"):
         return quota_of(_shared_container_cpu_limit_millis(cpu, pod, container, rest))
     limit = container.resources.limits.get("cpu")
@@ -268,7 +268,7 @@ def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Conta
     return parts[container.name]
 
 
-def _exclusive_cpus_in_use_alongside(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
+def _concurrent_exclusive_cpus(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
     """Return the pod's exclusive CPUs that are in use while `container` runs.
 
     An init container runs only alongside sidecars. Other containers also run alongside the app containers.

@@ -25,7 +25,7 @@ from agent.policy.cgroups.tasks import Tasks
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 
 WINDOW_SECONDS = 60.0
-WHOLE_POD = ""  # in place of a container's name: all CPUs of a pod-level allocation
+WHOLE_POD = ""  # used as the container name to refer to all CPUs of a pod-level allocation
 
 # Waking up from idle counts as both `lost` and `others`, so shares below these thresholds are noise.
 _LOST_SHARE, _OTHERS_SHARE, _STEAL_SHARE = 0.05, 0.10, 0.05
@@ -33,8 +33,8 @@ _LOST_SHARE, _OTHERS_SHARE, _STEAL_SHARE = 0.05, 0.10, 0.05
 _LOST_CPUS, _MIN_LOST_SHARE = 0.25, 0.01
 _MAX_LAG_SECONDS = 1.0  # with nohz_full, the usage of a running task is updated once a second
 
-NOT_MEASURED = "it has not been measured yet"
-_NO_PSI = "CPU pressure data is unavailable for its cgroup (requires cgroup v2, Linux 5.13 and PSI)"
+NOT_MEASURED = "no measurement has been taken yet"
+_NO_PSI = "CPU pressure data is unavailable for the cgroup (requires cgroup v2, Linux 5.13 and PSI)"
 _THROTTLED = "the cgroup was throttled by a CFS quota, which the kernel also counts as lost time"
 _NO_USAGE = "the cgroup's CPU usage cannot be read; cgroup v1 needs the cpuacct controller"
 _NO_CPU_TIMES = "/proc/stat cannot be read, or does not list all the exclusive CPUs"
@@ -71,16 +71,16 @@ class CPUTimes(NamedTuple):
 
 
 class CgroupTimes(NamedTuple):
-    """The counters of a cgroup, which include the cgroups below it."""
+    """The CPU counters of a cgroup, including its descendants."""
 
     inode: int  # changes when the cgroup is recreated under the same name
     usage_seconds: float | None = None
     full_seconds: float | None = None
-    throttled_periods: int | None = 0  # of every quota that applies to some of its tasks
+    throttled_periods: int | None = 0  # summed over every CFS quota that applies to any of the cgroup's tasks
 
 
 class Sample(NamedTuple):
-    """A sample of the counters of one container or pod. `cpus` is the sum over its CPUs."""
+    """One sample of a container's or pod's CPU counters. `cpus` is the sum over its exclusive CPUs."""
 
     seconds: float  # monotonic
     cgroup: CgroupTimes
@@ -108,10 +108,10 @@ class Reading:
 
     @property
     def excess(self) -> str:
-        """The name of the first measure that reaches its threshold; "" if none does."""
+        """The name of the first interference measure (lost, others, steal) that reaches its threshold; "" if none does."""
         lost = max(min(_LOST_SHARE, _LOST_CPUS / max(len(self.cpus), 1)), _MIN_LOST_SHARE)
         rows = zip(Amounts._fields, self.shares, (lost, _OTHERS_SHARE, _STEAL_SHARE), strict=True)
-        return next((name for name, share, threshold in rows if share is not None and share >= threshold), "")
+        return next((name for name, fraction, threshold in rows if fraction is not None and fraction >= threshold), "")
 
     @property
     def level(self) -> Level:
@@ -140,13 +140,13 @@ class MeasurementHistory(NamedTuple):
         if not self.intervals:
             return Reading(cpus, reason=self.reason)
 
-        def share(index: int, divisor: int) -> float:
+        def fraction(index: int, divisor: int) -> float:
             known = [(length, value) for length, each in self.intervals if (value := each[index]) is not None]
             return min(sum(value for _, value in known) / sum(length for length, _ in known) / divisor, 1.0)
 
         is_known = [each is not None for each in self.intervals[-1][1]]
         shares = (
-            share(index, each) if is_known[index] else None for index, each in enumerate((1, len(cpus), len(cpus)))
+            fraction(index, each) if is_known[index] else None for index, each in enumerate((1, len(cpus), len(cpus)))
         )
         totals = (total if known else None for total, known in zip(self.totals, is_known, strict=True))
         seconds = sum(length for length, _ in self.intervals)
@@ -190,7 +190,7 @@ def advance(track: MeasurementHistory, sample: Sample) -> MeasurementHistory:
         # The counters are not read atomically. Dropping negative results would let the errors accumulate.
         rest = length * count - idle - (steal or 0.0) - usage - track.lag_seconds
         others, lag = max(rest, 0.0), min(max(-rest, 0.0), _MAX_LAG_SECONDS * count, length * count / 10)
-        if lost is not None:  # a quota that the workload has set in a cgroup of its own also raises `full`
+        if lost is not None:  # a CFS quota that the workload sets in a child cgroup also increases `full` pressure
             lost = min(lost, others + (steal or 0.0))
     totals = (track.totals[0] + (lost or 0.0), track.totals[1] + (others or 0.0), track.totals[2] + (steal or 0.0))
     intervals = (*track.intervals, (length, Amounts(lost, others, steal)))
@@ -221,9 +221,9 @@ def find_measurement_targets(
 ) -> Mapping[Owner, MeasurementTarget | str]:
     """Return the CPUs and cgroup to measure for each running container or pod with exclusive CPUs.
 
-    If one cannot be measured, its value is a string with the reason.
+    For a container or pod that cannot be measured, the value is the reason as a string.
 
-    observed: the cgroups before the last writes.
+    observed: the cgroup settings as read before the last writes.
     """
     cpu = state.grants.cpu
     running: dict[str, list[ContainerCgroup]] = {}
@@ -231,9 +231,11 @@ def find_measurement_targets(
         if key.pod in cpu.entries and key.pod in state.pods:
             running.setdefault(key.pod, []).append(key)
 
-    def subject(name: str, cpus: CPUSet, pod: PodCgroup, members: list[ContainerCgroup]) -> MeasurementTarget | str:
+    def build_target(
+        name: str, cpus: CPUSet, pod: PodCgroup, members: list[ContainerCgroup]
+    ) -> MeasurementTarget | str:
         if not cpus:
-            return "its CPUs are offline"
+            return "the exclusive CPUs are offline"
         if any(verdicts[each].outcome is Outcome.NOT_APPLIED for each in members):
             return "the CPU allocation is not applied"
         if name != WHOLE_POD and len(members) > 1:
@@ -243,13 +245,13 @@ def find_measurement_targets(
         if own is None or not all(each in tasks and tasks[each].is_managed for each in members):
             return "the workload's tasks were not found in any cgroup"
         if not observed[own].effective <= cpus or (name != WHOLE_POD and observed[own].effective != cpus):
-            return "its cpuset has just changed"
+            return "the cpuset has just changed"
         others = (each for each in (pod, *groups) if each != own and each in observed)
         limited = tuple(paths[each] for each in others if observed[each].quota_us not in (None, NO_LIMIT))
         return MeasurementTarget(cpus, paths[own], limited)
 
     return {
-        (uid, name): subject(name, cpus & online, PodCgroup(uid), members)
+        (uid, name): build_target(name, cpus & online, PodCgroup(uid), members)
         for uid, keys in running.items()
         for name, cpus in exclusive_cpus(cpu, state.pods[uid].pod)
         if (members := [each for each in keys if name in (WHOLE_POD, each.container)])

@@ -1,6 +1,6 @@
 """Tracks containers that started before their exclusive cpuset was applied.
 
-A program that counts its CPUs only at startup then keeps the wrong count.
+In such a container, a program that reads the CPU count only at startup uses the wrong count.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from agent.policy.reconcile.observation import DesiredPod
 class LateStarts:
     """The containers that started before their cpuset was applied, since the last boot."""
 
-    running: frozenset[ContainerCgroup] = field(default_factory=frozenset)  # keys include the runtime's container id
-    # keys have no container id; these are never restarted again
+    # each key includes the runtime's container id
+    running: frozenset[ContainerCgroup] = field(default_factory=frozenset)
+    # containers that pinfold has restarted once and never restarts again; the keys have no container id
     restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)
 
     def by_pod(self) -> Mapping[str, tuple[str, ...]]:
-        """Return the names of the running containers by pod UID."""
+        """Return the names of the running containers that started unpinned, by pod UID."""
         names: dict[str, tuple[str, ...]] = {}
         for key in sorted(self.running, key=str):
             names[key.pod] = (*names.get(key.pod, ()), key.container)
@@ -38,7 +39,10 @@ class LateStarts:
 
 
 def assume_all_containers_restarted(state: State) -> LateStarts:
-    """Mark every container as already restarted once. This is the fallback if the saved record is lost."""
+    """Treat every container as already restarted once, so that none is restarted again.
+
+    This is the fallback if the saved list of restarted containers is lost.
+    """
     keys = (ContainerCgroup(uid, each.name) for uid, record in state.pods.items() for each in record.pod.containers)
     return LateStarts(restarted=frozenset(keys))
 
@@ -61,5 +65,5 @@ def describe_late_start(containers: tuple[str, ...]) -> str:
         return ""
     return (
         f"container {', '.join(containers)} started before its cpuset was applied; "
-        "restart it if its program counts CPUs only at startup, as a JVM does"
+        "restart the container if its program reads the CPU count only at startup, as a JVM does"
     )

@@ -31,11 +31,12 @@ class ContainerCgroup:
 
     pod: str  # UID
     container: str
-    instance: str = ""  # the runtime's id, where there is a runtime; while a container restarts two instances may exist
-    inner: bool = False  # the child `container`, in which crun puts the tasks and repeats the settings
+    instance: str = ""  # the runtime's container id, if there is a runtime; two instances may exist during a restart
+    # whether this is crun's child cgroup `container`, which has the tasks and a copy of the settings
+    inner: bool = False
 
     def __str__(self) -> str:
-        name = f" {self.container}" if self.container else ""  # unknown if no agent is running
+        name = f" {self.container}" if self.container else ""  # the container name is unknown if no agent is running
         inner = f"/{CRUN_SUBGROUP}" if self.inner else ""
         return f"pod {self.pod} container{name}" + (f" ({self.instance[:12]}{inner})" if self.instance else "")
 
@@ -126,7 +127,8 @@ def _validate_path_components(components: Sequence[str]) -> Sequence[str]:
         if not _COMPONENT.fullmatch(component):
             raise CgroupNameError(
                 f"{component[:140]!r} cannot be part of a cgroup path",
-                hint="check the kubelet's cgroupRoot and enforcement.parent",
+                hint="use only letters, digits, '-', '_' and '.' in the names in the kubelet's cgroupRoot and in "
+                "enforcement.parent",
             )
     return components
 
@@ -214,5 +216,5 @@ def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
 
 
 def is_kubepods(part: str) -> bool:
-    """Return whether this is the name of a `Kubepods` cgroup."""
+    """Return whether this path component is the kubelet's `kubepods` cgroup, with either cgroup driver."""
     return part == "kubepods" or part == "kubepods.slice" or part.endswith("-kubepods.slice")

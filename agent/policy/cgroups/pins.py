@@ -91,7 +91,7 @@ def _cpus_retained_by_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed]
 def _plan_cgroup_writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[Pin]:
     """Return the writes that one cgroup needs, at most one per step."""
     sets = dict(_plan_cpuset_writes(seen, wanted, stays_in_pod))
-    tightened, rest = _changed_settings_except_cpus(seen, wanted.settings)
+    tightened, rest = _diff_settings_except_cpus(seen, wanted.settings)
     if not (sets or tightened or rest):
         return []
     held = seen.effective
@@ -130,11 +130,12 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
         if cpus and cpus != last:
             steps.append((step, cpus))
             last = cpus
-    # Configured correctly but not effective (the parent was narrower): rewrite it now that the parents are fixed.
+    # The cpuset is configured but not effective, because the parent's was narrower. Rewrite it after the parents are
+    # fixed.
     return steps or [(PinStep.GRANT if wanted.own else PinStep.WIDEN, final)]
 
 
-def _changed_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
+def _diff_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
     """Diff all settings except `cpuset.cpus`, and return (limit decreases to write first, all other changes)."""
     quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
     memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None

@@ -81,7 +81,8 @@ class Observed:
     shares: int | None = None  # on v1
     weight: int | None = None  # on v2
     memory_bytes: int | None = None
-    effective_mems: NodeMask | None = None  # None: not read, because `mems` is inherited or is effective by definition
+    # None if not read, because `mems` is inherited or always equals the effective value
+    effective_mems: NodeMask | None = None
     withheld: CPUSet = field(default_factory=CPUSet)  # configured CPUs that another cgroup's cpuset partition has taken
 
     def has_cpus(self, cpus: CPUSet) -> bool:

@@ -18,7 +18,7 @@ from agent.policy.cgroups.names import CgroupNameError, checked_container_name, 
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Settings, weight_of
 
 Property: TypeAlias = tuple[str, tuple[str, bytes | int]]  # name, (D-Bus type, value)
-OLDEST_VERSION = 244  # the first with AllowedCPUs and AllowedMemoryNodes
+OLDEST_VERSION = 244  # the first systemd version with AllowedCPUs and AllowedMemoryNodes
 NO_SETS: tuple[Property, ...] = (
     ("AllowedMemoryNodes", ("ay", b"")),
     ("AllowedCPUs", ("ay", b"")),

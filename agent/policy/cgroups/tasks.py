@@ -35,7 +35,7 @@ class Tasks:
 
     place: TaskLocation
     path: str = ""
-    seen: Observed | None = None  # None if it has no cpuset of its own
+    seen: Observed | None = None  # the settings of the tasks' cgroup; None if that cgroup has no cpuset
     error: str = ""  # with UNREADABLE
     problem: str = ""  # why the tasks are not pinned, regardless of the container's cgroup settings
 
@@ -60,7 +60,8 @@ def adjust_intents(
         if isinstance(pod, PodCgroup):
             wanted = intents.of(pod)
             if wanted.limit_us is not None and not _can_remove_quota(by_pod.get(pod.pod, ()), wanted.own):
-                quota = wanted.limit_us if pod.pod in by_pod else None  # None: nothing is known, so nothing changes
+                # None leaves the quota unchanged while the task locations are unknown
+                quota = wanted.limit_us if pod.pod in by_pod else None
                 changes[pod] = replace(wanted, settings=replace(wanted.settings, quota_us=quota))
             if seen.withheld:
                 changes.update(_exclude_sibling_partition_cpus(pod.pod, seen.withheld, intents, observed))

@@ -34,12 +34,12 @@ class Verdict:
 
     outcome: Outcome
     reason: str = ""
-    may_have_exited: bool = False  # a container that exited after its last status was written looks the same
+    may_have_exited: bool = False  # the tasks may be missing because the container exited after its last status update
 
 
 APPLIED = Verdict(Outcome.APPLIED)
 UNCHECKED = Verdict(Outcome.UNKNOWN, "the container's cgroup has not been checked yet")
-_EXITED = Verdict(Outcome.UNKNOWN, "its tasks were not found; it may have just exited")
+_EXITED = Verdict(Outcome.UNKNOWN, "the container's tasks were not found; it may have just exited")
 _RELEASED = Verdict(Outcome.NOT_APPLIED, "the node is released; `pinfold pause --off` pins the container again")
 _RANK = {outcome: rank for rank, outcome in enumerate(Outcome)}
 
@@ -50,7 +50,7 @@ class Verification:
 
     # by pod UID and container name; running containers only
     by_pod: Mapping[str, Mapping[str, Verdict]] = field(default_factory=dict)
-    disabled: str = ""  # why no cgroup is read or written at all
+    disabled: str = ""  # the reason why cgroup access is disabled; "" if it is enabled
 
     @classmethod
     def of(cls, verdicts: Mapping[ContainerCgroup, Verdict]) -> Verification:
@@ -100,10 +100,10 @@ def verify(
     observed: Mapping[CgroupKey, Observed],
     errors: Mapping[CgroupKey, str],
 ) -> Verdict:
-    """Return the verdict for one running container.
+    """Verify that the kernel enforces one running container's allocation.
 
-    observed: the cgroups that pinfold writes, read after its last write.
-    errors: why some of them could not be read or written.
+    observed: the cgroups that pinfold manages, read after the last write.
+    errors: the read or write error of each cgroup that had one.
     """
     wanted = intents.of(key)
     if wanted.settings.cpus is None and intents.exclusive:
@@ -113,8 +113,8 @@ def verify(
     if tasks.is_managed:
         return _verify_managed_cgroup(key, tasks, intents, observed, errors)
     if tasks.place is TaskLocation.UNREADABLE:
-        return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {tasks.error}")
-    if not wanted.settings:  # the policies are none
+        return Verdict(Outcome.UNKNOWN, f"the container's cgroup cannot be read: {tasks.error}")
+    if not wanted.settings:  # the CPU and memory manager policies are none
         return Verdict(Outcome.UNKNOWN, "the container has no allocation to enforce, and its cgroup contains no tasks")
     return _verify_unmanaged_cgroup(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
 
@@ -133,7 +133,11 @@ def _verify_managed_cgroup(
     )
     leaf = inner if inner in observed or inner in errors else key
     if leaf not in observed:
-        return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {errors[leaf]}") if leaf in errors else _EXITED
+        return (
+            Verdict(Outcome.UNKNOWN, f"the container's cgroup cannot be read: {errors[leaf]}")
+            if leaf in errors
+            else _EXITED
+        )
     found = list(_describe_setting_mismatches(wanted, observed[leaf]))
     if leaf is inner and key in observed:
         found += _describe_quota_mismatch("outer cgroup's ", wanted.settings, observed[key])
@@ -143,7 +147,7 @@ def _verify_managed_cgroup(
         cause = next((f" ({errors[each]})" for each in (leaf, key, pod) if each in errors), "")
         return Verdict(Outcome.NOT_APPLIED, f"{'; '.join(found)}{cause}")
     if tasks.seen is not None and (narrower := _describe_child_cgroup_restrictions(observed[leaf], tasks.seen)):
-        where = f"its tasks are in {tasks.path}, which the workload manages"
+        where = f"the container's tasks are in {tasks.path}, which the workload manages"
         return Verdict(Outcome.UNKNOWN, f"{where}; in that cgroup {narrower}")
     return APPLIED
 
@@ -198,18 +202,21 @@ def _verify_unmanaged_cgroup(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> 
             found = (
                 list(_describe_setting_mismatches(wanted, tasks.seen))
                 if tasks.seen is not None
-                else ["it has no cpuset"]
+                else ["that cgroup has no cpuset"]
             )
             remedy = (
                 "configure the kubelet and the runtime with the same cgroup driver"
                 if has_pod
-                else "check enforcement.kubeletCgroupRoot and the kubelet's cgroupsPerQOS"
+                else "check that enforcement.kubeletCgroupRoot matches the kubelet's cgroupRoot, and that "
+                "cgroupsPerQOS is enabled"
             )
-            where = f"its tasks are in {tasks.path}, which pinfold does not manage"
+            where = f"the container's tasks are in {tasks.path}, which pinfold does not manage"
             return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}; {remedy}") if found else APPLIED
         case TaskLocation.SANDBOX:
             sets = Intent(Settings(wanted.settings.cpus, wanted.settings.mems), wanted.own)
-            where = f"it has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
+            where = (
+                f"the container has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
+            )
             if tasks.seen is not None and (found := list(_describe_setting_mismatches(sets, tasks.seen))):
                 return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True)
             return Verdict(Outcome.UNKNOWN, where)  # the tasks may be only the pause container's
@@ -228,7 +235,7 @@ def _describe_setting_mismatches(wanted: Intent, seen: Observed) -> Iterator[str
     cpus, mems = wanted.settings.cpus, wanted.settings.mems
     if cpus is not None and seen.effective != cpus and seen.effective != cpus - (seen.withheld - wanted.own):
         taken = cpus & seen.withheld
-        partition = f", and another program's cpuset partition holds {taken}" if taken else ""
+        partition = f", and another program's cpuset partition owns CPUs {taken}" if taken else ""
         yield f"the CPUs are {seen.effective}, not {cpus}{partition}"
     effective_mems = seen.mems if seen.effective_mems is None else seen.effective_mems
     if mems is not None and effective_mems != mems:
@@ -255,10 +262,10 @@ def mark_unenforced_on_released_node(
     allocated: the settings that would apply with pinning enabled.
     """
 
-    def holds(key: ContainerCgroup) -> bool:
+    def has_allocation(key: ContainerCgroup) -> bool:
         return bool(allocated.of(key).own or allocated.of(key).settings.mems)
 
-    return {key: _RELEASED if each is APPLIED and holds(key) else each for key, each in verdicts.items()}
+    return {key: _RELEASED if each is APPLIED and has_allocation(key) else each for key, each in verdicts.items()}
 
 
 def apply_grace_period(

@@ -50,7 +50,7 @@ def largest(one: Pod | None, other: Pod) -> Pod:
         return other
     sizes = {container.name: container.resources for container in one.containers}
     containers = tuple(
-        replace(each, resources=_max_requirements(sizes.get(each.name, each.resources), each.resources))
+        replace(each, resources=_max_requests_and_limits(sizes.get(each.name, each.resources), each.resources))
         for each in other.containers
     )
     return replace(other, containers=containers, resources=_max_pod_level_resources(one, other))
@@ -63,12 +63,12 @@ def _max_pod_level_resources(one: Pod, other: Pod) -> ResourceRequirements | Non
     """
     if other.resources is None:
         return None
-    own = _max_requirements(one.resources or other.resources, other.resources)
+    own = _max_requests_and_limits(one.resources or other.resources, other.resources)
     totals = maximum(own.requests, pod_requests(one, _WITHOUT_OVERHEAD), pod_requests(other, _WITHOUT_OVERHEAD))
     return replace(own, requests={name: totals[name] for name in own.requests})
 
 
-def _max_requirements(one: ResourceRequirements, other: ResourceRequirements) -> ResourceRequirements:
+def _max_requests_and_limits(one: ResourceRequirements, other: ResourceRequirements) -> ResourceRequirements:
     limits = maximum(one.limits, other.limits)
     return ResourceRequirements(
         maximum(one.requests, other.requests),

@@ -23,4 +23,4 @@ def ignored_annotations(pod: Pod) -> Iterator[str]:
     """Yield a note for each CPU tuning annotation that pinfold ignores. A key may end with "/" and a container or scope."""
     for key in sorted(pod.annotations):
         if owner := _OWNERS.get(key.partition("/")[0]):
-            yield f"pinfold does not act on the annotation {key}, which is for {owner}"
+            yield f"pinfold does not act on the annotation {key}, which configures {owner}"

@@ -25,12 +25,14 @@ _SAME_CGROUP = re.compile(r"--cgroups[= ](?:disabled|split)\b")  # podman-run(1)
 
 
 def is_host_workload(uid: str) -> bool:
-    """Return whether this is the UID of a pod of `pinfold pin`."""
+    """Return whether this UID belongs to a pod that `pinfold pin` created."""
     return _UID.fullmatch(uid) is not None
 
 
 def pod_name(name: str) -> str:
-    """Return the pod name for a service or container. A name that has to be changed gets a hash, to keep it unique."""
+    """Return the pod name for a service or container. A name that is not an RFC 1123 label is sanitized and gets a hash
+    suffix.
+    """
     stem = name.removesuffix(".service")
     if re.fullmatch(_NAME, stem, re.ASCII):
         return stem
@@ -40,7 +42,7 @@ def pod_name(name: str) -> str:
 
 
 def pod_uid(name: str) -> str:
-    """Return the UID of the pod with this `pod_name`."""
+    """Return the UID of the `pinfold pin` pod with this name."""
     return f"pin.{name}"
 
 
@@ -50,7 +52,7 @@ def systemd_service_of(pod: Pod) -> str:
 
 
 def workload_slice(root: PurePosixPath, uid: str) -> PurePosixPath:
-    """Return the pod's slice below `root`. In a slice's name, '-' would separate it from its parent."""
+    """Return the path of the pod's slice below `root`. '-' in the UID becomes '_', because systemd nests slices at '-'."""
     return root / f"{root.stem}-{uid.replace('-', '_')}.slice"
 
 

@@ -16,8 +16,8 @@ from agent.model.occupancy import GPUMemory
 from agent.model.pod import Pod, ResourceList
 from agent.model.queue import Preemptibility
 
-FRACTION = "gpu-fraction"  # of one device, between 0 and 1
-MEMORY_MIB = "gpu-memory"  # MiB of one device
+FRACTION = "gpu-fraction"  # a fraction of one device, between 0 and 1
+MEMORY_MIB = "gpu-memory"  # the memory on one device, in MiB
 DEVICES = "gpu-fraction-num-devices"  # the number of devices that the fraction or memory applies to
 PREEMPTIBILITY_LABEL = "kai.scheduler/preemptibility"
 PRIORITY_CLASS_LABEL = "priorityClassName"  # KAI's label for overriding the priority class of a workload's pods

@@ -154,10 +154,10 @@ def _validate_containers_within_pod(pod: Pod, budget: ResourceRequirements) -> I
 
 def resize_violations(allocated: Pod, desired: Pod, *, pod_level_resources: bool) -> tuple[Violation, ...]:
     """Return all validation errors of a resize; () if the API server would accept it."""
-    return tuple(_resize_violations(allocated, desired, pod_level_resources))
+    return tuple(_find_resize_violations(allocated, desired, pod_level_resources))
 
 
-def _resize_violations(allocated: Pod, desired: Pod, pod_level_resources: bool) -> Iterator[Violation]:
+def _find_resize_violations(allocated: Pod, desired: Pod, pod_level_resources: bool) -> Iterator[Violation]:
     yield from validate_pod(desired, pod_level_resources=pod_level_resources)
     before = pod_qos(allocated, pod_level_resources=pod_level_resources)
     after = qos_class(desired, pod_level_resources=pod_level_resources)

@@ -40,8 +40,7 @@ class AdmissionDraft:
     memory_reuse: Mapping[NodeMask, Mapping[str, int]] = field(default_factory=dict)
     affinities: dict[str, Hint] = field(default_factory=dict)
     merges: list[MergeStep] = field(default_factory=list)
-    # container ("" for the pod-level allocation) -> the CPUs it may use, either ordinary or isolated. Empty if any CPU
-    # is acceptable.
+    # container ("" for the pod-level allocation) -> the CPUs it may use, ordinary or isolated; empty if unrestricted
     kinds: Mapping[str, CPUSet] = field(default_factory=dict)
 
     @property

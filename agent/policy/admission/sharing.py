@@ -35,8 +35,7 @@ from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.topologymanager.options import TopologyScope
 
-# The most permissive feature gates. A container that is ineligible for exclusive CPUs with these is ineligible on every
-# node.
+# The most permissive feature gates. If they give a container no exclusive CPUs, neither will any node.
 _PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
 _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}

@@ -130,8 +130,7 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
         if cpus and cpus != last:
             steps.append((step, cpus))
             last = cpus
-    # The cpuset is configured but not effective, because the parent's was narrower. Rewrite it after the parents are
-    # fixed.
+    # If a narrower parent kept the configured cpuset from taking effect, rewrite it after the parent is fixed.
     return steps or [(PinStep.GRANT if wanted.own else PinStep.WIDEN, final)]
 
 

@@ -43,7 +43,7 @@ class LeftoverStateFile:
         if own_pod() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
-            return "migrate the file's allocations with `pinfold checkpoint import --apply`; if it has none, move the file away"
+            return "migrate the file's allocations with `pinfold checkpoint import --apply`, or move it away if it has none"
         return "set the kubelet's policy to none, or return the allocations to the kubelet with `pinfold checkpoint export --apply`"
 
     def __str__(self) -> str:

@@ -44,7 +44,7 @@ class LeftoverStateFile:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
             return "migrate the file's allocations with `pinfold checkpoint import --apply`, or move it away if it has none"
-        return "set the kubelet's policy to none, or return the allocations to the kubelet with `pinfold checkpoint export --apply`"
+        return "set the kubelet's policy to none, or hand the allocations back with `pinfold checkpoint export --apply`"
 
     def __str__(self) -> str:
         return f"{self.path}: written by policy {self.written}, so the kubelet will not start with policy {self.configured}"

@@ -20,7 +20,8 @@ _T = TypeVar("_T")
 _WAIT_SECONDS = 2.0
 # shorter timeout while another call is blocked: calls that block together must not each take the full timeout
 _SHORT_WAIT_SECONDS = 0.2
-_FIRST_POLL_SECONDS, _POLL_SECONDS = 0.05, 0.002  # polling for an effect: normally, and while another call is blocked
+# the polling intervals of `wait_for_effect`: by default, and while another call is blocked
+_FIRST_POLL_SECONDS, _POLL_SECONDS = 0.05, 0.002
 _MOST = 16
 
 
@@ -65,7 +66,7 @@ class BoundedCalls:
             return list(self._calls)
 
     def run(self, name: str, make: Callable[[], _T]) -> _T:
-        """Run `make` and return its result.
+        """Call the function `make` in a background thread and return its result.
 
         Raises TimeoutError (an OSError) if this call, or an earlier one with the same name, is blocked.
         """
@@ -74,7 +75,7 @@ class BoundedCalls:
     def begin(self, name: str, make: Callable[[], _T]) -> Call[_T]:
         """Start a call; collect its result with `wait`.
 
-        Raises TimeoutError if a call with this name is still in progress, or if too many calls are.
+        Raises TimeoutError if a call with this name is still in progress, or if the limit of concurrent calls is reached.
         """
         call = Call(name, make)
         with self._lock:

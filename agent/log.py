@@ -95,7 +95,7 @@ def is_journal_stream(stream: TextIO) -> bool:
 
 
 def _is_not_grpc_disconnect(record: logging.LogRecord) -> bool:
-    """Filter out the harmless traceback that gRPC logs when a client disconnects early. Return True for all other records.
+    """Return False for the harmless traceback that gRPC logs when a client disconnects early, and True otherwise.
 
     See _handle_exceptions in grpcio's _cygrpc/aio/server.pyx.pxi. The exception is matched by name, because most
     commands never import grpc.
@@ -119,7 +119,7 @@ class NonBlockingHandler(logging.Handler):
         self._dropped = 0
         self._written = threading.Condition()
         self._waiting = 0
-        threading.Thread(target=self._write_loop, name="log", daemon=True).start()
+        threading.Thread(target=self._run_writer_thread, name="log", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
         if self._dropped and not self._lines.full():
@@ -145,7 +145,7 @@ class NonBlockingHandler(logging.Handler):
             self._dropped += 1
             self._mark_line_done()
 
-    def _write_loop(self) -> None:
+    def _run_writer_thread(self) -> None:
         lost, begun = 0, b""
         while True:
             line = self._lines.get()
@@ -181,7 +181,7 @@ class NonBlockingHandler(logging.Handler):
 
 
 def set_up(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
-    """Log to `stream`, in the format that suits it: journal, terminal or JSON."""
+    """Configure logging to `stream`, in journal, terminal or JSON format depending on the type of the stream."""
     handler = NonBlockingHandler(stream.fileno())
     if is_journal_stream(stream):
         handler.setFormatter(PlainFormatter(journal=True))

@@ -71,7 +71,7 @@ class Worker(threading.Thread):
 
 
 def failing_workers() -> list[str]:
-    """Describe every worker of this process that has crashed and not yet recovered."""
+    """Return a description of each worker in this process that has crashed and not yet recovered."""
     workers = (each for each in threading.enumerate() if isinstance(each, Worker))
     return [f"{each.name} crashed: {problem}" for each in workers if (problem := each.problem)]
 
@@ -129,7 +129,7 @@ class RetryLoop:
                 if stopping.is_set():
                     return
                 self._failed(error)
-                if self._was_healthy():
+                if self._should_reset_backoff():
                     failures = 0
                 retry_after = getattr(error, "retry_after", None)
                 wait = backoff(failures, self._rng, retry_after, self._longest)
@@ -139,7 +139,7 @@ class RetryLoop:
                 self._due.wait(wait - pause)
             self._due.clear()
 
-    def _was_healthy(self) -> bool:
+    def _should_reset_backoff(self) -> bool:
         """Return whether the server was healthy for long enough to reset the backoff.
 
         A single success resets the backoff at most once a minute, to avoid a tight retry loop against a flapping server.

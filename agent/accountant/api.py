@@ -74,39 +74,43 @@ class QueueAPI:
         """Return the GET routes."""
         queries = self._questions
         routes = {
-            "/": self._handle_page,
-            "/v1/queues": _query_route(lambda request: queries.queues(_requested_shard(request))),
-            "/v1/queue": _query_route(
+            "/": self._handle_queue_page,
+            "/v1/queues": _build_query_route(lambda request: queries.queues(_requested_shard(request))),
+            "/v1/queue": _build_query_route(
                 lambda request: queries.queue(request.query.get("name", ""), _requested_shard(request))
             ),
-            "/v1/fair-shares": _query_route(lambda request: queries.fair_shares(_requested_shard(request))),
-            "/v1/reservations": _query_route(lambda _: queries.reservations()),
-            "/v1/nodes": _query_route(lambda _: queries.nodes()),
+            "/v1/fair-shares": _build_query_route(lambda request: queries.fair_shares(_requested_shard(request))),
+            "/v1/reservations": _build_query_route(lambda _: queries.reservations()),
+            "/v1/nodes": _build_query_route(lambda _: queries.nodes()),
         }
-        return {path: PooledRoute(self._with_forwarding(route), self.reads) for path, route in routes.items()}
+        return {
+            path: PooledRoute(self._wrap_with_leader_forwarding(route), self.reads) for path, route in routes.items()
+        }
 
     def query_routes(self) -> Mapping[str, PostRoute]:
         """Return the read-only POST routes, which take a query in the request body."""
 
-        def query_post_route(run_query: Callable[[object], QueryResult], threads: Executor | None = None) -> PostRoute:
-            route = self._with_forwarding(_query_route(lambda request: run_query(parse_question(request.body))))
+        def build_post_route(run_query: Callable[[object], QueryResult], threads: Executor | None = None) -> PostRoute:
+            route = self._wrap_with_leader_forwarding(
+                _build_query_route(lambda request: run_query(parse_question(request.body)))
+            )
             return PostRoute(route, MAX_QUESTION_BYTES, threads)
 
         queries = self._questions
         return {
-            "/v1/check-resize": query_post_route(queries.check_resize, self.reads),
-            "/v1/reclaim": query_post_route(queries.reclaim),
-            "/v1/simulate": query_post_route(queries.simulate),
+            "/v1/check-resize": build_post_route(queries.check_resize, self.reads),
+            "/v1/reclaim": build_post_route(queries.reclaim),
+            "/v1/simulate": build_post_route(queries.simulate),
         }
 
     def write_routes(self) -> Mapping[str, PostRoute | AsyncPostRoute]:
-        """Return the POST routes that change state: node reports and node release. They require an authorized client."""
+        """Return the POST routes that receive node reports and remove nodes. They require an authorized client."""
         return {
             "/v1/reports": AsyncPostRoute(self._handle_report, MAX_REPORT_BYTES),
-            "/v1/release": PostRoute(self._with_forwarding(self._handle_release), MAX_RELEASE_BYTES),
+            "/v1/release": PostRoute(self._wrap_with_leader_forwarding(self._handle_node_removal), MAX_RELEASE_BYTES),
         }
 
-    def _with_forwarding(self, route: Route) -> Route:
+    def _wrap_with_leader_forwarding(self, route: Route) -> Route:
         return with_error_responses(
             lambda request: self._forward_to_leader(request, WAIT_SECONDS, QUERY_SECONDS) or route(request)
         )
@@ -120,7 +124,7 @@ class QueueAPI:
             return None
         return self._forward(request, time.monotonic() + wait_seconds, timeout_seconds)
 
-    def _handle_page(self, request: Request) -> Response:
+    def _handle_queue_page(self, request: Request) -> Response:
         self._questions.require_leader()
         return Response(render_page(self._service.view(_requested_shard(request))), HTML, headers=HEADERS)
 
@@ -133,7 +137,7 @@ class QueueAPI:
             with suppress(ReportError, StandbyError):
                 self._questions.require_leader()
                 report = decode_report(request.body)
-                if _may_report_for_node(request.peer, report.node) and self._service.record_heartbeat(report):
+                if _can_report_for_node(request.peer, report.node) and self._service.record_heartbeat(report):
                     return self._acknowledge_report(report, Taken.OLD)
         take = with_error_responses(self._apply_report)
         return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
@@ -150,7 +154,7 @@ class QueueAPI:
         except ReportError:
             self._counters.add(REPORTS, taken=REFUSED)
             raise
-        if not _may_report_for_node(request.peer, report.node):
+        if not _can_report_for_node(request.peer, report.node):
             self._counters.add(REPORTS, taken=REFUSED)
             text = f"client {request.peer!r} is not allowed to report for node {report.node}"
             return error_response(text, HTTPStatus.FORBIDDEN)
@@ -168,7 +172,7 @@ class QueueAPI:
             document["beatSeconds"] = seconds
         return _json_response(document)
 
-    def _handle_release(self, request: Request) -> Response:
+    def _handle_node_removal(self, request: Request) -> Response:
         self._questions.require_leader()
         try:
             field = Field(json.loads(request.body)).get("node")
@@ -184,7 +188,7 @@ def _requested_shard(request: Request) -> str:
     return request.query.get("shard", "")
 
 
-def _may_report_for_node(peer: str, node: str) -> bool:
+def _can_report_for_node(peer: str, node: str) -> bool:
     """Return whether a client may report for a node.
 
     peer: the client's name as set by `Authorizer.guard`; empty on the Unix socket.
@@ -201,7 +205,7 @@ def with_error_responses(route: Route) -> Route:
         except AgentError as error:
             if request.forwarded and isinstance(error, StandbyError):
                 return error_response(str(error), HTTPStatus.MISDIRECTED_REQUEST)
-            # Close the connection: agents reuse theirs, and a new one may reach the leader.
+            # Close the connection, so that the agent reconnects and may reach the leader.
             return replace(
                 error_response(str(error), _http_status_for_error(error), error.hint),
                 last=isinstance(error, StandbyError),
@@ -216,7 +220,7 @@ def _http_status_for_error(error: AgentError) -> HTTPStatus:
     return HTTPStatus.NOT_FOUND if isinstance(error, UnknownNameError) else HTTPStatus.BAD_REQUEST
 
 
-def _query_route(run_query: Callable[[Request], QueryResult]) -> Route:
+def _build_query_route(run_query: Callable[[Request], QueryResult]) -> Route:
     """Wrap a query in a route that encodes its result.
 
     The response is JSON by default, text with ?output=text, and {"answer": JSON, "text": text} with ?output=both.

@@ -86,14 +86,14 @@ class Authorizer:
             ) from error
         rbac = f", or allow `{ACTIONS[permission]}` in a ClusterRole" if self._reviews is not None else ""
         text = f"user {user.name!r} does not have the permission {permission}"
-        raise CallerError(HTTPStatus.FORBIDDEN, text, f"grant it in queues.auth.users{rbac}")
+        raise CallerError(HTTPStatus.FORBIDDEN, text, f"grant the permission in queues.auth.users{rbac}")
 
     async def _authenticate(self, request: Request, permission: Permission) -> User:
         if request.peer:
             return User(request.peer, request.groups)
         if self._section is None or self._reviews is None:
             hint = "use a certificate that is signed by the accountant's clientCA"
-            raise CallerError(HTTPStatus.FORBIDDEN, "a client certificate is needed for this path", hint)
+            raise CallerError(HTTPStatus.FORBIDDEN, "this path requires a client certificate", hint)
         audience = self._section.audience
         # Prometheus sends its pod's default token.
         for accepted in ("", audience) if permission is Permission.METRICS else (audience,):

@@ -81,7 +81,7 @@ class QueueClient:
         if address.token_file is None:
             return {}
         if not address.target.startswith("https://"):
-            raise BadInputError(f"{address.target}: a token is sent only over https", hint="omit --token-file")
+            raise BadInputError(f"{address.target}: cannot send a token without https", hint="omit --token-file")
         return dict(Credentials(Access(address.target, token_file=address.token_file)).headers())
 
     def _connect(self) -> http.client.HTTPConnection:

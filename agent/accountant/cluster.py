@@ -21,10 +21,10 @@ def read_cluster(kubeconfig: Path) -> QueueObjects:
     Raises AccessError if the Queues cannot be listed.
     """
     access = read_kubeconfig(kubeconfig)
-    return joined([_read_kind(access, kind) for kind in KINDS])
+    return joined([_list_objects_of_kind(access, kind) for kind in KINDS])
 
 
-def _read_kind(access: Access, kind: WatchedKind) -> QueueObjects:
+def _list_objects_of_kind(access: Access, kind: WatchedKind) -> QueueObjects:
     try:
         return decode_objects(list(_list_pages(access, kind)))
     except StatusError as error:
@@ -32,7 +32,7 @@ def _read_kind(access: Access, kind: WatchedKind) -> QueueObjects:
             return QueueObjects()
         if error.status != HTTPStatus.FORBIDDEN or kind.name == "Queue":
             raise
-        text = f"{kind.name}: this account is not allowed to list them, so they are omitted from the result"
+        text = f"{kind.name}: omitted from the result, because this account is not allowed to list this kind"
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))
 
 

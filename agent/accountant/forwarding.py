@@ -62,9 +62,9 @@ class Forwarder:
                     reply = self._send_to_replica(holder, request, timeout_seconds)
                 except AgentError as error:
                     why = f"{why}; the leader is unreachable"
-                    self._set_problem(str(error))
+                    self._record_forwarding_error(str(error))
                 else:
-                    self._set_problem("")
+                    self._record_forwarding_error("")
                     headers = {name: reply.headers[name] for name in PAGE_HEADERS if name in reply.headers}
                     return Response(reply.body, reply.headers.get("Content-Type", ""), reply.status, headers)
             self._lease.refresh()
@@ -96,7 +96,7 @@ class Forwarder:
             raise _unexpected_reply_error(identity, reply)
         return reply
 
-    def _set_problem(self, problem: str) -> None:
+    def _record_forwarding_error(self, problem: str) -> None:
         if problem and not self.problem:
             say(log, logging.WARNING, "forwarding to the lease holder failed", error=problem)
         self.problem = problem

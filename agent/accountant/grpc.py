@@ -59,7 +59,7 @@ MAX_UNDER_WAY = 16  # concurrent requests
 _CONNECTION_OPTIONS = (("grpc.max_connection_age_ms", 60_000), ("grpc.max_connection_age_grace_ms", 60_000))
 _THREADS = 4  # a dedicated pool, so that slow requests do not delay probes and scrapes
 _STOP_SECONDS = 1.0
-UNREAD_BYTES = 16 * 1024 * 1024  # held in memory twice, because each response is built for its own call
+UNREAD_BYTES = 16 * 1024 * 1024  # counts twice toward memory use, because each call builds its own response
 BOUNDS = GRPCServerLimits(connections=QUEUE_GRPC, streams=16, request_bytes=MAX_BYTES, calls=4 * MAX_UNDER_WAY)
 _CODES: dict[type[AgentError], grpc.StatusCode] = {
     StandbyError: grpc.StatusCode.UNAVAILABLE,
@@ -98,10 +98,10 @@ def message_from_json(document: Mapping[str, Any], kind: type[M]) -> M:
     Raises KeyError, TypeError, ValueError or ParseError if the document does not match the message type.
     """
     descriptor: Descriptor = kind.DESCRIPTOR  # type: ignore[assignment] # the stubs also allow the equivalent C class
-    return kind(**_constructor_arguments(document, descriptor))
+    return kind(**_json_to_constructor_kwargs(document, descriptor))
 
 
-def _constructor_arguments(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str, Any]:
+def _json_to_constructor_kwargs(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str, Any]:
     fields, found = _fields_by_json_name(descriptor), {}
     for key, value in document.items():
         name, convert = fields[key]
@@ -113,10 +113,10 @@ def _constructor_arguments(document: Mapping[str, Any], descriptor: Descriptor) 
 @cache
 def _fields_by_json_name(descriptor: Descriptor) -> Mapping[str, tuple[str, _Convert | None]]:
     """Map each JSON name to the field name and the conversion to apply before calling the constructor."""
-    return {field.json_name: (field.name, _field_converter(field)) for field in descriptor.fields}
+    return {field.json_name: (field.name, _build_field_converter(field)) for field in descriptor.fields}
 
 
-def _field_converter(field: FieldDescriptor) -> _Convert | None:
+def _build_field_converter(field: FieldDescriptor) -> _Convert | None:
     kind = field.message_type
     if kind is None:
         return None
@@ -142,7 +142,7 @@ def _build_message(value: Any, descriptor: Descriptor) -> Message:
     kind = GetMessageClass(descriptor)
     if descriptor.full_name.startswith(_WELL_KNOWN):
         return ParseDict(value, kind())
-    return kind(**_constructor_arguments(value, descriptor))
+    return kind(**_json_to_constructor_kwargs(value, descriptor))
 
 
 class QueueService:
@@ -279,13 +279,13 @@ class QueueService:
         }
         handlers = {
             name: grpc.unary_unary_rpc_method_handler(
-                self._build_rpc_method(request, response, partial(self._dispatch, name, handler))
+                self._build_rpc_method(request, response, partial(self._handle_or_forward, name, handler))
             )
             for name, (request, response, handler) in methods.items()
         }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
-    def _dispatch(self, name: str, handler: Handler, question: Mapping[str, Any]) -> QueryResult:
+    def _handle_or_forward(self, name: str, handler: Handler, question: Mapping[str, Any]) -> QueryResult:
         """Handle a request locally if this replica is the leader; otherwise forward it to the leader over HTTP."""
         if self._forward is None:
             return handler(question)

@@ -99,10 +99,10 @@ class KindWatch:
             server,
             self._where,
             kind.path,
-            self._items_of_page,
+            self._extract_page_items,
             LIST_BOUNDS,
             self._replace_cache,
-            self._apply_change,
+            self._apply_watch_event,
             self._on_success,
         )
         self._lock = threading.Lock()
@@ -158,7 +158,7 @@ class KindWatch:
             return {uid: pod if isinstance(pod := self._objects.get(uid), Pod) else None for uid in dirty}
 
     def requeue(self, uids: Iterable[str]) -> None:
-        """Requeue these UIDs, so that the next `drain` returns them again."""
+        """Mark the pods with the given UIDs as changed, so that the next `drain` returns them again."""
         with self._lock:
             self._dirty.update(uids)
 
@@ -182,7 +182,7 @@ class KindWatch:
 
     def _replace_cache(self, items: Iterator[object]) -> None:
         """Replace the cache with a full list. Unchanged objects are reused to save memory."""
-        found = dict(self._decode_or_cached(item) for item in items)
+        found = dict(self._decode_with_cache_fallback(item) for item in items)
         with self._lock:
             for uid in self._objects.keys() - found.keys():
                 self._store_or_delete(uid, None)
@@ -192,15 +192,15 @@ class KindWatch:
             self._changes += 1
         self._notify()
 
-    def _items_of_page(self, page: Mapping[str, object]) -> list[object]:
+    def _extract_page_items(self, page: Mapping[str, object]) -> list[object]:
         """Return the items of a list page. Go encodes an empty list as null."""
         items = page.get("items")
         if page.get("kind") != f"{self.kind.name}List" or not isinstance(items, list | None):
             raise AccessError(f"{self._where}: not a {self.kind.name}List")
         return items or []
 
-    def _apply_change(self, kind: str, obj: Mapping[str, object]) -> None:
-        uid, decoded = self._decode_or_cached(obj)
+    def _apply_watch_event(self, kind: str, obj: Mapping[str, object]) -> None:
+        uid, decoded = self._decode_with_cache_fallback(obj)
         with self._lock:
             changed = self._store_or_delete(uid, None if kind == "DELETED" else decoded)
             self._changes += changed
@@ -208,12 +208,12 @@ class KindWatch:
         if changed:
             self._notify()
 
-    def _decode_or_cached(self, item: object) -> tuple[str, _Decoded]:
+    def _decode_with_cache_fallback(self, item: object) -> tuple[str, _Decoded]:
         """Decode an object and return it with its UID. Fall back to the cached version if decoding fails."""
         uid = uid_of(item)
         before = self._objects.get(uid)  # no lock needed: only this thread writes
         decoded = self._decode(item)
-        return uid, before if before is not None and (_has_problems(decoded) or decoded == before) else decoded
+        return uid, before if before is not None and (_has_decode_errors(decoded) or decoded == before) else decoded
 
     def _decode(self, item: object) -> _Decoded:
         if not isinstance(item, dict):
@@ -251,14 +251,14 @@ class KindWatch:
             del self._objects[uid]
         else:
             self._objects[uid] = decoded
-        if _has_problems(decoded):
+        if _has_decode_errors(decoded):
             self._invalid.add(uid)
         else:
             self._invalid.discard(uid)
         return True
 
 
-def _has_problems(decoded: _Decoded | None) -> bool:
+def _has_decode_errors(decoded: _Decoded | None) -> bool:
     return isinstance(decoded, QueueObjects) and bool(decoded.problems)
 
 

@@ -129,7 +129,7 @@ class LeaseCandidate:
             say(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
 
     def _release(self, server: Server, document: dict[str, object] | None) -> None:
-        """Give up leadership, then release the Lease if this candidate holds it. Raises AgentError on failure."""
+        """Step down as leader, then release the Lease if this candidate holds it. Raises AgentError on failure."""
         self._standing, self._held = replace(self._standing, held_until=-inf), False
         if (record := release(self._standing, self._options, time.time())) is not None:
             self._observe_lease(self._write_lease(server, record, document))
@@ -173,14 +173,14 @@ class LeaseCandidate:
                     say(log, logging.WARNING, "lease update failed", lease=self.name, error=error)
                 self._problem = str(error)
                 retry_after = getattr(error, "retry_after", None) or 0.0
-            self._log_if_lost()
-            pause = self._next_delay()
+            self._log_leadership_loss()
+            pause = self._seconds_until_next_poll()
             least = max(min(pause, _REFRESH_SECONDS), retry_after)
             if not stopping.wait(least):
                 self._due.wait(pause - least)
             self._due.clear()
 
-    def _next_delay(self) -> float:
+    def _seconds_until_next_poll(self) -> float:
         """Return the delay until the next read: the retry period, or less if the Lease expires sooner."""
         wait = remaining(self._standing, self._options, self._clock())
         return min(self._options.retry_seconds, wait) if wait > 0 else self._options.retry_seconds
@@ -235,7 +235,7 @@ class LeaseCandidate:
         method, path = ("POST", self.name.collection_path) if document is None else ("PUT", self.name.path)
         return decode_lease(server.send(method, path, body, "application/json", limit=MAX_BYTES))[0]
 
-    def _log_if_lost(self) -> None:
+    def _log_leadership_loss(self) -> None:
         """Log the loss of leadership once."""
         if self._held and not self._standing.holds(self._clock()):
             self._held = False

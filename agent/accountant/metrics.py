@@ -112,8 +112,8 @@ class QueueGauges:
         self.namespace = namespace
         prefix = f"{namespace}_" if namespace else ""
         # The queue controller's metrics are also exported without the prefix, for dashboards that use those names.
-        plain = [each for each in _kai_gauges("") if not each.scheduler] if prefix else []
-        self._gauges = (*_kai_gauges(prefix), *plain, *_pinfold_gauges())
+        plain = [each for each in _build_kai_gauges("") if not each.scheduler] if prefix else []
+        self._gauges = (*_build_kai_gauges(prefix), *plain, *_build_pinfold_gauges())
         self._shares: QueueShares = {}  # the shares that were last formatted
         self._reserved: Mapping[str, CPUMemory] = {}
         self._stale: Mapping[str, QueueTotals] = {}
@@ -126,22 +126,22 @@ class QueueGauges:
         changed = {name for name, share in view.shares.items() if self._shares.get(name) is not share}
         changed |= _changed_keys(self._reserved, view.reserved) | _changed_keys(self._stale, view.stale)
         rows = [
-            (self._cached_labels(view.shares[name].queue), _queue_values(view, name))
+            (self._cached_labels(view.shares[name].queue), _collect_queue_values(view, name))
             for name in view.shares
             if name in changed
         ]
-        for gauge in self._gauges:
-            others = [gauge.format_queue_samples(labels, row) for labels, row in rows]
-            if any(others) or not gauge.text:
-                gauge.rebuild_text()
+        for build_gauge in self._gauges:
+            others = [build_gauge.format_queue_samples(labels, row) for labels, row in rows]
+            if any(others) or not build_gauge.text:
+                build_gauge.rebuild_text()
         self._shares, self._reserved, self._stale = view.shares, view.reserved, view.stale
-        return [gauge.text for gauge in self._gauges]
+        return [build_gauge.text for build_gauge in self._gauges]
 
     def _clear_cache(self) -> None:
         """Clear the cache after the set or the order of queues has changed."""
         self._shares, self._labels = {}, {}
-        for gauge in self._gauges:
-            gauge.cells, gauge.text = {}, b""
+        for build_gauge in self._gauges:
+            build_gauge.cells, build_gauge.text = {}, b""
 
     def _cached_labels(self, queue: Queue) -> _QueueLabels:
         display_name, labels = self._labels.get(queue.name, (None, None))
@@ -151,7 +151,7 @@ class QueueGauges:
         return labels
 
 
-def _queue_values(view: AccountantView, name: str) -> _QueueValues:
+def _collect_queue_values(view: AccountantView, name: str) -> _QueueValues:
     return _QueueValues(view.shares[name], view.reserved.get(name, NOTHING), view.stale.get(name))
 
 
@@ -169,49 +169,59 @@ def _format_queue_labels(queue: Queue) -> _QueueLabels:
     return _QueueLabels(format_label_set(names), ours)
 
 
-def _kai_gauges(prefix: str) -> Iterator[_GaugeFamily]:
-    def gauge(name: str, text: str, value: Callable[[QueueShare], float], *, scheduler: bool = False) -> _GaugeFamily:
+def _build_kai_gauges(prefix: str) -> Iterator[_GaugeFamily]:
+    def build_gauge(
+        name: str, text: str, value: Callable[[QueueShare], float], *, scheduler: bool = False
+    ) -> _GaugeFamily:
         return _GaugeFamily(prefix + name, text, lambda row: (value(row.share),), kai=True, scheduler=scheduler)
 
     quota = "Deserved quota of {}; -1 means unlimited."
-    yield gauge("queue_info", "Always 1 for each existing queue.", lambda _: 1.0)
-    yield gauge("queue_deserved_gpus", quota.format("GPUs"), lambda each: each.queue.deserved.gpu)
-    yield gauge("queue_quota_cpu_cores", quota.format("CPU in cores"), lambda each: _to_cores(each.queue.deserved.cpu))
-    yield gauge("queue_quota_memory_bytes", quota.format("memory in bytes"), lambda each: each.queue.deserved.memory)
-    yield gauge("queue_allocated_gpus", "Allocated GPUs.", lambda each: each.allocated.gpu)
-    yield gauge("queue_allocated_cpu_cores", "Allocated CPU in cores.", lambda each: _to_cores(each.allocated.cpu))
-    yield gauge("queue_allocated_memory_bytes", "Allocated memory in bytes.", lambda each: each.allocated.memory)
+    yield build_gauge("queue_info", "Always 1 for each existing queue.", lambda _: 1.0)
+    yield build_gauge("queue_deserved_gpus", quota.format("GPUs"), lambda each: each.queue.deserved.gpu)
+    yield build_gauge(
+        "queue_quota_cpu_cores", quota.format("CPU in cores"), lambda each: _to_cores(each.queue.deserved.cpu)
+    )
+    yield build_gauge(
+        "queue_quota_memory_bytes", quota.format("memory in bytes"), lambda each: each.queue.deserved.memory
+    )
+    yield build_gauge("queue_allocated_gpus", "Allocated GPUs.", lambda each: each.allocated.gpu)
+    yield build_gauge(
+        "queue_allocated_cpu_cores", "Allocated CPU in cores.", lambda each: _to_cores(each.allocated.cpu)
+    )
+    yield build_gauge("queue_allocated_memory_bytes", "Allocated memory in bytes.", lambda each: each.allocated.memory)
     fair_share_help = "Fair share of {}."
-    yield gauge(
+    yield build_gauge(
         "queue_fair_share_gpu", fair_share_help.format("GPUs"), lambda each: each.fair_share.gpu, scheduler=True
     )
     cores = fair_share_help.format("CPU in cores")
-    yield gauge("queue_fair_share_cpu_cores", cores, lambda each: _to_cores(each.fair_share.cpu), scheduler=True)
+    yield build_gauge("queue_fair_share_cpu_cores", cores, lambda each: _to_cores(each.fair_share.cpu), scheduler=True)
     gigabytes = fair_share_help.format("memory in gigabytes (10^9 bytes)")
-    yield gauge(
+    yield build_gauge(
         "queue_fair_share_memory_gb", gigabytes, lambda each: _to_gigabytes(each.fair_share.memory), scheduler=True
     )
 
 
-def _pinfold_gauges() -> Iterator[_GaugeFamily]:
-    def gauge(name: str, text: str, amounts: Callable[[_QueueValues], Sequence[float]]) -> _GaugeFamily:
-        def in_cores(row: _QueueValues) -> Sequence[float]:
+def _build_pinfold_gauges() -> Iterator[_GaugeFamily]:
+    def build_gauge(name: str, text: str, amounts: Callable[[_QueueValues], Sequence[float]]) -> _GaugeFamily:
+        def amounts_with_cpu_in_cores(row: _QueueValues) -> Sequence[float]:
             found = amounts(row)
             return (_to_cores(found[0]), *found[1:]) if found else ()  # CPU is the first resource
 
-        return _GaugeFamily(f"pinfold_queue_{name}", f"{text}, in {_UNIT}.", in_cores)
+        return _GaugeFamily(f"pinfold_queue_{name}", f"{text}, in {_UNIT}.", amounts_with_cpu_in_cores)
 
-    yield gauge("allocated", "Resources allocated to the queue and its descendants", lambda row: row.share.allocated)
+    yield build_gauge(
+        "allocated", "Resources allocated to the queue and its descendants", lambda row: row.share.allocated
+    )
     text = "Resources allocated to non-preemptible workloads"
-    yield gauge("allocated_non_preemptible", text, lambda row: row.share.allocated_non_preemptible)
-    yield gauge("requested", "Resources requested by running and pending pods", lambda row: row.share.request)
-    yield gauge("quota", "Deserved quota of the queue (-1 if unlimited)", lambda row: row.share.queue.deserved)
-    yield gauge("limit", "Limit of the queue (-1 if unlimited)", lambda row: row.share.queue.limit)
-    yield gauge("fair_share", "Fair share of the queue", lambda row: row.share.fair_share)
-    yield gauge(
+    yield build_gauge("allocated_non_preemptible", text, lambda row: row.share.allocated_non_preemptible)
+    yield build_gauge("requested", "Resources requested by running and pending pods", lambda row: row.share.request)
+    yield build_gauge("quota", "Deserved quota of the queue (-1 if unlimited)", lambda row: row.share.queue.deserved)
+    yield build_gauge("limit", "Limit of the queue (-1 if unlimited)", lambda row: row.share.queue.limit)
+    yield build_gauge("fair_share", "Fair share of the queue", lambda row: row.share.fair_share)
+    yield build_gauge(
         "reserved", "Resources reserved for admitted resizes that are not reported yet", lambda row: row.reserved
     )
-    yield gauge(
+    yield build_gauge(
         "stale",
         "Resources allocated on stale nodes",
         lambda row: () if row.stale is None else row.stale.allocated.quantities(),
@@ -257,23 +267,23 @@ class QueueMetrics:
         is_leader = not self._standby()
         help_text = "1 if this replica is the leader or runs without a Lease, 0 if it is a standby."
         head = format_metric_family("pinfold_queue_answers", _GAUGE, help_text, [("", float(is_leader))])
-        amounts = self._formatted_gauges(self._service.views()) if is_leader else ()
+        amounts = self._format_gauges_cached(self._service.views()) if is_leader else ()
         return b"".join([head.encode(), *amounts, write_metrics(counter_families(self._counters)).encode()])
 
-    def _formatted_gauges(self, views: tuple[AccountantView, ...]) -> Sequence[bytes]:
+    def _format_gauges_cached(self, views: tuple[AccountantView, ...]) -> Sequence[bytes]:
         with self._writing:  # one thread formats; the others wait and share the result
             written = self._written
             if written is None or [*map(id, written[0])] != [*map(id, views)]:
-                view = _merge_shards(views)
+                view = _merge_shard_views(views)
                 namespace = str(view.part.settings.get("metricsNamespace", self._namespace))
                 if namespace != self._gauges.namespace:
                     self._gauges = QueueGauges(namespace)
-                parts = [*self._gauges.text(view), "".join(_status_gauges(view)).encode()]
+                parts = [*self._gauges.text(view), "".join(_format_status_gauges(view)).encode()]
                 written = self._written = (views, parts)
             return written[1]
 
 
-def _merge_shards(views: Sequence[AccountantView]) -> AccountantView:
+def _merge_shard_views(views: Sequence[AccountantView]) -> AccountantView:
     """Merge the views of all shards, taking each queue's fair share from the queue's own shard."""
     whole = views[0]
     if len(views) == 1:
@@ -283,7 +293,7 @@ def _merge_shards(views: Sequence[AccountantView]) -> AccountantView:
     )
 
 
-def _status_gauges(view: AccountantView) -> Iterator[str]:
+def _format_status_gauges(view: AccountantView) -> Iterator[str]:
     taken = view.capture
     over = [
         (format_label_set({"queue": each.queue, "resource": each.resource.value, "bound": each.bound_kind.value}), 1.0)
@@ -301,19 +311,21 @@ def _status_gauges(view: AccountantView) -> Iterator[str]:
         "Nodes by accounting state: counted, stale (no longer reporting) or missing (no data yet).",
         nodes,
     )
-    yield _unlabeled_gauge("in_sync", "1 if every node is accounted for, otherwise 0.", taken.complete)
-    yield _unlabeled_gauge(
-        "reservations", "Admitted resizes whose growth is still reserved.", len(taken.ledger.coming())
+    yield _format_unlabeled_gauge("in_sync", "1 if every node is accounted for, otherwise 0.", taken.complete)
+    yield _format_unlabeled_gauge(
+        "reservations", "Admitted resizes that still have quota reserved.", len(taken.ledger.coming())
     )
-    yield _unlabeled_gauge(
-        "disagreements", "Pods about which two sources disagree.", sum(map(len, taken.disagreements.values()))
+    yield _format_unlabeled_gauge(
+        "disagreements",
+        "Pods for which two sources report conflicting data.",
+        sum(map(len, taken.disagreements.values())),
     )
-    yield _unlabeled_gauge(
+    yield _format_unlabeled_gauge(
         "refused_objects", "Objects that were ignored because they are invalid.", len(taken.problems)
     )
     unknown = sum(totals.pods for totals in view.unknown.values())
-    yield _unlabeled_gauge("uncharged_pods", "Pods that name no queue, or a queue that does not exist.", unknown)
+    yield _format_unlabeled_gauge("uncharged_pods", "Pods that name no queue, or a queue that does not exist.", unknown)
 
 
-def _unlabeled_gauge(name: str, text: str, value: float) -> str:
+def _format_unlabeled_gauge(name: str, text: str, value: float) -> str:
     return format_metric_family(f"pinfold_queue_{name}", _GAUGE, text, [("", float(value))])

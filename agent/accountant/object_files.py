@@ -48,7 +48,7 @@ def read_objects(text: str, name: str) -> Iterator[object]:
     if text.lstrip()[:1] in ("{", "["):
         try:
             check_json_keys(text)
-            for value in _read_json(text):
+            for value in _parse_json_values(text):
                 yield value
                 known = True
         except InvisibleCharacterError as error:
@@ -78,18 +78,18 @@ _LOG_BEGINS = "==== START logs for "
 _LOGS = re.compile(r"^==== START logs for .*?^==== END logs for [^\n]*$", re.DOTALL | re.MULTILINE)
 
 
-def _read_json(text: str) -> Iterator[object]:
+def _parse_json_values(text: str) -> Iterator[object]:
     """Yield all JSON values in a text, as `kubectl -o json` or `jq .items[]` write them. Raises ValueError."""
     decoder, position = json.JSONDecoder(), 0
     while (found := _CONTENT.search(text, position)) is not None:
         if text[found.start()] == "{":
-            position = yield from _read_object(decoder, text, found.start())
+            position = yield from _parse_json_object(decoder, text, found.start())
         else:
             value, position = decoder.raw_decode(text, found.start())
             yield value
 
 
-def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generator[object, None, int]:
+def _parse_json_object(decoder: json.JSONDecoder, text: str, position: int) -> Generator[object, None, int]:
     """Parse one JSON object incrementally, and return the offset after it.
 
     Yields each element of `items` that has a `kind`, followed by the rest of the object.
@@ -103,7 +103,7 @@ def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generat
             raise json.JSONDecodeError("Expecting a key and ':'", text, position - 1)
         begins, position = _next_token(text, position)
         if key == "items" and begins == "[":
-            members[key], position = yield from _read_items(decoder, text, position)
+            members[key], position = yield from _parse_list_items(decoder, text, position)
         else:
             members[key], position = decoder.raw_decode(text, position - 1)
         mark, position = _next_token(text, position)
@@ -115,7 +115,7 @@ def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generat
     return position
 
 
-def _read_items(
+def _parse_list_items(
     decoder: json.JSONDecoder, text: str, position: int
 ) -> Generator[object, None, tuple[list[object], int]]:
     """Parse a JSON list incrementally, yielding each element that has a `kind`.
@@ -181,9 +181,9 @@ class LineIndex:
             else:
                 places = [each.start() for each in islice(keys.finditer(self._text, first), 1)]
             first = places[-1] if places else first
-        return None if first is None else self._line_at(first)
+        return None if first is None else self._line_number_at(first)
 
-    def _line_at(self, position: int) -> int:
+    def _line_number_at(self, position: int) -> int:
         block = position // _BLOCK
         return self._lines_before[block] + self._text.count("\n", block * _BLOCK, position) + 1
 
@@ -268,7 +268,7 @@ class ObjectFiles:
                 with path.open("rb") as stream:
                     text = read_text(stream, str(path))
             except OSError as error:
-                raise _unreadable_error(path, error) from error
+                raise _file_read_error(path, error) from error
             objects = (each for each in read_objects(text, str(path)) if each is not None)
             first = list(islice(objects, 1))
             taken = take(chain(first, objects))
@@ -287,7 +287,7 @@ class ObjectFiles:
             try:
                 facts = path.stat()
             except OSError as error:
-                raise _unreadable_error(path, error) from error
+                raise _file_read_error(path, error) from error
             # skip FIFOs and devices in directories: they would block
             if stat.S_ISREG(facts.st_mode) or path in self.paths:
                 found[path] = (facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
@@ -298,13 +298,13 @@ class ObjectFiles:
             try:
                 yield from self._list_directory(path) if path.is_dir() else (path,)
             except OSError as error:
-                raise _unreadable_error(path, error) from error
+                raise _file_read_error(path, error) from error
 
     def _list_directory(self, directory: Path) -> Iterator[Path]:
         try:
             inside = [each for each in sorted(directory.iterdir()) if not each.name.startswith(".")]
         except OSError as error:
-            raise _unreadable_error(directory, error) from error
+            raise _file_read_error(directory, error) from error
         files = [each for each in inside if each.suffix in SUFFIXES and not each.is_dir()]
         if len(files) > MAX_FILES:
             hint = "combine several objects into one file"
@@ -316,5 +316,5 @@ class ObjectFiles:
                     yield from self._list_directory(each)
 
 
-def _unreadable_error(path: Path, error: OSError) -> ObjectFileError:
+def _file_read_error(path: Path, error: OSError) -> ObjectFileError:
     return ObjectFileError(f"{path}: {error.strerror}", hint="check the path and its permissions")

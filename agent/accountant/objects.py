@@ -67,7 +67,7 @@ class ClusterObjects:
         return {watch.kind.name: watch.problem for watch in self._all_watches if watch.problem}
 
     def silent_seconds(self) -> float:
-        """Return the staleness of the most out-of-date required watch, in seconds."""
+        """Return the seconds since the stalest required watch was last in sync with the API server."""
         return max(watch.silent_seconds() for watch in self._all_watches if not watch.kind.optional)
 
     def has_synced(self) -> bool:

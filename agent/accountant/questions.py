@@ -84,10 +84,10 @@ class QueryResult:
     lines: Callable[[], Iterable[str]] | None = None  # renders the text; None if there is no text form
 
 
-def _shard_result(
+def _build_shard_result(
     view: AccountantView, encoded: Callable[[], dict[str, Any]], lines: Callable[[], Iterable[str]] | None = None
 ) -> QueryResult:
-    """Return a result that also identifies the shard it applies to."""
+    """Build a query result that includes the shard that it applies to."""
     shard_lines = None if lines is None else lambda: (*part_lines(view.part), *lines())
     return QueryResult(lambda: {**encode_part(view.part), **encoded()}, shard_lines)
 
@@ -122,7 +122,7 @@ class QueueQueries:
     def queues(self, shard: str = "") -> QueryResult:
         """Return the status of all queues."""
         view = self.view(shard)
-        return _shard_result(view, lambda: encode_view(view), lambda: accountant_lines(view))
+        return _build_shard_result(view, lambda: encode_view(view), lambda: accountant_lines(view))
 
     def queue(self, name: str, shard: str = "") -> QueryResult:
         """Return one queue with its path to the root. Raises UnknownNameError if it does not exist."""
@@ -131,7 +131,7 @@ class QueueQueries:
             raise UnknownNameError(
                 f"no such queue: {name or '(none)'}", hint="list the queues with /v1/queues or ListQueues"
             )
-        return _shard_result(
+        return _build_shard_result(
             view,
             lambda: encode_queue(view, name, self._service.jobs(view.part, name)),
             lambda: fair_share_lines(view.tree, view.shares, view.fair, name),
@@ -145,7 +145,7 @@ class QueueQueries:
     def fair_shares(self, shard: str = "") -> QueryResult:
         """Return the fair shares of all queues."""
         view = self.view(shard)
-        return _shard_result(view, lambda: encode_fair_shares(view))
+        return _build_shard_result(view, lambda: encode_fair_shares(view))
 
     def reservations(self) -> QueryResult:
         """Return the reservations for admitted resizes that no node has reported yet."""
@@ -165,12 +165,12 @@ class QueueQueries:
         verdict = self._service.resize(old, new, reserve=False)
         warning = None if verdict.unready is None else verdict.unready.value
 
-        def lines() -> Iterator[str]:
+        def format_lines() -> Iterator[str]:
             yield from resize_lines(verdict.answer)
             if warning is not None:
                 yield f"warning: {warning}"
 
-        return QueryResult(lambda: {**encode_resize(verdict.answer), "unready": warning}, lines)
+        return QueryResult(lambda: {**encode_resize(verdict.answer), "unready": warning}, format_lines)
 
     def _find_pod(self, name: str) -> Pod | None:
         namespace, _, pod = name.rpartition("/")
@@ -179,7 +179,7 @@ class QueueQueries:
     def reclaim(self, document: object) -> QueryResult:
         """Return the pods that would be evicted to start a job. Raises UnknownNameError or BusyError."""
         shard, name = shard_asked(document), job_asked(document)
-        with self._search_lock():
+        with self._acquire_search_lock():
             view = self.view(shard)
             if name and not shard and (own := self._shard_of_job(view, name)) != view.part.name:
                 view = self.view(own)
@@ -194,17 +194,17 @@ class QueueQueries:
                 jobs = [*jobs, job]
             room = room_of(view, jobs)
             found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
-        return _shard_result(view, lambda: encode_answer(found), lambda: answer_lines(found))
+        return _build_shard_result(view, lambda: encode_answer(found), lambda: answer_lines(found))
 
     def simulate(self, document: object) -> QueryResult:
         """Simulate scheduling cycles, starting from the running and pending jobs. Raises BusyError."""
-        with self._search_lock():
+        with self._acquire_search_lock():
             view = self.view(shard_asked(document))
             rounds, options = decode_simulation_question(document, view.capture.options)
             jobs = self._service.jobs(view.part)
             outcome = simulate(view.tree, jobs, view.total, options, rounds, room_of(view, jobs), view.capture.taken)
         counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
-        return _shard_result(
+        return _build_shard_result(
             view, lambda: encode_outcome(outcome, counts), lambda: simulation_lines(view.tree, outcome, counts)
         )
 
@@ -214,7 +214,7 @@ class QueueQueries:
         return shard_of_job(replace(view.part.whole, pods=() if found is None else (found,)), name) or view.part.name
 
     @contextmanager
-    def _search_lock(self) -> Iterator[None]:
+    def _acquire_search_lock(self) -> Iterator[None]:
         if not self._searching.acquire(timeout=SEARCH_WAIT_SECONDS):
             raise BusyError("too many concurrent reclaim or simulate requests")
         try:

@@ -67,7 +67,7 @@ class Replica:
     def start(self) -> None:
         """Start leader election."""
         if self._lease is not None:
-            self._lease.start(self._take_over, self._is_eligible_to_lead)
+            self._lease.start(self._start_leadership_term, self._is_eligible_to_lead)
 
     def drain(self) -> None:
         """Release the Lease and report not ready, but continue to forward requests to the new leader."""
@@ -129,19 +129,21 @@ class Replica:
         caught_up = event and self._forwarding is not None and self._forwarding.intake.pods_version >= event
         return not caught_up and time.monotonic() < until
 
-    def _take_over(self) -> None:
+    def _start_leadership_term(self) -> None:
         """Start a leadership term by restoring the reservations of earlier leaders, before serving any request."""
         if self._lease is None or not (term := self._lease.term()):
             return
         self._taking_over = True
         if self._forwarding is not None:
             if self._lease.predecessor is not None:
-                self._inherit_ledger(self._lease, self._forwarding, self._lease.predecessor)
+                self._import_previous_ledger(self._lease, self._forwarding, self._lease.predecessor)
             self._forwarding.intake.poll()
         self._service.take_over()
         self._term, self._taking_over = term, False
 
-    def _inherit_ledger(self, lease: LeaseCandidate, forwarding: ForwardingDependencies, predecessor: str) -> None:
+    def _import_previous_ledger(
+        self, lease: LeaseCandidate, forwarding: ForwardingDependencies, predecessor: str
+    ) -> None:
         try:
             found = forwarding.fetch(predecessor)
         except AgentError as error:

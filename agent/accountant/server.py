@@ -303,33 +303,33 @@ class QueueServer:
         while not self._worker.stopping.wait(min(_BATCH_SECONDS, period) if self._due.is_set() else 0):
             if self._due.wait(polled + period - time.monotonic()) and time.monotonic() < polled + period:
                 self._due.clear()
-                self._run_step(intake.poll_pods)
+                self._run_and_log_errors(intake.poll_pods)
                 continue
             polled = time.monotonic()
-            self._run_step(intake.poll)
-            self._run_step(self._update_node_check)
-            self._run_step(self._update_grpc_health)
+            self._run_and_log_errors(intake.poll)
+            self._run_and_log_errors(self._update_node_check)
+            self._run_and_log_errors(self._update_grpc_health)
             if time.monotonic() >= due:
-                self._run_step(self._tick)
-                self._run_step(lambda: self._update_socket_check(sockets.recreate_missing()))
+                self._run_and_log_errors(self._run_periodic_tasks)
+                self._run_and_log_errors(lambda: self._update_socket_check(sockets.recreate_missing()))
                 due = time.monotonic() + TICK_SECONDS
 
     def _update_socket_check(self, problem: str) -> None:
         self.health_checks.set("sockets", Check(not problem, problem))
 
     def _update_grpc_health(self) -> None:
-        """Push the readiness to the gRPC health service, which does not poll."""
+        """Update the status of the gRPC health service from the current readiness checks."""
         if self.grpc is not None:
             self.grpc.set_ready(ready=self.health_checks.is_ready())
 
-    def _tick(self) -> None:
+    def _run_periodic_tasks(self) -> None:
         if self._local_node:
             self.service.mark_alive(self._local_node)
         pods = self.service.tick()
         if self._ticked is not None:
             self._ticked(pods)
 
-    def _run_step(self, step: Callable[[], None]) -> None:
+    def _run_and_log_errors(self, step: Callable[[], None]) -> None:
         try:
             step()
         except Exception as error:  # noqa: BLE001 - a bug in one step must not stop the others
@@ -337,7 +337,7 @@ class QueueServer:
             self._worker.record_crash(error, TICK_SECONDS)
 
     def _update_node_check(self) -> None:
-        """Update the `nodes` health check. Missing nodes do not affect readiness; the webhook handles them itself."""
+        """Update the `nodes` health check. Missing nodes do not affect readiness, because the webhook handles that case."""
         counted, stale, missing = self.service.node_counts()
         self.health_checks.set("nodes", Check(True, f"{counted} counted, {stale} of them stale, {missing} missing"))
 

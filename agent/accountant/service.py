@@ -164,7 +164,7 @@ class AccountantService:
                     gone = self._accountant.take_objects(step, self._clock(), some)
                     self._mark_changed()
                 for node in gone:
-                    self._save_node(node)
+                    self._save_node_report(node)
                 time.sleep(_YIELD_SECONDS)
 
     def record_objects_synced(self, silent_seconds: float) -> None:
@@ -180,7 +180,7 @@ class AccountantService:
             if was_stale or taken is Taken.APPLIED:
                 self._mark_changed()
         if taken is Taken.APPLIED:
-            self._save_node(report.node)
+            self._save_node_report(report.node)
         return taken
 
     def heartbeat_seconds(self) -> float:
@@ -213,15 +213,15 @@ class AccountantService:
         with self._lock:
             known = self._accountant.release(node, self._clock())
             self._mark_changed()
-        self._save_node(node)
+        self._save_node_report(node)
         return known
 
-    def _save_node(self, node: str) -> bool:
+    def _save_node_report(self, node: str) -> bool:
         """Save the node's current report, or remove it. Return whether that succeeded; `tick` retries if not."""
         with self._save_lock:  # serialized, or an older report could overwrite a newer one
             with self._lock:
                 whole = self._accountant.report_of(node)
-            self._write_store(lambda store: store.forget(node) if whole is None else store.save_report(whole))
+            self._write_node_file(lambda store: store.forget(node) if whole is None else store.save_report(whole))
             self._unsaved.pop(node, None)
             if self._report_problem:
                 self._unsaved[node] = None
@@ -244,16 +244,16 @@ class AccountantService:
             with suppress(StoreError, TimeoutError):  # the journal reports these errors
                 done.result(SLOW_SECONDS)
         for node in gone:
-            self._save_node(node)
+            self._save_node_report(node)
         for node in self._unsaved.copy():
-            if not self._save_node(node):
+            if not self._save_node_report(node):
                 break
         return pods
 
     def begin_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> tuple[ReviewResult, Future[None] | None]:
         """Decide a resize, and return the result with a future for the ledger write, if any.
 
-        The growth is reserved in memory immediately and written after `commit`. Wait for the future before responding.
+        The additional quota is reserved in memory immediately and written after `commit`. Wait for the future before responding.
         If the future raises StoreError, the reservation is rolled back and the resize must be rejected. Batched resizes
         share one future.
         """
@@ -346,7 +346,7 @@ class AccountantService:
     def _mark_changed(self) -> None:
         self._changes += 1
 
-    def _write_store(self, write: Callable[[AccountantStore], None]) -> None:
+    def _write_node_file(self, write: Callable[[AccountantStore], None]) -> None:
         """Write a node's report file and record any error. If a write is lost, the node resends a full report."""
         store, problem = self._store, ""
         if store is None:

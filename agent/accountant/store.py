@@ -142,7 +142,7 @@ class AccountantStore:
                     kept_as=aside,
                 )
             self._written = dict(found)
-            self._rewrite()
+            self._replace_journal_file()
         except OSError as error:
             raise StoreError(self._journal, error) from error
         return Ledger(found), kept
@@ -191,7 +191,7 @@ class AccountantStore:
             else:
                 self._written[uid] = each
         if self._lines > self._compact_threshold:
-            self._compact()
+            self._compact_journal()
 
     def repair(self) -> None:
         """Rewrite the journal if its file was removed or replaced. Raises StoreError if the directory is unusable."""
@@ -205,19 +205,19 @@ class AccountantStore:
     def rewrite(self) -> None:
         """Rewrite the journal. Raises StoreError, in which case the previous file stays in use."""
         try:
-            self._rewrite()
+            self._replace_journal_file()
         except OSError as error:
             raise StoreError(self._journal, error) from error
 
-    def _compact(self) -> None:
+    def _compact_journal(self) -> None:
         """Compact the journal. A failure is logged, and compaction is retried after more lines are written."""
         try:
-            self._rewrite()
+            self._replace_journal_file()
         except OSError as error:
             self._compact_threshold = self._lines + _MIN_LINES
             say(log, logging.WARNING, "ledger not compacted", file=self._journal, error=error.strerror)
 
-    def _rewrite(self) -> None:
+    def _replace_journal_file(self) -> None:
         new = self._journal.with_name("ledger.jsonl.new")
         descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC, 0o640)
         try:
@@ -372,7 +372,7 @@ class LedgerJournal:
             return self.write(changed) if changed else None
 
     def _run(self) -> None:
-        while (batch := self._next_batch()) is not None:
+        while (batch := self._wait_for_next_batch()) is not None:
             self._writing_since = time.monotonic()
             try:
                 self._store.save(batch.entries)
@@ -381,32 +381,32 @@ class LedgerJournal:
                     self._expected = dict(
                         self._store.reservations
                     )  # the next `write_differences` adds the lost entries
-                self._set_problem(str(error))
+                self._record_write_error(str(error))
                 batch.done.set_exception(error)
             else:
-                self._set_problem("")
+                self._record_write_error("")
                 batch.done.set_result(None)
             self._writing_since = None
 
-    def _set_problem(self, problem: str) -> None:
+    def _record_write_error(self, problem: str) -> None:
         if problem and not self._problem:
             say(log, logging.ERROR, "reservations cannot be stored, so no pod may grow", error=problem)
         elif self._problem and not problem:
             log.info("reservations are stored again")
         self._problem = problem
 
-    def _try_recover(self) -> None:
+    def _retry_after_write_error(self) -> None:
         """Try to recover from a write error by rewriting the journal."""
         with contextlib.suppress(StoreError):
             self._store.repair()
             self._store.rewrite()
-            self._set_problem("")
+            self._record_write_error("")
 
-    def _next_batch(self) -> _WriteBatch | None:
+    def _wait_for_next_batch(self) -> _WriteBatch | None:
         """Wait for a wakeup and return the next batch, or None at shutdown."""
         while True:
             if not self._wakeup.wait(_RETRY_SECONDS if self._problem else None):
-                self._try_recover()
+                self._retry_after_write_error()
                 continue
             with self._guard:
                 if not self._stopping:

@@ -77,7 +77,7 @@ class ResizeWebhook:
         self._counters = counters
         self._fail_open = fail_open
         self._standby = standby
-        self._commits = _CommitWaiter(service.commit)
+        self._commits = _LedgerWriteWaiter(service.commit)
 
     def post_route(self) -> AsyncPostRoute:
         """Return the POST handler to register under PATH."""
@@ -91,17 +91,17 @@ class ResizeWebhook:
         except ReviewError as error:
             self._count_review("rejected", UNREADABLE)
             return Response(f"{error}\n", status=400)
-        answer, reason = await self._decide(review)
+        answer, reason = await self._decide_admission(review)
         if reason == STANDBY and request.forwarded:
             return Response(f"{self._standby()}\n", status=HTTPStatus.MISDIRECTED_REQUEST)
         if reason == STANDBY and self._forward_review is not None:
             try:
                 if (forwarded := await self._forward_review(request)) is not None:
-                    return forwarded  # the holder has counted and logged it
+                    return forwarded  # the leader has already counted and logged this review
             except StandbyError:  # the details name replicas and addresses, so only the log and /readyz show them
                 answer = self._unavailable_response(f"{review.namespace}/{review.name}", _NO_HOLDER)
             else:
-                answer, reason = await self._decide(review)
+                answer, reason = await self._decide_admission(review)
         self._count_review("admitted" if answer.allowed else "rejected", reason)
         self._log_rejection(review, answer, reason)
         body = encode_answer(review.uid, answer, review.version)
@@ -110,18 +110,18 @@ class ResizeWebhook:
         last = reason in (STANDBY, UNREADY) or (self._forward_review is None and bool(self._standby()))
         return Response(body, JSON, last=last)
 
-    async def _decide(self, review: AdmissionRequest) -> tuple[AdmissionAnswer, str]:
+    async def _decide_admission(self, review: AdmissionRequest) -> tuple[AdmissionAnswer, str]:
         if not review.is_pod_resize:
             return AdmissionAnswer(True), NOT_A_RESIZE
         try:
             old, new = reviewed_pods(review)
         except ReviewedPodError as error:
-            return self._unchecked_response(
+            return self._apply_failure_policy(
                 f"{review.namespace}/{review.name}", str(error), 400, "BadRequest"
             ), UNREADABLE
         if not old.status.phase:
             text = "incomplete review: oldObject has no status.phase"
-            return self._unchecked_response(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
+            return self._apply_failure_policy(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
         why = self._standby()
         unknown = self._known_pods_only and not self._service.is_pod_known(old)
         try:
@@ -136,7 +136,7 @@ class ResizeWebhook:
             )
             return AdmissionAnswer(False, text, 500, "InternalError"), LEDGER_WRITE
         why = why or self._standby()  # check again: leadership may have expired during the write
-        # the holder may know a pod group that a standby has not seen yet
+        # the leader may know a pod group that a standby has not seen yet
         no_group = verdict.answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(verdict.answer.delta)
         if why and (verdict.answer.reason in LEADER_ONLY_REASONS or (no_group and self._forward_review is not None)):
             return self._unavailable_response(old.namespaced_name, why), STANDBY
@@ -144,12 +144,12 @@ class ResizeWebhook:
             return self._unavailable_response(old.namespaced_name, Unready.POD_UNKNOWN.value), UNREADY
         if verdict.answer.allowed and verdict.unready is not None:
             return self._unavailable_response(old.namespaced_name, verdict.unready.value), UNREADY
-        return _admission_response(verdict), verdict.answer.reason.name
+        return _build_admission_response(verdict), verdict.answer.reason.name
 
     def _unavailable_response(self, pod: str, why: str) -> AdmissionAnswer:
-        return replace(self._unchecked_response(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
+        return replace(self._apply_failure_policy(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
 
-    def _unchecked_response(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
+    def _apply_failure_policy(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
         if self._fail_open:
             return AdmissionAnswer(True, warnings=[f"pinfold: admitted without a queue quota check: {why}"])
         return AdmissionAnswer(
@@ -172,7 +172,7 @@ class ResizeWebhook:
             )
 
 
-class _CommitWaiter:
+class _LedgerWriteWaiter:
     """A helper that waits on the event loop for ledger writes that several reviews share.
 
     begin: starts writing the queued entries.
@@ -191,7 +191,7 @@ class _CommitWaiter:
         await asyncio.shield(self._waiting)  # one client's disconnect must not cancel the others
 
 
-def _admission_response(verdict: ReviewResult) -> AdmissionAnswer:
+def _build_admission_response(verdict: ReviewResult) -> AdmissionAnswer:
     found = verdict.answer
     audit = {"reason": found.reason.name}
     if found.group is not None:

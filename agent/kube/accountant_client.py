@@ -26,7 +26,10 @@ _FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # backoff after a failure, in seconds
 
 
 class AccountantClient:
-    """Pushes reports from its own thread, `worker`, which calls `failed` or `delivered` after each attempt."""
+    """A client that pushes occupancy reports to the accountant from a background thread, `worker`.
+
+    The thread calls `failed` or `delivered` after each attempt.
+    """
 
     def __init__(
         self,

@@ -53,7 +53,7 @@ def _unready_reason(pod: Object) -> str:
             if text := state.get("message") or state.get("reason"):
                 return " ".join(text.split())[-300:]
         return "still running"
-    return "its pod has not started"
+    return "the cleanup pod has not started"
 
 
 def remove_reports(server: Server, node: str) -> Iterator[str]:
@@ -62,7 +62,7 @@ def remove_reports(server: Server, node: str) -> Iterator[str]:
     Raises AccessError.
     """
     path = f"/apis/{API_VERSION}/{PLURAL}/{quote(node)}"
-    if _is_topology_written_by_pinfold(server, path) and _write_if_exists(
+    if _is_topology_written_by_pinfold(server, path) and _send_ignoring_not_found(
         server, "DELETE", path, {}, "application/json"
     ):
         yield f"NodeResourceTopology {node}"
@@ -72,7 +72,7 @@ def remove_reports(server: Server, node: str) -> Iterator[str]:
         keys = [field.removeprefix("f:") for written in own for field in written if field.startswith("f:")]
         path = f"/api/v1/namespaces/{quote(metadata['namespace'])}/pods/{quote(metadata['name'])}"
         patch = {"metadata": {"annotations": dict.fromkeys(keys)}}
-        if keys and _write_if_exists(server, "PATCH", path, patch, "application/merge-patch+json"):
+        if keys and _send_ignoring_not_found(server, "PATCH", path, patch, "application/merge-patch+json"):
             yield f"{', '.join(keys)} of pod {metadata['namespace']}/{metadata['name']}"
 
 
@@ -90,7 +90,7 @@ def _fields_managed_by_pinfold(found: Object) -> list[Object]:
     return [each.get("fieldsV1", {}) for each in entries if each.get("manager") == MANAGER]
 
 
-def _write_if_exists(server: Server, method: str, path: str, body: object, content_type: str) -> bool:
+def _send_ignoring_not_found(server: Server, method: str, path: str, body: object, content_type: str) -> bool:
     """Send a write request; return False if the object no longer exists."""
     try:
         server.send(method, path, encode_body(body), content_type, limit=MAX_ANSWER)

@@ -99,7 +99,7 @@ class Server:
 
     def get(self, path: str, query: Mapping[str, str] | None = None, *, limit: int) -> bytes:
         """Send a GET request and return the response body. Raises AccessError if it fails or exceeds `limit` bytes."""
-        with self._open_response(path, query or {}, self._access.timeout_seconds) as response:
+        with self._request_streaming(path, query or {}, self._access.timeout_seconds) as response:
             body: bytes = response.read(limit + 1)
         if len(body) > limit:
             raise AccessError(
@@ -122,14 +122,14 @@ class Server:
         Raises StatusError if the server rejects the request, or AccessError for any other failure.
         """
         sent = _RequestBody(method, body, content_type)
-        with self._open_response(path, query or {}, self._access.timeout_seconds, sent) as response:
+        with self._request_streaming(path, query or {}, self._access.timeout_seconds, sent) as response:
             beginning: bytes = response.read(limit)
         return beginning
 
     def exchange(self, method: str, path: str, query: Mapping[str, str], body: bytes, *, limit: int) -> Reply:
         """Send a request with a JSON body or none, and return the response whatever its status. Raises AccessError."""
         sent = _RequestBody(method, body, "application/json") if method != "GET" else None
-        with self._open_response(path, query, self._access.timeout_seconds, sent, any_status=True) as response:
+        with self._request_streaming(path, query, self._access.timeout_seconds, sent, any_status=True) as response:
             content: bytes = response.read(limit + 1)
         if len(content) > limit:
             raise AccessError(f"{self._display_url(path)}: response exceeds {limit} bytes")
@@ -144,7 +144,7 @@ class Server:
         on_open: called once the server has responded with status 200.
         Raises AccessError if nothing arrives for `quiet_seconds`, or if the stream is cut off in the middle of a line.
         """
-        with self._open_response(path, query, quiet_seconds) as response:
+        with self._request_streaming(path, query, quiet_seconds) as response:
             on_open()
             stream = io.BufferedReader(_ResponseReader(response), _READ_BYTES)
             while line := stream.readline(limit + 1):
@@ -164,7 +164,7 @@ class Server:
                 getattr(sock, "socket", sock).shutdown(socket.SHUT_RDWR)  # with TLS in TLS, use the underlying socket
 
     @contextlib.contextmanager
-    def _open_response(
+    def _request_streaming(
         self,
         path: str,
         query: Mapping[str, str],
@@ -214,14 +214,14 @@ class Server:
             kept.timeout = timeout
             # the server closed the connection just as the request was sent
             with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
-                return self._request(kept, target, headers, sent)
+                return self._write_request(kept, target, headers, sent)
             if self._aborted:
                 raise ConnectionAbortedError
         self._close()
         self._certificates = certificates
-        return self._request(self._connect(timeout), target, headers, sent)
+        return self._write_request(self._connect(timeout), target, headers, sent)
 
-    def _request(
+    def _write_request(
         self, connection: HTTPConnection, target: str, headers: HTTPHeaderDict, sent: _RequestBody | None
     ) -> HTTPResponse:
         self._socket = connection.sock

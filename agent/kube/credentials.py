@@ -77,7 +77,7 @@ class Credentials:
                     context, certificate or _read_pem(access.client_certificate), key or _read_pem(access.client_key)
                 )
             elif access.client_certificate is not None:
-                context.load_cert_chain(access.client_certificate, access.client_key, password=_empty_password)
+                context.load_cert_chain(access.client_certificate, access.client_key, password=_empty_password_callback)
         except ssl.SSLError as error:
             why = "the key does not match the certificate" if error.reason == "KEY_VALUES_MISMATCH" else "not PEM"
             raise AccessError(
@@ -227,7 +227,7 @@ def _load_pem(context: ssl.SSLContext, certificate: str, key: str) -> None:
     with _open_memory_file() as stream:
         stream.write(f"{certificate}\n{key}\n".encode())
         stream.flush()
-        context.load_cert_chain(f"/proc/self/fd/{stream.fileno()}", password=_empty_password)
+        context.load_cert_chain(f"/proc/self/fd/{stream.fileno()}", password=_empty_password_callback)
 
 
 def _open_memory_file() -> IO[bytes]:
@@ -236,7 +236,7 @@ def _open_memory_file() -> IO[bytes]:
     return tempfile.TemporaryFile(dir="/dev/shm")
 
 
-def _empty_password() -> str:
+def _empty_password_callback() -> str:
     """Return an empty password, so that OpenSSL does not prompt on the terminal for an encrypted key."""
     return ""
 

@@ -31,13 +31,15 @@ def read_kubeconfig(path: Path) -> Access:
     except DocumentError as error:
         raise AccessConfigError(f"{path}:{error.line}: {error.why}") from error
     if config is None:
-        raise AccessConfigError(f"{path}: is empty", hint="regenerate it with `kubectl config view --raw`")
+        raise AccessConfigError(f"{path}: is empty", hint="regenerate the kubeconfig with `kubectl config view --raw`")
     if not _get_string_field(config, "current-context"):
-        raise AccessConfigError(f"{path}: no current-context", hint="select one with `kubectl config use-context NAME`")
+        raise AccessConfigError(
+            f"{path}: no current-context", hint="select a context with `kubectl config use-context NAME`"
+        )
     context = _KubeconfigEntry(path, config, "context", _get_string_field(config, "current-context"))
-    cluster = _KubeconfigEntry(path, config, "cluster", context.text("cluster", needed=True))
+    cluster = _KubeconfigEntry(path, config, "cluster", context.get_string("cluster", needed=True))
     return _build_connection_settings(
-        cluster, _KubeconfigEntry(path, config, "user", context.text("user", needed=True))
+        cluster, _KubeconfigEntry(path, config, "user", context.get_string("user", needed=True))
     )
 
 
@@ -53,33 +55,35 @@ class _KubeconfigEntry:
                 self.value: Mapping[str, object] = value
                 return
         raise AccessConfigError(
-            f"{path}: no {kind} named {name[:80]!r}", hint="check it with `kubectl config view --minify`"
+            f"{path}: no {kind} named {name[:80]!r}", hint="check the kubeconfig with `kubectl config view --minify`"
         )
 
-    def text(self, key: str, *, needed: bool = False) -> str:
+    def get_string(self, key: str, *, needed: bool = False) -> str:
         if needed and not _get_string_field(self.value, key):
-            raise AccessConfigError(f"{self.where}: has no {key}", hint="check it with `kubectl config view --minify`")
+            raise AccessConfigError(
+                f"{self.where}: has no {key}", hint="check the kubeconfig with `kubectl config view --minify`"
+            )
         return _get_string_field(self.value, key)
 
-    def file(self, key: str) -> Path | None:
+    def get_file_path(self, key: str) -> Path | None:
         """Return the path in `key`; None if it is unset or overridden by the corresponding `-data` key."""
-        name = "" if self.text(f"{key}-data") else self.text(key)
+        name = "" if self.get_string(f"{key}-data") else self.get_string(key)
         return self._path.parent / name if name else None
 
-    def data(self, key: str) -> str:
+    def decode_pem_data(self, key: str) -> str:
         """Decode the base64 value of `key`, which may span several lines, to PEM text."""
         try:
-            return base64.b64decode("".join(self.text(key).split()), validate=True).decode("ascii")
+            return base64.b64decode("".join(self.get_string(key).split()), validate=True).decode("ascii")
         except ValueError as error:  # raised by both b64decode and decode, also for non-ASCII characters
             raise AccessConfigError(f"{self.where}: {key} is not base64-encoded PEM") from error
 
-    def list(self, key: str) -> list[str]:
+    def get_string_list(self, key: str) -> list[str]:
         found = self.value.get(key) or []
         if not isinstance(found, list):
             raise AccessConfigError(f"{self.where}: {key} is not a list")
         return list(map(str, found))
 
-    def command(self, name: str) -> str:
+    def resolve_command_path(self, name: str) -> str:
         return str(self._path.parent / name) if "/" in name else name
 
 
@@ -89,24 +93,26 @@ def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry
         raise AccessConfigError(f"{user.where}: credentials from an auth-provider cannot be used", hint=hint)
     for key in ("client-certificate", "client-key"):
         other = "client-key" if key == "client-certificate" else "client-certificate"
-        if (user.text(key) or user.text(f"{key}-data")) and not (user.text(other) or user.text(f"{other}-data")):
+        if (user.get_string(key) or user.get_string(f"{key}-data")) and not (
+            user.get_string(other) or user.get_string(f"{other}-data")
+        ):
             raise AccessConfigError(f"{user.where}: has {key} without {other}")
     try:
         return Access(
-            cluster.text("server"),
-            ca_file=cluster.file("certificate-authority"),
-            ca_data=cluster.data("certificate-authority-data"),
-            client_certificate=user.file("client-certificate"),
-            client_certificate_data=user.data("client-certificate-data"),
-            client_key=user.file("client-key"),
-            client_key_data=user.data("client-key-data"),
-            token_file=user.file("tokenFile"),
-            token=user.text("token"),
+            cluster.get_string("server"),
+            ca_file=cluster.get_file_path("certificate-authority"),
+            ca_data=cluster.decode_pem_data("certificate-authority-data"),
+            client_certificate=user.get_file_path("client-certificate"),
+            client_certificate_data=user.decode_pem_data("client-certificate-data"),
+            client_key=user.get_file_path("client-key"),
+            client_key_data=user.decode_pem_data("client-key-data"),
+            token_file=user.get_file_path("tokenFile"),
+            token=user.get_string("token"),
             plugin=_parse_exec_plugin(cluster, user) if user.value.get("exec") else None,
             headers=tuple(_build_auth_headers(user)),
             verify=cluster.value.get("insecure-skip-tls-verify") is not True,
-            tls_server_name=cluster.text("tls-server-name"),
-            proxy=cluster.text("proxy-url") or None,
+            tls_server_name=cluster.get_string("tls-server-name"),
+            proxy=cluster.get_string("proxy-url") or None,
             account=user.where,
         )
     except AccessConfigError as error:
@@ -117,13 +123,13 @@ def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry
 
 def _build_auth_headers(user: _KubeconfigEntry) -> Iterator[tuple[str, str]]:
     """Yield the HTTP headers for basic authentication and impersonation."""
-    if name := user.text("username"):
-        yield "Authorization", make_headers(basic_auth=f"{name}:{user.text('password')}")["authorization"]
-    if name := user.text("as"):
+    if name := user.get_string("username"):
+        yield "Authorization", make_headers(basic_auth=f"{name}:{user.get_string('password')}")["authorization"]
+    if name := user.get_string("as"):
         yield "Impersonate-User", name
-    if uid := user.text("as-uid"):
+    if uid := user.get_string("as-uid"):
         yield "Impersonate-Uid", uid
-    for group in user.list("as-groups"):
+    for group in user.get_string_list("as-groups"):
         yield "Impersonate-Group", group
     extra = user.value.get("as-user-extra")
     for key, values in extra.items() if isinstance(extra, dict) else ():
@@ -149,20 +155,20 @@ def _parse_exec_plugin(cluster: _KubeconfigEntry, user: _KubeconfigEntry) -> Exe
     if not isinstance(arguments, list) or not isinstance(environment, list):
         raise AccessConfigError(f"{where}: args and env must be lists")
     return ExecPlugin(
-        user.command(_get_string_field(found, "command")),
+        user.resolve_command_path(_get_string_field(found, "command")),
         version,
         tuple(map(str, arguments)),
         tuple((_get_string_field(each, "name"), _get_string_field(each, "value")) for each in environment),
         _get_string_field(found, "installHint").strip(),
-        json.dumps(_cluster_info(cluster)) if found.get("provideClusterInfo") is True else "",
+        json.dumps(_build_exec_cluster_info(cluster)) if found.get("provideClusterInfo") is True else "",
     )
 
 
-def _cluster_info(cluster: _KubeconfigEntry) -> Mapping[str, object]:
+def _build_exec_cluster_info(cluster: _KubeconfigEntry) -> Mapping[str, object]:
     """Return the cluster information that is passed to an exec plugin (client.authentication.k8s.io Cluster)."""
     keys = ("server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data", "proxy-url")
     found = {key: cluster.value[key] for key in keys if cluster.value.get(key)}
-    if (authority := cluster.file("certificate-authority")) is not None:
+    if (authority := cluster.get_file_path("certificate-authority")) is not None:
         try:
             found["certificate-authority-data"] = base64.b64encode(authority.read_bytes()).decode()
         except OSError as error:

@@ -55,7 +55,7 @@ class ListLimits:
     pages: int
 
 
-class _GoneError(Exception):
+class _ResourceExpiredError(Exception):
     """The resourceVersion has expired (410 Gone), so a relist is needed."""
 
 
@@ -134,7 +134,7 @@ class ListWatch:
                 if kind != BOOKMARK:
                     self._change(kind, obj)
                 self._record_contact()
-        except _GoneError as error:
+        except _ResourceExpiredError as error:
             _log.info("listed again", extra={"facts": {"source": self._where, "error": error}})
             self._version = ""
         finally:
@@ -168,7 +168,7 @@ class ListWatch:
                 data = self._server.get(self._path, query, limit=self._bounds.page_bytes)
             except StatusError as error:
                 if error.status == HTTPStatus.GONE:  # the continue token has expired
-                    raise _GoneError(error) from error
+                    raise _ResourceExpiredError(error) from error
                 raise
             page = decode_json(without_managed_fields(data), self._where)
             del data
@@ -204,7 +204,7 @@ class ListWatch:
                     self._version = version
         except StatusError as error:
             if error.status == HTTPStatus.GONE:
-                raise _GoneError(error) from error
+                raise _ResourceExpiredError(error) from error
             if error.status == HTTPStatus.GATEWAY_TIMEOUT:  # this server does not have that resourceVersion yet
                 self._version = ""
             raise
@@ -216,21 +216,19 @@ class ListWatch:
         """
         kind, obj = event.get("type"), event.get("object")
         if not isinstance(obj, dict):
-            raise self._force_relist_with_error("watch event has no object")
+            raise self._force_relist("watch event has no object")
         if kind == "ERROR" and obj.get("code") == HTTPStatus.GONE:
-            raise _GoneError(obj.get("message"))
+            raise _ResourceExpiredError(obj.get("message"))
         if kind == "ERROR":
-            raise self._force_relist_with_error(
-                f"the watch failed: {obj.get('code')}: {str(obj.get('message', ''))[:300]}"
-            )
+            raise self._force_relist(f"the watch failed: {obj.get('code')}: {str(obj.get('message', ''))[:300]}")
         version = get_metadata_string(obj, "resourceVersion")
         if not version:
-            raise self._force_relist_with_error("watch event has no resourceVersion")
+            raise self._force_relist("watch event has no resourceVersion")
         if kind not in _KINDS:
-            raise self._force_relist_with_error(f"watch event has unknown type {str(kind)[:40]!r}")
+            raise self._force_relist(f"watch event has unknown type {str(kind)[:40]!r}")
         return str(kind), obj, version
 
-    def _force_relist_with_error(self, what: str) -> AccessError:
+    def _force_relist(self, what: str) -> AccessError:
         self._version = ""
         return AccessError(f"{self._where}: {what}", hint="the objects are relisted automatically")
 

@@ -91,7 +91,7 @@ class PodAnnotations:
         """Read the current annotations of the node's pods from the API server. Raises AccessError."""
         for uid, (name, value, managers) in self._list_pod_annotations(node).items():
             if uid in self._values and self._values[uid] != value:
-                self._record_change_by_other_writer(uid, f"pod {name[0]}/{name[1]}", managers)
+                self._record_writer_conflict(uid, f"pod {name[0]}/{name[1]}", managers)
             self._values[uid], self._names[uid] = value, name
         self._absent.clear()
         self._retries.clear()
@@ -136,7 +136,7 @@ class PodAnnotations:
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise AccessError(f"pods of node {node}: the response is not a list of pods") from error
 
-    def _record_change_by_other_writer(self, uid: str, what: str, managers: str) -> None:
+    def _record_writer_conflict(self, uid: str, what: str, managers: str) -> None:
         """Record that another program changed the annotation.
 
         The first change is reverted. After a second change within ten minutes, pinfold stops reverting.
@@ -185,7 +185,7 @@ class PodAnnotations:
     def _schedule_retry_after_denial(self, uid: str, error: StatusError, tries: int) -> None:
         """Schedule a retry with per-pod backoff after an admission policy denied a patch. Repeated denials are reported once."""
         if not self._denied:
-            error.hint = f"allow the annotation {self._annotation.key} in that policy"
+            error.hint = f"allow the annotation {self._annotation.key} in the admission policy that denied the update"
             self._foreign(error)
         self._denied[uid] = str(error)
         self._retries[uid] = (self._clock() + backoff(tries, longest_seconds=60.0, first_seconds=1.0), tries + 1)

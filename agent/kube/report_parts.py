@@ -27,15 +27,15 @@ class WriterOptions:
     resync_seconds: float = 0.0  # interval between reads of the current objects; 0 reads them only once
     topology_interval_seconds: float = 0.2  # minimum interval between writes of the topology object
     topology_burst: int = 5  # writes allowed before that interval applies
-    # delay of one extra write after the last change, because a caching scheduler retries pending pods only then
+    # delay of one extra write after the last change, which makes a caching scheduler retry its pending pods
     settled_seconds: float = 10.0
     pods_per_second: float = 50.0
 
 
 class ForeignWriterError(AgentError):
-    """Another program writes the same object."""
+    """Another program writes the same Kubernetes object or annotation as pinfold."""
 
-    hint = "only one program can write it: stop the other exporter, or set reports.kubernetes.force"
+    hint = "only one writer is supported: stop the other exporter, or set reports.kubernetes.force"
 
 
 def encode_body(value: object) -> bytes:

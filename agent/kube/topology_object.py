@@ -46,7 +46,7 @@ _CRD = "the NodeResourceTopology CRD (see `pinfold docs reports`)"
 class RestoredObjectError(AgentError):
     """The NodeResourceTopology object was changed or deleted by someone else, and has been restored."""
 
-    hint = "no action is needed; to stop pinfold from writing it, set reports.kubernetes.nodeResourceTopology: false"
+    hint = "no action is needed; to stop pinfold from writing the object, set reports.kubernetes.nodeResourceTopology: false"
 
 
 class TopologyObject:
@@ -96,7 +96,7 @@ class TopologyObject:
         self._owner_attempts = 0
         # the resourceVersion that another exporter wrote, and when it was first seen
         self._foreign_version: tuple[str, float] | None = None
-        self._settled = 0  # the number of extra writes made after a last change
+        self._settled = 0  # the number of extra writes that were made to trigger a scheduler retry
         self._settle_at = inf
         self._next_write = -inf
 
@@ -163,7 +163,7 @@ class TopologyObject:
             if error.status != HTTPStatus.CONFLICT:
                 error.hint = _hint_for_crd_error(error) or error.hint
                 raise
-            if not self._may_take_ownership(node, error):
+            if not self._should_force_ownership(node, error):
                 self._needs_write = False  # until the next check
                 return False
             self._send(node, wanted, force=True)
@@ -188,7 +188,7 @@ class TopologyObject:
             self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} was deleted"))
         self._uid = uid or self._uid
 
-    def _may_take_ownership(self, node: str, conflict: StatusError) -> bool:
+    def _should_force_ownership(self, node: str, conflict: StatusError) -> bool:
         """Return whether to force ownership of the object after an apply conflict.
 
         If another exporter appears to own the object, the conflict is reported once.

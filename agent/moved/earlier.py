@@ -1,4 +1,4 @@
-"""Deprecated functions and classes that pinfold itself no longer uses. Only agent/moved loads this file."""
+"""Deprecated functions and classes, kept for backward compatibility. Only the `agent.moved` package imports them."""
 
 from __future__ import annotations
 
@@ -212,7 +212,10 @@ def propose(
 
 
 def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str:
-    """Return why a running pod has no exclusive CPUs although a recreated pod would get them; otherwise ""."""
+    """Return why a running pod has no exclusive CPUs.
+
+    The result is "" unless recreating the pod would allocate exclusive CPUs to it.
+    """
     if record.unplaced is not None or record.degraded is not None or record.phase is PodPhase.TERMINAL:
         return ""
     reasons = why_shared(record.pod, managers, (record, grants)).values()

@@ -63,7 +63,7 @@ class _PodIndex:
         if had != (self._instances.get(key, ()), self._running.get(key, "")):
             self._merged = None
 
-    def containers(self) -> tuple[Mapping[str, ContainerCgroup], frozenset[str]]:
+    def containers_and_running_pods(self) -> tuple[Mapping[str, ContainerCgroup], frozenset[str]]:
         """Return all containers by ID, and the UIDs of the pods that have a running container."""
         if self._merged is None:
             self._merged = dict(chain.from_iterable(self._instances.values())), frozenset(self._running.values())
@@ -134,7 +134,7 @@ class ListedPods:
 
     def view(self, heard: float) -> SourceView:
         """Return the current view, with pods in creation order, the order in which a restarted kubelet admits them."""
-        instances, running = self._index.containers()
+        instances, running = self._index.containers_and_running_pods()
         return SourceView(
             wanted=tuple(self._index.wanted),
             synced=True,
@@ -192,7 +192,7 @@ def _decode_pod_entry(obj: object, before: _PodEntry | None, node: str) -> _PodE
         return _PodEntry(found)
     except AgentError as error:
         kept = before.pod if before is not None else None
-        return _PodEntry(kept, f"{error}; " + ("its last valid version is used" if kept else "it is ignored"))
+        return _PodEntry(kept, f"{error}; " + ("the pod's last valid version is used" if kept else "it is ignored"))
 
 
 def pod_list_items(value: Mapping[str, object], where: str) -> list[object]:

@@ -21,7 +21,7 @@ from agent.policy.reconcile.observation import DesiredPod
 
 SUFFIXES = (".yaml", ".yml", ".json")
 _BACKUPS = ("~", ".bak", ".swp", ".orig", ".old", ".tmp", ".rpmsave", ".rpmnew", ".dpkg-old", ".dpkg-dist", ".dpkg-new")
-MAX_FILES = 4096  # a directory with more is a mistake, and reading it would stall the loop
+MAX_FILES = 4096  # more files than this indicate a misconfiguration, and reading them would stall the loop
 
 _Signature = tuple[int, int, int, int]  # inode, size, mtime, ctime
 _UNREADABLE: _Signature = (0, 0, 0, 0)
@@ -42,10 +42,10 @@ class Listing:
 class _CachedManifestFile:
     """The cached content of one manifest file."""
 
-    signature: _Signature  # of the content that is in effect
+    signature: _Signature  # the signature of the content that is in effect
     pods: tuple[DesiredPod, ...] = ()
     problems: tuple[str, ...] = ()
-    seen: _Signature = _UNREADABLE  # of the content that was read last
+    seen: _Signature = _UNREADABLE  # the signature of the content that was read last
 
 
 @dataclass(slots=True)

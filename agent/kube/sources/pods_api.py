@@ -153,19 +153,19 @@ class _PodsStream:
         if self._channel is not None:
             self._loop.run(self._channel.close(None))
 
-    def next(self, end: float | None = None) -> v1alpha1.WatchPodsEvent | None:
+    def next_event(self, end: float | None = None) -> v1alpha1.WatchPodsEvent | None:
         """Return the next event; None if the server has closed the stream.
 
         Raises TimeoutError at the monotonic time `end`.
         """
         return self._run_on_loop(self._read(end))
 
-    def get(self, uid: str, timeout_seconds: float) -> v1alpha1.GetPodResponse:
+    def fetch_pod(self, uid: str, timeout_seconds: float) -> v1alpha1.GetPodResponse:
         """Call GetPod on the stream's channel."""
         return self._run_on_loop(self._get_pod(uid, timeout_seconds))
 
     def cancel(self) -> None:
-        """Cancel the stream, which unblocks `next`. Thread-safe and idempotent."""
+        """Cancel the stream, which unblocks `next_event`. Thread-safe and idempotent."""
         call = self._call
         if call is not None:
             self._loop.call(call.cancel)
@@ -226,7 +226,7 @@ class PodsSource:
             try:
                 self._read_initial_list(stream)
                 with self.feed.watching():
-                    while (event := stream.next()) is not None:
+                    while (event := stream.next_event()) is not None:
                         self._apply_event(event, stream)
             except grpc.RpcError as error:
                 raise _convert_rpc_error(path, error) from error
@@ -238,7 +238,7 @@ class PodsSource:
         unreadable: list[AgentError] = []
         end = time.monotonic() + self._access.timeout_seconds
         try:
-            while (event := stream.next(end)) is not None and event.type != v1alpha1.INITIAL_SYNC_COMPLETE:
+            while (event := stream.next_event(end)) is not None and event.type != v1alpha1.INITIAL_SYNC_COMPLETE:
                 self._add_to_initial_list(event, listed, unreadable)
         except TimeoutError as error:
             seconds = f"{self._access.timeout_seconds:g} s"
@@ -296,7 +296,7 @@ class PodsSource:
     def _fetch_pod(self, uid: str, stream: _PodsStream) -> None:
         """Fetch a pod with GetPod and store it; do nothing if the kubelet does not have it."""
         try:
-            response = stream.get(uid, self._access.timeout_seconds)
+            response = stream.fetch_pod(uid, self._access.timeout_seconds)
             self._pods.put(decode_pod_message(response.pod))
         except PodMessageError as error:
             self._pods.unreadable(error)

@@ -73,7 +73,7 @@ class Feed:
     def publish(self, view: SourceView) -> None:
         """Store a new view of the pods, and wake the reconcile loop if the change can affect allocations."""
         before, self._view = self._view, view
-        if _view_change_needs_reconcile(before, view):
+        if _needs_reconcile(before, view):
             self._changed()
 
     def record_contact(self) -> None:
@@ -114,7 +114,7 @@ class Feed:
         self.publish(replace(self._view, fault=_error_message(error)))
 
 
-def _view_change_needs_reconcile(before: SourceView, now: SourceView) -> bool:
+def _needs_reconcile(before: SourceView, now: SourceView) -> bool:
     if len(before.wanted) != len(now.wanted) or replace(before, heard=now.heard, wanted=now.wanted) != now:
         return True
     pairs = zip(before.wanted, now.wanted, strict=True)

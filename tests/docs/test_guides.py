@@ -44,25 +44,6 @@ INITIAL_PODS: dict[str, dict[str, str]] = {
     "troubleshooting.md": {"web": "2"},
     "upgrade.md": {"web": "2"},
 }
-_NEEDS_KUBELET_UNIT = "needs a kubelet under systemd; tests/e2e/test_kubelet_settings.py runs the pinfold commands"
-# The sections with `bash` blocks, which no test runs as written, and the reason.
-NOT_RUN = {
-    ("host-isolation.md", "Confine services to the reserved CPUs"): "changes the host's systemd; see tests/node_vm",
-    ("install.md", "1. Build the wheel"): "needs a package index; tests/systemd installs a wheel built from the tree",
-    ("install.md", "Install without network access"): "needs a package index; see tests/systemd/test_offline_bundle.py",
-    ("install.md", "Try pinfold without installing"): "needs a package index, a second terminal and root",
-    (
-        "kubernetes.md",
-        "Change a setting",
-    ): "needs a failed rollout, which tests/e2e/test_chart.py causes and rolls back",
-    ("migration.md", "Migrate a node without the chart"): _NEEDS_KUBELET_UNIT,
-    ("migration.md", "Roll back without the chart"): _NEEDS_KUBELET_UNIT,
-    ("queues.md", "3. Predict the scheduler's next cycle"): "exports the objects of the reader's cluster",
-    ("queues.md", "4. Install the accountant"): "needs the reader's pod; tests/e2e/test_queues.py sends the same patch",
-    ("resize.md", "Resize a pod on Kubernetes"): "needs a node with three CPUs; the test cluster may have only two",
-    ("upgrade.md", "Remove the systemd service"): "needs a cluster whose agent runs under systemd",
-    ("upgrade.md", "Upgrade the Helm release"): "needs an earlier release of the chart",
-}
 
 
 def local_blocks(page: str) -> list[Block]:
@@ -152,7 +133,7 @@ def test_commands_print_what_the_guide_shows(page: str, tmp_path: Path) -> None:
             shell.check(block)
 
 
-def test_every_shell_block_is_run_or_listed_with_a_reason() -> None:
+def test_every_shell_block_is_run_by_a_test() -> None:
     pages = [path.name for path in GUIDES.glob("*.md")]
     assert [page for page in pages if local_blocks(page) and page not in INITIAL_PODS] == []
     other = {
@@ -161,7 +142,8 @@ def test_every_shell_block_is_run_or_listed_with_a_reason() -> None:
         for block in blocks(GUIDES / page)
         if block.language not in ("sh", "text", "yaml", "toml")
     }
-    assert other == NOT_RUN.keys()
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    assert other == set(re.findall(r'bash_blocks\(\s*"([^"]+)",\s*"([^"]+)"', source))
 
 
 def test_e2e_tests_run_every_selected_guide_section() -> None:

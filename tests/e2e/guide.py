@@ -45,7 +45,11 @@ class Guide:
 
     def follow(self, heading: str) -> None:
         """Run each command of a section; all must succeed."""
-        for command in commands(SECTIONS[heading]):
+        self.run(SECTIONS[heading])
+
+    def run(self, blocks: list[str]) -> None:
+        """Run each command of these blocks; all must succeed."""
+        for command in commands(blocks):
             timeout = BUILD_SECONDS if command.startswith("buildah") else TIMEOUT_SECONDS
             self.outputs.pop(command, None)
             self.outputs[command] = self._cluster.run("bash", "-ec", command, cwd=self.clone, timeout=timeout)

@@ -13,6 +13,7 @@ from agent import __version__
 from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE, POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
 from tests.systemd.cache import REPOSITORY
+from tests.systemd.document import bash_blocks
 from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
@@ -106,7 +107,11 @@ def test_valid_value_is_rolled_out_and_invalid_value_stops_the_rollout(cluster, 
     assert "0 of 1 updated pods are available" in status
     assert cluster.affinity(neighbour) == cluster.cpus - db
 
-    cluster.helm("rollback", "pinfold")
+    (recovery,) = bash_blocks("kubernetes.md", "Change a setting")
+    crashed = cluster.agent_pod()["metadata"]["name"]
+    guide.run([recovery.replace("POD", crashed)])
+    assert crashed in guide.output("get pods")
+    assert "4000" in guide.output("logs")
     cluster.wait_for_agent()
     assert policy(cluster) == "restricted"
     assert_never_moved(cluster, "db", db)
@@ -199,6 +204,14 @@ def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, ne
     assert_never_moved(cluster, "db", db)
 
 
+def test_documented_commands_delete_what_a_stopped_agent_has_published(cluster, guide, db):
+    wait_for_reports(cluster)
+    with cluster.agent_down():
+        guide.run(bash_blocks("upgrade.md", "Remove the systemd service"))
+        assert cluster.get("noderesourcetopologies")["items"] == []
+        assert {PLACEMENT, "pinfold.dev/status"}.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
+
+
 @pytest.fixture(scope="module")
 def released(machine, guide):
     """Build and import the image of release 0.1.0, and return the directory of its manifests."""
@@ -251,6 +264,9 @@ def test_helm_adopts_a_manifest_installation_without_moving_containers(cluster, 
     guide.follow("Move from the manifests to Helm")
     assert_upgraded(cluster, neighbour, old_db)
     guide.follow("Change a setting")
+    assert policy(cluster) == "restricted"
+    guide.run(bash_blocks("upgrade.md", "Upgrade the Helm release"))
+    assert guide.output("pinfold --version").startswith(f"pinfold {__version__} ")
     assert policy(cluster) == "restricted"
 
 

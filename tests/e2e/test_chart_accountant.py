@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
+import sys
+
 import pytest
 
 from tests.e2e.cluster import NODE, POLLING
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.test_queues import GROUP, SYSTEM, definition, member, pod_group, queue
+from tests.systemd.document import bash_blocks
 from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
@@ -35,6 +39,13 @@ def test_accountant_enforces_limits_and_keeps_its_certificate_across_upgrades(cl
     guide.follow("4. Install the accountant")
     cluster.wait_for_agent()
     wait_for_rejection(cluster)
+    (resize,) = bash_blocks("queues.md", "4. Install the accountant")
+    assert "denied the request: resize rejected: " in cluster.run("bash", "-c", resize, check=False)
+    guide.run(bash_blocks("queues.md", "3. Predict the scheduler's next cycle"))
+    exported = cluster.run(
+        sys.executable, "-m", "agent", "queues", "status", guide.clone / "cluster.json", "-o", "json"
+    )
+    assert [each["name"] for each in json.loads(exported)["queues"]] == ["team"]
     wait_until(lambda: cluster.metric('pinfold_reports_total{target="accountant"}'), "a report", **POLLING)
     secret = cluster.get(*SYSTEM, "secret/pinfold-queues-tls")["data"]
     callers = cluster.get(*SYSTEM, "networkpolicy/pinfold-queues")["spec"]["ingress"][1]["from"]

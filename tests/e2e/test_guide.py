@@ -8,11 +8,12 @@ import re
 import pytest
 
 from agent import __version__
-from tests.e2e.cluster import AGENT, NODE, allowed_cpus
+from tests.e2e.cluster import AGENT, NODE, POLLING, allowed_cpus
 from tests.e2e.guide import snippet
 from tests.e2e.packages import IMAGE_PYTHON
 from tests.e2e.workloads import assert_pinned, pod
-from tests.systemd.document import GUIDES
+from tests.systemd.document import GUIDES, bash_blocks
+from tests.waiting import wait_for_value
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
@@ -25,6 +26,19 @@ def test_example_pod_is_already_pinned_when_its_process_starts(cluster, guide, n
     assert cluster.affinity(cluster.pid("pinned")) == cpus
     assert cluster.affinity(neighbour) == cluster.cpus - cpus
     assert re.search(rf"default/pinned +main +Guaranteed +{cpus} +exclusive", guide.output("pinfold status"))
+
+
+def test_resized_example_pod_gets_a_second_cpu_only_if_the_node_has_one_to_spare(cluster, guide):
+    guide.run(bash_blocks("resize.md", "Resize a pod on Kubernetes"))
+    assert "default/pinned" in guide.output("pinfold status")
+    pid, first = cluster.pid("pinned"), assert_pinned(cluster.first_cpus("pinned"))
+    if len(cluster.cpus) > 2:
+        wait_for_value(lambda: len(cluster.affinity(pid)), 2, **POLLING)
+        assert first <= cluster.affinity(pid)
+    else:
+        cluster.wait("condition=PodResizePending", "pod/pinned")
+        assert cluster.affinity(pid) == first
+    assert cluster.restarts("pinned") == 0
 
 
 def test_image_has_expected_pinfold_and_python_versions(cluster):

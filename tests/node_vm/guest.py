@@ -32,6 +32,16 @@ def sh(*command: str, seconds: float = TIMEOUT_SECONDS) -> dict[str, Any]:
     return {"code": done.returncode, "said": done.stdout + done.stderr}
 
 
+def run_block(commands: str) -> dict[str, Any]:
+    """Run commands from a guide, as an administrator would paste them."""
+    return sh("bash", "-euo", "pipefail", "-c", f"cd /root\n{commands}")
+
+
+def guide_blocks(name: str) -> list[str]:
+    """Return blocks of commands that the test passed to `run_scenario` in `guides`."""
+    return list(json.loads((JOB / "guides.json").read_text())[name])
+
+
 def until(done: Callable[[], Any], what: str, interval: float = 0.2) -> Any:
     """Poll until the result is true.
 

@@ -14,7 +14,18 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, cgroup_settings, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.guest import (
+    CGROUP,
+    cgroup_settings,
+    guide_blocks,
+    install_unit,
+    properties,
+    run_block,
+    run_steps,
+    sh,
+    status,
+    until,
+)
 
 PODS: dict[str, dict[str, Any]] = {}  # what the kubelet lists
 INSTANCE = "ab" * 32
@@ -252,7 +263,6 @@ def reload() -> Any:
 
 def host_services() -> Any:
     """Confine the host's services to the reserved CPUs and undo that, recording the affinities at each stage."""
-    ran = []
 
     def now() -> dict[str, str]:
         journald = properties("systemd-journald.service", "MainPID")["MainPID"]
@@ -265,10 +275,11 @@ def host_services() -> Any:
         }
 
     seen = {"before": now()}
-    for mode in ("apply", "remove"):
-        ran.append(sh("pinfold", "host-services", f"--{mode}", "-o", "json"))
-        ran += [sh("sh", "-euc", command) for command in json.loads(ran[-1]["said"])["next"]]
-        seen[mode] = now()
+    ran = [run_block(each) for each in guide_blocks("host services")]
+    seen["apply"] = now()
+    ran.append(sh("pinfold", "host-services", "--remove", "-o", "json"))
+    ran += [run_block(command) for command in json.loads(ran[-1]["said"])["next"]]
+    seen["remove"] = now()
     return {"ran": ran, **seen}
 
 

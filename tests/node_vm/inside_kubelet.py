@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import textwrap
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -12,10 +13,22 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, JOB, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.guest import (
+    CGROUP,
+    JOB,
+    guide_blocks,
+    install_unit,
+    properties,
+    run_block,
+    run_steps,
+    sh,
+    status,
+    until,
+)
 
 IMAGE = "localhost/busybox:1"  # also the sandbox image
 MANIFESTS = Path("/etc/kubernetes/manifests")
+KUBELET_CONFIG = Path("/var/lib/kubelet/config.yaml")
 # The timeouts here and in containerd's configuration are raised for emulated CPUs.
 CONFIG = """\
 cpuManagerPolicy: static
@@ -50,7 +63,7 @@ version = 2
 """,
     "/etc/systemd/system/pinfold.service.d/watchdog.conf": "[Service]\nWatchdogSec=300\n",
     "/etc/cni/net.d/loopback.conf": '{"cniVersion": "1.0.0", "name": "lo", "type": "loopback"}',
-    "/var/lib/kubelet/config.yaml": f"""\
+    str(KUBELET_CONFIG): f"""\
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 cgroupDriver: systemd
@@ -350,6 +363,48 @@ def daemonset() -> Any:
     return seen
 
 
+def edit_kubelet_config(settings: dict[str, Any]) -> None:
+    import yaml  # installed with pinfold
+
+    KUBELET_CONFIG.write_text(yaml.safe_dump(yaml.safe_load(KUBELET_CONFIG.read_text()) | settings))
+
+
+def roll_back() -> Any:
+    """Return the node to the kubelet's static policies as the migration guide describes, and start a pinned pod."""
+    import yaml  # installed with pinfold
+
+    before, (commands,) = running(), guide_blocks("roll back")
+    ran = run_block(commands)
+    assert ran["code"] == 0, ran
+    edit_kubelet_config(yaml.safe_load(textwrap.dedent(ran["said"].rpartition("then start it:\n")[2])))
+    run("systemctl", "start", "kubelet")
+    create_pod("native", native=guaranteed("2"))
+    now = running_when(
+        lambda now: all(now[name]["cpus"] != before[name]["cpus"] for name in ("web", "batch", "proxy")),
+        "a smaller shared pool",
+    )
+    return {"before": before, "running": now, **properties("pinfold", "ActiveState", "UnitFileState")}
+
+
+def migrate() -> Any:
+    """Migrate the node from the kubelet's static policies as the migration guide describes, then delete a pinned pod."""
+    import_state, start_services, plan_with_saved_settings = guide_blocks("migrate")
+    connected = log_count("NRI is connected")
+    ran = [run_block(plan_with_saved_settings), run_block(import_state)]
+    edit_kubelet_config({"cpuManagerPolicy": "none", "memoryManagerPolicy": "None"})
+    ran.append(run_block(start_services))
+    assert [each["code"] for each in ran] == [0, 0, 0], ran
+    until(lambda: status()["ready"] and log_count("NRI is connected") > connected, "the agent", interval=2)
+    until(lambda: "native" in verdicts() and set(verdicts().values()) == {"applied"}, "the verdicts", interval=1)
+    migrated = running()
+    remove_pod("native")
+    now = running_when(
+        lambda now: all(now[name]["cpus"] != migrated[name]["cpus"] for name in ("web", "batch", "proxy")),
+        "a larger shared pool",
+    )
+    return {"running": migrated, "after the deletion": now, **properties("pinfold", "UnitFileState")}
+
+
 def crun() -> Any:
     """Run new pods with the crun runtime, then enlarge the shared pool, and release the node."""
     config, connected = Path("/etc/containerd/config.toml"), log_count("NRI is connected")
@@ -406,4 +461,7 @@ def after_reboot() -> Any:
 
 
 if __name__ == "__main__":
-    run_steps([start, pods, restarts, delete, pod_pool, migration], [after_reboot, daemonset, crun, broken_agent])
+    run_steps(
+        [start, pods, restarts, delete, pod_pool, migration],
+        [after_reboot, daemonset, roll_back, migrate, crun, broken_agent],
+    )

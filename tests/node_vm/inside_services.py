@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, JOB, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.guest import (
+    CGROUP,
+    JOB,
+    guide_blocks,
+    install_unit,
+    properties,
+    run_block,
+    run_steps,
+    sh,
+    status,
+    until,
+)
 
 UNITS = Path("/etc/systemd/system")
 CONFIG = Path("/etc/pinfold/config.yaml")
@@ -33,9 +43,8 @@ WantedBy=multi-user.target
 
 
 def guide(heading: str) -> dict[str, Any]:
-    """Run the commands in a section of the standalone guide, as an administrator would paste them."""
-    blocks = json.loads((JOB / "guide.json").read_text())[heading]
-    return sh("bash", "-euo", "pipefail", "-c", "\n".join(("cd /root", *blocks)))
+    """Run the commands in a section of the standalone guide."""
+    return run_block("\n".join(guide_blocks(heading)))
 
 
 def process(pid: int | str) -> dict[str, str]:

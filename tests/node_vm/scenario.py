@@ -18,7 +18,12 @@ Seen = Mapping[str, Any]
 
 
 def run_scenario(
-    script: str, pinfold_job: Path, directory: Path, files: Iterable[Path] = (), boots: Sequence[str] = ("", "")
+    script: str,
+    pinfold_job: Path,
+    directory: Path,
+    files: Iterable[Path] = (),
+    boots: Sequence[str] = ("", ""),
+    guides: Mapping[str, Sequence[str]] | None = None,
 ) -> Seen:
     """Run a guest script on a new virtual node, and return the result of each step by name.
 
@@ -27,10 +32,12 @@ def run_scenario(
     script: a module of this package that calls `guest.run_steps`.
     files: copied to /job.
     boots: the additional kernel arguments of the first boot, and of the second if there is one.
+    guides: blocks of commands by name, which the guest reads with `guest.guide_blocks`.
     """
     job = shutil.copytree(pinfold_job, directory / "job")
     (job / "out").mkdir()
     (job / "run.sh").write_text(f"cd /job && exec python3 -u -m tests.node_vm.{script}\n")
+    (job / "guides.json").write_text(json.dumps(guides or {}))
     for file in files:
         shutil.copy(file, job)
     try:

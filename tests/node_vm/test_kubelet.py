@@ -9,6 +9,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
     pool   a pod-level allocation of 2 CPUs; deleted at once
     late   placed while it runs; deleted at once
     new    after the reboot, while the chart's pod replaces the unit: 2 exclusive CPUs; deleted at once
+    native after the reboot, pinned by the kubelet between a rollback and a migration: 2 exclusive CPUs; then deleted
     crun   after the reboot, with crun: 1 exclusive CPU, and a container `beside` with a fraction of a CPU
 """
 
@@ -26,6 +27,7 @@ from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.daemonset import write_static_pod
 from tests.node_vm.inside_kubelet import IMAGE
 from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
@@ -48,7 +50,12 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
         if os.environ.get("CI"):
             pytest.fail(str(missing))
         raise
-    return run_scenario("inside_kubelet", pinfold_job, directory, files)
+    (roll_back,) = bash_blocks("migration.md", "Roll back without the chart")
+    guides = {
+        "roll back": [roll_back.replace("--kubelet-version 1.36", "--kubelet-version 1.34")],
+        "migrate": bash_blocks("migration.md", "Migrate a node without the chart"),
+    }
+    return run_scenario("inside_kubelet", pinfold_job, directory, files, guides=guides)
 
 
 def placement(container: Seen) -> Seen:
@@ -148,6 +155,21 @@ def test_agent_pod_measures_interference(everything: Seen) -> None:
     reading = step(everything, "daemonset")["interference"][0]
     assert reading["cpus"] == "2-3"
     assert None not in (reading["lost"], reading["others"])
+
+
+def test_kubelet_keeps_existing_allocations_and_pins_a_new_pod_after_a_rollback(everything: Seen) -> None:
+    seen = step(everything, "roll_back")
+    assert (seen["ActiveState"], seen["UnitFileState"]) == ("inactive", "disabled")
+    assert seen["running"]["cache"] == seen["before"]["cache"]
+    assert placement(seen["running"]["native"]) == EXCLUSIVE["db"]
+    assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
+
+
+def test_migration_moves_no_container_and_the_agent_releases_imported_cpus(everything: Seen) -> None:
+    seen = step(everything, "migrate")
+    assert seen["UnitFileState"] == "enabled"
+    assert seen["running"] == step(everything, "roll_back")["running"]
+    assert {seen["after the deletion"][name]["cpus"] for name in SHARED} == {"0-3,6-7"}
 
 
 def test_broken_agent_does_not_keep_the_kubelet_from_starting(everything: Seen) -> None:

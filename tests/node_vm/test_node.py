@@ -12,13 +12,15 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.systemd.document import bash_blocks
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # not `real`: .ci/run has a step of its own for it
 
 
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
-    return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"))
+    guides = {"host services": bash_blocks("host-isolation.md", "Confine services to the reserved CPUs")}
+    return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"), guides=guides)
 
 
 def cpus(text: str) -> CPUSet:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 
@@ -23,9 +22,9 @@ NO_APPARMOR = "apparmor=0"  # Docker would need apparmor_parser, which the image
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     directory = tmp_path_factory.mktemp("services")
-    guide = directory / "guide.json"
-    guide.write_text(json.dumps(sections(GUIDE)))
-    return run_scenario("inside_services", pinfold_job, directory, [guide], boots=(NO_APPARMOR, NO_APPARMOR))
+    return run_scenario(
+        "inside_services", pinfold_job, directory, boots=(NO_APPARMOR, NO_APPARMOR), guides=sections(GUIDE)
+    )
 
 
 def missing_words(shown: str, printed: str) -> list[str]:

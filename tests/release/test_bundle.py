@@ -1,4 +1,4 @@
-"""Unit tests of the offline bundle builder. tests/systemd/test_offline_bundle.py builds and installs a complete bundle."""
+"""Unit tests of the offline bundle builder. tests/systemd/test_install_from_clone.py builds and installs a complete bundle."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Extracts the commands of a guide and compares their output with what the guide shows.
 
-A fenced block marked `sh` contains commands that a test runs. A `text` block that follows it contains their output.
+A fenced block marked `sh` contains commands that are run with the rest of their section. A `text` block that follows it
+contains their output. A block marked `bash` needs a setup of its own, so a dedicated test runs it (see `bash_blocks`).
 """
 
 from __future__ import annotations
@@ -60,6 +61,11 @@ def select(headings: dict[str, tuple[str, ...]]) -> dict[str, list[str]]:
     Raises KeyError if a section is missing or has no `sh` block.
     """
     return {heading: sections(GUIDES / page)[heading] for page, each in headings.items() for heading in each}
+
+
+def bash_blocks(page: str, heading: str) -> list[str]:
+    """Return the `bash` blocks of one section of a guide. Raises KeyError if the section has none."""
+    return sections(GUIDES / page, "bash")[heading]
 
 
 def matches(shown: str, printed: str) -> bool:

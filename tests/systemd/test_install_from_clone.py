@@ -1,0 +1,132 @@
+"""Runs the parts of the installation guide that start in a clone: the wheel, a trial agent and the offline bundle.
+
+The bundle is installed on a minimal Debian 12 that has Python but no network.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from agent import __version__
+from tests.agents import PATIENCE_SECONDS
+from tests.systemd.cache import BUILD_SECONDS, REPOSITORY, root_file_system
+from tests.systemd.container import run_in
+from tests.systemd.document import GUIDES, bash_blocks, sections
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]  # the first run on a machine makes a root file system
+
+BUILD_BUNDLE, INSTALL_BUNDLE = bash_blocks("install.md", "Install without network access")
+INSTALLED = f"""
+cd /tmp && cp /bundle/pinfold-*-offline-* .
+rm -r /usr/lib/python3*/ensurepip || true  # as if python3-venv were not installed
+{INSTALL_BUNDLE}
+pinfold --version
+test -s /etc/systemd/system/pinfold.service
+test -s /etc/pinfold/config.yaml
+getent group pinfold
+test -d /etc/pinfold/manifests
+systemd-analyze verify pinfold.service
+test -s /usr/local/share/man/man1/pinfold.1
+bash -ec '. /usr/local/share/bash-completion/completions/pinfold'
+pinfold config check
+pinfold demo > /dev/null
+echo reservedSystemCPUs: '"0-1"' > /etc/pinfold/config.yaml
+./pinfold-*-offline-*/install.sh > /dev/null
+cat /etc/pinfold/config.yaml
+"""
+DAMAGED = """
+cd /tmp && tar xf /bundle/pinfold-*.tar.gz && cd pinfold-*
+echo >> wheels/$(ls wheels | head -n 1)
+code=0; ./install.sh || code=$?
+echo exit $code
+test ! -e /opt/pinfold
+"""
+
+
+@pytest.fixture(scope="module")
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the checkout. All tests share it, so that the dependencies are installed only once."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    directory = tmp_path_factory.mktemp("install") / "clone"
+    generated = shutil.ignore_patterns(".venv*", ".*_cache", ".hypothesis", "__pycache__", "dist", "try")
+    shutil.copytree(REPOSITORY, directory, symlinks=True, ignore=generated)
+    return directory
+
+
+def shell(commands: str) -> list[str]:
+    # Other commands find a trial agent through a link in the cache directory.
+    setup = 'export PIP_CACHE_DIR="${PIP_CACHE_DIR:-$HOME/.cache/pip}" XDG_CACHE_HOME="$PWD/../cache"'
+    return ["bash", "-euo", "pipefail", "-c", f"{setup}\n{commands}"]
+
+
+def run_in_clone(commands: str, clone: Path) -> str:
+    done = subprocess.run(
+        shell(commands), cwd=clone, capture_output=True, text=True, timeout=BUILD_SECONDS, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def bundle(clone: Path) -> Path:
+    for tool, package in (("systemd-nspawn", "systemd-container"), ("mmdebstrap", "mmdebstrap")):
+        if shutil.which(tool) is None:
+            pytest.skip(f"needs {tool}: apt-get install {package}")
+    run_in_clone(BUILD_BUNDLE.replace("x86_64", platform.machine()), clone)
+    return clone / "dist"
+
+
+def inside(script: str, bundle: Path) -> subprocess.CompletedProcess[str]:
+    return run_in(root_file_system(), script, {"/bundle": bundle}, f"pinfold-bundle-{os.getpid()}")
+
+
+def test_documented_commands_build_the_wheel(clone: Path) -> None:
+    (commands,) = bash_blocks("install.md", "1. Build the wheel")
+    run_in_clone(commands, clone)
+    assert [path.name for path in clone.glob("dist/*.whl")] == [f"pinfold-{__version__}-py3-none-any.whl"]
+
+
+def test_trial_agent_runs_a_command_on_the_exclusive_cpu_of_the_sample_pod(clone: Path) -> None:
+    if len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("needs two CPUs")
+    start, run_pinned = bash_blocks("install.md", "Try pinfold without installing")
+    (add_pod,) = sections(GUIDES / "install.md")["Try pinfold without installing"]
+    log, activate = clone.with_name("agent.log"), ". .venv/bin/activate"
+    with log.open("w") as stream:
+        agent = subprocess.Popen(shell(start), cwd=clone, stdout=stream, stderr=stream, start_new_session=True)
+    try:
+        wait_until(lambda: "Press Ctrl-C" in log.read_text() or agent.poll() is not None, log.read_text, timeout=600)
+        assert agent.poll() is None, log.read_text()
+        admitted = "until pinfold status -o name | grep example; do sleep 0.1; done"
+        status = run_in_clone(f"{activate}\n{add_pod.replace('sleep 2', admitted)}", clone)
+        (cpu,) = re.findall(r"default/example +main +Guaranteed +(\d+) +exclusive", status)
+        assert run_in_clone(f"{activate}\n{run_pinned}", clone) == f"Cpus_allowed_list:\t{cpu}\n"
+    finally:
+        if agent.poll() is None:
+            os.killpg(agent.pid, signal.SIGINT)
+    assert agent.wait(PATIENCE_SECONDS) == 0, log.read_text()
+
+
+def test_bundle_installs_and_upgrades_without_network(bundle: Path) -> None:
+    done = inside(INSTALLED, bundle)
+    assert done.returncode == 0, done.stdout
+    assert f"pinfold {__version__} (commit " in done.stdout
+    assert "Nothing has been started" in done.stdout
+    assert 'reservedSystemCPUs: "0-1"\n' in done.stdout  # an upgrade leaves the configuration alone
+
+
+def test_a_damaged_bundle_installs_nothing(bundle: Path) -> None:
+    done = inside(DAMAGED, bundle)
+    assert done.returncode == 0, done.stdout
+    assert "the bundle is damaged: download it again; nothing has been installed" in done.stdout
+    assert "exit 3" in done.stdout

@@ -50,9 +50,11 @@ class AccountantOptions:
     silent_seconds: float = 120.0  # a node that sends nothing for this long is stale
     # how long after startup to wait for unknown nodes, if there are no Node objects
     settle_seconds: float = 30.0
-    patience_seconds: float = 60.0  # how long two sources may disagree before the larger value is used
+    # how long a node report and the API server may disagree on a pod's size before the larger size is charged
+    patience_seconds: float = 60.0
     fixed: frozenset[str] = frozenset()  # KAI settings that the local configuration overrides
-    untrusted_reports: bool = False  # nodes report over the network, so their reports are limited to their capacity
+    # node reports arrive over the network, so each node's reported charges are capped at its capacity
+    untrusted_reports: bool = False
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
         """Return these options merged with the charge and resize settings of KAI's Config, except for `fixed` options."""
@@ -141,16 +143,16 @@ class Accountant:
         )
         if changes.nodes:
             self.node_labels = {node.name: node.labels for node in self.known.objects.nodes}
-            self._set_capacities(before.objects.nodes, now)
+            self._update_node_capacities(before.objects.nodes, now)
         self._recompute_reported_charges(changes.groups, gpu_changed, now)
         knew_pods, self.pods_known = self.pods_known, self.pods_known or pods is not None or bool(changes.pods)
         if pods is not None and not self.pods_followed:
             self.pods_followed = True
             self.accounting.watch_pods(now)
         changed_pods = {**changes.pods, **(pods or {})}
-        touched = self._pod_groups_of(changed_pods)
+        touched = self._pod_groups_to_recheck(changed_pods)
         self._update_observed_pods(changed_pods, changes.groups, gpu_changed, now)
-        self._update_non_preemptible_pods(changes.groups, touched | self._pod_groups_of(changed_pods), now)
+        self._update_non_preemptible_pods(changes.groups, touched | self._pod_groups_to_recheck(changed_pods), now)
         if changes.groups is None or changes.groups:
             self.ledger_watch.follow(self.ledger.reservations)
         gone: Collection[str] = ()
@@ -166,7 +168,7 @@ class Accountant:
             self.rebuild_ledger(now)
         return gone
 
-    def _set_capacities(self, before: Iterable[ClusterNode], now: float) -> None:
+    def _update_node_capacities(self, before: Iterable[ClusterNode], now: float) -> None:
         old = {node.name: node for node in before}
         for node in self.known.objects.nodes:
             if old.pop(node.name, None) is not node:
@@ -202,7 +204,9 @@ class Accountant:
     def _update_observed_pods(
         self, changes: PodChanges, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
     ) -> None:
-        """Recompute the charges of the API server's pods that changed or belong to the given groups or nodes.
+        """Recompute the charges of pods from the API server.
+
+        A pod is recomputed if it changed, or if it belongs to one of the given pod groups or nodes.
 
         groups: the changed pod groups, or None for all.
         """
@@ -229,7 +233,7 @@ class Accountant:
         self.ledger_watch.settle(changes)
         self.ledger_watch.catch_up(changes, now)
 
-    def _pod_groups_of(self, uids: Iterable[str]) -> set[GroupKey]:
+    def _pod_groups_to_recheck(self, uids: Iterable[str]) -> set[GroupKey]:
         """Return the pod groups of these pods, if the profile supports semi-preemptible groups."""
         if self.options.queues.profile is not Profile.MAIN:
             return set()
@@ -292,11 +296,11 @@ class Accountant:
         if taken is Taken.APPLIED:
             first = report.node not in self.reports
             known = self.reports.get(report.node)
-            groups = self._pod_groups_of(
+            groups = self._pod_groups_to_recheck(
                 report.pods.keys() if known is None else report.pods.keys() | known.pods.keys()
             )
             touched = self._merge_report(report)
-            self._update_non_preemptible_pods((), groups | self._pod_groups_of(touched), now)
+            self._update_non_preemptible_pods((), groups | self._pod_groups_to_recheck(touched), now)
             self.ledger_watch.settle(touched)
             touched = [*touched, *self.accounting.observed_of(report.node)] if first else touched
             self.ledger_watch.catch_up(touched, now, first=first)
@@ -329,8 +333,8 @@ class Accountant:
         Call this when the ledger is missing or another replica was the leader. Existing reservations are retained.
         Growth that the API server reports shortly afterwards is also reserved.
 
-        Returns False if the rebuild is deferred until the API server's pods are known. Resize checks resume once the
-        rebuild runs or all possible reservations expire.
+        Returns False if the API server's pods are not known yet, which defers the rebuild. Resize checks then resume
+        after the rebuild, or after any lost reservations have expired.
         """
         return self.ledger_watch.rebuild(now, pods_known=self.pods_known)
 

@@ -58,7 +58,7 @@ def next_standing(standing: Standing, found: LeaseRecord | None, options: Electi
     Leadership ends immediately if the Lease has another holder or was cleanly released. An empty holder field alone
     does not end leadership.
     """
-    lost = found is not None and (found.holder not in ("", options.identity) or is_released(found))
+    lost = found is not None and (found.holder not in ("", options.identity) or is_lease_released(found))
     return replace(
         standing,
         seen=found,
@@ -74,7 +74,7 @@ def remaining(standing: Standing, options: ElectionOptions, now: float) -> float
     found = standing.seen
     if found is None or found.holder == options.identity:
         return 0.0
-    if is_released(found) or (not found.holder and standing.holds(now)):
+    if is_lease_released(found) or (not found.holder and standing.holds(now)):
         term = 0
     else:
         term = found.duration_seconds if found.duration_seconds > 0 else options.lease_seconds
@@ -114,7 +114,7 @@ def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, s
     return Standing(record, now, held_until, standing.term + begins)
 
 
-def is_released(found: LeaseRecord) -> bool:
+def is_lease_released(found: LeaseRecord) -> bool:
     """Return whether the last holder released the Lease cleanly.
 
     A Lease that never had a holder, or whose holder was removed by an edit, must expire instead.
@@ -152,6 +152,6 @@ def predecessor(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
 
     Returns "" if the Lease was released by an unknown holder, and None if it expired instead.
     """
-    if not is_released(claimed):
+    if not is_lease_released(claimed):
         return None
     return held.holder if held is not None and held.transitions == claimed.transitions else ""

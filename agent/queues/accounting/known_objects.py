@@ -1,6 +1,6 @@
 """The last known queue objects, and the changes between two versions of them.
 
-Comparing is slow, so it is separate from applying the changes, which blocks resize reviews.
+Computing the changes is slow. It is a separate step because applying changes blocks resize admission reviews.
 """
 
 from __future__ import annotations
@@ -94,7 +94,10 @@ def _index_pod_groups(groups: Sequence[PodGroup], before: KnownObjects) -> Mappi
 def split_into_batches(
     changes: ObjectChanges, pods: PodChanges | None, size: int
 ) -> Iterator[tuple[ObjectChanges, PodChanges | None]]:
-    """Split a change into batches of at most `size` pods or pod groups, so that reviews can run between them."""
+    """Split a change into batches of at most `size` pods or pod groups.
+
+    Admission reviews can run between the batches.
+    """
     groups, items = list(changes.groups or ()), list((pods or {}).items())
     none: PodChanges | None = None if pods is None else {}
     yield replace(changes, groups=None if changes.groups is None else set(groups[:size])), none

@@ -55,7 +55,7 @@ class Reservation:
     seen: CPUMemory  # the size that the pod is currently charged for
     expires: float  # the expiry time, on the caller's clock
     generation: int = 0  # the pod's generation with this resize; 0 if the API server does not track generations
-    # The pod's charge differed from its size at admission, so its node's next report may still predate this resize.
+    # The pod's charge differed from its size at admission. The node's next report may therefore predate this resize.
     behind: bool = False
 
     @property
@@ -89,9 +89,9 @@ class Reserved:
     def added_to(
         self, charges: Mapping[str, QueueCharge], wanted: Collection[str] | None = None
     ) -> dict[str, QueueCharge]:
-        """Return the charges with the reserved amounts filled in.
+        """Return the queue charges with their reserved amounts set.
 
-        wanted: the queues to fill in, or None for all.
+        wanted: the queues to update, or None for all.
         """
         result = dict(charges)
         for name in self.amounts.keys() if wanted is None else self.amounts.keys() & wanted:
@@ -167,7 +167,7 @@ def admit(
     )
     reserved = dict(charges)
     if reservation is not None:
-        # The check adds the growth itself, so count only the part of this pod's reservation that exceeds it.
+        # The resize check adds the new growth itself, so count only the rest of this pod's reservation.
         before = ledger.reservations.get(uid)
         rest = replace(reservation, target=_subtract_clamped(reservation.target, more))
         path = {queue.name for queue in ancestry(directory.queues, reservation.queue)}
@@ -176,7 +176,7 @@ def admit(
     if answer.reason is not ResizeReason.FITS or answer.group is None or reservation is None or more == NOTHING:
         return answer, ledger
     if uid not in ledger.reservations and len(ledger.reservations) >= limits.capacity:
-        return _ledger_full_rejection(answer, old, answer.group, limits.capacity), ledger
+        return _reject_for_full_ledger(answer, old, answer.group, limits.capacity), ledger
     return answer, ledger.changed({uid: reservation})
 
 
@@ -201,7 +201,7 @@ def _build_reservation(
     return Reservation(old.namespaced_name, group.queue, preemptible, target, seen, expires, generation, behind)
 
 
-def _ledger_full_rejection(answer: ResizeAnswer, pod: Pod, group: PodGroup, capacity: int) -> ResizeAnswer:
+def _reject_for_full_ledger(answer: ResizeAnswer, pod: Pod, group: PodGroup, capacity: int) -> ResizeAnswer:
     message = (
         f"resize rejected: pod {pod.namespaced_name} (PodGroup {group.name}), queue {group.queue}: the reservation ledger is "
         f"full, with {format_count(capacity, 'admitted resize')} in progress; try again when some resizes have finished"
@@ -308,7 +308,7 @@ def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
 
 
 def with_reserved(charges: Mapping[str, QueueCharge], ledger: Ledger, directory: Directory) -> dict[str, QueueCharge]:
-    """Return the charges with the reserved amounts of each queue and its descendants filled in."""
+    """Return the queue charges with their reserved amounts set, including the reservations of descendant queues."""
     return ledger.reserved(directory).added_to(charges)
 
 

@@ -162,7 +162,7 @@ class Handover:
     """The reservations and watch position that a previous leader passes to its successor."""
 
     reservations: Mapping[str, Reservation]
-    pod_event: int  # the resourceVersion of the last pod event that it received; 0 if there was none
+    pod_event: int  # the resourceVersion of the last pod event that the previous leader received; 0 if there was none
 
 
 class HandoverError(AgentError):
@@ -182,5 +182,5 @@ def decode_handover(data: bytes) -> Handover:
     if content.newer_schema:
         raise HandoverError(f"the ledger has schema {content.newer_schema}; this version reads up to {SCHEMA}")
     if content.damage or not event.isdigit():
-        raise HandoverError(f"not a ledger: {data[:40]!r}")
+        raise HandoverError(f"the ledger handover is corrupted: {data[:40]!r}")
     return Handover(content.found, int(event))

@@ -44,7 +44,7 @@ class LedgerWatch:
         self._limits = limits
         self._accounting = accounting
         self._observed = observed
-        self._lost_until = 0.0  # until this time, lost reservations may still be unexpired
+        self._lost_until = 0.0  # the time by which all lost reservations have expired
         self.unreadable_at = -inf  # when a stored ledger was found damaged or too new
         self._rebuilt = False
         self._catching_up_until = 0.0
@@ -71,7 +71,8 @@ class LedgerWatch:
                 expires=now + self._limits.ttl_seconds,
             )
         self.ledger = self.ledger.changed(merged)
-        self.settle([uid for uid in merged if uid in self._observed.pods])  # the watch may not have the others yet
+        # the other pods may not have appeared in the watch yet
+        self.settle([uid for uid in merged if uid in self._observed.pods])
 
     def settle(self, uids: Iterable[str]) -> None:
         """Release the reservations of pods that were deleted or whose growth is now charged."""
@@ -85,7 +86,7 @@ class LedgerWatch:
             }
             gone = [uid for uid in concerned if uid not in occupied]
             decided = self._stored_resize_targets(concerned)
-            kept = [uid for uid in concerned if self._may_predate_resize(uid, decided)]
+            kept = [uid for uid in concerned if self._is_charge_possibly_outdated(uid, decided)]
             self.ledger = settle(self.ledger, occupied, gone, decided, kept)
             self.follow(concerned)
 
@@ -95,7 +96,7 @@ class LedgerWatch:
         sizes = {uid: decided_size(reservations[uid], pods[uid]) for uid in uids if uid in charges}
         return {uid: size for uid, size in sizes.items() if size is not None}
 
-    def _may_predate_resize(self, uid: str, decided: Collection[str]) -> bool:
+    def _is_charge_possibly_outdated(self, uid: str, decided: Collection[str]) -> bool:
         """Return whether a pod may still be charged at its pre-resize size."""
         reservation = self.ledger.reservations[uid]
         if not reservation.generation or uid not in self._observed.charges:
@@ -146,7 +147,7 @@ class LedgerWatch:
     def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
         """Reserve pod growth that appears shortly after a ledger rebuild.
 
-        first: True for the pods of a node's first report, which are handled at any time after the rebuild.
+        first: True if the pods are from a node's first report. Their growth is reserved however late the report arrives.
         """
         if now < self._catching_up_until or (first and self._rebuilt):
             self._reserve_uncharged_growth(uids, now)

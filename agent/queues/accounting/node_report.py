@@ -39,7 +39,7 @@ from agent.queues.rules.workloads import Directory, is_preemptible, kept_once
 SCHEMA = 1
 MAX_BYTES = 8 * 1024 * 1024
 MAX_PODS = 5000  # per node; Kubernetes supports 110, and some clusters run several hundred
-_MAX_COUNT = 10**18  # pod annotations can be this large; such a pod must not invalidate the whole report
+_MAX_COUNT = 10**18  # a pod annotation can specify a count this large, which must not invalidate the whole report
 _MAX_NAME = 253
 _UID = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,126}[A-Za-z0-9])?")
 _NODE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
@@ -132,14 +132,14 @@ def decode_report(body: bytes) -> NodeReport:
     try:
         return _decode_report_fields(Field(json.loads(body)))
     except (ValueError, RecursionError) as error:
-        raise ReportError(f"report: not JSON: {str(error)[:200]}") from error
+        raise ReportError(f"report: invalid JSON: {str(error)[:200]}") from error
     except FieldError as error:
         raise ReportError(f"report: {error}") from error
 
 
 def _decode_report_fields(root: Field) -> NodeReport:
     if (schema := root.get("schema").integer()) != SCHEMA:
-        raise root.get("schema").error(f"{schema} is not supported, only {SCHEMA}")
+        raise root.get("schema").error(f"{schema} is not supported; the supported version is {SCHEMA}")
     node = root.get("node")
     if not _NODE.fullmatch(name := node.text(_MAX_NAME)):
         raise node.error(f"{name[:80]!r} is not a valid node name")
@@ -149,8 +149,8 @@ def _decode_report_fields(root: Field) -> NodeReport:
     gone = [_validate_uid(each.text(_MAX_NAME), each) for each in root.get("gone").elements(MAX_PODS)]
     return NodeReport(
         name,
-        _decode_stamp(root),
-        _decode_stamp(base) if base.present else None,
+        _decode_report_version(root),
+        _decode_report_version(base) if base.present else None,
         {uid: _decode_pod(pod) for uid, pod in pods.items() if uid not in ended},
         (*gone, *ended),
         decode_resources(root.get("allocatable")),
@@ -158,7 +158,7 @@ def _decode_report_fields(root: Field) -> NodeReport:
     )
 
 
-def _decode_stamp(root: Field) -> Stamp:
+def _decode_report_version(root: Field) -> Stamp:
     epoch, generation = root.get("epoch"), root.get("generation")
     number = generation.value
     if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < 2**63:

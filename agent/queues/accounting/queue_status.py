@@ -25,7 +25,7 @@ class StatusWatch:
         self._since = {
             name: self._since.get(name, now)
             for name, queue in totals.tree.queues.items()
-            if _has_status(queue) and status_charge(queue) != accounted_charge(totals.of(name))
+            if _has_status_amounts(queue) and status_charge(queue) != accounted_charge(totals.of(name))
         }
 
     def differing(self) -> Mapping[str, float]:
@@ -56,13 +56,13 @@ def accounted_charge(totals: QueueTotals) -> QueueCharge:
 def share_charge(share: QueueShare) -> QueueCharge:
     """Convert a queue's allocation in a snapshot to the units of the resize check."""
 
-    def whole(amounts: ResourceQuantities) -> CPUMemory:
+    def round_up_amounts(amounts: ResourceQuantities) -> CPUMemory:
         return CPUMemory(ceil(amounts.cpu), ceil(amounts.memory))
 
-    return QueueCharge(whole(share.allocated), whole(share.allocated_non_preemptible))
+    return QueueCharge(round_up_amounts(share.allocated), round_up_amounts(share.allocated_non_preemptible))
 
 
-def _has_status(queue: Queue) -> bool:
+def _has_status_amounts(queue: Queue) -> bool:
     return bool(queue.status.allocated or queue.status.allocated_non_preemptible or queue.status.requested)
 
 

@@ -58,24 +58,29 @@ def decide(
     group = pod_group_of(old, accountant.directory)
     queue = "" if group is None else group.queue
     path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-    charges, options = _queue_charges(accountant, path, now, _freed_by_downsize(accountant, old)), accountant.options
+    charges, options = (
+        _queue_charges(accountant, path, now, _charge_freed_by_downsize(accountant, old)),
+        accountant.options,
+    )
     directory = accountant.directory if group is None else _with_pod_preemptibility(accountant, group, old)
     if options.ledger is None:
         answer, ledger = decide_resize(old, new, directory, options.resize, charges), accountant.ledger
     else:
         args = (directory, options.resize, options.ledger, charges, _charged_size(accountant, old), now)
         answer, ledger = admit(accountant.ledger, old, new, *args)
-    unready = _unready_reason(accountant, queue, now) if _depends_on_charges(accountant, answer) else None
+    unready = _unready_reason(accountant, queue, now) if _needs_complete_accounting(accountant, answer) else None
     return answer, unready, ledger if reserve else accountant.ledger
 
 
 def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
     """Return whether the API server has a pod with this UID, name and pod group."""
 
-    def identity(each: Pod) -> tuple[str, str | None]:
+    def name_and_pod_group(each: Pod) -> tuple[str, str | None]:
         return each.namespaced_name, each.annotations.get(POD_GROUP_ANNOTATION)
 
-    return (known := accountant.observed.pods.get(uid_of(pod))) is not None and identity(known) == identity(pod)
+    return (known := accountant.observed.pods.get(uid_of(pod))) is not None and name_and_pod_group(
+        known
+    ) == name_and_pod_group(pod)
 
 
 def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
@@ -146,7 +151,7 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
     return refused
 
 
-def _freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
+def _charge_freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
     """Return the resources that an unreported downsize has freed: the pod's charge minus its current size.
 
     New growth of the pod uses this amount first.
@@ -194,7 +199,7 @@ def _unready_reason(accountant: Accountant, queue: str, now: float) -> Unready |
     return None if all(each.status.allocated for each in path) else Unready.NODES_MISSING
 
 
-def _depends_on_charges(accountant: Accountant, answer: ResizeAnswer) -> bool:
+def _needs_complete_accounting(accountant: Accountant, answer: ResizeAnswer) -> bool:
     """Return whether more complete accounting data could change the result of a resize check.
 
     Rejections are final, because more data can only add charges.

@@ -52,7 +52,8 @@ class _NodeState:
     claims: dict[str, PodCharge] = field(default_factory=dict)  # the charges after merging both sources
     differs: dict[str, float] = field(default_factory=dict)  # pods on which the sources differ, and since when
     trimmed: bool = False  # the report exceeds the node's capacity
-    sole_claimant: tuple[str] = field(init=False)  # (name,), shared by all pods that only this node claims
+    # the tuple (name,), allocated once and shared by all pods that are charged to this node only
+    sole_claimant: tuple[str] = field(init=False)
 
     def __post_init__(self) -> None:
         self.sole_claimant = (self.name,)
@@ -91,7 +92,7 @@ class Accounting:
         self.watched = True
         for node, state in self._nodes.items():
             if state.report is not None:
-                self._recount_pods(node, state.claims.keys() | (state.api or {}).keys(), now)
+                self._recompute_pod_charges(node, state.claims.keys() | (state.api or {}).keys(), now)
 
     def set_capacity(self, node: str, capacity: QueueAmounts | None, now: float) -> None:
         """Set the capacity that caps a node's reported charges; None if it is unknown."""
@@ -100,12 +101,12 @@ class Accounting:
         else:
             self._capacity[node] = capacity
         if (state := self._nodes.get(node)) is not None and state.report is not None:
-            self._recount_pods(node, (), now)
+            self._recompute_pod_charges(node, (), now)
 
     def take_report(self, node: str, stamp: Stamp, pods: PodCharges, now: float) -> Taken:
         """Apply a full report, which replaces all reported pods of the node."""
         state = self._get_or_create_node(node)
-        self._clear_stale(state)
+        self._clear_stale_flag(state)
         if state.stamp is not None and stamp <= state.stamp:
             return Taken.OLD
         before = state.report or {}
@@ -113,7 +114,9 @@ class Accounting:
         first = state.report is None
         state.stamp = self._stamps[node] = stamp
         state.report = _reuse_equal_charges(pods, state.api)
-        self._recount_pods(node, changed | state.claims.keys() | (state.api or {}).keys() if first else changed, now)
+        self._recompute_pod_charges(
+            node, changed | state.claims.keys() | (state.api or {}).keys() if first else changed, now
+        )
         return Taken.APPLIED
 
     def take_changes(
@@ -123,7 +126,7 @@ class Accounting:
         state = self._nodes.get(node)
         if state is None or state.report is None or state.stamp is None or state.stamp < base:
             return Taken.GAP
-        self._clear_stale(state)
+        self._clear_stale_flag(state)
         if stamp <= state.stamp:
             return Taken.OLD
         if state.stamp != base:
@@ -132,7 +135,7 @@ class Accounting:
         state.report.update(_reuse_equal_charges(changed, state.api))
         for uid in gone:
             state.report.pop(uid, None)
-        self._recount_pods(node, {*changed, *gone}, now)
+        self._recompute_pod_charges(node, {*changed, *gone}, now)
         return Taken.APPLIED
 
     def restate(self, node: str, pods: PodCharges, now: float) -> None:
@@ -141,14 +144,16 @@ class Accounting:
         if state is not None and state.report is not None:
             changed = {uid for uid, charge in pods.items() if state.report.get(uid, charge) != charge}
             state.report.update((uid, pods[uid]) for uid in changed)
-            self._recount_pods(node, changed, now)
+            self._recompute_pod_charges(node, changed, now)
 
     def observe(self, node: str, pods: PodCharges, now: float) -> None:
         """Set the charges of a node's pods as the API server lists them. The node UNPLACED has the unscheduled pods."""
         state = self._get_or_create_node(node)
         before = state.api or {}
         state.api = dict(pods)
-        self._recount_pods(node, {uid for uid in before.keys() | pods.keys() if before.get(uid) != pods.get(uid)}, now)
+        self._recompute_pod_charges(
+            node, {uid for uid in before.keys() | pods.keys() if before.get(uid) != pods.get(uid)}, now
+        )
 
     def observe_pod(self, node: str, uid: str, pod: PodCharge | None, now: float) -> None:
         """Update one of the API server's pods on a node. None removes it."""
@@ -158,34 +163,34 @@ class Accounting:
             state.api.pop(uid, None)
         else:
             state.api[uid] = pod
-        self._recount_pods(node, {uid}, now)
+        self._recompute_pod_charges(node, {uid}, now)
 
     def silent(self, node: str, since: float) -> None:
         """Mark a node as stale. `since` is the time of its last message."""
         state = self._nodes.get(node)
         if state is not None and node not in self._stale_since:
             self._stale_since[node] = since
-            for charge in self._charged_claims_of_node(state):
+            for charge in self._list_node_charges(state):
                 self._stale.add(charge)
-            self._recount_differing_pods(state)
+            self._recompute_mismatched_pods(state)
 
     def heard(self, node: str) -> None:
         """Mark a node as no longer stale."""
         if node in self._nodes:
-            self._clear_stale(self._nodes[node])
+            self._clear_stale_flag(self._nodes[node])
 
-    def _clear_stale(self, state: _NodeState) -> None:
+    def _clear_stale_flag(self, state: _NodeState) -> None:
         if self._stale_since.pop(state.name, None) is not None:
-            for charge in self._charged_claims_of_node(state):
+            for charge in self._list_node_charges(state):
                 self._stale.remove(charge)
-            self._recount_differing_pods(state)
+            self._recompute_mismatched_pods(state)
 
-    def _recount_differing_pods(self, state: _NodeState) -> None:
+    def _recompute_mismatched_pods(self, state: _NodeState) -> None:
         """Recompute the charges of pods whose reported and watched sizes differ, after a node goes stale or recovers."""
         if self.watched and state.differs:
-            self._recount_pods(state.name, list(state.differs), max(state.differs.values()))
+            self._recompute_pod_charges(state.name, list(state.differs), max(state.differs.values()))
 
-    def _charged_claims_of_node(self, state: _NodeState) -> Iterator[PodCharge]:
+    def _list_node_charges(self, state: _NodeState) -> Iterator[PodCharge]:
         """Yield the pod charges from this node that are included in the queue totals."""
         for uid in state.claims:
             yield from (charge for node, charge in self._charged_claims_of_pod(uid) if node == state.name)
@@ -198,7 +203,7 @@ class Accounting:
         state = self._nodes.get(node)
         if state is not None:
             state.report = state.api = None
-            self._recount_pods(node, list(state.claims), now)
+            self._recompute_pod_charges(node, list(state.claims), now)
             self._differing.discard(node)
             del self._nodes[node]
             self._stale_since.pop(node, None)
@@ -210,7 +215,7 @@ class Accounting:
             since, node, uid = self._waiting.popleft()
             state = self._nodes.get(node)
             if state is not None and state.differs.get(uid) == since:
-                self._recount_pods(node, (uid,), now)
+                self._recompute_pod_charges(node, (uid,), now)
 
     def move_to(self, tree: QueueTree) -> None:
         """Switch to a new queue tree."""
@@ -285,10 +290,10 @@ class Accounting:
                 self._stamps[name] = None
         return state
 
-    def _recount_pods(self, node: str, uids: Iterable[str], now: float) -> None:
+    def _recompute_pod_charges(self, node: str, uids: Iterable[str], now: float) -> None:
         """Recompute the charges of these pods on a node, and update the queue totals."""
         state = self._nodes[node]
-        for uid, new in self._merged_charges(state, uids, now).items():
+        for uid, new in self._merge_and_cap_charges(state, uids, now).items():
             old = state.claims.get(uid)
             if new == old:
                 continue
@@ -310,18 +315,20 @@ class Accounting:
         else:
             self._differing.discard(node)
 
-    def _merged_charges(self, state: _NodeState, uids: Iterable[str], now: float) -> Mapping[str, PodCharge | None]:
+    def _merge_and_cap_charges(
+        self, state: _NodeState, uids: Iterable[str], now: float
+    ) -> Mapping[str, PodCharge | None]:
         """Return the charges of these pods, merged from the node report and the API server.
 
         Charges are capped to the node's capacity. Capping can affect the node's other pods, so the result may include them.
         """
-        views = {uid: self._merged_charge(state, uid, now) for uid in uids}
+        views = {uid: self._merge_pod_charge(state, uid, now) for uid in uids}
         capacity = self._capacity.get(state.name) if self.watched or self._untrusted else None
         reports_more = state.report is not None and (state.api is None or bool(state.differs))
         if not state.trimmed and (capacity is None or not reports_more):
             return views
-        views |= {uid: self._merged_charge(state, uid, now) for uid in state.claims if uid not in views}
-        trimmed = {} if capacity is None else _capped_to_capacity(views, state.api or {}, capacity)
+        views |= {uid: self._merge_pod_charge(state, uid, now) for uid in state.claims if uid not in views}
+        trimmed = {} if capacity is None else _cap_charges_to_capacity(views, state.api or {}, capacity)
         state.trimmed = bool(trimmed)
         return views | trimmed
 
@@ -336,7 +343,7 @@ class Accounting:
             if queue := self._counted.pop(uid)[1].queue:
                 discard(self._of_queue, queue, uid)
             self._conflicts.pop(uid, None)
-        if new := _select_claims_to_charge(
+        if new := _deduplicate_pod_charges(
             [(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]
         ):
             for node, charge in new:
@@ -359,7 +366,7 @@ class Accounting:
         if left != NO_AMOUNTS:
             self._unpaid[node] = left
 
-    def _merged_charge(self, state: _NodeState, uid: str, now: float) -> PodCharge | None:
+    def _merge_pod_charge(self, state: _NodeState, uid: str, now: float) -> PodCharge | None:
         """Return a pod's charge merged from the node report and the API server, without the cap to the node's capacity."""
         seen = None if state.api is None else state.api.get(uid)
         reported = seen if state.report is None else state.report.get(uid)
@@ -379,19 +386,19 @@ class Accounting:
         return (reported or seen) if reported is None or seen is None else larger(reported, seen)
 
 
-def _select_claims_to_charge(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
+def _deduplicate_pod_charges(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
     """Deduplicate the charges of a pod that several nodes report, and return them largest first.
 
-    Only charges that the largest one covers are dropped. This prevents one node from cancelling the charge of another
+    A charge is dropped only if the largest charge includes it, so that one node cannot cancel the charge of another
     node's pod. The result is independent of report order.
     """
     if len(claims) < 2:
         return claims
     first, *others = sorted(claims, key=lambda claim: (claim[0] != UNPLACED, *claim[1][3:], claim[0]), reverse=True)
-    return [first, *(each for each in others if each[0] != UNPLACED and not _charge_covers(first[1], each[1]))]
+    return [first, *(each for each in others if each[0] != UNPLACED and not _includes_charge(first[1], each[1]))]
 
 
-def _charge_covers(charge: PodCharge, other: PodCharge) -> bool:
+def _includes_charge(charge: PodCharge, other: PodCharge) -> bool:
     return (
         charge.queue == other.queue
         and (other.preemptible or not charge.preemptible)
@@ -399,7 +406,7 @@ def _charge_covers(charge: PodCharge, other: PodCharge) -> bool:
     )
 
 
-def _capped_to_capacity(
+def _cap_charges_to_capacity(
     views: Mapping[str, PodCharge | None], api: PodCharges, capacity: QueueAmounts
 ) -> dict[str, PodCharge]:
     """Scale down a node's reported pod charges to fit the node's capacity, and return the reduced charges.

@@ -43,18 +43,20 @@ class Capture:
     ledger: Ledger
     # the accounted nodes with the stamp of their last report; None if only the API server's pods are known
     nodes: Mapping[str, Stamp | None]
-    stale_since: Mapping[str, float]  # by stale node
+    stale_since: Mapping[str, float]  # the time of each stale node's last message
     missing: frozenset[str]  # nodes with no accounting data
 
     complete: bool
     has_objects: bool
     allocatable: Mapping[str, ResourceQuantities]
 
-    disagreements: Mapping[str, Mapping[str, float]]  # the start time, by node and pod UID
+    # when each mismatch between a node report and the API server began, by node and pod UID
+    disagreements: Mapping[str, Mapping[str, float]]
     status_differs: Mapping[str, float]
     problems: tuple[AgentError | QueueProblem, ...]
     options: QueueOptions
-    outdated_since: float | None = None  # the last sync with the API server, if that was too long ago
+    # the time of the last sync with the API server; None unless the cached objects are stale
+    outdated_since: float | None = None
     labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # by node
     unpaid: Mapping[str, QueueAmounts] = field(default_factory=dict)  # by node, the resources of pods without a queue
     objects: QueueObjects = field(default_factory=QueueObjects)  # the last objects read, for shards and settings
@@ -206,7 +208,7 @@ def view_of(
     ):
         amounts = before.total
     else:
-        amounts = _shared_capacity(taken)
+        amounts = _capacity_available_to_queues(taken)
     if before is None:
         shares = status_shares(tree) if from_status else taken.totals.shares()
         fair = divide_cluster(tree, shares, amounts, taken.options)
@@ -265,7 +267,7 @@ def _find_violations(
             yield from violations_of(share, options.profile)
 
 
-def _shared_capacity(taken: Capture) -> ResourceQuantities:
+def _capacity_available_to_queues(taken: Capture) -> ResourceQuantities:
     """Return the capacity available to queues: the ready nodes' capacity minus the pods without a queue.
 
     Nodes are added in name order, so that the float sums are reproducible.

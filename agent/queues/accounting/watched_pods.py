@@ -12,7 +12,8 @@ from agent.model.pod import Pod
 from agent.queues.rules.workloads import kept_once, queue_annotations, queue_labels, slim
 
 _MAX_TEMPLATES = 2000
-_MAX_READS = 100_000  # bounds the caches that grow with the number of pods, such as those of labels
+# clear the caches after this many pods, because some of them, such as the label cache, grow with every pod
+_MAX_READS = 100_000
 
 
 class WatchedPods:
@@ -29,7 +30,8 @@ class WatchedPods:
         self._reader = QueuePods()
         self._reads = 0
         self._shared: dict[int, Any] = {}
-        # By the id of a template's containers: a pod that prevents the id from being reused, and its compact form.
+        # Keyed by the id() of a template's containers. Each value is a pod, which keeps that id() in use, and its
+        # compact copy.
         self._templates: dict[int, tuple[Pod, Pod]] = {}
 
     def read(self, document: Mapping[str, Any]) -> Pod:

@@ -171,7 +171,7 @@ def _apply_option_overrides(root: Field, options: QueueOptions) -> QueueOptions:
 
 def _decode_pod_field(field: Field) -> Pod:
     if not isinstance(field.value, dict):
-        raise field.error("must be a pod")
+        raise field.error("must be a Pod object")
     try:
         return decode_pod(field.value)
     except AgentError as error:

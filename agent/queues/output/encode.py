@@ -207,7 +207,7 @@ def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
 
 
 def _encode_take_back(found: TakeBack) -> dict[str, Any]:
-    """Encode a take-back: a reclaim that the evicted jobs could immediately reverse."""
+    """Encode a reversible reclaim, in which the evicted jobs could immediately reclaim the resources again."""
     return {
         "kind": found.kind.value,
         "queue": found.queue,
@@ -255,7 +255,7 @@ def encode_view(view: AccountantView) -> dict[str, Any]:
     """Encode an accountant's queue status, with its missing and stale nodes."""
     document = encode_snapshot(view.snapshot, list(view.violations))
     for share in document["queues"]:
-        share |= _encode_reserved_and_stale(view, share["name"])
+        share |= _encode_reserved_and_stale_amounts(view, share["name"])
     taken = view.capture
     return {
         "time": moment(taken.taken),
@@ -267,7 +267,7 @@ def encode_view(view: AccountantView) -> dict[str, Any]:
     }
 
 
-def _encode_reserved_and_stale(view: AccountantView, name: str) -> dict[str, Any]:
+def _encode_reserved_and_stale_amounts(view: AccountantView, name: str) -> dict[str, Any]:
     found: dict[str, Any] = {"reserved": _encode_cpu_memory(view.reserved.get(name, NOTHING))}
     if name in view.stale:
         found["stale"] = quantities(view.stale[name].allocated.quantities())
@@ -283,8 +283,10 @@ def encode_queue(view: AccountantView, name: str, jobs: Iterable[Job]) -> dict[s
     path = [each.name for each in view.tree.path(name)]
     return {
         "time": moment(view.capture.taken),
-        "queue": {**_encode_share(view.shares[name]), **_encode_reserved_and_stale(view, name)},
-        "path": [{**_encode_share(view.shares[each]), **_encode_reserved_and_stale(view, each)} for each in path],
+        "queue": {**_encode_share(view.shares[name]), **_encode_reserved_and_stale_amounts(view, name)},
+        "path": [
+            {**_encode_share(view.shares[each]), **_encode_reserved_and_stale_amounts(view, each)} for each in path
+        ],
         "children": list(view.tree.children.get(name, ())),
         "fairShare": [encode_step(step) for step in view.fair.derivation(view.tree, name)],
         "violations": [_encode_violation(each) for each in view.violations if each.queue in path],

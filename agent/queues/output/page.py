@@ -233,17 +233,19 @@ def _render_bar(
     over: bool,
     says: str,
 ) -> str:
-    def css_percentage(amount: float) -> str:
+    def format_css_percentage(amount: float) -> str:
         return f"{min(100.0, max(0.0, amount / full * 100)):.4g}%"
 
-    parts = [f'<i class="held{" over" if over else ""}" style="width:{css_percentage(held)}"></i>']
+    parts = [f'<i class="held{" over" if over else ""}" style="width:{format_css_percentage(held)}"></i>']
     if fixed > 0:
-        parts.append(f'<i class="fixed" style="width:{css_percentage(fixed)}"></i>')
+        parts.append(f'<i class="fixed" style="width:{format_css_percentage(fixed)}"></i>')
     if coming > 0:
-        parts.append(f'<i class="reserved" style="left:{css_percentage(held)};width:{css_percentage(coming)}"></i>')
+        parts.append(
+            f'<i class="reserved" style="left:{format_css_percentage(held)};width:{format_css_percentage(coming)}"></i>'
+        )
     for kind, amount in (("quota", quota), ("fair", fair), ("limit", limit)):
         if amount != UNLIMITED and (amount > 0 or kind == "limit"):
-            parts.append(f'<i class="mark {kind}" style="left:{css_percentage(amount)}"></i>')
+            parts.append(f'<i class="mark {kind}" style="left:{format_css_percentage(amount)}"></i>')
     return f'<span class="bar" role="img" aria-label="{says}">{"".join(parts)}</span>'
 
 

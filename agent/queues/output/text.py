@@ -94,19 +94,20 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
         share, divided = shares[queue.name], f"in {queue.parent}" if queue.parent else "in the cluster"
         for position, (resource, steps) in enumerate(zip(RESOURCES, fair.phases(tree, queue.name), strict=True)):
 
-            def amount(number: float, of: ResourceName = resource) -> str:
+            def format_value(number: float, of: ResourceName = resource) -> str:
                 return format_amount(of, number)
 
             given = [dict(step.amounts) for step in steps]
-            quota, over_quota, left_over = (amount(each["given"]) for each in given)
-            fair_share, of = (amount(given[0][key]) for key in ("fair share", "of"))
+            quota, over_quota, left_over = (format_value(each["given"]) for each in given)
+            fair_share, of = (format_value(given[0][key]) for key in ("fair share", "of"))
             usage = "".join(f", {label} {value:g}" for label, value in steps[1].values)
             reduced = steps[0].rule is QueueRule.DESERVED_BY_PRIORITY
             yield (
                 f"queue {queue.name}, {resource}: fair share {fair_share} of {of} {divided}"
                 f" = quota {quota} + over-quota {over_quota} + rounding remainder {left_over}"
-                f" (requested {amount(share.request[position])}, quota {amount(queue.deserved[position])},"
-                f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g}{usage})"
+                f" (requested {format_value(share.request[position])}, quota {format_value(queue.deserved[position])},"
+                f" limit {format_value(queue.limit[position])},"
+                f" over-quota weight {queue.over_quota_weight[position]:g}{usage})"
                 + ("; quotas exceed the capacity and are assigned by priority" if reduced else "")
             )
 
@@ -194,10 +195,10 @@ def resize_lines(answer: ResizeAnswer) -> Iterator[str]:
 
 
 _DECISIONS = {
-    EventKind.ALLOCATED: "it fits without victims",
-    EventKind.CONSOLIDATED: "it fits if running pods move to other nodes",
+    EventKind.ALLOCATED: "the job fits without evictions",
+    EventKind.CONSOLIDATED: "the job fits if running pods move to other nodes",
     EventKind.RECLAIMED: "reclaim",
-    EventKind.PREEMPTED: "preempt lower-priority pods in its queue",
+    EventKind.PREEMPTED: "preempt lower-priority pods in the job's queue",
 }
 
 
@@ -335,7 +336,7 @@ def remark_lines(view: AccountantView) -> Iterator[str]:
     for node in sorted(taken.missing):
         yield f"missing: node {node} has not reported"
     for node, since in sorted(taken.stale_since.items()):
-        yield f"stale: node {node} has not reported since {time_of_day(since)}; it is still charged"
+        yield f"stale: node {node} has not reported since {time_of_day(since)}; its pods still count against their queues"
     for queue, since in taken.status_differs.items():
         yield f"disagreement: Queue.status of {queue} has differed from the accountant's sums since {time_of_day(since)}"
 

@@ -83,7 +83,7 @@ def explained(answer: CapacityAnswer) -> str:
             if amounts["requested"] <= amounts["bound"]
             else ""
         )
-        return f"{answer.message}; it {frees}needs a limit of {more}"
+        return f"{answer.message}; the job {frees}needs a limit of {more}"
     return f"{answer.message}, or set a quota of {more}"
 
 
@@ -124,15 +124,17 @@ def non_preemptible_over_quota(
         return CapacityAnswer(True, ())
     path = ancestry(shares, queue)
     checks = [(share, share.allocated_non_preemptible, share.queue.deserved) for share in path]
-    return _check_bounds(QueueRule.QUOTA, NON_PREEMPTIBLE_OVER_QUOTA, checks, requested, options.profile.tolerance)
+    return _check_limits_or_quotas(
+        QueueRule.QUOTA, NON_PREEMPTIBLE_OVER_QUOTA, checks, requested, options.profile.tolerance
+    )
 
 
 def _check_limits(path: Sequence[QueueShare], requested: ResourceQuantities, options: QueueOptions) -> CapacityAnswer:
     checks = [(share, share.allocated, share.queue.limit) for share in path]
-    return _check_bounds(QueueRule.LIMIT, OVER_LIMIT, checks, requested, options.profile.tolerance)
+    return _check_limits_or_quotas(QueueRule.LIMIT, OVER_LIMIT, checks, requested, options.profile.tolerance)
 
 
-def _check_bounds(
+def _check_limits_or_quotas(
     rule: QueueRule,
     reason: str,
     checks: Iterable[tuple[QueueShare, ResourceQuantities, ResourceQuantities]],

@@ -24,7 +24,7 @@ from agent.queues.rules.tree import QueueTree, ancestry
 from agent.queues.rules.workloads import SCHEDULER_NAME, Directory, is_preemptible, pod_group_of, queue_of
 
 NANO = 10**9
-_MILLI = 10**6  # billionths in a thousandth
+_MILLI = 10**6  # the number of billionths in one milli-unit, such as a millicore
 GPU_HUNDREDTH = NANO // 100
 
 # namespaces of the pods that KAI creates for shared GPUs and for autoscalers
@@ -79,8 +79,8 @@ class PodCharge(NamedTuple):
 def larger(a: PodCharge, b: PodCharge) -> PodCharge:
     """Merge two sources' charges for one pod.
 
-    The result has the larger amounts, and the queue of `a`, falling back to the queue of `b`. It is non-preemptible if
-    either charge is.
+    The result has the larger amounts. Its queue is that of `a`, or that of `b` if `a` has none. It is non-preemptible
+    if either charge is.
     """
     return PodCharge(
         a.pod,

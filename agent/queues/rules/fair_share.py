@@ -27,11 +27,12 @@ class Division:
     resource: ResourceName
     amount: float  # the total to divide
     names: tuple[str, ...]
-    deserved: Sequence[float]  # the result of the deserved quota phase
-    left_over: Mapping[int, float]  # the assigned rounding remainders, by position
+    deserved: Sequence[float]  # each queue's share after the deserved quota phase
+    left_over: Mapping[int, float]  # the rounding remainder assigned to each queue, by index in `names`
     fair_share: Sequence[float]  # the sum of all three phases
     unassigned: float  # the remainder; negative if the quotas alone exceed the amount
-    reduced: Collection[int] = ()  # positions that got less than their quota under `quota_by_priority`
+    # the indexes of the queues that were assigned less than their quota under `quota_by_priority`
+    reduced: Collection[int] = ()
     usage: Sequence[float] = ()  # past usage, as a fraction of the cluster's capacity
 
 
@@ -52,7 +53,7 @@ class FairShares:
 
     def phases(self, tree: QueueTree, name: str) -> tuple[tuple[QueueStep, QueueStep, QueueStep], ...]:
         """Return the queue's deserved quota, over-quota and rounding remainder steps for each resource."""
-        return tuple(_derivation_steps(division, name) for division in self.divisions[tree.queues[name].parent])
+        return tuple(_build_derivation_steps(division, name) for division in self.divisions[tree.queues[name].parent])
 
 
 def divide_cluster(
@@ -84,7 +85,7 @@ def divide_cluster(
             continue
         amounts = result[parent] if parent else total
         group = [replace(shares[name], usage=usage[name]) if usage else shares[name] for name in names]
-        levels = _priority_levels(group)
+        levels = _group_by_priority(group)
         cpu, memory, gpu = (
             _divide_resource(resource, position, amount, names, group, levels, options)
             for position, (resource, amount) in enumerate(zip(RESOURCES, amounts, strict=True))
@@ -122,7 +123,7 @@ def _parents_to_recompute(
     return due
 
 
-def _priority_levels(group: Sequence[QueueShare]) -> list[list[int]]:
+def _group_by_priority(group: Sequence[QueueShare]) -> list[list[int]]:
     """Group the positions of the queues by priority, highest priority first."""
     by_priority: dict[int, list[int]] = {}
     for position, share in enumerate(group):
@@ -157,7 +158,8 @@ def _divide_resource(
     usage = [share.usage[index] for share in group]
     if remainder > 0:
         weights = [share.queue.over_quota_weight[index] for share in group]
-        owed: list[dict[int, float]] = []  # by level: position -> the fraction of a unit lost to rounding down
+        # for each priority level: queue index -> the fraction of a unit lost to rounding down
+        owed: list[dict[int, float]] = []
         for level in levels:
             remainder, fractions = _distribute_over_quota(remainder, level, most, weights, usage, fair, options.k_value)
             if options.profile is Profile.MAIN:
@@ -213,7 +215,7 @@ def _distribute_over_quota(
             else 0.0
             for position in unsatisfied
         ]
-        # not sum(): since Python 3.12 it compensates for rounding, and upstream does not
+        # Avoid sum(): since Python 3.12 it compensates for rounding errors, so its result would differ from KAI's.
         total_adjusted = reduce(add, adjusted_weights)
         if total_adjusted == 0:
             break
@@ -252,7 +254,7 @@ def _distribute_remainder(
     """
     if remainder <= 0 or not fractions:
         return remainder
-    # positions are in the order of names
+    # queue indexes are already sorted by name
     order = sorted((-fraction, group[position].queue.created, position) for position, fraction in fractions.items())
     for position in map(itemgetter(2), order):
         if remainder <= 0:
@@ -264,7 +266,7 @@ def _distribute_remainder(
     return remainder
 
 
-def _derivation_steps(division: Division, name: str) -> tuple[QueueStep, QueueStep, QueueStep]:
+def _build_derivation_steps(division: Division, name: str) -> tuple[QueueStep, QueueStep, QueueStep]:
     position = division.names.index(name)
     deserved, fair = division.deserved[position], division.fair_share[position]
     left_over = division.left_over.get(position, 0.0)
@@ -272,12 +274,12 @@ def _derivation_steps(division: Division, name: str) -> tuple[QueueStep, QueueSt
 
     usage = division.usage[position] if division.usage else 0.0
 
-    def step(rule: QueueRule, given: float, *values: tuple[str, float]) -> QueueStep:
+    def build_step(rule: QueueRule, given: float, *values: tuple[str, float]) -> QueueStep:
         amounts = (("given", given), ("of", division.amount), ("fair share", fair))
         return QueueStep(rule, name, given > 0, division.resource, amounts, values)
 
     return (
-        step(QueueRule.DESERVED_BY_PRIORITY if position in division.reduced else QueueRule.DESERVED, deserved),
-        step(QueueRule.OVER_QUOTA, over_quota, *([("past usage", usage)] if usage else [])),
-        step(QueueRule.LEFT_OVER, left_over),
+        build_step(QueueRule.DESERVED_BY_PRIORITY if position in division.reduced else QueueRule.DESERVED, deserved),
+        build_step(QueueRule.OVER_QUOTA, over_quota, *([("past usage", usage)] if usage else [])),
+        build_step(QueueRule.LEFT_OVER, left_over),
     )

@@ -56,13 +56,15 @@ class QueueOptions:
     spread: tuple[str, ...] = ()  # "gpu" spreads pods with GPUs across nodes; "cpu" spreads pods without
     consolidating_reclaim: bool = True  # a victim that moves to another node does not count as reclaimed
     scheduling_signatures: bool = True  # an action skips jobs that are no smaller than one that already failed
-    # pinfold extension: victims to examine before searches are shortened; takes a few seconds
+    # pinfold extension: the number of victims to examine before searches are shortened; the default takes a few seconds
     search_effort: int = 20_000
     quota_by_priority: bool = False  # pinfold extension: assign quotas in priority order if they exceed the capacity
     # by queue name, as a fraction of the cluster's capacity
     past_usage: Mapping[str, ResourceQuantities] = field(default_factory=dict, hash=False)
-    k_value_given: bool = field(default=False, compare=False)  # set explicitly, so the user expects an effect
-    ignored_settings: tuple[str, ...] = ()  # names in KAI's objects that have no equivalent here; results report them
+    # the user set `k_value` explicitly, and so expects it to have an effect
+    k_value_given: bool = field(default=False, compare=False)
+    # KAI settings that pinfold does not implement; they are listed in the results
+    ignored_settings: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "k_value", max(0.0, self.k_value))

@@ -16,7 +16,7 @@ from agent.model.queue import UNLIMITED, ZERO, QueueShare, ResourceQuantities
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.quantities import allocatable_share, fits, minus, over_fair_share, plus
 
-_NO_SHARE_FACTOR = 1000.0  # as upstream: usage of a resource with no allocatable share is multiplied by this
+_NO_SHARE_FACTOR = 1000.0  # as in KAI: the multiplier for the usage of a resource whose allocatable share is 0
 
 
 class OrderRule(StrEnum):
@@ -105,28 +105,28 @@ def compare(left: Contender, right: Contender, total: ResourceQuantities, option
     The comparison is not antisymmetric: as upstream, the right queue wins a complete tie. `in_order` breaks such ties
     by name.
     """
-    return _compare(standing(left, total, options), standing(right, total, options), options)
+    return _compare_queue_sort_keys(standing(left, total, options), standing(right, total, options), options)
 
 
-def _compare(left: Standing, right: Standing, options: QueueOptions) -> Order:
-    if options.queue_priority_in_quota_reclaim and _in_quota_with_different_priority(left, right):
-        return _order_by_rule(OrderRule.IN_QUOTA_PRIORITY, left.values[2], right.values[2])
+def _compare_queue_sort_keys(left: Standing, right: Standing, options: QueueOptions) -> Order:
+    if options.queue_priority_in_quota_reclaim and _is_ordered_by_in_quota_priority(left, right):
+        return _build_comparison_result(OrderRule.IN_QUOTA_PRIORITY, left.values[2], right.values[2])
     for rule, ours, theirs in zip(_BY_QUEUE, left.values, right.values, strict=True):
         if ours != theirs:
-            return _order_by_rule(rule, ours, theirs)
+            return _build_comparison_result(rule, ours, theirs)
     left_larger = not fits(left.share, right.share, options.profile.tolerance)
     right_larger = not fits(right.share, left.share, options.profile.tolerance)
     if left_larger != right_larger:
-        return _order_by_rule(OrderRule.ALLOCATABLE_SHARE, left_larger, right_larger)
-    return _order_by_rule(OrderRule.CREATION_TIME, left.created, right.created)
+        return _build_comparison_result(OrderRule.ALLOCATABLE_SHARE, left_larger, right_larger)
+    return _build_comparison_result(OrderRule.CREATION_TIME, left.created, right.created)
 
 
-def _in_quota_with_different_priority(left: Standing, right: Standing) -> bool:
+def _is_ordered_by_in_quota_priority(left: Standing, right: Standing) -> bool:
     """Return whether two queues differ in priority and both stay within quota after starting their next job."""
     return not left.values[1] and not right.values[1] and left.values[2] != right.values[2]
 
 
-def _order_by_rule(rule: OrderRule, left: float, right: float) -> Order:
+def _build_comparison_result(rule: OrderRule, left: float, right: float) -> Order:
     return Order(left < right, rule, left, right)
 
 
@@ -145,12 +145,12 @@ def comes_first(left: Standing, right: Standing, options: QueueOptions) -> bool:
     """Return whether the left queue is scheduled first. A complete tie is broken by name."""
     if left.enters is not None and right.enters is not None and left.enters != right.enters:
         return left.enters
-    if not options.queue_priority_in_quota_reclaim or not _in_quota_with_different_priority(left, right):
+    if not options.queue_priority_in_quota_reclaim or not _is_ordered_by_in_quota_priority(left, right):
         if left.values != right.values:
             return left.values < right.values
         if left.share == right.share:
             return (left.created, left.name) < (right.created, right.name)
-    order = _compare(left, right, options)
+    order = _compare_queue_sort_keys(left, right, options)
     if order.rule is OrderRule.CREATION_TIME and order.left == order.right:
         return left.name < right.name
     return order.left_first

@@ -36,7 +36,7 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueLevel:
-    """The two queues that a reclaim compares, taken where the reclaimer's and the victim's paths from the root diverge."""
+    """The two queues that a reclaim compares: the reclaimer's and the victim's ancestors below their lowest common ancestor."""
 
     reclaimer_side: QueueShare
     victim_side: QueueShare
@@ -57,7 +57,7 @@ class ReclaimResult:
 
     allowed: bool
     steps: tuple[QueueStep, ...]
-    # the victims of a scenario that a strategy allows, in order, up to the first rejected one
+    # the victims that a strategy allows, in order, up to the first rejected victim
     taken: tuple[AllowedVictim, ...] = ()
 
     @property
@@ -107,17 +107,17 @@ def _within_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Check that every resource is within its bound. A failed step names the resource that exceeds its bound."""
-    return _check_bound(rule, share, held, bounds, options, holds_within=True, label="would be")
+    return _compare_with_bounds(rule, share, held, bounds, options, holds_within=True, label="would be")
 
 
 def _exceeds_bound_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Check that at least one resource exceeds its bound. A passed step names that resource."""
-    return _check_bound(rule, share, held, bounds, options, holds_within=False, label="held")
+    return _compare_with_bounds(rule, share, held, bounds, options, holds_within=False, label="held")
 
 
-def _check_bound(
+def _compare_with_bounds(
     rule: QueueRule,
     share: QueueShare,
     held: ResourceQuantities,
@@ -216,7 +216,7 @@ class ReclaimScenario:
     def _select_quota_strategy(self, level: QueueLevel, held: ResourceQuantities) -> Strategy | QueueStep:
         """Return the quota-based reclaim strategy that allows an eviction, or the failed check if none does."""
         theirs = level.victim_side
-        under_quota = self._reclaimer_under_quota(level.reclaimer_side)
+        under_quota = self._check_reclaimer_under_quota(level.reclaimer_side)
         if not under_quota.holds:
             return under_quota
         over_quota = _exceeds_bound_step(QueueRule.GUARANTEE_QUOTA, theirs, held, theirs.queue.deserved, self._options)
@@ -228,7 +228,7 @@ class ReclaimScenario:
             return Strategy.IN_QUOTA_QUEUE_PRIORITY
         return _priority_step(level, holds=False)
 
-    def _reclaimer_under_quota(self, side: QueueShare) -> QueueStep:
+    def _check_reclaimer_under_quota(self, side: QueueShare) -> QueueStep:
         name = side.queue.name
         if name not in self._under_quota:
             held = plus(side.allocated, self._reclaimer.resources)
@@ -274,7 +274,7 @@ class ReclaimScenario:
             our_share, their_share = ours.fair_share[position], sibling.fair_share[position]
             if their_share <= 0:  # zero or unlimited: upstream never fails this comparison
                 continue
-            our_saturation = _saturation(held[position], our_share)
+            our_saturation = _saturation_ratio(held[position], our_share)
             their_saturation = left[position] / their_share
             if our_saturation > 1 and our_saturation * self._options.saturation_multiplier >= their_saturation:
                 return QueueStep(
@@ -298,7 +298,7 @@ def _resource_mask(amounts: ResourceQuantities) -> int:
     return (amounts[0] > 0) | (amounts[1] > 0) << 1 | (amounts[2] > 0) << 2
 
 
-def _saturation(held: float, fair_share: float) -> float:
+def _saturation_ratio(held: float, fair_share: float) -> float:
     if fair_share == 0:
         return inf if held > 0 else 0.0
     return 0.0 if fair_share == UNLIMITED else held / fair_share
@@ -310,7 +310,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
     With the job's request added, its own queue must stay within its fair share and, for a non-preemptible job, within
     its quota. Ancestors are not checked, and the in-quota priority option has no effect here.
     """
-    share = _reclaimer_share(shares, reclaimer.queue)
+    share = _get_reclaimer_share(shares, reclaimer.queue)
     steps = [
         _within_bound_step(
             QueueRule.CAN_RECLAIM_FAIR_SHARE,
@@ -342,11 +342,11 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
         return ReclaimResult(over.holds, (under_quota, over))
     if options.queue_priority_in_quota_reclaim and ours.queue.priority > theirs.queue.priority:
         return ReclaimResult(True, (under_quota, _priority_step(level, holds=True)))
-    candidate = _check_quota_candidate(theirs, reclaimer.resources)
+    candidate = _check_victim_queue_quota(theirs, reclaimer.resources)
     return ReclaimResult(candidate.holds, (under_quota, candidate))
 
 
-def _check_quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
+def _check_victim_queue_quota(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
     """Check whether a queue is a reclaim candidate based on its quota.
 
     Only requested resources with a finite quota are compared. The queue is a candidate if it is above quota in any of
@@ -379,14 +379,14 @@ def reclaimable(
       loses resources.
     * Their non-preemptible workloads must stay within quota.
     """
-    _reclaimer_share(shares, reclaimer.queue)
+    _get_reclaimer_share(shares, reclaimer.queue)
     scenario = ReclaimScenario(shares, reclaimer, options)
     refusal = next((step for group in victims if (step := scenario.take(group)) is not None), None)
     refusal = refusal or scenario.out_of_bounds()
     return ReclaimResult(refusal is None, () if refusal is None else (refusal,), tuple(scenario.taken))
 
 
-def _reclaimer_share(shares: QueueShares, name: str) -> QueueShare:
+def _get_reclaimer_share(shares: QueueShares, name: str) -> QueueShare:
     if (share := shares.get(name)) is None:
         raise BadInputError(
             f"the reclaimer's queue {name!r} does not exist", hint="use a queue that exists in the snapshot"

@@ -37,9 +37,11 @@ class TakeBackKind(StrEnum):
     For victims allowed solely by the in-quota strategy, the only possible reason is LIMIT_BELOW_QUOTA.
     """
 
-    MIXED_STRATEGIES = "mixed-strategies"  # another strategy allowed this victim in a scenario with in-quota victims
+    # the scenario mixes victims of the in-quota strategy with victims of another strategy
+    MIXED_STRATEGIES = "mixed-strategies"
     PRIORITY_BOUNCE = "priority-bounce"  # other strategies pushed a higher-priority queue below its quota
-    WITHOUT_PRIORITY = "without-priority"  # other strategies apply both ways, as between departments with fair share 0
+    # other strategies allow a reclaim in both directions, for example between departments with fair share 0
+    WITHOUT_PRIORITY = "without-priority"
     LIMIT_BELOW_QUOTA = "limit-below-quota"  # the reclaimer's allocatable share is capped below its quota
 
 
@@ -85,7 +87,7 @@ def take_backs(
     taken = iter(verdict.taken)
     for group in victims:
         released = tuple(next(taken).strategy for _ in group.resources)
-        for resources, strategies in _candidate_reverse_reclaims(group, released):
+        for resources, strategies in _list_reverse_reclaims(group, released):
             back = Reclaimer(group.queue, resources)
             if (
                 not can_reclaim(after, back, options).allowed
@@ -95,10 +97,12 @@ def take_backs(
             answer = reclaimable(after, back, gain, options)
             if answer.allowed:
                 by = answer.by_strategy(reclaimer.queue)
-                yield TakeBack(_classify_take_back(strategies, by, mixed=mixed), group.queue, resources, strategies, by)
+                yield TakeBack(
+                    _classify_reversible_reclaim(strategies, by, mixed=mixed), group.queue, resources, strategies, by
+                )
 
 
-def _candidate_reverse_reclaims(
+def _list_reverse_reclaims(
     group: Victims, released: tuple[Strategy, ...]
 ) -> Iterator[tuple[ResourceQuantities, tuple[Strategy, ...]]]:
     """Yield the reverse reclaims to try: each victim alone, then all victims of the queue together."""
@@ -108,7 +112,9 @@ def _candidate_reverse_reclaims(
         yield summed(group.resources), released
 
 
-def _classify_take_back(released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool) -> TakeBackKind:
+def _classify_reversible_reclaim(
+    released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool
+) -> TakeBackKind:
     if all(strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for strategy in released):
         return TakeBackKind.LIMIT_BELOW_QUOTA
     if mixed:
@@ -161,11 +167,11 @@ def decide_reclaim(
         return ReclaimDecision(False, steps, gate, filtered, scenario)
     found = tuple(take_backs(shares, reclaimer, victims, scenario, options))
     if found and options.forbid_take_back:
-        steps += tuple(map(_take_back_step, found))
+        steps += tuple(map(_explain_reversible_reclaim, found))
         return ReclaimDecision(False, steps, gate, filtered, scenario, found)
     return ReclaimDecision(True, steps, gate, filtered, scenario, found)
 
 
-def _take_back_step(found: TakeBack) -> QueueStep:
+def _explain_reversible_reclaim(found: TakeBack) -> QueueStep:
     values = (("way", found.kind.value), ("by", ", ".join(dict.fromkeys(found.by))))
     return QueueStep(QueueRule.NO_TAKE_BACK, found.queue, False, values=values)

@@ -92,7 +92,7 @@ def status_charge(queue: Queue) -> QueueCharge:
     return QueueCharge(CPUMemory.of(queue.status.allocated), CPUMemory.of(queue.status.allocated_non_preemptible))
 
 
-def _queue_charge(queue: Queue, charges: Mapping[str, QueueCharge] | None) -> QueueCharge:
+def _get_queue_charge(queue: Queue, charges: Mapping[str, QueueCharge] | None) -> QueueCharge:
     return status_charge(queue) if charges is None else charges.get(queue.name, QueueCharge())
 
 
@@ -138,17 +138,17 @@ def _bound_checks(
     for queue in path:
         bounds = [
             each
-            for each in _limits_and_quotas(queue, _queue_charge(queue, charges), preemptible=preemptible)
+            for each in _limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible)
             if delta.get(each.resource)
         ]
         if strict:
             for bound in sorted(bounds, key=lambda each: each.resource):  # cpu: limit, quota; then memory
                 rule = QueueRule.STRICT_LIMIT if bound.kind is BoundKind.LIMIT else QueueRule.STRICT_QUOTA
-                yield _build_step(rule, queue, bound, more[bound.resource], holds=False), bound
+                yield _build_explanation_step(rule, queue, bound, more[bound.resource], holds=False), bound
         for bound in bounds:
             amount = more[bound.resource]
             holds = bound.allocated + bound.reserved + amount <= bound.bound
-            yield _build_step(_rule_for_bound(bound), queue, bound, amount, holds=holds), bound
+            yield _build_explanation_step(_rule_for_bound(bound), queue, bound, amount, holds=holds), bound
 
 
 def _rule_for_bound(bound: _Bound) -> QueueRule:
@@ -157,7 +157,7 @@ def _rule_for_bound(bound: _Bound) -> QueueRule:
     return QueueRule.RESERVED_QUOTA if bound.reserved else QueueRule.QUOTA
 
 
-def _build_step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, holds: bool) -> QueueStep:
+def _build_explanation_step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, holds: bool) -> QueueStep:
     amounts = [("allocated", float(bound.allocated)), ("growth", float(delta)), (bound.kind.value, bound.bound)]
     if bound.reserved:
         amounts.insert(1, ("reserved", float(bound.reserved)))
@@ -173,7 +173,7 @@ def _headroom(
     bounds = [
         each
         for queue in path
-        for each in _limits_and_quotas(queue, _queue_charge(queue, charges), preemptible=preemptible)
+        for each in _limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible)
     ]
     free = min(each.bound - each.allocated - each.reserved for each in bounds if each.resource is failed.resource)
     return max(0, int(free))

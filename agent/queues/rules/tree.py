@@ -88,14 +88,14 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
     bad_numbers: dict[str, str] = {}
     for queue in queues:
         if not queue.name:
-            problems.append(_queue_problem(queue, QueueRefusal.NAMELESS, "has no name", "set metadata.name"))
+            problems.append(_build_queue_problem(queue, QueueRefusal.NAMELESS, "has no name", "set metadata.name"))
         elif queue.name in accepted:
             problems.append(
-                _queue_problem(
+                _build_queue_problem(
                     queue,
                     QueueRefusal.DUPLICATE,
                     "is defined more than once; the first definition is used",
-                    "remove one of them",
+                    "remove the duplicate Queue",
                 )
             )
         else:
@@ -148,29 +148,31 @@ def _find_invalid_number(queue: Queue) -> str | None:
     return None
 
 
-def _queue_problem(queue: Queue, refusal: QueueRefusal, message: str, hint: str) -> QueueProblem:
+def _build_queue_problem(queue: Queue, refusal: QueueRefusal, message: str, hint: str) -> QueueProblem:
     return QueueProblem(queue.name, refusal, message, hint)
 
 
 def _explain_rejection(queue: Queue, refusal: QueueRefusal, reason: str) -> QueueProblem:
     match refusal:
         case QueueRefusal.NUMBER:
-            return _queue_problem(
+            return _build_queue_problem(
                 queue, refusal, reason, f"use a finite number, or {UNLIMITED:g} for an unlimited quota or limit"
             )
         case QueueRefusal.CYCLE:
-            return _queue_problem(
+            return _build_queue_problem(
                 queue,
                 refusal,
                 f"is its own ancestor through parent {queue.parent}",
                 "change parentQueue on one of the queues in the cycle",
             )
         case QueueRefusal.MISSING_PARENT:
-            return _queue_problem(
+            return _build_queue_problem(
                 queue, refusal, f"parent {queue.parent} does not exist", "create the parent or correct parentQueue"
             )
         case _:
-            return _queue_problem(queue, refusal, f"parent {queue.parent} was rejected", "correct the parent first")
+            return _build_queue_problem(
+                queue, refusal, f"parent {queue.parent} was rejected", "correct the parent first"
+            )
 
 
 def _build_sorted_tree(queues: Mapping[str, Queue]) -> QueueTree:

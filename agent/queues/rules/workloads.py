@@ -97,7 +97,7 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     kept_labels: the label keys to retain in addition to KAI's own.
     """
 
-    def share(value: _T, key: object) -> _T:
+    def deduplicate(value: _T, key: object) -> _T:
         place = hash(key)
         if (found := shared.get(place)) == value:
             same: _T = found
@@ -105,16 +105,16 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
         shared[place] = value
         return value
 
-    def container(each: Container) -> Container:
+    def compact_container(each: Container) -> Container:
         requests = each.resources.requests
         found = Container(each.name, each.kind, ResourceRequirements(requests, _NO_RESOURCES))
-        return share(found, (each.name, each.kind, tuple(requests.items())))
+        return deduplicate(found, (each.name, each.kind, tuple(requests.items())))
 
     spec = {each.name: each for each in pod.containers}
     statuses = tuple(
-        ContainerStatus(each.name, each.allocated_resources, _requests_only(each.resources), listed=each.listed)
+        ContainerStatus(each.name, each.allocated_resources, _without_limits(each.resources), listed=each.listed)
         for each in pod.status.container_statuses
-        if each.resources is not None and not _matches_spec(each, spec.get(each.name))
+        if each.resources is not None and not _status_matches_spec(each, spec.get(each.name))
     )
     conditions = tuple(
         replace(each, message="") for each in pod.status.conditions if each.type in ("PodScheduled", RESIZE_PENDING)
@@ -128,22 +128,22 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
         pod.status.resources,
     )
     if not statuses and status.allocated_resources is None and status.resources is None:
-        status = share(status, (status.phase, conditions))
+        status = deduplicate(status, (status.phase, conditions))
     labels, annotations = queue_labels(pod.labels, kept_labels), queue_annotations(pod.annotations)
     return replace(
         pod,
-        namespace=share(pod.namespace, pod.namespace),
-        node_name=share(pod.node_name, pod.node_name),
-        containers=tuple(container(each) for each in pod.containers),
-        labels=share(labels, ("labels", *labels.items())),
-        annotations=share(annotations, ("annotations", *annotations.items())),
+        namespace=deduplicate(pod.namespace, pod.namespace),
+        node_name=deduplicate(pod.node_name, pod.node_name),
+        containers=tuple(compact_container(each) for each in pod.containers),
+        labels=deduplicate(labels, ("labels", *labels.items())),
+        annotations=deduplicate(annotations, ("annotations", *annotations.items())),
         status=status,
-        overhead=share(pod.overhead, ("overhead", *pod.overhead.items())),
-        node_selector=share(pod.node_selector, ("selector", *pod.node_selector.items())),
-        node_affinity=share(pod.node_affinity, pod.node_affinity),
-        tolerations=share(pod.tolerations, pod.tolerations),
-        priority_class_name=share(pod.priority_class_name, pod.priority_class_name),
-        scheduler_name=share(pod.scheduler_name, pod.scheduler_name),
+        overhead=deduplicate(pod.overhead, ("overhead", *pod.overhead.items())),
+        node_selector=deduplicate(pod.node_selector, ("selector", *pod.node_selector.items())),
+        node_affinity=deduplicate(pod.node_affinity, pod.node_affinity),
+        tolerations=deduplicate(pod.tolerations, pod.tolerations),
+        priority_class_name=deduplicate(pod.priority_class_name, pod.priority_class_name),
+        scheduler_name=deduplicate(pod.scheduler_name, pod.scheduler_name),
         restart_policy="",
         ephemeral_containers=(),
     )
@@ -159,15 +159,15 @@ def queue_labels(labels: Mapping[str, _T], more: Collection[str]) -> dict[str, _
 
 
 def queue_annotations(annotations: Mapping[str, _T]) -> dict[str, _T]:
-    """Return the annotations of a pod that matter to queues."""
+    """Return the pod annotations that queue accounting uses."""
     return {key: annotations[key] for key in _ANNOTATIONS if key in annotations}
 
 
-def _requests_only(resources: ResourceRequirements) -> ResourceRequirements:
+def _without_limits(resources: ResourceRequirements) -> ResourceRequirements:
     return ResourceRequirements(resources.requests, _NO_RESOURCES)
 
 
-def _matches_spec(status: ContainerStatus, container: Container | None) -> bool:
+def _status_matches_spec(status: ContainerStatus, container: Container | None) -> bool:
     """Return whether a container's status matches its spec requests, which makes the status redundant."""
     return (
         container is not None and container_requests(container, status, infeasible=True) == container.resources.requests

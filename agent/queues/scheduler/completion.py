@@ -33,7 +33,8 @@ __all__ = ["DEFAULT_QUEUE", "completed", "job_without_pods"]
 
 _OTHER_SCHEDULER = "default-scheduler"  # the API server's default for a pod without schedulerName
 _KAI_CLASSES = {DEFAULT_CLASS: 50, "build-preemptible": 75, "build": 100, "inference": 125}
-_BUILT_IN_CLASS = "system-cluster-critical"  # in every cluster, so a list that has it is a full export
+# exists in every cluster, so an input that contains it has all PriorityClasses
+_BUILT_IN_CLASS = "system-cluster-critical"
 
 
 def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_18, now: float = 0.0) -> QueueObjects:
@@ -57,13 +58,13 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
     defaults, no_defaults = _defaults_by_workload_kind(objects, part)
     queues = {queue.name for queue in objects.queues}
     grouping = _PodGroupAssignment(objects, PodGrouper(part, queues, existing, global_default, defaults, profile), now)
-    pods = tuple(grouping.pods())
+    pods = tuple(grouping.assign_pods())
     groups = (*objects.pod_groups, *grouping.groups)
     used = {group.priority_class for group in groups}
 
     notes = [] if queues else ["the input has no Queue: add `queues.scheduling.run.ai` to kubectl get"]
-    notes += grouping.notes()
-    gaps = list(grouping.gaps())
+    notes += grouping.describe_assumptions()
+    gaps = list(grouping.describe_missing_input())
     if no_defaults and grouping.groups:
         gaps.append(no_defaults)
     if own := (used & assumed.keys()) - {DEFAULT_CLASS}:
@@ -97,7 +98,10 @@ def job_without_pods(objects: QueueObjects, name: str) -> Job | None:
 
 
 class _PodGroupAssignment:
-    """The assignment of input pods to pod groups. Its attributes are complete only after `pods` has been fully iterated."""
+    """The assignment of input pods to pod groups.
+
+    The attributes are complete only after `assign_pods` has been fully iterated.
+    """
 
     def __init__(self, objects: QueueObjects, grouper: PodGrouper, now: float) -> None:
         self.groups: list[PodGroup] = []
@@ -108,19 +112,19 @@ class _PodGroupAssignment:
         self._listed = [pod for pod in objects.pods if id(pod) not in planned]
         self._known: set[GroupKey] = {(group.namespace, group.name) for group in objects.pod_groups}
         self._taken = self._known | {
-            (pod.namespace, _group_name(pod)) for pod in objects.pods if _skips_pod_grouper(pod)
+            (pod.namespace, _pod_group_name(pod)) for pod in objects.pods if _skips_pod_grouper(pod)
         }
-        self._taken |= {(pod.namespace, _group_name(pod)) for pod in self._listed}
+        self._taken |= {(pod.namespace, _pod_group_name(pod)) for pod in self._listed}
         self._pod_names = {pod.namespaced_name for pod in self._listed}
         self._serial = count(1)
         times = (*(group.created for group in objects.pod_groups), *map(_creation_time, self._listed))
-        latest = max(times, default=0) if planned or not all(map(_group_name, self._listed)) else 0
+        latest = max(times, default=0) if planned or not all(map(_pod_group_name, self._listed)) else 0
         self._newest = latest + 1 if latest else 0  # manifests count as newer than every object in the cluster
         self._remarks: list[str] = []
         self._reported: list[PodGroup] = []  # excludes groups of bare pods; an export can have thousands
         self._external: set[str] = set()  # missing groups that users create themselves
 
-    def pods(self) -> Iterator[Pod]:
+    def assign_pods(self) -> Iterator[Pod]:
         """Yield every pod, annotated with its group."""
         # A later manifest of the same object replaces an earlier one, as with kubectl apply.
         workloads = {
@@ -132,18 +136,21 @@ class _PodGroupAssignment:
             yield self._group_ownerless_pod(_with_default_scheduler(pod))
         yield from planned
 
-    def notes(self) -> Iterator[str]:
+    def describe_assumptions(self) -> Iterator[str]:
         """Yield notes about the assumptions that were made."""
         if made := [f"{each.namespace}/{each.name}" for each in self._reported if each.queue]:
             yield f"PodGroup {_shorten_list(made)} not in the input: derived from its pods, as KAI-Scheduler does"
         yield from dict.fromkeys(self._remarks)
 
-    def gaps(self) -> Iterator[str]:
+    def describe_missing_input(self) -> Iterator[str]:
         """Yield messages about missing input."""
         if lost := [f"{each.namespace}/{each.name}" for each in self._reported if not each.queue]:
             yield f"PodGroup {_shorten_list(lost)} not in the input, and its pods name no queue: no queue is charged for them"
         if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
-            yield f"PodGroup {_shorten_list(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: add it"
+            yield (
+                f"PodGroup {_shorten_list(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: "
+                "add the PodGroup to the input"
+            )
 
     def _group_workload_pods(self, workload: Workload) -> Iterator[Pod]:
         subject, name = f"{workload.kind} {visible(workload.namespace)}/{visible(workload.name)}", ""
@@ -163,7 +170,7 @@ class _PodGroupAssignment:
 
     def _group_ownerless_pod(self, pod: Pod) -> Pod:
         """Assign a pod group based on the pod itself rather than its owner, creating the group if needed."""
-        name = _group_name(pod)
+        name = _pod_group_name(pod)
         if _skips_pod_grouper(pod) and not pod.node_name:
             if name:
                 self._external.add(f"{pod.namespace}/{name}")
@@ -214,7 +221,7 @@ class _PodGroupAssignment:
         return pod
 
 
-def _group_name(pod: Pod) -> str:
+def _pod_group_name(pod: Pod) -> str:
     return pod.annotations.get(POD_GROUP_ANNOTATION, "")
 
 
@@ -231,7 +238,7 @@ def _with_default_scheduler(pod: Pod) -> Pod:
 
 
 def _with_group_annotation(pod: Pod, name: str) -> Pod:
-    if _group_name(pod) == name:
+    if _pod_group_name(pod) == name:
         return pod
     return replace(pod, annotations={**pod.annotations, POD_GROUP_ANNOTATION: name})
 
@@ -242,7 +249,7 @@ def _defaults_by_workload_kind(objects: QueueObjects, part: Part) -> tuple[Mappi
         return {}, ""
     subject = f"ConfigMap {visible(name)}, which has KAI's default priority classes,"
     if name not in objects.kind_defaults:
-        return {}, f"{subject} is not in the input: add it"
+        return {}, f"{subject} is not in the input: add the ConfigMap to the input"
     try:
         return decode_kind_defaults(objects.kind_defaults[name]), ""
     except FieldError as error:

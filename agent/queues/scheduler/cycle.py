@@ -81,9 +81,9 @@ class SimulatedEvent:
     kind: EventKind
     job: str
     queue: str
-    victims: tuple[str, ...] = ()  # the jobs whose pods were evicted or moved for it
+    victims: tuple[str, ...] = ()  # the jobs whose pods were evicted or moved for this job
     strategies: tuple[Strategy, ...] = ()
-    take_backs: tuple[TakeBack, ...] = ()  # the ways in which the victims could immediately reverse it
+    take_backs: tuple[TakeBack, ...] = ()  # the ways in which the victims could immediately reverse this reclaim
     pods: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()  # one per pod; "" if the nodes are not known
     moves: Mapping[str, str] = field(default_factory=dict)  # the new node of each victim pod that moved
@@ -134,14 +134,15 @@ class Cycle:
         self.works = {job.name: Work(job) for job in jobs}
         self.shares = dict(shares)
         self.attempts: dict[str, Attempts] = {}
-        self.victims: dict[str, tuple[VictimPiece, ...]] = {}  # by the job that most recently evicted them
+        # the most recent victims of each job, by the evicting job's name
+        self.victims: dict[str, tuple[VictimPiece, ...]] = {}
         self._tree, self._total, self._options, self._now = tree, total, options, now
         self._room = room.without(pod for work in self.works.values() for pod in work.job.pods if pod.leaving)
         self._idle = self._room.idle = room.copy()
         self._room.spread = options.spread
         self.shortened = False  # a search for victims was less thorough than KAI's
         self._effort = options.search_effort
-        self._uncharge_terminating()
+        self._exclude_terminating_pods()
         self._schedulable = {name for name, work in self.works.items() if not hindrance(work.job, tree)}
         self._pending = {name: work for name, work in self.works.items() if work.waiting and name in self._schedulable}
         self._of_queue: dict[str, list[Work]] = {}
@@ -212,10 +213,13 @@ class Cycle:
     def state(self) -> frozenset[object]:
         """Return a fingerprint of the placement changes since the start. Equal fingerprints mean equal states."""
 
-        def placements(pods: Iterable[JobPod]) -> tuple[object, ...]:
+        def placement_fingerprint(pods: Iterable[JobPod]) -> tuple[object, ...]:
             return tuple(sorted((*pod.amounts, pod.node or "") for pod in pods))
 
-        found = ((name, placements(work.held), placements(work.job.held)) for name, work in self._moved.items())
+        found = (
+            (name, placement_fingerprint(work.held), placement_fingerprint(work.job.held))
+            for name, work in self._moved.items()
+        )
         return frozenset((name, now) for name, now, before in found if now != before)
 
     def _ordered_jobs(self, kind: EventKind) -> Turns:
@@ -235,7 +239,7 @@ class Cycle:
         turns, started = self._ordered_jobs(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
-            if (refusal := self._start_on_free_capacity(work, started)) is not None:
+            if (refusal := self._start_without_eviction(work, started)) is not None:
                 self._record_failure(work, EventKind.ALLOCATED, refusal)
             turns.done(work if refusal is None and work.next_pods() else None)
         for name, pods in started.items():
@@ -243,7 +247,7 @@ class Cycle:
             queue = self.works[name].job.queue
             yield SimulatedEvent(number, EventKind.ALLOCATED, name, queue, pods=names, nodes=nodes)
 
-    def _start_on_free_capacity(self, work: Work, started: dict[str, list[tuple[str, str]]]) -> str | None:
+    def _start_without_eviction(self, work: Work, started: dict[str, list[tuple[str, str]]]) -> str | None:
         """Start the next pods of a job on free capacity. Return the reason if they cannot start, or None."""
         pods, job = work.next_pods(), work.job
         bounded = summed(pod.bounded or pod.amounts for pod in pods)
@@ -260,7 +264,7 @@ class Cycle:
         started.setdefault(job.name, []).extend((pod.name, node) for pod, node in zip(pods, nodes, strict=True))
         return None
 
-    def _uncharge_terminating(self) -> None:
+    def _exclude_terminating_pods(self) -> None:
         """Remove terminating pods from their queues' allocations and requests, and recompute the fair shares."""
         leaving = [work.job for work in self.works.values() if any(pod.leaving for pod in work.job.pods)]
         for job in leaving:
@@ -489,12 +493,12 @@ def ask(
     """Run one scheduling cycle, as a simulation does, and return the decision for the named job with its reasons."""
     jobs = tuple(jobs)
     cycle = Cycle(tree, jobs, shares, total, room, options, now, name)
-    answer = _decide_job(name, cycle, tree, shares, total, options, now)
+    answer = _run_cycle_for_job(name, cycle, tree, shares, total, options, now)
     displaced = {piece.job.name for pieces in cycle.victims.values() for piece in pieces}
     return replace(answer, ignored=ignored_constraints(jobs, room, options, displaced, name))
 
 
-def _decide_job(
+def _run_cycle_for_job(
     name: str,
     cycle: Cycle,
     tree: QueueTree,
@@ -522,7 +526,7 @@ def _decide_job(
             reason, victims = attempts.note, cycle.victims.get(name, ())
             if work.promised and not victims:
                 late = ", ".join(dict.fromkeys(pod.node or "nodes" for pod in work.held if pod.name in work.promised))
-                reason = f"it starts when the terminating pods on {late} have exited"
+                reason = f"the job starts when the terminating pods on {late} have exited"
             return JobAnswer(
                 job, event, _with_shortened_search_note(reason, cycle), attempts.refused, attempts.proposal, victims
             )
@@ -531,7 +535,7 @@ def _decide_job(
     refused = attempts.refused
     if not pods:
         return JobAnswer(
-            job, None, f"the evictable pods on its node do not free enough resources for {waits and waits.name}"
+            job, None, f"evicting pods would not free enough resources on the node of pod {waits and waits.name}"
         )
     lacks = refused.get(EventKind.ALLOCATED, "the scheduler's allocate action is disabled")
     takers = [event.job for event in before if event.victims]
@@ -544,7 +548,7 @@ def _decide_job(
         )
         reason += f"; {why_first(cycle.works[before[0].job].job, job, shares, total, options)}"
     elif job.delayed_until > now:
-        reason = f"{lacks}; its preemption delay expires in {job.delayed_until - now:.0f} s"
+        reason = f"{lacks}; the job's preemption delay expires in {job.delayed_until - now:.0f} s"
     elif attempts.surprise:
         reason = f"{lacks}; {attempts.surprise}"
     elif attempts.proposal is None or is_bounded(attempts.proposal):

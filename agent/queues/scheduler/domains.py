@@ -16,8 +16,8 @@ from agent.queues.scheduler.room import WHOLE, Among, JobPod, Room
 
 _Domain: TypeAlias = Sequence[str]
 
-_LACKING = 1000.0  # as upstream: the fullness of a domain that has none of a requested resource
-_RANKS = 10  # as upstream: the number of ranks that nodes are assigned by domain
+_LACKING = 1000.0  # as in KAI: the utilization score of a domain that has none of a requested resource free
+_RANKS = 10  # as in KAI: the number of distinct ranks that nodes can receive from their topology domain
 
 
 def domains(
@@ -61,8 +61,8 @@ def _split_domain(room: Room, outer: _Domain, label: str, wanted: ResourceQuanti
         if value := room.labels.get(node, {}).get(label):
             inner.setdefault(value, []).append(node)
 
-    def fullness(value: str) -> float:
+    def request_to_free_ratio(value: str) -> float:
         pairs = zip(wanted, summed(room.free[node] for node in inner[value]), strict=True)
         return max((want / free if free > 0 else _LACKING for want, free in pairs if want > 0), default=0.0)
 
-    return [inner[value] for value in sorted(inner, key=lambda value: (-fullness(value), value))]
+    return [inner[value] for value in sorted(inner, key=lambda value: (-request_to_free_ratio(value), value))]

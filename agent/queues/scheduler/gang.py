@@ -55,8 +55,10 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
     for each in group.subgroups:
         below.setdefault(each.parent, []).append(each)
 
-    def part(each: Subgroup, depth: int) -> Gang:
-        parts = tuple(part(child, depth + 1) for child in below.get(each.name, ()) if depth < len(group.subgroups))
+    def build_subgroup(each: Subgroup, depth: int) -> Gang:
+        parts = tuple(
+            build_subgroup(child, depth + 1) for child in below.get(each.name, ()) if depth < len(group.subgroups)
+        )
         least = each.min_member or 0
         if parts:
             least = len(parts) if each.min_subgroups is None else each.min_subgroups
@@ -64,7 +66,7 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
         own = levels(named, each.topology_level), levels(named, each.preferred_level)
         return _build_gang(each.name, least, parts, each.min_non_preemptible, own)
 
-    parts = tuple(part(each, 1) for each in below.get("", ()))
+    parts = tuple(build_subgroup(each, 1) for each in below.get("", ()))
     least = len(parts) if group.min_subgroups is None else group.min_subgroups
     return _build_gang("", least, parts, group.min_non_preemptible, topology)
 
@@ -83,7 +85,10 @@ def is_met(gang: Gang, pods: Sequence[JobPod]) -> bool:
 
 
 def beyond_minimum(gang: Gang, pods: Sequence[JobPod]) -> int:
-    """Compare the pods with the gang's minimums: -1 if any subgroup has too few, 0 if all have exactly enough, else 1."""
+    """Compare the pods with the gang's minimums.
+
+    Returns -1 if any subgroup has too few pods, 0 if all have exactly enough, and 1 otherwise.
+    """
     more = [len(_pods_of_subgroup(leaf, pods)) - leaf.least for leaf in gang.leaves()]
     return -1 if min(more) < 0 else int(max(more) > 0)
 
@@ -192,13 +197,13 @@ def _non_preemptible_gang(gang: Gang) -> Gang:
 def _ordered_subgroups(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
     """Return the subgroups in scheduling order: those below their minimum first, then by smallest surplus."""
 
-    def rank(part: Gang) -> tuple[bool, bool, float, str]:
+    def subgroup_sort_key(part: Gang) -> tuple[bool, bool, float, str]:
         pods = _pods_of_subgroup(part, held)
         has = sum(is_met(each, _pods_of_subgroup(each, pods)) for each in part.parts) if part.parts else len(pods)
         met = has >= part.least
         return met, met and not part.least, has / (part.least or 1) if met else 0.0, part.name
 
-    return sorted(gang.parts, key=rank)
+    return sorted(gang.parts, key=subgroup_sort_key)
 
 
 def _pods_of_subgroup(part: Gang, pods: Sequence[JobPod]) -> Sequence[JobPod]:

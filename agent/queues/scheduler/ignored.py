@@ -10,12 +10,13 @@ from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.room import WHOLE, Room
 
-# For a pod that stays running, only these affect other pods: claims use quota, and anti-affinity excludes neighbours.
+# The constraints of a running pod that affect other pods: resource claims use quota, and anti-affinity excludes
+# neighbours.
 _WHILE_RUNNING = frozenset({Constraint.RESOURCE_CLAIMS, Constraint.POD_ANTI_AFFINITY})
 _EFFECTS = {
-    Constraint.RESOURCE_CLAIMS: "their devices count neither against queues nor against nodes",
-    Constraint.RUNTIME_CLASS: "its overhead, node selector and tolerations are not applied",
-    Constraint.CONFIG_MAPS: "KAI waits until they exist",
+    Constraint.RESOURCE_CLAIMS: "the claimed devices are not counted against queues or nodes",
+    Constraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
+    Constraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
     Constraint.NODE_PLACEMENT: "the cluster counts as one node, because the input has no Nodes or the total capacity is set",
 }
 
@@ -48,7 +49,7 @@ def ignored_constraints(
     without_nodes = WHOLE in room.free
     for job in jobs:
         for constraint in set(
-            _unchecked_constraints_of(job, displaced=job.name in displaced, without_nodes=without_nodes)
+            _find_unchecked_constraints(job, displaced=job.name in displaced, without_nodes=without_nodes)
         ):
             found.setdefault(constraint, []).append(job.name)
     ignored = [
@@ -61,7 +62,7 @@ def ignored_constraints(
     return tuple(ignored)
 
 
-def _unchecked_constraints_of(job: Job, *, displaced: bool, without_nodes: bool) -> Iterator[str]:
+def _find_unchecked_constraints(job: Job, *, displaced: bool, without_nodes: bool) -> Iterator[str]:
     for pod in job.pods:
         if pod.node is not None and not displaced:
             yield from (each for each in pod.unchecked if each in _WHILE_RUNNING)

@@ -27,7 +27,7 @@ from agent.queues.scheduler.room import WHOLE, JobPod
 
 NO_GANG = Gang("", -1)  # the placeholder for a job that is created without a gang
 _SINGLE = Gang("", 1, core=1)
-_IDLE = "it has no pending pods"
+_IDLE = "the job has no pending pods"
 _SUBGROUP = "kai.scheduler/subgroup-name"  # pod label
 _TASK_PRIORITY = "kai.scheduler/task-priority"  # pod label; the highest priority starts first
 _GPU_GROUP = "runai-gpu-group"  # pod label that names its shared GPU; `runai-gpu-group/ID` if there are several
@@ -51,12 +51,13 @@ class Job:
     min_member: int = 1
     priority: int = DEFAULT_PRIORITY
     created: int = 0  # seconds since the epoch
-    hindrance: str = ""  # why the scheduler ignores the job, judging by the job alone
+    hindrance: str = ""  # why the scheduler ignores the job, regardless of its queue
     idle: str = _IDLE  # the reason to report if it has no pods to start
     delayed_until: float = 0.0  # the Unix time before which it may not evict other jobs
     started: float | None = None  # Unix time of its last start
     gang: Gang = NO_GANG  # its minimums; defaults to `min_member` pods
-    semi_preemptible: bool = False  # its core is non-preemptible, and its other pods are preemptible
+    # the pods within its minimums are non-preemptible, and its other pods are preemptible
+    semi_preemptible: bool = False
     stale_since: float | None = None  # the Unix time since which it has run below its minimum
     # the grace period before a gang below its minimum is evicted; negative is unlimited, None uses the default
     stale_seconds: float | None = None
@@ -183,7 +184,7 @@ def _build_job(
     largest = options.largest_device_mib if any(_requests_gpu_memory(each) for each in members) else None
     pods = tuple(_job_pod(each, largest) for each in members if not _has_scheduling_gate(each))
     gates = ", ".join(dict.fromkeys(gate for pod in gated for gate in pod.scheduling_gates))
-    idle = f"its pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
+    idle = f"the job's pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
     gang = _SINGLE if group is None else gang_of(group, directory.levels)
     least = gang.least if not gang.parts else sum(leaf.least for leaf in gang.leaves())
     why = _unschedulable_reason(pods, gang, members, len(gated), gates, group, directory, options)
@@ -252,7 +253,7 @@ def _unschedulable_reason(
     living = [pod for pod in pods if not pod.leaving]
     if not is_met(gang, living):
         if gated and not living:
-            return f"its pending pods have the scheduling gate {gates}, which must be removed first"
+            return f"the job's pending pods have the scheduling gate {gates}, which must be removed first"
         if gang.parts:
             found = (leaf for leaf in gang.leaves() if sum(leaf.name == pod.part for pod in living) < leaf.least)
             return (
@@ -265,9 +266,9 @@ def _unschedulable_reason(
             "or lower minMember; terminated pods do not count"
         )
     if group is not None and (lost := directory.lost_topologies(group)):
-        return f"its pod group uses topology {lost[0]}, which does not exist"
+        return f"the job's pod group uses topology {lost[0]}, which does not exist"
     if group is not None and group.backed_off:
-        return f"the scheduler failed to place it in node pool {group.backed_off}, and schedulingBackoff is 1"
+        return f"the scheduler failed to schedule the job in node pool {group.backed_off}, and schedulingBackoff is 1"
     return ""
 
 
@@ -288,13 +289,13 @@ def _job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
         bounded,
         pod.labels.get(_SUBGROUP, ""),
         runs and resize_deferred(pod),
-        *_shared_gpus(pod),
+        *_get_fractional_gpus(pod),
         needs_of(pod),
         pod.unchecked_constraints,
     )
 
 
-def _shared_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
+def _get_fractional_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
     """Return a pod's number of fractional GPUs (0 for whole GPUs) and its assigned devices."""
     if FRACTION not in pod.annotations and MEMORY_MIB not in pod.annotations:
         return 0, ()

@@ -76,29 +76,29 @@ def why_not(selector: tuple[tuple[str, str], ...], needs: NodeNeeds, node: NodeF
         return node.not_ready
     for key, value in selector:
         if node.labels.get(key) != value:
-            return f"it does not have the label {key}={value}"
+            return f"the node does not have the label {key}={value}"
     if needs.affinity and not any(
         all(_matches_requirement(each, node.labels) for each in term) for term in needs.affinity
     ):
         wanted = needs.affinity[0][0]
-        return f"its labels do not match the pod's node affinity ({wanted.key} {wanted.operator} {', '.join(wanted.values)})"
+        return f"the node does not match the pod's node affinity ({wanted.key} {wanted.operator} {', '.join(wanted.values)})"
     for taint in node.taints:
-        if taint.effect in _BLOCKING_EFFECTS and not any(_tolerates(each, taint) for each in needs.tolerations):
-            return f"the pod does not tolerate its taint {taint.key}{f'={taint.value}' if taint.value else ''}"
+        if taint.effect in _BLOCKING_EFFECTS and not any(_tolerates_taint(each, taint) for each in needs.tolerations):
+            return f"the pod does not tolerate the node's taint {taint.key}{f'={taint.value}' if taint.value else ''}"
     for name, amount in needs.extras:
         missing = amount - free.get(name, 0.0)
         if missing > 0 and (name in free or name != PODS):
             return (
-                "it has reached its pod limit"
+                "the node has reached its pod limit"
                 if name == PODS
-                else f"it has insufficient {name} ({missing:g} more needed)"
+                else f"the node has insufficient {name} ({missing:g} more needed)"
             )
     if needs.gpu_memory and not node.gpu_memory:
-        return "it does not publish its GPU memory size (label nvidia.com/gpu.memory)"
+        return "the node does not publish its GPU memory size (label nvidia.com/gpu.memory)"
     return ""
 
 
-def _tolerates(toleration: Toleration, taint: Taint) -> bool:
+def _tolerates_taint(toleration: Toleration, taint: Taint) -> bool:
     if toleration.effect not in ("", taint.effect):
         return False
     if toleration.operator == "Exists":

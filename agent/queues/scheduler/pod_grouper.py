@@ -48,21 +48,21 @@ class PodGrouper:
         delay_start: the Unix time from which a preemption delay counts.
         """
         topology = owner.annotations.get(_TOPOLOGY, "")
-        delay = _duration_annotation(_PREEMPTION_DELAY, owner, pod)
+        delay = _parse_duration_annotation(_PREEMPTION_DELAY, owner, pod)
         node_pool = {key: value for key, value in pod.labels.items() if key == self.part.label}
         return PodGroup(
             pod.namespace,
             name,
             queue=self.queue(owner, pod),
-            priority_class=self._priority_class(owner, pod),
-            preemptibility=self._preemptibility(owner, pod),
-            min_member=self._min_member(owner),
+            priority_class=self._resolve_priority_class(owner, pod),
+            preemptibility=self._resolve_preemptibility(owner, pod),
+            min_member=self._resolve_min_member(owner),
             created=created,
             delayed_until=delay_start + delay if delay else 0.0,
             topology=topology,
             topology_level=owner.annotations.get(_REQUIRED_LEVEL, "") if topology else "",
             preferred_level=owner.annotations.get(_PREFERRED_LEVEL, "") if topology else "",
-            stale_seconds=_duration_annotation(_STALENESS, owner, pod, signed=True),
+            stale_seconds=_parse_duration_annotation(_STALENESS, owner, pod, signed=True),
             labels={**node_pool, **owner.labels},
         )
 
@@ -92,14 +92,14 @@ class PodGrouper:
         if MIN_MEMBER_ANNOTATION in owner.annotations and not self._supports_min_member(owner):
             yield f"KAI-Scheduler {self.profile} ignores {MIN_MEMBER_ANNOTATION} on this workload"
         if _TOPOLOGY not in owner.annotations and owner.annotations.keys() & {_REQUIRED_LEVEL, _PREFERRED_LEVEL}:
-            yield f"its topology placement has no effect without the annotation {_TOPOLOGY}"
+            yield f"the topology placement annotations have no effect without the annotation {_TOPOLOGY}"
 
-    def _priority_class(self, owner: Workload, pod: Pod) -> str:
+    def _resolve_priority_class(self, owner: Workload, pod: Pod) -> str:
         candidates = self.requested_class(owner, pod), self._defaults_for_kind(owner).priority_class
         fallback = _DEPLOYMENT_CLASS if owner.kind == "Deployment" else DEFAULT_CLASS
         return next((name for name in candidates if name in self.priority_classes), fallback)
 
-    def _preemptibility(self, owner: Workload, pod: Pod) -> Preemptibility:
+    def _resolve_preemptibility(self, owner: Workload, pod: Pod) -> Preemptibility:
         labelled = (each.labels.get(PREEMPTIBILITY_LABEL) for each in (owner, pod))
         candidates = *labelled, self._defaults_for_kind(owner).preemptibility.lower()
         return next((_PREEMPTIBILITIES[each] for each in candidates if each in _PREEMPTIBILITIES), Preemptibility.UNSET)
@@ -113,7 +113,7 @@ class PodGrouper:
             return self.profile is Profile.MAIN and not owner.sequential
         return owner.kind in ("Job", "Deployment") and not self.uses_one_group_per_pod(owner)
 
-    def _min_member(self, owner: Workload) -> int:
+    def _resolve_min_member(self, owner: Workload) -> int:
         least = min_member(owner.annotations.get(MIN_MEMBER_ANNOTATION, ""))
         return least if least is not None and self._supports_min_member(owner) else 1
 
@@ -132,7 +132,7 @@ def _owner_or_pod_label(key: str, owner: Workload, pod: Pod) -> str | None:
     return owner.labels.get(key, pod.labels.get(key))
 
 
-def _duration_annotation(key: str, owner: Workload, pod: Pod, *, signed: bool = False) -> float | None:
+def _parse_duration_annotation(key: str, owner: Workload, pod: Pod, *, signed: bool = False) -> float | None:
     """Return the first valid duration in the annotations of the owner and the pod, in seconds."""
     for text in (each.annotations[key] for each in (owner, pod) if key in each.annotations):
         negative = signed and text.startswith("-")

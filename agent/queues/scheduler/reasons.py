@@ -22,7 +22,7 @@ from agent.queues.scheduler.room import JobPod, Room
 from agent.queues.scheduler.turns import Turns, Work
 from agent.queues.scheduler.victims import Finding
 
-SHORTENED = "the search for victims was shortened in this large cluster, so the scheduler may find others"
+SHORTENED = "the search for victims was shortened in this large cluster, so the scheduler may find other victims"
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ def hindrance(job: Job, tree: QueueTree) -> str:
         return job.hindrance
     if job.queue not in tree.queues:
         if not job.queue:
-            return "it has no queue"
+            return "the job has no queue"
         similar = get_close_matches(job.queue, tree.queues, 1)
         return f"queue {job.queue} does not exist, or was rejected" + (
             f"; did you mean {similar[0]}?" if similar else ""
@@ -132,8 +132,8 @@ def no_room(pods: Sequence[JobPod], room: Room) -> str:
             if pod.shares
             else "a whole GPU"
         )
-        return f"{before}the free GPU capacity is in fractions of shared devices, and it needs {wanted}{also}"
-    return f"no topology domain can fit all of its pods{also}"
+        return f"{before}the free GPU capacity is in fractions of shared devices, and the pod needs {wanted}{also}"
+    return f"no topology domain can fit all of the job's pods{also}"
 
 
 _MAX_NODES_COUNTED = 500  # the maximum number of nodes whose rejection reasons are counted
@@ -155,7 +155,7 @@ def _describe_ineligible_nodes(barred: Counter[str], nodes: int) -> str:
 def why_no_reclaim(proposal: ReclaimProposal) -> str:
     """Describe the condition that prevents a reclaim, with its values."""
     if not proposal.decision.gate.allowed:
-        return f"it is not eligible to reclaim: {_describe_failure(proposal.decision.gate.steps[-1])}"
+        return f"the job is not eligible to reclaim: {_describe_failure(proposal.decision.gate.steps[-1])}"
     if proposal.nodes is not None:
         return _describe_failure(proposal.decision.steps[-1])
     if proposal.capacity is not None and not proposal.capacity.schedulable:
@@ -167,7 +167,7 @@ def why_no_reclaim(proposal: ReclaimProposal) -> str:
         return "; ".join(map(_describe_failure, refused[:3]))
     if not proposal.candidates:
         return "no other queue has preemptible pods"
-    return f"the other queues' preemptible pods are not enough: it still lacks {amounts_text(proposal.lacking)}"
+    return f"the other queues' preemptible pods are not enough: the job still lacks {amounts_text(proposal.lacking)}"
 
 
 def why_no_preemption(
@@ -194,7 +194,7 @@ def why_no_scenario(found: Finding, precedent: str) -> str:
     precedent: a similar job for which the search already failed.
     """
     if precedent:
-        return f"the scheduler skips it, because it found no victims for {precedent}, and this job is no smaller"
+        return f"the scheduler skips this job: it found no victims for {precedent}, and this job is at least as large"
     if found.refusal is not None:
         return f"with the victims that the scheduler picks, {_describe_failure(found.refusal)}"
     if found.ahead:

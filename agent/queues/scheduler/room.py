@@ -36,10 +36,10 @@ class JobPod(NamedTuple):
     node: str | None = None  # None while the pod is pending
     selector: tuple[tuple[str, str], ...] = ()  # labels that its node must have
     leaving: bool = False  # the pod is terminating
-    bounded: ResourceQuantities | None = None  # the amounts checked against limits and quotas, if not `amounts`
+    bounded: ResourceQuantities | None = None  # the amounts checked against limits and quotas; None uses `amounts`
     part: str = ""  # the subgroup that it belongs to
     deferred: bool = False  # the pod is running, and its resize is deferred for lack of node capacity
-    shares: int = 0  # the number of GPUs that it requests equal fractions of; 0 for whole GPUs
+    shares: int = 0  # the number of GPUs of which the pod requests an equal fraction; 0 for whole GPUs
     devices: tuple[str, ...] = ()  # the shared GPUs assigned to it, if known
     needs: NodeNeeds = NO_NEEDS  # its other node requirements
     unchecked: tuple[str, ...] = ()  # constraints that placement ignores
@@ -64,8 +64,9 @@ class Room:
         facts: the nodes' scheduling properties. Without them, only labels are checked.
         """
         self.free = dict(free)
-        self.idle: Room | None = None  # the capacity that no terminating pod still uses; None means all of it
-        self.spread: Collection[str] = ()  # "gpu" spreads pods with GPUs across nodes; "cpu" spreads pods without
+        # the free capacity while terminating pods are still running; None if it equals `free`
+        self.idle: Room | None = None
+        self.spread: Collection[str] = ()  # "gpu" spreads GPU pods across nodes; "cpu" spreads pods without GPUs
         self._capacity = dict(free)
         self._facts = {name: NodeFacts(each) for name, each in (labels or {}).items()} if facts is None else facts
         self._extras: dict[str, Mapping[str, float]] = {name: each.extras for name, each in self._facts.items()}
@@ -75,7 +76,7 @@ class Room:
         self._tolerance = tolerance
         # For each request that fit no node, the length of `_grown` at that time. Only nodes added later need a recheck.
         self._too_large: dict[_Size, int] = {}
-        # the smallest shortage of such a request, cached likewise
+        # the smallest shortfall of each request that fit no node, with the length of `_grown` at that time
         self._lacked: dict[_Size, tuple[int, ResourceQuantities]] = {}
         self._grown: list[str] = []  # nodes on which resources were released, in order
         self._free_in_all: ResourceQuantities | None = None  # cached sum; None until computed
@@ -181,7 +182,7 @@ class Room:
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Return whether a running pod uses a resource that is too scarce on its node to satisfy `wanted`."""
+        """Return whether a running pod uses a resource that the request `wanted` lacks on the pod's node."""
         if pod.node is None or (free := self.free.get(self.home(pod.node))) is None:
             return False
         held = pod.amounts
@@ -298,15 +299,18 @@ class Room:
         If the cluster is treated as a single node, return the shortfall of all the pods.
         """
         if WHOLE in self.free:
-            return _shortfall(summed(pod.amounts for pod in pods), self.free[WHOLE])
+            return _resource_shortfall(summed(pod.amounts for pod in pods), self.free[WHOLE])
         position, tried = self.first_without_place(pods)
-        return tried._smallest_shortfall(pods[position])
+        return tried._find_smallest_shortfall(pods[position])
 
-    def _smallest_shortfall(self, pod: JobPod) -> ResourceQuantities:
+    def _find_smallest_shortfall(self, pod: JobPod) -> ResourceQuantities:
         size = pod.amounts, pod.selector, pod.shares, pod.needs
         seen, least = self._lacked.get(size, (0, pod.amounts))
         nodes: Iterable[str] = set(self._grown[seen:]) if size in self._lacked else self.free
-        gaps = [least, *(_shortfall(pod.amounts, self.free[node]) for node in nodes if not self.why_not(pod, node))]
+        gaps = [
+            least,
+            *(_resource_shortfall(pod.amounts, self.free[node]) for node in nodes if not self.why_not(pod, node)),
+        ]
         least = min(gaps, key=lambda gap: (sum(each > 0 for each in gap), gap.gpu, gap.cpu, gap.memory))
         self._lacked[size] = len(self._grown), least
         return least
@@ -317,7 +321,7 @@ def _clamp_at_zero(free: ResourceQuantities) -> ResourceQuantities:
     return ResourceQuantities(max(0.0, free[0]), max(0.0, free[1]), max(0.0, free[2]))
 
 
-def _shortfall(wanted: ResourceQuantities, free: ResourceQuantities) -> ResourceQuantities:
+def _resource_shortfall(wanted: ResourceQuantities, free: ResourceQuantities) -> ResourceQuantities:
     """Return the amount by which each requested resource exceeds the free amount."""
     gaps = (max(0.0, want - more) if want > 0 else 0.0 for want, more in zip(wanted, free, strict=True))
     return ResourceQuantities(*(round(gap, 9) or gap for gap in gaps))  # round away float error

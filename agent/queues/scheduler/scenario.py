@@ -23,7 +23,8 @@ from agent.queues.scheduler.reclaim_search import VictimPiece
 from agent.queues.scheduler.room import JobPod, Room
 from agent.queues.scheduler.turns import Turns, Work
 
-_MAX_OTHER_JOBS = 16  # other pending jobs affect a scenario's order only if their queue has at most this many
+# other pending jobs affect a scenario's queue order only if their queue has at most this many pending jobs
+_MAX_OTHER_JOBS = 16
 
 
 @dataclass(frozen=True, slots=True)

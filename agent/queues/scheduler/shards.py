@@ -130,7 +130,7 @@ class Part:
                 lost = [each.name for each in objects if not any(part.has(each.labels) for part in shards)]
                 if lost:
                     more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
-                    yield f"no SchedulingShard selects {kind} {', '.join(lost[:3])}{more}: see the label {self.label}"
+                    yield f"no SchedulingShard selects {kind} {', '.join(lost[:3])}{more}: correct the label {self.label}"
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
         for key in self._non_default_settings():
             if key not in READ_SETTINGS:
@@ -166,7 +166,7 @@ def placed(jobs: Iterable[Job], part: Part) -> Iterator[Job]:
         value, other = queue.labels.get(part.label), shard_with(part.whole, queue.labels)
         needed = f"no label {part.label}" if value is None else f"the label {part.label}={value}"
         where = f"shard {other}" if other else "no shard"
-        text = f"queue {job.queue} belongs to {where}, and the job to {part.name}; its pods need {needed}"
+        text = f"queue {job.queue} belongs to {where}, but the job belongs to shard {part.name}; the job's pods need {needed}"
         yield replace(job, hindrance=text)
 
 

@@ -35,7 +35,7 @@ class Solver:
         self, session: Session, candidates: Iterator[VictimPiece], allows: Callable[[Outcome], bool], patience: int
     ) -> None:
         self.effort = 0  # the total number of victims in all scenarios tried
-        self.gave_up = False  # a step stopped before it had tried all scenarios
+        self.gave_up = False  # a search step stopped before it had tried all scenarios
         self.ahead = ""  # a victim that was scheduled before the job and took the resources again
         self._session, self._allows, self._max_scenarios = session, allows, patience
         self._candidates = tee(candidates, 1)[0]  # each copy of this iterator starts at the first candidate
@@ -64,7 +64,7 @@ class Solver:
         pods, room = work.next_pods(), self._session.room.copy()
         gone = {pod.name for piece in kept for pod in piece.pods}
         for piece in kept:
-            _remove_from_nodes(room, piece)
+            _release_victim_resources(room, piece)
         candidates = (each for each in copy(self._candidates) if gone.isdisjoint(pod.name for pod in each.pods))
         for tried, more in enumerate(chain([[]], scenarios(room, pods, candidates))):
             if tried > self._max_scenarios:
@@ -85,7 +85,7 @@ class Solver:
         return self._known[key]
 
 
-def _remove_from_nodes(room: Room, piece: VictimPiece) -> None:
+def _release_victim_resources(room: Room, piece: VictimPiece) -> None:
     for pod in piece.pods:
         room.give_back(pod)
 
@@ -108,7 +108,7 @@ def _single_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Itera
     for piece in candidates:
         job = piece.job
         joined[job.name] = VictimPiece.of(job, joined[job.name].pods + piece.pods) if job.name in joined else piece
-        _remove_from_nodes(room, piece)
+        _release_victim_resources(room, piece)
         for node in _nodes_of_pods(room, piece.pods):
             jobs_on.setdefault(node, {})[job.name] = None
             if any(room.fits(pod, node) for pod in sizes):
@@ -136,25 +136,25 @@ def _multi_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterat
     joined: _Victims = []
     on_node: dict[str, list[int]] = {}  # indexes into `joined`
 
-    def gpus(node: str) -> float:
+    def free_gpus(node: str) -> float:
         return max(0.0, room.free.get(node, ZERO).gpu)
 
     for piece in candidates:
         before, touched = lacking, _nodes_of_pods(room, piece.pods)
         for node in touched:
-            lacking += 0.0 if node in on_node else gpus(node)
+            lacking += 0.0 if node in on_node else free_gpus(node)
             on_node.setdefault(node, []).append(len(joined))
         joined.append(piece)
-        _remove_from_nodes(room, piece)
-        if (lacking == before and max(map(gpus, touched)) < smallest) or not room.may_hold(pods):
+        _release_victim_resources(room, piece)
+        if (lacking == before and max(map(free_gpus, touched)) < smallest) or not room.may_hold(pods):
             continue
-        nodes = sorted((node for node in on_node if gpus(node) >= smallest), key=gpus)
-        fewest = sum(found < lacking for found in accumulate(map(gpus, nodes), initial=0.0))
-        for count in _doubling_steps(fewest, len(nodes)):
+        nodes = sorted((node for node in on_node if free_gpus(node) >= smallest), key=free_gpus)
+        fewest = sum(found < lacking for found in accumulate(map(free_gpus, nodes), initial=0.0))
+        for count in _exponential_range(fewest, len(nodes)):
             yield [joined[place] for place in sorted({place for node in nodes[:count] for place in on_node[node]})]
 
 
-def _doubling_steps(first: int, last: int) -> Iterator[int]:
+def _exponential_range(first: int, last: int) -> Iterator[int]:
     """Yield numbers from `first` to `last` in steps of 1, 2, 4, ..."""
     count, step = first, 1
     while count < last:

@@ -69,7 +69,7 @@ class _RemainingGPUs:
         self._steady, self._shares, self._request = steady, shares, request
         self._reclaimer, self._path = reclaimer, {share.queue.name for share in ancestry(shares, reclaimer)}
 
-    def may_give(self, queue: str) -> bool:
+    def can_reclaim_from(self, queue: str) -> bool:
         """Return whether GPUs may be reclaimed from a queue. Call it for parents before children.
 
         The queue must be above its protected GPU count, and the reclaiming branch below its own protected count.
@@ -80,7 +80,7 @@ class _RemainingGPUs:
         enters = level is not None and self._steady.may_enter(level.reclaimer_side, self._request)
         return enters and self.left[queue] > self._steady.keeps[queue]
 
-    def take(self, piece: VictimPiece) -> bool:
+    def try_evict(self, piece: VictimPiece) -> bool:
         """Evict a victim and return True, unless one of its queues would drop below its protected amount."""
         sides = [
             each.queue.name for each in ancestry(self._shares, piece.job.queue) if each.queue.name not in self._path
@@ -104,13 +104,13 @@ def search_steady(
     if not steady.may_enter(shares[queue], trial.request):
         return None
     floor = _RemainingGPUs(steady, shares, queue, trial.request)
-    turns = order.fork(floor.may_give, queue)
+    turns = order.fork(floor.can_reclaim_from, queue)
     while trial.nodes() is None:
         if (victim := turns.next(trial.could_use)) is None:
             return None
         pods = victim.next_piece(whole=may_stop(victim.job, queue, shares, now, options))
         piece = VictimPiece.of(victim.job, pods)
-        if not pods or not floor.take(piece):
+        if not pods or not floor.try_evict(piece):
             turns.done()
             continue
         trial.take(piece)

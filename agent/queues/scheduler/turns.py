@@ -195,7 +195,7 @@ class Turns:
         """Remove outdated entries from the queue heaps, so that copies made by `fork` need not skip them."""
         self._outdated = 0
         for turns in self._queues.values():
-            turns[:] = [each for each in turns if each.version == self._version("queue", each.name)]
+            turns[:] = [each for each in turns if each.version == self._get_entry_version("queue", each.name)]
             heapify(turns)
 
     def precedes(self, left: Standing, right: Standing) -> bool:
@@ -222,7 +222,7 @@ class Turns:
                 jobs = self._job_heap(parent)
             if jobs:
                 work = heappop(jobs).work
-                self._bump_version("job", work.job.name)  # invalidates the job's older entries
+                self._increment_entry_version("job", work.job.name)  # invalidates the job's older entries
                 return work
             self.done()
 
@@ -244,33 +244,33 @@ class Turns:
         belongs: False removes the job from this order.
         """
         if work.job.queue in self._shares:
-            self._bump_version("job", work.job.name)
+            self._increment_entry_version("job", work.job.name)
             if belongs:
                 self._push_job(work)
             self._reinsert_queues([share.queue.name for share in ancestry(self._shares, work.job.queue)])
 
     def _push_job(self, work: Work) -> None:
-        version = self._version("job", work.job.name)
+        version = self._get_entry_version("job", work.job.name)
         jobs = self._job_heap(work.job.queue)
         heappush(jobs, _JobHeapEntry(work, version, last_first=self._last_first))
 
     def _reinsert_queues(self, path: Sequence[str]) -> None:
         """Reinsert the queues of a leaf-to-root path with updated sort keys."""
         for name in path:
-            version = self._bump_version("queue", name)
+            version = self._increment_entry_version("queue", name)
             self._outdated += 1
             if self._job_heap(name) or self._has_valid_entry(self._child_queue_heap(name)):
                 turn = _QueueHeapEntry(name, self._queue_sort_key(name), version, self)
                 heappush(self._child_queue_heap(self._shares[name].parent), turn)
 
-    def _version(self, kind: str, name: str) -> int:
+    def _get_entry_version(self, kind: str, name: str) -> int:
         found = self._versions.get((kind, name))
         if found is None:
-            return 0 if self._base is None else self._base._version(kind, name)
+            return 0 if self._base is None else self._base._get_entry_version(kind, name)
         return found
 
-    def _bump_version(self, kind: str, name: str) -> int:
-        version = self._versions[kind, name] = self._version(kind, name) + 1
+    def _increment_entry_version(self, kind: str, name: str) -> int:
+        version = self._versions[kind, name] = self._get_entry_version(kind, name) + 1
         return version
 
     def _job_heap(self, queue: str) -> list[_JobHeapEntry]:
@@ -278,7 +278,7 @@ class Turns:
         jobs = self._jobs.get(queue)
         if jobs is None:
             jobs = self._jobs[queue] = [] if self._base is None else list(self._base._job_heap(queue))
-        while jobs and jobs[0].version != self._version("job", jobs[0].work.job.name):
+        while jobs and jobs[0].version != self._get_entry_version("job", jobs[0].work.job.name):
             heappop(jobs)
         return jobs
 
@@ -291,7 +291,7 @@ class Turns:
     def _has_valid_entry(self, turns: list[_QueueHeapEntry]) -> bool:
         """Drop outdated and excluded entries from the top of a queue heap, and return whether any entry remains."""
         while turns and (
-            turns[0].version != self._version("queue", turns[0].name)
+            turns[0].version != self._get_entry_version("queue", turns[0].name)
             or (self._counts is not None and not self._counts(turns[0].name))
         ):
             heappop(turns)

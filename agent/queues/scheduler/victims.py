@@ -27,7 +27,7 @@ from agent.queues.scheduler.solver import Solver
 from agent.queues.scheduler.turns import Turns, Work
 
 _MAX_SCENARIOS, _MAX_SCENARIOS_SHORTENED = 100, 8  # per search step
-_MAX_NODES_SHORTENED = 30  # nodes whose candidates a shortened search examines, per pod of the job
+_MAX_NODES_SHORTENED = 30  # the number of nodes that a shortened search examines for each pod of the job
 
 
 class Finding(NamedTuple):
@@ -69,13 +69,13 @@ class VictimSearch:
             piece = victim.next_piece() if victim.job is not work.job else ()
             return () if chooses and any(room.node_for(pod) is None for pod in piece) else piece
 
-        def allows(outcome: Outcome) -> bool:
+        def is_outcome_allowed(outcome: Outcome) -> bool:
             jobs = {piece.job.name for piece in outcome.displaced()}
             return not outcome.evicted() and not (chooses and len(jobs) > options.most_moved + 1)
 
         turns = order().fork()
         turns.changed(work, belongs=False)
-        return self._search(work, turns, pods_to_evict, allows)
+        return self._search_victims(work, turns, pods_to_evict, is_outcome_allowed)
 
     def reclaim(self, work: Work, reclaimer: Reclaimer, order: Turns) -> Finding:
         """Search for victims in other queues that the reclaim rules allow. A pod that moves does not count as reclaimed."""
@@ -83,26 +83,30 @@ class VictimSearch:
         givers = Givers(shares, reclaimer, options)
         refusals: list[QueueStep] = []
 
-        def decide(outcome: Outcome) -> ReclaimDecision:
+        def check_reclaim_rules(outcome: Outcome) -> ReclaimDecision:
             lost = outcome.evicted() if options.consolidating_reclaim else outcome.victims
             part = Reclaimer(reclaimer.queue, summed(pod.amounts for pod in outcome.started), reclaimer.preemptible)
             return decide_reclaim(
                 shares, part, grouped(_group_evictions(outcome.victims, lost)), options, whole=reclaimer
             )
 
-        def allows(outcome: Outcome) -> bool:
-            if not (decision := decide(outcome)).allowed:
+        def is_outcome_allowed(outcome: Outcome) -> bool:
+            if not (decision := check_reclaim_rules(outcome)).allowed:
                 refusals.append(decision.steps[-1])
             return decision.allowed
 
         def pods_to_evict(victim: Work) -> tuple[JobPod, ...]:
             return self._next_victim_pods(victim, work) if givers.includes(victim.job.queue) else ()
 
-        found = self._search(work, order.fork(givers.may_give, reclaimer.queue), pods_to_evict, allows)
+        found = self._search_victims(
+            work, order.fork(givers.may_give, reclaimer.queue), pods_to_evict, is_outcome_allowed
+        )
         if (outcome := found.outcome) is None:
             return found._replace(refusal=refusals[-1] if refusals else None)
         nodes = tuple(pod.node or "" for pod in outcome.started)
-        proposal = ReclaimProposal(reclaimer, givers.asked, tuple(outcome.evicted()), ZERO, decide(outcome), nodes)
+        proposal = ReclaimProposal(
+            reclaimer, givers.asked, tuple(outcome.evicted()), ZERO, check_reclaim_rules(outcome), nodes
+        )
         return found._replace(proposal=proposal)
 
     def preempt(self, work: Work, lower: Turns) -> Finding:
@@ -112,13 +116,13 @@ class VictimSearch:
             is_lower = victim.job.queue == work.job.queue and victim.job.priority < work.job.priority
             return self._next_victim_pods(victim, work) if is_lower else ()
 
-        return self._search(work, lower, pods_to_evict, lambda _: True)
+        return self._search_victims(work, lower, pods_to_evict, lambda _: True)
 
     def _next_victim_pods(self, victim: Work, taker: Work) -> tuple[JobPod, ...]:
         shares, options = self._session.shares, self._session.options
         return victim.next_piece(whole=may_stop(victim.job, taker.job.queue, shares, self._now, options))
 
-    def _search(
+    def _search_victims(
         self,
         work: Work,
         order: Turns,
@@ -163,7 +167,7 @@ class VictimSearch:
         room, seen, left = self._session.room, set[str](), _MAX_NODES_SHORTENED * len(pods)
         sizes, has_room = {pod._replace(name="") for pod in pods}, room.may_hold(pods)
 
-        def nodes_of(victim: Work) -> list[str]:
+        def candidate_nodes(victim: Work) -> list[str]:
             nodes = dict.fromkeys(room.home(pod.node or "") for pod in victim.held)
             return [
                 node
@@ -171,12 +175,14 @@ class VictimSearch:
                 if has_room or any(self._capacity_without_victims.fits(pod, node) for pod in sizes)
             ]
 
-        while left and (first := order.next(useful=lambda each: each.job.name not in seen and bool(nodes_of(each)))):
+        while left and (
+            first := order.next(useful=lambda each: each.job.name not in seen and bool(candidate_nodes(each)))
+        ):
             left -= 1
             order.done(None, first.allocated())
             for victim in (
                 first,
-                *(each for node in nodes_of(first) for each in self._evictable_jobs_by_node.get(node, ())),
+                *(each for node in candidate_nodes(first) for each in self._evictable_jobs_by_node.get(node, ())),
             ):
                 rest = None if victim.job.name in seen else victim
                 seen.add(victim.job.name)
@@ -239,7 +245,7 @@ class Failures:
         """Return the name of a similar failed job that justifies skipping this job, or "" if there is none."""
         failed = self._smallest.get(self._scheduling_signature(work))
         if failed is None or any(
-            ours != theirs and _within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)
+            ours != theirs and _is_within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)
         ):
             return ""
         return failed.job.name
@@ -247,7 +253,7 @@ class Failures:
     def add(self, work: Work) -> None:
         """Record that the action found no victims for a job."""
         failed = self._smallest.setdefault(self._scheduling_signature(work), work)
-        if all(_within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)):
+        if all(_is_within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)):
             self._smallest[self._scheduling_signature(work)] = work
 
     def _scheduling_signature(self, work: Work) -> object:
@@ -261,5 +267,5 @@ def _paired_pod_sizes(work: Work, other: Work) -> Iterator[tuple[Sequence[float]
     return zip(sorted(pod.amounts for pod in work.waiting), sorted(pod.amounts for pod in other.waiting), strict=False)
 
 
-def _within_bounds(amounts: Sequence[float], bounds: Sequence[float]) -> bool:
+def _is_within_bounds(amounts: Sequence[float], bounds: Sequence[float]) -> bool:
     return all(amount <= bound for amount, bound in zip(amounts, bounds, strict=True))

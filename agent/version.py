@@ -18,10 +18,10 @@ def commit(package: Path = Path(__file__).parent) -> str:
     try:
         return (package / NOTE).read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError):
-        return _checkout_commit(package.parent) or "unknown"
+        return _read_commit_from_git(package.parent) or "unknown"
 
 
-def _checkout_commit(root: Path) -> str:
+def _read_commit_from_git(root: Path) -> str:
     if not (root / ".git").exists():
         return ""
     command = ["git", "-C", str(root), "describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]

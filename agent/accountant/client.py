@@ -70,7 +70,7 @@ class QueueClient:
             raise QueueServerError(f"{self._address.target}: {error}") from error
         if response.status == 200:
             return text
-        details = _decode_error(text)
+        details = _parse_error_response(text)
         if 400 <= response.status < 500:
             raise QueueRequestError(f"{self._address.target}: {details['error']}", hint=str(details.get("hint", "")))
         hint = str(details.get("hint", "")) or None  # the default hint is for a server that is not running
@@ -110,7 +110,7 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def _decode_error(text: str) -> dict[str, Any]:
+def _parse_error_response(text: str) -> dict[str, Any]:
     try:
         document = json.loads(text)
     except ValueError:

@@ -315,7 +315,7 @@ class QueueService:
         self, request: type[Message], response: type[Message], handler: Handler
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
         # Without serializers, the methods receive raw bytes, so malformed messages do not fill the log.
-        async def method(data: bytes, context: Context) -> bytes:
+        async def handle_rpc(data: bytes, context: Context) -> bytes:
             await self._authorize(context)
             if self._in_flight >= MAX_UNDER_WAY:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent requests; try again")
@@ -336,7 +336,7 @@ class QueueService:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
             return answer
 
-        return method
+        return handle_rpc
 
 
 def _requested_shard(question: Mapping[str, Any]) -> str:

@@ -45,13 +45,13 @@ class AccountantClient:
         self._requested_beat_seconds = 0  # the heartbeat interval that the accountant last requested
         self._reports = ReportMailbox()
         self._acknowledged: Occupancy | None = None
-        self.worker = Worker("accountant", self._run, self._wake)
+        self.worker = Worker("accountant", self._run, self._interrupt_worker)
 
     def submit(self, report: Occupancy) -> None:
         """Set the report to send next, replacing any unsent one. Never blocks."""
         self._reports.submit(report)
 
-    def _wake(self) -> None:
+    def _interrupt_worker(self) -> None:
         """Interrupt the worker for shutdown. A report in flight may or may not arrive."""
         self._reports.stop()
         self._server.abort()

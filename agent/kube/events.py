@@ -47,14 +47,14 @@ class EventWriter:
         self._rng = random.Random()
         self._waiting: deque[tuple[PodEvent, float]] = deque(maxlen=MAX_WAITING)
         self._queued = threading.Event()
-        self.worker = Worker("events", self._run, self._wake)
+        self.worker = Worker("events", self._run, self._interrupt_worker)
 
     def enqueue(self, event: PodEvent) -> None:
         """Queue an Event without blocking."""
         self._waiting.append((event, time.time()))
         self._queued.set()
 
-    def _wake(self) -> None:
+    def _interrupt_worker(self) -> None:
         """Interrupt the worker for shutdown. Queued Events are dropped."""
         self._queued.set()
         self._server.abort()

@@ -51,13 +51,13 @@ class Evictor:
         self._server = server
         self._ended = ended
         self._pending: queue.SimpleQueue[Pod | None] = queue.SimpleQueue()
-        self.worker = Worker("evictions", self._run, self._wake)
+        self.worker = Worker("evictions", self._run, self._interrupt_worker)
 
     def evict(self, pod: Pod) -> None:
         """Queue the eviction of a pod without blocking."""
         self._pending.put(pod)
 
-    def _wake(self) -> None:
+    def _interrupt_worker(self) -> None:
         self._pending.put(None)
         self._server.abort()
 

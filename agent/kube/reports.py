@@ -87,7 +87,7 @@ class ReportWriter:
         self._status_part = _ReportPart(self._pod_statuses)
         if options.status:
             self._parts.append(self._status_part)
-        self.worker = Worker("report-writer", self._run, self._wake)
+        self.worker = Worker("report-writer", self._run, self._interrupt_worker)
 
     def submit(self, report: Occupancy) -> None:
         """Set the report to write next, replacing any unwritten one. Never blocks."""
@@ -98,7 +98,7 @@ class ReportWriter:
         error = self._status_part.error or self._pod_statuses.denial
         return (*self._stalled(), *([f"cannot annotate pods: {error}"] if error else []))
 
-    def _wake(self) -> None:
+    def _interrupt_worker(self) -> None:
         """Interrupt the worker for shutdown. Pending writes are dropped."""
         self._reports.stop()
         self._server.abort()

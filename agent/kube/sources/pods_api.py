@@ -210,9 +210,9 @@ class PodsSource:
         self._loop = loop
         self._pods = ListedPods(_NAME)
         self._stream: _PodsStream | None = None
-        self.feed = Feed(_NAME, self._watch_pods, self._wake, local=True)
+        self.feed = Feed(_NAME, self._watch_pods, self._cancel_stream, local=True)
 
-    def _wake(self) -> None:
+    def _cancel_stream(self) -> None:
         stream = self._stream
         if stream is not None:
             stream.cancel()

@@ -111,7 +111,7 @@ class Feed:
         self._follower.worker.stop()
 
     def _record_failure(self, error: Exception) -> None:
-        self.publish(replace(self._view, fault=_error_message(error)))
+        self.publish(replace(self._view, fault=_format_source_error(error)))
 
 
 def _needs_reconcile(before: SourceView, now: SourceView) -> bool:
@@ -134,7 +134,7 @@ def _without_metadata(wanted: DesiredPod) -> DesiredPod:
     return replace(wanted, pod=strip_metadata(wanted.pod), resize=resize)
 
 
-def _error_message(error: Exception) -> str:
+def _format_source_error(error: Exception) -> str:
     if isinstance(error, AgentError):
         return f"{error} ({error.hint})" if error.hint else str(error)
     _log.error("a pod source failed", exc_info=error)

@@ -33,8 +33,8 @@ class AdmissionInputs:
     """The state of a node that determines whether a new pod is admitted."""
 
     managers: Managers
-    free: Grants  # only the shared pool, the isolated CPUs in use and the memory tables are used
-    requested: ResourceList  # the sum over all pods
+    free: Grants  # admission uses only the shared pool, the isolated CPUs in use and the memory tables
+    requested: ResourceList  # the total requests of all pods
     pod_count: int
     hugepages: FreeHugepages | None = None  # set if pods are rejected when too few hugepages are free
 
@@ -43,7 +43,7 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
     """Encode the admission inputs as an annotation value."""
     machine, free = inputs.managers.machine, inputs.free
     isolated = inputs.managers.config.isolated_cpus
-    # encoded as the allocation of a single pod
+    # the isolated CPUs in use are encoded as the allocation of a single pod
     taken = {"isolated": held} if isolated and (held := free.cpu.held & isolated) else {}
     return encode_object(
         {

@@ -30,7 +30,7 @@ def estimate_admission_inputs(policies: NodePolicies, zones: Mapping[int, Mappin
     """
     counts = {node: resources.get(CPU, _NO_CPUS) for node, resources in zones.items()}
     if not 0 < sum(abs(each.capacity) for each in counts.values()) <= MAX_CPUS:
-        raise BadInputError("its zones report an implausible number of CPUs")
+        raise BadInputError("the NodeResourceTopology zones report an implausible number of CPUs")
     ids, cpus, reserved, free = count(), list[RawCPU](), CPUSet(), CPUSet()
     for node, amounts in counts.items():
         own = list(islice(ids, max(amounts.capacity, 0)))

@@ -52,7 +52,7 @@ class NodeFit:
     estimate: tuple[str, ...] = ()  # why the result is only an estimate
     eligible: bool = True  # the pod's node selector, affinity and tolerations allow the node
     cpus: CPUSet | None = None  # None if the CPU IDs are unknown
-    numa_nodes: CPUSet | None = None  # the NUMA nodes of its CPUs and memory
+    numa_nodes: CPUSet | None = None  # the NUMA nodes of the pod's CPUs and memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class WorkloadFit:
 
 def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNode]]) -> WorkloadFit:
     """Return which nodes can pin one pod of a workload, and how many of its replicas fit in the cluster."""
-    attempts = [_place_replicas(workload, node, agent) for node, agent in nodes]
+    attempts = [_simulate_replica_admissions(workload, node, agent) for node, agent in nodes]
     first = [next(each) for each in attempts]
     placed = sum(each.fits is FitVerdict.YES for each in first)
     wanted = sum(each.eligible for each in first) if workload.replicas is None else workload.replicas
@@ -82,7 +82,7 @@ def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNod
     return WorkloadFit(workload, tuple(ordered), wanted, min(placed, wanted))
 
 
-def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
+def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
     """Simulate adding replicas to a node and yield each result, until a replica does not fit."""
     if excluded := _why_node_is_ineligible(workload.template, node):
         yield NodeFit(node.name, FitVerdict.NO, excluded, eligible=False)
@@ -93,7 +93,7 @@ def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> 
     try:
         inputs, estimate = _get_admission_inputs(agent)
     except BadInputError as error:
-        yield NodeFit(node.name, FitVerdict.UNKNOWN, f"its published data cannot be read: {error}")
+        yield NodeFit(node.name, FitVerdict.UNKNOWN, f"the agent's published data cannot be read: {error}")
         return
     managers = inputs.managers
     template = workload.pod(managers.gates)
@@ -102,7 +102,7 @@ def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> 
         (scoped_requests.cpus or scoped_requests.pod_cpus) and why_nothing_is_pinned(managers)
     ):
         why = main_sharing_reason(template, why_shared(template, managers))
-        yield NodeFit(node.name, FitVerdict.NO, f"it would not be pinned: {why}", estimate)
+        yield NodeFit(node.name, FitVerdict.NO, f"the pod would not be pinned: {why}", estimate)
         return
     for number in count():
         pod = replace(template, uid=f"replica-{number}")
@@ -118,7 +118,7 @@ def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> 
             inputs,
             pod,
             verdict,
-            (*estimate, *_reasons_fit_is_uncertain(workload, pod, agent)),
+            (*estimate, *_list_fit_caveats(workload, pod, agent)),
             has_ids=not estimate,
         )
         requested = add(inputs.requested, pod_requests(pod, SizingOptions()))
@@ -178,10 +178,10 @@ def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod:
     return None
 
 
-def _reasons_fit_is_uncertain(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
+def _list_fit_caveats(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
     """Yield the caveats of a successful fit: reasons why the pod might still not be pinned on this node."""
     if workload.unevaluated:
-        yield f"not evaluated: {', '.join(workload.unevaluated)}"
+        yield f"scheduling constraints not evaluated: {', '.join(workload.unevaluated)}"
     if devices := sorted(name for name, amount in pod_requests(pod, SizingOptions()).items() if "/" in name and amount):
         yield f"the NUMA nodes of {', '.join(devices)} are known only once the kubelet assigns them"
     if agent.health is Health.DEGRADED:
@@ -195,6 +195,8 @@ def _build_admitted_result(
     numa = node_mask(node for node, mask in inputs.managers.machine.topology.numa_masks.items() if mask & cpus.mask)
     numa |= nodes_of(charged_blocks(verdict.grants.memory, pod.uid))
     reason = (
-        "" if cpus else f"only its memory would be pinned: {main_sharing_reason(pod, why_shared(pod, inputs.managers))}"
+        ""
+        if cpus
+        else f"only the pod's memory would be pinned: {main_sharing_reason(pod, why_shared(pod, inputs.managers))}"
     )
     return NodeFit(name, FitVerdict.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))

@@ -31,7 +31,7 @@ class Health(StrEnum):
     READY = "Ready"
     DEGRADED = "Degraded"  # ready, but reporting a problem
     NOT_READY = "NotReady"
-    STALE = "Stale"  # its published data may be outdated
+    STALE = "Stale"  # the agent's published data may be outdated
     DOWN = "Down"
     UNKNOWN = "Unknown"
     NO_AGENT = "NoAgent"
@@ -42,7 +42,8 @@ class PublishedTopology:
     """The decoded contents of a NodeResourceTopology object."""
 
     policies: NodePolicies | None = None
-    zones: Mapping[int, Mapping[str, Amounts]] = field(default_factory=dict)  # `free` is the zone's `available`
+    # `free` holds the zone's `available` value
+    zones: Mapping[int, Mapping[str, Amounts]] = field(default_factory=dict)
     status: AgentStatus | None = None
     heartbeat: Heartbeat | None = None
     admission: str = ""  # the raw admission annotation; only `fit` decodes it
@@ -95,7 +96,7 @@ def decode_published(document: JSONObject) -> PublishedTopology:
     try:
         attributes = {each["name"].text(): each.get("value").text() for each in root.get("attributes").elements()}
         if not all(name in attributes for name in _POLICY_ATTRIBUTES):
-            return PublishedTopology(error="its NodeResourceTopology object was written by another exporter")
+            return PublishedTopology(error="the NodeResourceTopology object was written by another exporter")
         policies = NodePolicies(*(attributes[name] for name in _POLICY_ATTRIBUTES))
         zones = dict(sorted(map(_decode_numa_zone, root.get("zones").elements())))
         annotations = root["metadata"].get("annotations")
@@ -107,7 +108,7 @@ def decode_published(document: JSONObject) -> PublishedTopology:
         heartbeat = decode_heartbeat(annotations[HEARTBEAT].text())
         return PublishedTopology(policies, zones, status, heartbeat, annotations.get(ADMISSION).text())
     except BadInputError as error:
-        return PublishedTopology(error=f"its NodeResourceTopology object cannot be read: {place}{error}")
+        return PublishedTopology(error=f"the NodeResourceTopology object cannot be read: {place}{error}")
 
 
 def _decode_numa_zone(zone: Field) -> tuple[int, Mapping[str, Amounts]]:
@@ -193,7 +194,7 @@ class Fleet:
                 f"last heartbeat {format_age(age)} ago: the agent is down or cannot reach the API server",
             )
         if -age > heartbeat.valid_seconds:
-            return Health.STALE, f"its heartbeat is {format_age(-age)} in the future; check the clocks"
+            return Health.STALE, f"the heartbeat is {format_age(-age)} in the future; synchronize the clocks"
         if heartbeat.problems:
             return Health.STALE, "; ".join(heartbeat.problems)
         if not status.ready:

@@ -76,7 +76,7 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
             or NONE
         )
 
-    def pods(*states: PodState) -> str:
+    def format_pod_count(*states: PodState) -> str:
         return str(sum(status.pod_counts.get(each, 0) for each in states)) if status and node.is_current else UNKNOWN
 
     hugepages = sorted({name for own in free.values() for name, size in own.items() if is_hugepages(name) and size})
@@ -88,8 +88,8 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
         "FREE-CPUS": format_free_by_numa_node([CPU]),
         "FREE-MEMORY": format_free_by_numa_node([MEMORY]),
         "FREE-HUGEPAGES": format_free_by_numa_node(hugepages),
-        "PINNED": pods(PodState.PINNED),
-        "UNPINNED": pods(*_PROBLEM_STATES),
+        "PINNED": format_pod_count(PodState.PINNED),
+        "UNPINNED": format_pod_count(*_PROBLEM_STATES),
         "VERSION": status.version if status else UNKNOWN,
         "HEARTBEAT": NONE if age is None else format_age(age),
         "REASON": node.reason,
@@ -106,7 +106,7 @@ def _free_resources_by_numa_node(node: FleetNode) -> Mapping[int, Mapping[str, i
     if policies is None or (status is not None and status.mode in (AgentMode.RELEASED, AgentMode.OBSERVING)):
         return {number: {} for number in node.published.zones}
 
-    def is_managed(name: str) -> bool:
+    def is_managed_resource(name: str) -> bool:
         return (
             policies.cpu != "none"
             if name == CPU
@@ -114,7 +114,7 @@ def _free_resources_by_numa_node(node: FleetNode) -> Mapping[int, Mapping[str, i
         )
 
     return {
-        number: {name: each.free for name, each in resources.items() if is_managed(name)}
+        number: {name: each.free for name, each in resources.items() if is_managed_resource(name)}
         for number, resources in node.published.zones.items()
     }
 

@@ -57,7 +57,7 @@ def _determine_pinning_status(root: Field, node: FleetNode | None) -> PodPinning
         return PodPinning(PodState.PENDING, ": ".join(filter(None, ("not scheduled", *why))))
     reported, agent = _read_pinning_annotation(root["metadata"], node), node.published.status
     if reported is not None and node.is_current and agent is not None:
-        # the node's annotation is written before those of its pods
+        # the agent updates the node's annotation first, so the pod's annotation may be outdated
         if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
             return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
         return reported
@@ -116,6 +116,6 @@ def _pod_resources_cache_key(root: Field) -> str:
 def _why_pod_uses_shared_pool(sizes: str) -> str:
     """Return why a pod would use the shared pool on any node; "" if some node could pin it."""
     pod = decode_pod(json.loads(sizes))
-    if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned
+    if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # a Guaranteed pod's memory may be pinned
         return ""
     return str(main_sharing_reason(pod, why_shared(pod)) or "")

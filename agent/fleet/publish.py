@@ -117,9 +117,9 @@ class StatusBuilder:
 
 
 def _status_to_publish(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning | None:
-    """Return the pinning status to publish for a pod, or None if it needs no annotation.
+    """Return the pinning status to publish for a pod, or None if the pod needs no annotation.
 
-    A pod needs none if its QoS class already implies that it uses the shared pool.
+    Pods whose QoS class already implies the shared pool are not annotated.
     """
     if not admitted_by_kubelet(record.source) or record.phase is PodPhase.TERMINAL:
         return None
@@ -159,7 +159,7 @@ def _build_pinning_status(record: PodRecord, grants: Grants, managers: Managers,
     misaligned = node.misaligned.get(pod.uid)
     notes = (
         degraded,
-        no_cpus and f"only its memory is pinned: {no_cpus}",
+        no_cpus and f"only the pod's memory is pinned: {no_cpus}",
         describe_missing_load_balancing(managers.cpu, grants.cpu, pod),
         describe_late_start(node.late_starts.get(pod.uid, ())),
         misaligned.message if misaligned is not None else "",

@@ -27,7 +27,7 @@ class PodState(StrEnum):
     DEGRADED = "Degraded"  # pinned, but to fewer resources than it requests
     UNVERIFIED = "Unverified"  # has an allocation, but the agent cannot verify it
     NOT_APPLIED = "NotApplied"  # the cgroup settings differ from the allocation
-    UNPLACED = "Unplaced"  # the node has too few free resources for it
+    UNPLACED = "Unplaced"  # the node has too few free resources for the pod
     NOT_PINNED = "NotPinned"  # requests exclusive CPUs, but its node does not allocate any
     SHARED = "Shared"  # requests no exclusive resources
     PENDING = "Pending"
@@ -103,7 +103,7 @@ def encode_pinning(pinning: PodPinning) -> dict[str, Any]:
 
 
 def encode_pod_status(uid: str, pinning: PodPinning) -> str:
-    """Encode a pod's status annotation. It includes the UID, so that it is ignored if copied to another pod."""
+    """Encode a pod's status annotation. The pod UID is included, so that a copy on another pod is ignored."""
     return compact({"schema": SCHEMA, "uid": uid, **encode_pinning(pinning)})
 
 

@@ -1,4 +1,4 @@
-"""The workloads of a manifest file as the scheduler sees them: pod templates with their scheduling constraints."""
+"""Decodes the workloads in a manifest file into pod templates with their scheduling constraints."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _DAEMON_TOLERATIONS = tuple(
 
 
 class WorkloadError(BadInputError):
-    """A manifest that `fit` cannot use."""
+    """A manifest is invalid or unsupported for `kubectl pinfold fit`."""
 
     hint = "fix the manifest"
 
@@ -64,7 +64,7 @@ def _build_workload(template: PodTemplate, source: str) -> Workload:
     document = {"metadata": metadata, "spec": spec.value}
     try:
         require_valid(template.desired.pod, pod_level_resources=True)
-        placed, unevaluated = QueuePods().read(document), [*_unevaluated_constraints(spec)]
+        placed, unevaluated = QueuePods().read(document), [*_find_unevaluated_constraints(spec)]
     except BadInputError as error:
         raise WorkloadError(f"{source}:{template.desired.line}: {name}: {error}", hint=error.hint or None) from error
     tolerations = (*placed.tolerations, *(_DAEMON_TOLERATIONS if template.replicas is None else ()))
@@ -77,7 +77,7 @@ def _build_workload(template: PodTemplate, source: str) -> Workload:
     return Workload(name, pod, None if template.replicas is None else max(template.replicas, 1), tuple(unevaluated))
 
 
-def _unevaluated_constraints(spec: Field) -> Iterator[str]:
+def _find_unevaluated_constraints(spec: Field) -> Iterator[str]:
     """Yield the scheduling constraints that cannot be evaluated from Node objects alone."""
     required, affinity = "requiredDuringSchedulingIgnoredDuringExecution", spec.get("affinity")
     containers = [*spec.get("initContainers").elements(), *spec.get("containers").elements()]

@@ -59,7 +59,10 @@ class NotFoundError(AgentError):
 
 @dataclass
 class Session:
-    """The global flags, which may appear before or after the subcommand, and the cluster that they select."""
+    """The global flags of one invocation, and a client for the selected cluster.
+
+    The flags may appear before or after the subcommand.
+    """
 
     flags: dict[str, list[str]] = field(default_factory=dict)  # forwarded to kubectl
     namespace: str = ""
@@ -91,13 +94,13 @@ class Session:
         return Fleet(published, pods, self.agent_selector, now)
 
 
-def _global_options(function: _F) -> _F:
+def _add_global_options(function: _F) -> _F:
     def forward_flag_to_kubectl(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:
-        def store(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> None:
+        def store_flag_values(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> None:
             if values:
                 context.ensure_object(Session).flags.setdefault(name, []).extend(values)
 
-        return store
+        return store_flag_values
 
     def store_option_in_session(context: click.Context, parameter: click.Parameter, value: object) -> None:
         if value is not None:
@@ -148,7 +151,7 @@ def _global_options(function: _F) -> _F:
     return function
 
 
-def _output_options(function: _F) -> _F:
+def _add_output_options(function: _F) -> _F:
     options = (
         click.option("-o", "--output", default="", metavar="FORMAT", help=f"Output format: {FORMATS}."),
         click.option("--no-headers", type=bool, default=False, metavar="", help="Do not print table headers."),
@@ -165,18 +168,18 @@ def _selector_option(what: str) -> Callable[[_F], _F]:
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, message="kubectl-pinfold %(version)s")
-@_global_options
+@_add_global_options
 @click.pass_context
 def cli(context: click.Context) -> None:
-    """Show pinfold's CPU and memory pinning across a cluster, from what its agents publish."""
+    """Show pinfold's CPU and memory pinning across a cluster, based on the status that the node agents publish."""
     context.ensure_object(Session)
 
 
 @cli.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @_selector_option("nodes")
-@_output_options
-@_global_options
+@_add_output_options
+@_add_global_options
 @click.pass_obj
 def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, no_headers: bool, sort_by: str) -> None:
     """Show each node's agent health, policies, and free exclusive CPUs and memory by NUMA node.
@@ -215,8 +218,8 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
     type=click.Choice([str(each) for each in PodState], case_sensitive=False),
     help=f"Show only pods with this status: {', '.join(PodState)}. May be repeated.",
 )
-@_output_options
-@_global_options
+@_add_output_options
+@_add_global_options
 @click.pass_obj
 def pods(
     session: Session,
@@ -229,7 +232,7 @@ def pods(
     no_headers: bool,
     sort_by: str,
 ) -> None:
-    """Show which pods are pinned where, and why the others are not.
+    """Show the CPUs and NUMA nodes of pinned pods, and why other pods are not pinned.
 
     Pinned means that the agent has verified the cgroups of the pod's running containers.
 
@@ -261,8 +264,8 @@ def pods(
 @cli.command()
 @files_option
 @_selector_option("nodes")
-@_output_options
-@_global_options
+@_add_output_options
+@_add_global_options
 @click.pass_obj
 def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, no_headers: bool, sort_by: str) -> int:
     """Show which nodes can pin a workload now, and why the others cannot.

@@ -51,7 +51,7 @@ class MissingCRDError(KubectlError):
 class Resource:
     """A kind of object that the plugin lists."""
 
-    name: str  # as RBAC errors spell it
+    name: str  # the resource name as shown in RBAC errors
     group_path: str
     plural: str
 

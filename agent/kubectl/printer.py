@@ -1,4 +1,4 @@
-"""Prints results in kubectl's output formats. kubectl itself evaluates JSONPath and Go templates, so their syntax is the same."""
+"""Prints results in kubectl's output formats. JSONPath and Go templates are evaluated by running kubectl."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NUMBER = re.compile(r"-?\d+", re.ASCII)
 class OutputError(BadInputError):
     """An output format or a template is invalid."""
 
-    hint = f"the formats are {FORMATS}; -o json shows the fields"
+    hint = f"use one of the formats {FORMATS}; run with -o json to see the available fields"
 
 
 @dataclass(frozen=True, slots=True)

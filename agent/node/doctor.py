@@ -60,7 +60,7 @@ _SERVICES = {  # process name -> severity, how it interferes with pinning, and a
     "irqbalance": (
         Severity.WARNING,
         "moves interrupts onto exclusive CPUs",
-        "add the exclusive CPUs to IRQBALANCE_BANNED_CPULIST in its configuration, or stop it",
+        "add the exclusive CPUs to IRQBALANCE_BANNED_CPULIST in the irqbalance configuration, or stop irqbalance",
     ),
     "numad": (
         Severity.FAILURE,
@@ -72,7 +72,7 @@ _SERVICES = {  # process name -> severity, how it interferes with pinning, and a
     "tuned": (
         Severity.WARNING,
         "moves processes and IRQs under profiles such as cpu-partitioning",
-        "use a profile without CPU isolation, or restrict it to the reserved CPUs",
+        "use a tuned profile without CPU isolation, or restrict the profile to the reserved CPUs",
     ),
 }
 
@@ -86,10 +86,12 @@ def kernel(root: Path) -> Iterator[CheckResult]:
         return
     version = int(match[1]), int(match[2])
     if version < _OLDEST:
-        yield CheckResult("kernel", Severity.FAILURE, f"{text} is too old", f"use {_OLDEST[0]}.{_OLDEST[1]} or later")
+        yield CheckResult(
+            "kernel", Severity.FAILURE, f"{text} is too old", f"use Linux {_OLDEST[0]}.{_OLDEST[1]} or later"
+        )
     elif version < _GOOD:
         yield CheckResult(
-            "kernel", Severity.WARNING, f"{text}: cgroup v2 cpuset support is incomplete", "use 5.4 or later"
+            "kernel", Severity.WARNING, f"{text}: cgroup v2 cpuset support is incomplete", "use Linux 5.4 or later"
         )
     else:
         yield CheckResult("kernel", Severity.OK, text)
@@ -157,7 +159,11 @@ def runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
     found: the socket that was detected automatically, if any.
     """
     if not endpoint:
-        text = f"not configured; detected {found}" if found else "not configured, and none was found"
+        text = (
+            f"no runtime socket is configured; detected {found}"
+            if found
+            else "no runtime socket is configured or detected"
+        )
         yield CheckResult("runtime", Severity.OK, text)
         return
     client = CRIClient(endpoint, timeout_seconds=3.0)
@@ -247,9 +253,9 @@ def host_processes(
     subject = format_count(len(found), "host process", "host processes")
     text = f"{subject} can run on the exclusive CPUs {exclusive}: {shown}"
     hint = hint_for_deployment(
-        on_host="`pinfold host-services --apply` confines them to the reserved CPUs; as a temporary fix on cgroup v2, run "
+        on_host="run `pinfold host-services --apply` to confine host services to the reserved CPUs; as a temporary fix on cgroup v2, run "
         f"`systemctl set-property --runtime system.slice AllowedCPUs={others}`, and the same for user.slice and init.scope",
-        in_pod="`pinfold host-services` prints systemd drop-ins that confine them; add those to the node's image",
+        in_pod="add the systemd drop-ins that `pinfold host-services` prints to the node's image",
     )
     yield CheckResult(
         "strangers",

@@ -6,9 +6,9 @@ There are three processes:
 - The guard, a child of the caller, joins the cgroups. It is forked first, because a systemd scope needs a process.
 - The command is a child of the guard.
 
-The guard is outside the caller's cgroup and process group, so it survives a SIGKILL to either. It then kills the
-command and all descendants. As a subreaper, the guard also finds detached descendants, and spares other commands in
-the same container.
+The guard runs outside the caller's cgroup and process group, so it survives when either is killed with SIGKILL. The
+guard then kills the command and its descendants. Because the guard is a subreaper, this includes detached descendants,
+but not other commands in the same container.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from agent.node.cgroups.errors import Action, explain
 # default effect on both processes.
 _FORWARDED = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2})
 _WAITED = _FORWARDED | {signal.SIGCHLD}
-_RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)  # Python ignores these two, and ignoring survives exec
+_RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)  # Python ignores these signals, and exec preserves that disposition
 _TERMINATING = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGQUIT})
 _CALLER_DIED = signal.SIGRTMIN
 _PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36  # prctl(2)
@@ -71,7 +71,7 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
     cases the command has not run.
     """
     for stream in (sys.stdout, sys.stderr):
-        if stream is not None:  # the caller has closed it
+        if stream is not None:  # None if the caller has closed the stream
             stream.flush()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # some callers ignore SIGCHLD, which would make waitpid fail
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _WAITED)
@@ -81,15 +81,15 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
         caller, pid = os.getpid(), os.fork()
         if pid == 0:
             os.close(going)  # otherwise the guard would not notice that its parent has exited
-            _run_guard_process(caller, where, command, before, writing)
+            _run_command_supervisor(caller, where, command, before, writing)
         os.close(where)
         os.close(writing)
         with os.fdopen(reading, "rb") as results:
-            directories = _prepare_cgroups_for_guard(prepare, pid, going, before)
-            status = _wait_forwarding_signals(pid)
+            directories = _prepare_and_send_cgroups(prepare, pid, going, before)
+            status = _forward_signals_until_exit(pid)
             match results.readline().decode().split():
                 case ["failed", step, number]:
-                    raise _startup_error(int(step), int(number), directories, command)
+                    raise _build_startup_error(int(step), int(number), directories, command)
                 case ["ended", reported]:
                     status = int(reported)
         code = os.waitstatus_to_exitcode(status)
@@ -98,7 +98,7 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _prepare_cgroups_for_guard(
+def _prepare_and_send_cgroups(
     prepare: Callable[[int], Sequence[Path]], pid: int, going: int, mask: set[int | signal.Signals]
 ) -> Sequence[Path]:
     """Prepare the cgroups and send their directories to the waiting guard process.
@@ -119,7 +119,7 @@ def _prepare_cgroups_for_guard(
     return directories
 
 
-def _run_guard_process(
+def _run_command_supervisor(
     caller: int, where: int, command: Sequence[str], mask: set[int | signal.Signals], results: int
 ) -> NoReturn:
     """Run the guard process: join the cgroups, run the command, and write the result to `results`.
@@ -134,7 +134,7 @@ def _run_guard_process(
             os._exit(127)  # the request was rejected, or the parent has exited
         for joining, directory in enumerate(directories.split(b"\0")):  # noqa: B007 - used in the error report below
             fd = os.open(directory + b"/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
-            os.write(fd, b"0")  # 0 is the writer itself
+            os.write(fd, b"0")  # PID 0 means the writing process
             os.close(fd)
         joining = -1
         # An inherited affinity, for example from taskset, would keep the command off some of its allocated CPUs.
@@ -142,11 +142,11 @@ def _run_guard_process(
         signal.pthread_sigmask(signal.SIG_BLOCK, {_CALLER_DIED})
         _prctl(_PR_SET_PDEATHSIG, _CALLER_DIED)
         _prctl(_PR_SET_CHILD_SUBREAPER, 1)
-        _prctl(_PR_SET_NAME, b"exec-guard")  # so that `killall -9 pinfold` leaves it to clean up
+        _prctl(_PR_SET_NAME, b"exec-guard")  # renamed so that the guard survives `killall -9 pinfold`
         if (pid := os.fork()) == 0:
             _exec_command(command, mask)
         os.setsid()
-        with suppress(OSError):  # its inherited memory must not make it the OOM killer's choice in the container
+        with suppress(OSError):  # keep the OOM killer from choosing the guard because of its inherited memory
             Path("/proc/self/oom_score_adj").write_text("-1000")
         os.write(results, f"ended {_supervise_command(caller, pid)}\n".encode())
     except OSError as error:
@@ -192,7 +192,7 @@ def _terminate_descendants(caller: int) -> None:
 
 
 def _kill_descendants() -> None:
-    while _has_children():  # repeat, since they may fork meanwhile
+    while _has_children():  # repeat, since descendants may fork meanwhile
         _signal_descendants(signal.SIGKILL)
         signal.sigtimedwait({signal.SIGCHLD}, _POLL_SECONDS)
 
@@ -220,7 +220,7 @@ def _prctl(option: int, value: int | bytes) -> None:
         raise OSError(ctypes.get_errno(), "prctl failed")
 
 
-def _startup_error(joining: int, number: int, directories: Sequence[Path], command: Sequence[str]) -> AgentError:
+def _build_startup_error(joining: int, number: int, directories: Sequence[Path], command: Sequence[str]) -> AgentError:
     if joining < 0:
         return CommandNotStartedError(command[0], number)
     directory = directories[joining]
@@ -228,7 +228,7 @@ def _startup_error(joining: int, number: int, directories: Sequence[Path], comma
     return explain(version, Action.ATTACH, directory, OSError(number, os.strerror(number)))
 
 
-def _wait_forwarding_signals(pid: int) -> int:
+def _forward_signals_until_exit(pid: int) -> int:
     """Forward signals to the guard until it exits, and return its wait status."""
     while True:
         ended, status = os.waitpid(pid, os.WNOHANG)

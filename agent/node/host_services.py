@@ -151,7 +151,9 @@ def _read_drop_in(path: Path, mark: str) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise DropInError(f"{path}: {error.strerror}", hint="the path must be a regular file or not exist") from error
+        raise DropInError(
+            f"{path}: {error.strerror}", hint="remove the path, or replace it with a regular file"
+        ) from error
     if not text.startswith(mark):
         raise DropInError(f"{path}: not written by pinfold", hint="move or rename the file first")
     return text
@@ -167,5 +169,5 @@ def _remove_drop_in(path: Path, files: FileOps, *, prune: bool) -> None:
     files.unlink(path)
     sync_directory(files, path.parent)
     if prune:
-        with contextlib.suppress(OSError):  # other drop-ins are in it
+        with contextlib.suppress(OSError):  # the directory contains other drop-ins
             path.parent.rmdir()

@@ -24,7 +24,8 @@ from agent.worker import Worker, backoff
 
 PLUGIN_NAME, PLUGIN_INDEX = "pinfold", "90"  # a high index, so that pinfold runs after other plugins
 _CHUNK = 256 << 10  # bytes
-_TIMEOUT_SECONDS = 15.0  # for a registration, which waits for other plugins, and for the rest of a partial message
+# the timeout for registration, which waits for other plugins, and for completing a partial message
+_TIMEOUT_SECONDS = 15.0
 _FIRST_WAIT_SECONDS, _LONGEST_WAIT_SECONDS = 0.1, 5.0
 _ABSENT_WAIT_SECONDS = 0.5  # while the runtime is down: k3s starts its first pods a second or two after its runtime
 _STEADY_SECONDS = 10.0  # after a connection has lasted this long, reconnect without backoff
@@ -35,7 +36,7 @@ _ENABLE_NRI_HINT = (
 _log = logging.getLogger("pinfold")
 
 
-class RuntimeAbsentError(NRIError):
+class RuntimeNotListeningError(NRIError):
     """No runtime is listening on the NRI socket."""
 
 
@@ -99,7 +100,9 @@ class NRIClient:
             if time.monotonic() - began > _STEADY_SECONDS:
                 wait, failures = 0.0, 0
             else:
-                longest = _ABSENT_WAIT_SECONDS if isinstance(problem, RuntimeAbsentError) else _LONGEST_WAIT_SECONDS
+                longest = (
+                    _ABSENT_WAIT_SECONDS if isinstance(problem, RuntimeNotListeningError) else _LONGEST_WAIT_SECONDS
+                )
                 wait = backoff(failures, longest_seconds=longest, first_seconds=_FIRST_WAIT_SECONDS)
                 failures += 1
 
@@ -115,7 +118,7 @@ class NRIClient:
             except TimeoutError as error:
                 raise NRIError(f"{self._path}: timed out after {_TIMEOUT_SECONDS:g} s") from error
             except OSError as error:
-                raise _connection_error(self._path, error) from error
+                raise _translate_connection_error(self._path, error) from error
             finally:
                 self._socket = None
 
@@ -123,7 +126,7 @@ class NRIClient:
         reader, session = nri.MessageReader(), _Session(self._subscriber)
         while data := connection.recv(_CHUNK):
             for message in reader.feed(data):
-                if reply := session.reply(message):
+                if reply := session.build_response(message):
                     connection.sendall(reply)
             connection.settimeout(_TIMEOUT_SECONDS if reader.amid_message or not session.listed else None)
         raise NRIError(
@@ -143,7 +146,7 @@ class _Session:
         self._containers = nri.ContainerList()
         self.listed = False
 
-    def reply(self, message: nri.WireMessage) -> bytes:
+    def build_response(self, message: nri.WireMessage) -> bytes:
         """Return the response to a message; b"" if it needs none. Raises NRIError."""
         if message.connection is MuxConnection.PLUGIN_CALLS and message.kind is MessageKind.ANSWER:
             nri.check_answer(message)  # the response to the registration, the plugin's only request
@@ -198,16 +201,18 @@ def check_socket(path: Path) -> NRIError | None:
         try:
             connection.connect(str(path))
         except OSError as error:
-            return _connection_error(path, error)
+            return _translate_connection_error(path, error)
     return None
 
 
-def _connection_error(path: Path, error: OSError) -> NRIError:
+def _translate_connection_error(path: Path, error: OSError) -> NRIError:
     match error.errno:
         case errno.ENOENT:
-            return RuntimeAbsentError(f"{path}: socket not found", hint=_ENABLE_NRI_HINT)
+            return RuntimeNotListeningError(f"{path}: socket not found", hint=_ENABLE_NRI_HINT)
         case errno.ECONNREFUSED:
-            return RuntimeAbsentError(f"{path}: connection refused", hint="check that the container runtime is running")
+            return RuntimeNotListeningError(
+                f"{path}: connection refused", hint="check that the container runtime is running"
+            )
         case errno.EACCES | errno.EPERM:
             return NRIError(f"{path}: not permitted", hint="run the agent as root: only root can access the socket")
         case _:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
-class OtherManager:
+class ConflictingProgram:
     """A running program that conflicts with pinfold.
 
     what: a description of the conflict.
@@ -37,7 +37,7 @@ PINNING_PROGRAMS = {
     "nri-resource-po": (
         "allocates the same CPUs to containers",
         _RUN_ONLY_ONE_HINT,
-    ),  # nri-resource-policy-balloons and its relatives
+    ),  # nri-resource-policy-balloons and similar plugins
     "dracpu": (  # dra-driver-cpu
         "pins the containers that have a CPU claim, and pinfold moves them back to the shared pool",
         _RUN_ONLY_ONE_HINT,
@@ -46,11 +46,11 @@ PINNING_PROGRAMS = {
 }
 _SECOND_AGENT = (
     "is a second pinfold, and both write the cgroups of this node",
-    "stop one of them; for example, do not run both the systemd service and the DaemonSet",
+    "stop one of the two agents; for example, do not run both the systemd service and the DaemonSet",
 )
 
 
-def other_managers(proc: Path, own: Collection[int] = ()) -> Iterator[OtherManager]:
+def other_managers(proc: Path, own: Collection[int] = ()) -> Iterator[ConflictingProgram]:
     """Yield the running programs that conflict with pinfold.
 
     Agents in other PID namespaces belong to other nodes, as with kind, and are ignored.
@@ -61,13 +61,13 @@ def other_managers(proc: Path, own: Collection[int] = ()) -> Iterator[OtherManag
     for process in sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name)):
         name, pid = _read_text(process / "comm").strip(), int(process.name)
         if name in PINNING_PROGRAMS:
-            yield OtherManager(name, pid, *PINNING_PROGRAMS[name])
+            yield ConflictingProgram(name, pid, *PINNING_PROGRAMS[name])
         elif (
             pid not in own
             and _is_agent_command_line(_read_text(process / "cmdline").split("\0"))
             and _read_pid_namespace(process) in ("", here)
         ):
-            yield OtherManager("pinfold", pid, *_SECOND_AGENT)
+            yield ConflictingProgram("pinfold", pid, *_SECOND_AGENT)
 
 
 def _is_agent_command_line(words: Sequence[str]) -> bool:

@@ -40,7 +40,7 @@ def resolve(bus: SystemdBus, name: str) -> str:
 
 
 def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
-    """Reject a service that does not exist, or whose own settings conflict with its slice. Raises ServiceError."""
+    """Raise ServiceError if the service does not exist, or has settings that conflict with pinning."""
     quoted = shlex.quote(service)
     if (state := bus.unit_property(service, "Unit", "LoadState")) == "not-found":
         hint = "see `systemctl list-unit-files --type=service`; for a Podman or Docker container, add --container"
@@ -52,13 +52,15 @@ def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
         raise ServiceError(f"{service} is a transient unit", hint=hint)
     parts = sorted(each for each in bus.unit_property(service, "Unit", "ConsistsOf") if each.endswith(".service"))
     if parts and bus.unit_property(service, "Service", "Type") == "oneshot":
-        raise ServiceError(f"{service} only groups other services", hint=f"pin these instead: {', '.join(parts)}")
+        raise ServiceError(
+            f"{service} only groups other services", hint=f"pin these services instead: {', '.join(parts)}"
+        )
     for setting in _OWN_PLACEMENT:
         if any(bus.unit_property(service, "Service", setting)):
-            hint = f"reset it: add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
+            hint = f"to reset the setting, add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
             raise ServiceError(f"{service} sets {setting}=, which conflicts with pinning", hint=hint)
     if (own := slice_of(bus, service)) not in ("system.slice", _default_template_slice(service), wanted_slice):
-        hint = f"to move it out of that slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
+        hint = f"to move the service out of its slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
         raise ServiceError(
             f"{service} sets Slice={own}; pinning would move the service out of that slice and bypass the slice's limits",
             hint=hint,

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 def handle_signals(actions: Mapping[signal.Signals, Callable[[], None]]) -> None:
     """Run each signal's action in a dedicated thread when the signal arrives. Call this once, from the main thread.
 
-    Python signal handlers are delayed while the main thread is in a blocking call. A signal does not interrupt that
-    call if it arrives just before the call or is delivered to another thread. `signal.set_wakeup_fd` has no such race.
+    This uses `signal.set_wakeup_fd`, because ordinary Python handlers can be delayed. A signal does not interrupt the
+    main thread's blocking call if it arrives just before that call, or is delivered to another thread.
     """
     read_end, write_end = socket.socketpair()
     write_end.setblocking(False)

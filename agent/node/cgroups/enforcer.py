@@ -22,7 +22,7 @@ Find = Callable[[], Mapping[CgroupKey, PurePosixPath]]
 Wanted = Callable[[CgroupKey], Settings]
 
 
-def _all_settings(key: CgroupKey) -> Settings:
+def _select_all_settings(key: CgroupKey) -> Settings:
     return EVERY_SETTING
 
 
@@ -66,7 +66,7 @@ class Enforcer(Protocol):
     @property
     def name(self) -> str: ...
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupSnapshot:
+    def observe(self, pod: str | None = None, wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
         """Read the cgroups of all containers, or those of one pod.
 
         wanted: returns the desired settings of a cgroup. Other settings are not read, which saves most of an idle
@@ -75,7 +75,7 @@ class Enforcer(Protocol):
         Raises CgroupError if the hierarchy cannot be read.
         """
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupSnapshot:
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
         """Re-read some of the cgroups that the last `observe` found."""
 
     def apply(self, plan: PinPlan) -> ApplyResult:
@@ -93,10 +93,10 @@ class ObserveOnly:
 
     name = "none"
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupSnapshot:
+    def observe(self, pod: str | None = None, wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
         return CgroupSnapshot()
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupSnapshot:
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
         return CgroupSnapshot()
 
     def apply(self, plan: PinPlan) -> ApplyResult:
@@ -143,7 +143,7 @@ class CgroupEnforcer:
         self._groups: Mapping[CgroupKey, PurePosixPath] = {}
         self._written: dict[CgroupKey, Settings] = {}
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupSnapshot:
+    def observe(self, pod: str | None = None, wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
         found = self._find()
         groups = found
         if pod is not None:  # `find` may have skipped the cgroups of other pods
@@ -157,7 +157,7 @@ class CgroupEnforcer:
         self._groups = groups
         return self._read(found, wanted)
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupSnapshot:
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
         return self._read({key: self._groups[key] for key in keys if key in self._groups}, wanted)
 
     def _read(self, found: Mapping[CgroupKey, PurePosixPath], wanted: Wanted) -> CgroupSnapshot:
@@ -193,7 +193,8 @@ class CgroupEnforcer:
             except CgroupError as error:
                 failed[pin.key] = error
                 if isinstance(error, CgroupTimeoutError | PartitionError):
-                    self._written.pop(pin.key, None)  # the write may still take effect, which is not drift
+                    # the write may still take effect later, and must not be reported as drift
+                    self._written.pop(pin.key, None)
                 timeline.append((pin, None))
                 continue
             if group is None:

@@ -51,7 +51,7 @@ class CgroupGoneError(CgroupError):
 
 
 class OutsideParentError(CgroupError):
-    """The cpuset is not a subset of the parent cgroup's."""
+    """A cgroup's cpuset is not a subset of its parent's cpuset."""
 
     hint = "add these CPUs to the parent cgroup, or set enforcement.parent to a cgroup that has them"
 
@@ -142,29 +142,29 @@ _MEANINGS: dict[tuple[int, Action | None, int], _Meaning] = {
     (1, Action.MEMORY, errno.EBUSY): (
         CgroupBusyError,
         "memory usage exceeds the new limit and cannot be reclaimed",
-        "raise the container's memory limit, or wait until it uses less",
+        "raise the container's memory limit, or wait until its memory usage drops",
     ),
     (0, Action.REMOVE, errno.EBUSY): (
         CgroupBusyError,
-        "it still contains tasks or child cgroups",
-        "stop its processes first",
+        "the cgroup still contains tasks or child cgroups",
+        "stop the cgroup's processes first",
     ),
     (2, Action.ATTACH, errno.EBUSY): (
         CgroupBusyError,
-        "it has controllers enabled for its children, so it cannot contain processes",
+        "a cgroup with controllers enabled for its children cannot contain processes",
         "move the process into a leaf cgroup instead",
     ),
     (2, Action.CONTROL, errno.EBUSY): (
         CgroupBusyError,
-        "it contains processes, which cgroup v2 allows only in leaf cgroups",
+        "the cgroup contains processes, which cgroup v2 allows only in leaf cgroups",
         "set enforcement.parent to a cgroup without processes (under systemd, a delegated slice)",
     ),
     (2, Action.ATTACH, errno.EOPNOTSUPP): (
         CgroupBusyError,
-        "it is a threaded cgroup, or below one",
+        "the cgroup or one of its ancestors is threaded",
         "use a cgroup whose cgroup.type is domain",
     ),
-    (0, Action.ATTACH, errno.ENOSPC): (EmptyCpusetError, "it has no CPUs or no memory nodes yet", None),
+    (0, Action.ATTACH, errno.ENOSPC): (EmptyCpusetError, "the cgroup has no CPUs or no memory nodes yet", None),
     (0, Action.CPUS, errno.ENOSPC): (EmptyCpusetError, "a cgroup with tasks must have at least one CPU", None),
     (0, Action.MEMS, errno.ENOSPC): (EmptyCpusetError, "a cgroup with tasks must have at least one memory node", None),
     (0, Action.CREATE, errno.ENOSPC): (CgroupLimitError, "the cgroup limit has been reached", None),
@@ -172,12 +172,12 @@ _MEANINGS: dict[tuple[int, Action | None, int], _Meaning] = {
     (0, Action.CPUS, errno.ERANGE): (
         OutOfRangeError,
         "a CPU does not exist on this machine",
-        "compare with /sys/devices/system/cpu/possible; the state may come from another machine (pinfold checkpoint verify)",
+        "check /sys/devices/system/cpu/possible; run `pinfold checkpoint verify` to see if the state is from another machine",
     ),
     (0, Action.MEMS, errno.ERANGE): (
         OutOfRangeError,
         "a memory node does not exist on this machine",
-        "compare with /sys/devices/system/node/possible",
+        "check that the NUMA nodes are listed in /sys/devices/system/node/possible",
     ),
     (0, Action.SHARES, errno.ERANGE): (
         OutOfRangeError,
@@ -187,12 +187,12 @@ _MEANINGS: dict[tuple[int, Action | None, int], _Meaning] = {
     (0, Action.CPUS, errno.EINVAL): (
         InvalidSettingError,
         "none of these CPUs is usable",
-        "compare with /sys/devices/system/cpu/online; cgroup v1 rejects offline CPUs",
+        "check that the CPUs are listed in /sys/devices/system/cpu/online; cgroup v1 rejects offline CPUs",
     ),
     (0, Action.MEMS, errno.EINVAL): (
         InvalidSettingError,
         "a memory node is offline",
-        "compare with /sys/devices/system/node/has_memory",
+        "check that the NUMA nodes are listed in /sys/devices/system/node/has_memory",
     ),
     (1, Action.QUOTA, errno.EINVAL): (
         InvalidSettingError,

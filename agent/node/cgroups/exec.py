@@ -76,7 +76,7 @@ class ExecUnits:
 
     def _ensure_scope(self, group: PurePosixPath, container: Settings, process: Process) -> bool:
         """Start the scope if necessary, and return whether it contains a process."""
-        if self._processes_in(group):
+        if self._list_pids(group):
             return True
         try:
             self._bus.start_scope(
@@ -84,10 +84,10 @@ class ExecUnits:
             )
         except UnitExistsError:
             return False  # the previous scope is still stopping or starting; the caller retries
-        wait_for_unit(lambda: self._processes_in(group), group.name)
+        wait_for_unit(lambda: self._list_pids(group), group.name)
         return True
 
-    def _processes_in(self, group: PurePosixPath) -> tuple[int, ...]:
+    def _list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         try:
             return self._hierarchy.processes(group)
         except CgroupGoneError:
@@ -110,8 +110,8 @@ class ExecCgroups:
         self._units = units
         # systemd manages no cpusets on v1, so there are no slices
         self._slice = exec_slice(parent) if hierarchy.version == 2 else None
-        # The plain cgroups of the last `find`. Joining a path is slower than a lookup, and an LRU cache would retain
-        # terminated pods.
+        # The non-systemd cgroup paths from the last `find`, cached because joining a path is slower than a lookup. An
+        # LRU cache would retain terminated pods.
         self._known: Mapping[CgroupKey, PurePosixPath] = {}
 
     def open(self) -> None:
@@ -169,17 +169,17 @@ class ExecCgroups:
 
     def label(self, uid: str, text: str) -> None:
         """Label the pod's cgroup, so that the pod can be identified if the state is lost."""
-        write_label(self._hierarchy.directories(self._pod_cgroup(uid)), text)
+        write_label(self._hierarchy.directories(self._pod_cgroup_path(uid)), text)
 
     def labelled(self, uid: str) -> str:
         """Return the label of the pod's cgroup; "" if it has none."""
-        return read_label(self._hierarchy.directories(self._pod_cgroup(uid)))
+        return read_label(self._hierarchy.directories(self._pod_cgroup_path(uid)))
 
     def group(self, key: ContainerCgroup) -> PurePosixPath:
         """Return the container's cgroup. Raises CgroupNameError if its UID or name is not a valid path component."""
-        if self._slice is not None and self._is_systemd_unit(self._pod_cgroup(key.pod)):
+        if self._slice is not None and self._is_systemd_unit(self._pod_cgroup_path(key.pod)):
             return container_scope(self._slice, key.pod, key.container)
-        return self._non_systemd_cgroup(key)
+        return self._cgroupfs_path(key)
 
     def processes(self, key: ContainerCgroup) -> tuple[int, ...]:
         """Return the container's PIDs in ascending order; empty if it has no cgroup."""
@@ -199,26 +199,28 @@ class ExecCgroups:
         """
         found: dict[CgroupKey, PurePosixPath] = {}
         if self._slice is not None:
-            for name in self._child_names(self._slice):
+            for name in self._list_child_cgroups(self._slice):
                 with contextlib.suppress(CgroupNameError):
                     found.update(self._find_container_cgroups(uid_of_slice(self._slice, name), self._slice / name))
         plain: dict[CgroupKey, PurePosixPath] = {}
-        for uid in self._child_names(self._parent):
+        for uid in self._list_child_cgroups(self._parent):
             with contextlib.suppress(CgroupNameError):
-                plain.update(self._find_container_cgroups(uid, self._non_systemd_cgroup(PodCgroup(uid))))
+                plain.update(self._find_container_cgroups(uid, self._cgroupfs_path(PodCgroup(uid))))
         self._known = plain
         return found | plain
 
     def running(self, uid: str) -> tuple[str, ...]:
         """Return the names of the pod's containers that have processes."""
         keys = (
-            key for key in self._find_container_cgroups(uid, self._pod_cgroup(uid)) if isinstance(key, ContainerCgroup)
+            key
+            for key in self._find_container_cgroups(uid, self._pod_cgroup_path(uid))
+            if isinstance(key, ContainerCgroup)
         )
         return tuple(key.container for key in keys if self.processes(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:
-        """Remove the cgroup and its children unless they have tasks, and return whether it is gone."""
-        group = self.group(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup(key.pod)
+        """Remove a cgroup and its children if they have no tasks. Return whether the cgroup is gone."""
+        group = self.group(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup_path(key.pod)
         try:
             if self._units is None or not self._is_systemd_unit(group):
                 self._hierarchy.remove(group)
@@ -232,9 +234,9 @@ class ExecCgroups:
             return True
         return not self._hierarchy.exists(group)
 
-    def _pod_cgroup(self, uid: str) -> PurePosixPath:
+    def _pod_cgroup_path(self, uid: str) -> PurePosixPath:
         """Return the path of the pod's cgroup, whether or not the cgroup exists yet."""
-        plain = self._non_systemd_cgroup(PodCgroup(uid))
+        plain = self._cgroupfs_path(PodCgroup(uid))
         if self._slice is None or (self._units is not None and self._hierarchy.exists(plain)):
             return plain
         with contextlib.suppress(CgroupNameError):  # too long for a unit name, so no such unit exists
@@ -243,7 +245,7 @@ class ExecCgroups:
                 return unit
         return plain
 
-    def _non_systemd_cgroup(self, key: ContainerCgroup | PodCgroup) -> PurePosixPath:
+    def _cgroupfs_path(self, key: ContainerCgroup | PodCgroup) -> PurePosixPath:
         """Return the path of a pod or container cgroup that is not a systemd unit. Raises CgroupNameError."""
         container = key.container if isinstance(key, ContainerCgroup) else None
         return self._known.get(key) or exec_cgroup(self._parent, key.pod, container)
@@ -254,17 +256,17 @@ class ExecCgroups:
     def _find_container_cgroups(self, uid: str, pod: PurePosixPath) -> dict[CgroupKey, PurePosixPath]:
         """Return the pod cgroup `pod` and the container cgroups in it."""
         found: dict[CgroupKey, PurePosixPath] = {PodCgroup(uid): pod}
-        for name in self._child_names(pod):
+        for name in self._list_child_cgroups(pod):
             with contextlib.suppress(CgroupNameError):
                 if self._slice is not None and self._is_systemd_unit(pod):
                     name = container_of_scope(self._slice, uid, name)
                     found[ContainerCgroup(uid, name)] = container_scope(self._slice, uid, name)
                 else:
                     key = ContainerCgroup(uid, name)
-                    found[key] = self._non_systemd_cgroup(key)
+                    found[key] = self._cgroupfs_path(key)
         return found
 
-    def _child_names(self, group: PurePosixPath) -> list[str]:
+    def _list_child_cgroups(self, group: PurePosixPath) -> list[str]:
         try:
             return self._hierarchy.children(group)
         except CgroupGoneError:

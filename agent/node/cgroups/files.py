@@ -99,11 +99,11 @@ class BoundedFiles:
     def write(self, path: str, text: str) -> None:
         call = self._calls.begin(path, partial(self._files.write, path, text))
         if path.endswith(_MEMS) or (path.endswith(_CPUS) and self.is_migrating()):
-            self._calls.wait_for_effect(call, partial(self._is_in_effect, path, text))
+            self._calls.wait_for_effect(call, partial(self._is_value_effective, path, text))
         else:
             self._calls.wait(call)
 
-    def _is_in_effect(self, path: str, text: str) -> bool:
+    def _is_value_effective(self, path: str, text: str) -> bool:
         """Return whether the file's configured and effective values both equal `text`. Raises OSError."""
         if self.read(path) != text:
             return False
@@ -171,7 +171,7 @@ _POD = "user.pinfold.pod"
 
 
 def write_label(directories: Iterable[Path], text: str) -> None:
-    """Label a cgroup. It has one directory on cgroup v2, and one per controller on v1."""
+    """Write a label to each of a cgroup's directories: one on cgroup v2, and one per controller on v1."""
     for directory in directories:
         with contextlib.suppress(OSError):  # no extended attributes: log lines then show the cgroup instead of the pod
             os.setxattr(directory, _POD, text.encode())
@@ -180,6 +180,6 @@ def write_label(directories: Iterable[Path], text: str) -> None:
 def read_label(directories: Iterable[Path]) -> str:
     """Return a cgroup's label; "" if it has none."""
     for directory in directories:
-        with contextlib.suppress(OSError, UnicodeDecodeError):  # no label, or not one of pinfold's
+        with contextlib.suppress(OSError, UnicodeDecodeError):  # the label is missing, or was not written by pinfold
             return os.getxattr(directory, _POD).decode()
     return ""

@@ -92,23 +92,23 @@ def detect(
     """
     files = files or KernelFiles()
     for unified in (root, root / "unified"):
-        available = _v2_controllers(unified, files)
+        available = _read_v2_controllers(unified, files)
         if "cpuset" in available:
             return CgroupV2(unified, controllers & available, files)
-    mounts = {name: path for name, path in _v1_mounts(root, files).items() if name in controllers}
+    mounts = {name: path for name, path in _find_v1_mounts(root, files).items() if name in controllers}
     if "cpuset" not in mounts:
         raise NoControllerError(root, "no cgroup hierarchy has the cpuset controller")
     return CgroupV1(mounts, files)
 
 
-def _v2_controllers(unified: Path, files: CgroupFiles) -> frozenset[str]:
+def _read_v2_controllers(unified: Path, files: CgroupFiles) -> frozenset[str]:
     try:
         return frozenset(files.read(str(unified / "cgroup.controllers")).split())
     except OSError:
         return frozenset()  # no cgroup v2 here
 
 
-def _v1_mounts(root: Path, files: CgroupFiles) -> Mapping[str, Path]:
+def _find_v1_mounts(root: Path, files: CgroupFiles) -> Mapping[str, Path]:
     """Return the mount point of each controller. Controllers may share a directory, such as "cpu,cpuacct"."""
     try:
         names = files.children(str(root))

@@ -50,7 +50,7 @@ def locate_kubepods(
     for top in chain(expected, searched if uids and not cgroup_root.strip("/") else ()):
         if any(_find_pod_cgroup(hierarchy, top, uid) for uid in uids):
             return top
-    return max(expected, key=lambda top: len(_child_names(hierarchy, top.path)), default=None)
+    return max(expected, key=lambda top: len(_list_child_names(hierarchy, top.path)), default=None)
 
 
 def cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
@@ -142,7 +142,7 @@ class KubepodsScan:
 
     def _list_child_cgroups(self, parent: PurePosixPath) -> _Children:
         if (listed := self._listed.get(parent)) is None:
-            names, listed = _child_names(self._hierarchy, parent), self._earlier.get(parent)
+            names, listed = _list_child_names(self._hierarchy, parent), self._earlier.get(parent)
             if listed is None or listed[0] != names:
                 groups = (parent / name for name in names)
                 listed = names, tuple((group, parsed) for group in groups if (parsed := parse_cgroup(group)))
@@ -190,7 +190,7 @@ def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
     return False
 
 
-def _child_names(hierarchy: Hierarchy, group: PurePosixPath) -> list[str]:
+def _list_child_names(hierarchy: Hierarchy, group: PurePosixPath) -> list[str]:
     try:
         return hierarchy.children(group)
     except CgroupGoneError:
@@ -205,11 +205,11 @@ _REFRESH_SECONDS = 600.0  # the maximum age of the runtime's list, which may sti
 
 
 class KubeletCgroups:
-    """The cgroups of the kubelet's pods, mapped to containers through the pod statuses or the container runtime.
+    """Finds the cgroups of the kubelet's pods and maps them to containers.
 
-    Runtime queries are expensive (each wakes gRPC's threads dozens of times), so they are made only for container IDs
-    that are missing from the pod statuses. Queries for an ID stop after a while, because it may be a pause container,
-    which is never listed.
+    Container IDs are looked up in the pod statuses first. The container runtime is queried only for the remaining
+    IDs, because each query wakes gRPC's threads dozens of times. Queries for an ID stop after a timeout, because the
+    runtime never lists pause containers.
 
     cgroup_root: the kubelet's `cgroupRoot`.
     ask: returns the runtime's containers by ID; None to disable runtime queries.
@@ -237,11 +237,11 @@ class KubeletCgroups:
         ] = {}  # unknown container ID -> time of the first successful query for it
         self.listed: Instances = {}
         self.pods: Collection[str] = ()  # the UIDs of the kubelet's pods, set by the loop
-        self.top: Kubepods | None = None  # as of the last `find`
+        self.top: Kubepods | None = None  # the kubepods cgroup from the last scan
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         """Return the QoS, pod and known container cgroups. Raises CgroupError if the hierarchy cannot be read."""
-        # located every time: the kubelet may start later, or restart with another driver or root
+        # locate kubepods on every call: the kubelet may start later, or restart with another driver or root
         uids = self.pods if self._only is None else (self._only,)
         top = self.top = locate_kubepods(self._hierarchy, self._root, uids, self.top)
         if top is None:

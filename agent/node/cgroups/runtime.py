@@ -61,7 +61,7 @@ class CRIClient:
                 ("grpc.max_receive_message_length", MAX_ANSWER),
                 ("grpc.max_reconnect_backoff_ms", 2000),  # a runtime restarts within seconds
                 ("grpc.enable_http_proxy", 0),
-                ("grpc.http2.bdp_probe", 0),  # a local socket has no delay to measure
+                ("grpc.http2.bdp_probe", 0),  # bandwidth-delay probing is useless on a local socket
             ],
         )
         self._stub = cri_grpc.RuntimeServiceStub(self._channel)
@@ -107,15 +107,15 @@ class CRIClient:
         text = status.annotations.get(_GRACE_PERIOD, "")
         grace = int(text) if text.isascii() and text.isdecimal() else _DEFAULT_GRACE_SECONDS
         request = cri.StopContainerRequest(container_id=container_id, timeout=grace)
-        with self._translating_errors():
+        with self._translate_grpc_errors():
             self._stub.StopContainer(request, timeout=grace + self._timeout)
 
     def _call(self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request) -> Response:
-        with self._translating_errors():
+        with self._translate_grpc_errors():
             return self._calls.run(self._path, partial(method, request, timeout=self._timeout))
 
     @contextmanager
-    def _translating_errors(self) -> Iterator[None]:
+    def _translate_grpc_errors(self) -> Iterator[None]:
         try:
             yield
         except TimeoutError as error:
@@ -166,9 +166,9 @@ class RuntimeWriter:
         parsed = parse_cgroup(group)
         if parsed is None:
             raise RuntimeCallError(str(group), "not a kubelet-managed cgroup, so the runtime cannot write it")
-        # crun applies an update to its inner cgroup, but not every version does so to the scope around it
+        # crun applies an update to its inner cgroup, but some versions do not update the enclosing scope
         if not parsed.container_id or has_crun_subgroup(self._hierarchy, group):
-            self._write_directly(group, settings)
+            self._write_to_cgroupfs(group, settings)
             return
         if settings.mems is not None:
             with suppress(CgroupError):  # the mount may be read-only; the runtime then moves the pages
@@ -186,7 +186,7 @@ class RuntimeWriter:
     def _send_updates(self, group: PurePosixPath, container_id: str, settings: Settings) -> None:
         """Send one update per setting, and raise the first error after all calls."""
         failures: list[CgroupError] = []
-        for resources in _one_message_per_setting(settings):
+        for resources in _build_update_messages(settings):
             try:
                 self._client.update(container_id, resources)
             except CgroupError as error:
@@ -197,7 +197,7 @@ class RuntimeWriter:
                 raise CgroupGoneError(str(group), f"the container has exited: {failures[0]}")
             raise failures[0]
 
-    def _write_directly(self, group: PurePosixPath, settings: Settings) -> None:
+    def _write_to_cgroupfs(self, group: PurePosixPath, settings: Settings) -> None:
         try:
             self._around.write(group, settings)
         except CgroupPermissionError as error:
@@ -205,7 +205,7 @@ class RuntimeWriter:
                 str(group),
                 f"cannot write {error.path}, and the CRI cannot update this cgroup, so containers start on all CPUs",
                 number=error.errno,
-                hint="mount /sys/fs/cgroup read-write, or set enforcement.containersOnly: true to accept this",
+                hint="mount /sys/fs/cgroup read-write, or set enforcement.containersOnly: true to write only container cgroups",
             ) from error
 
     def _verify_applied(self, group: PurePosixPath, settings: Settings) -> None:
@@ -226,11 +226,11 @@ class RuntimeWriter:
 
 
 class StoredCpusets:
-    """Syncs the cpusets stored in the container runtime, for backend `cgroup` on cgroup v1.
+    """Keeps the cpusets stored in the container runtime up to date, for backend `cgroup` on cgroup v1.
 
-    The runtime stores each cpuset that was set through the CRI, by the kubelet's static policy or by backend `cri`.
-    Every later update, including a resize, reapplies the stored cpuset. The kernel rejects the whole update if that
-    cpuset is no longer a subset of the pod's.
+    The runtime stores any cpuset that the kubelet's static policy or backend `cri` has set through the CRI, and
+    reapplies it on every container update, including a resize. If the stored cpuset is no longer a subset of the pod's
+    cpuset, the kernel rejects the whole update.
     """
 
     def __init__(self, client: CRIClient) -> None:
@@ -269,7 +269,7 @@ class StoredCpusets:
         return cpus
 
 
-def _one_message_per_setting(settings: Settings) -> list[cri.LinuxContainerResources]:
+def _build_update_messages(settings: Settings) -> list[cri.LinuxContainerResources]:
     """Return one CRI message per setting, because a message with several settings may be applied only in part."""
     calls: list[cri.LinuxContainerResources] = []
     if settings.mems is not None:

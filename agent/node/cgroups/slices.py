@@ -77,7 +77,7 @@ class WorkloadSlices:
         """Return the slices that have a cgroup, including those of pods that are missing from the state."""
         return {
             ContainerCgroup(uid, CONTAINER): self.group(uid)
-            for uid in self._pod_uids_of_slices(self._child_names(self._root))
+            for uid in self._pod_uids_of_slices(self._list_child_cgroups(self._root))
         }
 
     def is_running(self, uid: str) -> bool:
@@ -98,7 +98,7 @@ class WorkloadSlices:
             unset = cleared_cpuset_properties(settings, keep_cpus=bool(intents.exclusive))
             is_new = not self._hierarchy.exists(group)
             try:
-                # A cgroup does not prove that its slice is active: setting a property creates it too.
+                # An existing cgroup does not mean that the slice is active: setting a property also creates the cgroup.
                 if self._bus is not None and (is_new or known.get(uid) != unset):
                     self._bus.set_properties(group.name, (*unset, *(properties_of(settings) if is_new else ())))
                     self._bus.start(group.name)
@@ -109,11 +109,11 @@ class WorkloadSlices:
         return faults
 
     def sweep(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
-        """Remove the unused slices of pods that are not in `uids`, with their persistent properties. Return the failures."""
+        """Remove unused slices and their persistent properties, except for the pods in `uids`. Return the failures."""
         faults: dict[CgroupKey, CgroupError] = {}
         saved = (each.stem for each in self._properties.glob("*.slice.d"))  # left over if the machine was rebooted
         for uid in {
-            *self._pod_uids_of_slices(self._child_names(self._root)),
+            *self._pod_uids_of_slices(self._list_child_cgroups(self._root)),
             *self._pod_uids_of_slices(saved),
         }.difference(uids):
             try:
@@ -149,12 +149,12 @@ class WorkloadSlices:
             self._hierarchy.remove(group)
 
     def _locate_tasks(self, group: PurePosixPath, service: str) -> Tasks | None:
-        members = [name for name in self._child_names(group) if self._list_pids(group / name)]
-        # systemd puts "_" before a name that could be mistaken for a file of the cgroup
+        members = [name for name in self._list_child_cgroups(group) if self._list_pids(group / name)]
+        # systemd prefixes "_" to a unit name that could collide with a cgroup file name
         if (
             service
             and not {service, f"_{service}"}.intersection(members)
-            and (outside := self._tasks_outside_slice(group, service))
+            and (outside := self._find_tasks_outside_slice(group, service))
         ):
             return outside
         if not members:
@@ -163,12 +163,12 @@ class WorkloadSlices:
             return Tasks(TaskLocation.OWN)  # verification reports that the slice has no cpuset
         for name in members:
             member = group / name
-            affinity = _combined_affinity(self._list_pids(member), own.effective)
+            affinity = _read_combined_affinity(self._list_pids(member), own.effective)
             if problem := describe_unit_restrictions(name, own, self._read_settings(member), affinity):
                 return Tasks(TaskLocation.OWN, problem=problem)
         return Tasks(TaskLocation.OWN)
 
-    def _tasks_outside_slice(self, group: PurePosixPath, service: str) -> Tasks | None:
+    def _find_tasks_outside_slice(self, group: PurePosixPath, service: str) -> Tasks | None:
         """Return the tasks of a service that is running outside its slice; None if the service is not running."""
         if self._bus is None:
             return Tasks(
@@ -179,7 +179,7 @@ class WorkloadSlices:
             return None
         has_tasks, is_inside = bool(self._list_pids(PurePosixPath(path))), PurePosixPath(path).parent == group
         if has_tasks and is_inside:
-            return Tasks(TaskLocation.OWN)  # it has just started
+            return Tasks(TaskLocation.OWN)  # the service has just started
         if not has_tasks and not self._bus.unit_property(service, "Service", "MainPID"):
             return None
         configured, kill_mode = (self._bus.unit_property(service, "Service", name) for name in ("Slice", "KillMode"))
@@ -200,13 +200,13 @@ class WorkloadSlices:
             return self._hierarchy.processes(group)
         return ()
 
-    def _child_names(self, group: PurePosixPath) -> list[str]:
+    def _list_child_cgroups(self, group: PurePosixPath) -> list[str]:
         with suppress(CgroupGoneError):
             return self._hierarchy.children(group)
         return []
 
 
-def _combined_affinity(pids: Iterable[int], enough: CPUSet) -> CPUSet:
+def _read_combined_affinity(pids: Iterable[int], enough: CPUSet) -> CPUSet:
     """Return the union of the CPU affinities of these processes' threads; empty if all have exited.
 
     enough: stop reading threads once the union includes these CPUs.

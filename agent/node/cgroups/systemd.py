@@ -27,7 +27,7 @@ PRIVATE_SOCKET = "run/systemd/private"  # root only; available from early boot, 
 SYSTEM_BUS = "run/dbus/system_bus_socket"
 TIMEOUT_SECONDS = 5.0
 BACKOFF_SECONDS = 30.0  # calls are suspended for this long after a connection error or timeout
-START_SECONDS = 10.0  # for a unit to start: systemd runs its queued jobs first
+START_SECONDS = 10.0  # the timeout for a unit to start; systemd runs its queued jobs first
 _PAUSE_SECONDS = 0.005
 MAX_ANSWER = 1 << 20  # bytes read for one call, including interleaved signals
 
@@ -60,7 +60,7 @@ class UnitExistsError(SystemdError):
 
 
 class SystemdPermissionError(SystemdError):
-    """systemd denied this process access."""
+    """systemd rejected the request for lack of permission."""
 
     hint = "run the agent as root"
 
@@ -144,7 +144,7 @@ class SystemdBus:
         return value
 
     def start(self, unit: str) -> None:
-        """Request the start of a unit, unless that conflicts with a queued job such as a shutdown. Raises SystemdError."""
+        """Ask systemd to start a unit. Raises SystemdError, also if a queued job such as a shutdown conflicts."""
         self._call(unit, _MANAGER, "StartUnit", "ss", (unit, "fail"))
 
     def revert(self, unit: str) -> None:
@@ -152,7 +152,7 @@ class SystemdBus:
         self._call(unit, _MANAGER, "RevertUnitFiles", "as", ([unit],))
 
     def reload(self) -> None:
-        """Reload all unit files, as `systemctl daemon-reload` does, and wait for that. Raises SystemdError."""
+        """Reload all unit files, like `systemctl daemon-reload`, and wait for completion. Raises SystemdError."""
         self._call("the manager", _MANAGER, "Reload", "", ())
 
     def stop(self, unit: str) -> None:
@@ -194,7 +194,7 @@ class SystemdBus:
         private, bus = self._sockets
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as peer:
             at_the_manager = private.is_socket() and os.access(private, os.W_OK)
-            self._with_deadline(peer, deadline).connect(os.fspath(private if at_the_manager else bus))
+            self._set_socket_deadline(peer, deadline).connect(os.fspath(private if at_the_manager else bus))
             parser = Parser()
             parser.add_data(self._authenticate(peer, deadline))
             if not at_the_manager:  # a D-Bus daemon requires Hello first
@@ -209,7 +209,7 @@ class SystemdBus:
         message, systemd could read both at once and drop the message.
         """
         dialogue = Authenticator()
-        self._with_deadline(peer, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))
+        self._set_socket_deadline(peer, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))
         left = b""
         while not dialogue.authenticated:
             left += self._receive(peer, deadline)
@@ -223,7 +223,7 @@ class SystemdBus:
     def _send_and_receive(
         self, peer: socket.socket, parser: Parser, message: Message, serial: int, deadline: float
     ) -> Message:
-        self._with_deadline(peer, deadline).sendall(message.serialise(serial=serial))
+        self._set_socket_deadline(peer, deadline).sendall(message.serialise(serial=serial))
         read = 0
         while read < MAX_ANSWER:
             while (found := _next_message(parser)) is not None:
@@ -235,12 +235,12 @@ class SystemdBus:
         raise ConnectionError(f"no reply in the first {MAX_ANSWER} bytes")
 
     def _receive(self, peer: socket.socket, deadline: float) -> bytes:
-        data = self._with_deadline(peer, deadline).recv(1 << 16)
+        data = self._set_socket_deadline(peer, deadline).recv(1 << 16)
         if not data:
             raise ConnectionResetError("the connection was closed")
         return data
 
-    def _with_deadline(self, peer: socket.socket, deadline: float) -> socket.socket:
+    def _set_socket_deadline(self, peer: socket.socket, deadline: float) -> socket.socket:
         left = deadline - self._clock()
         if left <= 0:
             raise TimeoutError

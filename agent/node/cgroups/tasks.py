@@ -18,7 +18,7 @@ from agent.policy.cgroups.tasks import TaskLocation, Tasks
 
 _OWN, _NOWHERE = Tasks(TaskLocation.OWN), Tasks(TaskLocation.NOWHERE)
 _LONG_ID = re.compile(r"([0-9a-f]{12})[0-9a-f]{52}")
-_MONITOR = "conmon-"  # CRI-O's monitor has the container's id in its cgroup's name too
+_MONITOR = "conmon-"  # the cgroup name of CRI-O's monitor also contains the container ID
 
 
 class TaskFinder:
@@ -46,7 +46,7 @@ class TaskFinder:
             container = replace(key, inner=False) if key.inner else key
             if not key.inner or container not in groups:
                 try:
-                    if tasks := self._tasks_in_container_cgroup(key, group, groups):
+                    if tasks := self._find_tasks_in_cgroup(key, group, groups):
                         found[container] = tasks
                 except CgroupError as error:
                     found[container] = Tasks(TaskLocation.UNREADABLE, error=str(error))
@@ -56,12 +56,12 @@ class TaskFinder:
         known = frozenset(groups.values()) if missing else frozenset()
         for key in missing:
             try:
-                found[key] = self._tasks_outside_container_cgroup(key, groups.get(PodCgroup(key.pod)), known)
+                found[key] = self._find_tasks_outside_cgroup(key, groups.get(PodCgroup(key.pod)), known)
             except CgroupError as error:
                 found[key] = Tasks(TaskLocation.UNREADABLE, error=str(error))
         return found
 
-    def _tasks_in_container_cgroup(
+    def _find_tasks_in_cgroup(
         self, key: ContainerCgroup, group: PurePosixPath, groups: Mapping[CgroupKey, PurePosixPath]
     ) -> Tasks | None:
         with suppress(CgroupGoneError):
@@ -82,7 +82,7 @@ class TaskFinder:
             if _MONITOR not in group.name:
                 self._elsewhere.update((each, group) for each in new if each in group.name)
 
-    def _tasks_outside_container_cgroup(
+    def _find_tasks_outside_cgroup(
         self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]
     ) -> Tasks:
         with suppress(CgroupGoneError):

@@ -27,7 +27,7 @@ class UnitWriter:
 
     hierarchy: the cgroup v2 hierarchy that contains systemd's slices and scopes.
     is_migrating: returns whether a `cpuset.mems` write is in progress. If so, all files are written directly, and
-        `hold` sets the unit properties later.
+        the unit properties are set later.
     """
 
     def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, is_migrating: Callable[[], bool] = lambda: False) -> None:
@@ -35,7 +35,7 @@ class UnitWriter:
         self._bus = bus
         self._is_migrating = is_migrating
         self._properties: dict[PurePosixPath, Settings] = {}
-        self._fresh: set[PurePosixPath] = set()  # written since the last `hold`
+        self._fresh: set[PurePosixPath] = set()  # the cgroups written since the properties were last persisted
         self._not_persisted: dict[PurePosixPath, SystemdError] = {}
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
@@ -54,7 +54,8 @@ class UnitWriter:
         """Apply the settings. Raises CgroupError if the direct write fails too, and ValueError for an empty set."""
         unit = unit_of(group)
         if unit is not None and settings.mems is not None:
-            with suppress(CgroupError):  # the write below reports it, unless systemd only had to enable the controller
+            # the write below reports the error, unless systemd only had to enable the controller
+            with suppress(CgroupError):
                 self._hierarchy.write(group, Settings(mems=settings.mems))
         if self._is_migrating():
             self._properties.pop(group, None)

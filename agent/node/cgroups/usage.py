@@ -35,7 +35,8 @@ def read_times(hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[Pur
     if hierarchy.version == 1:
         accounts = hierarchy.directory("cpuacct", group)
         usage = _extract_int(_NANOSECONDS, _read(accounts, "cpuacct.usage"))
-        if usage is None or not (usage or _read(accounts, "cgroup.procs")):  # its tasks have not joined this controller
+        # the cgroup's tasks have not joined cpuacct
+        if usage is None or not (usage or _read(accounts, "cgroup.procs")):
             return CgroupTimes(inode)
         return CgroupTimes(inode, usage / 1e9)
     stat = _read(directory, "cpu.stat")

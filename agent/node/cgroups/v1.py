@@ -29,7 +29,7 @@ from agent.node.cgroups.files import (
 )
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings
 
-_NO_MEMORY_LIMIT = 1 << 62  # unlimited reads as 2^63 rounded down to a page; no machine has half of that
+_NO_MEMORY_LIMIT = 1 << 62  # the kernel reports no limit as 2^63 rounded down to a page; real limits are far lower
 
 
 class CgroupV1:
@@ -69,7 +69,8 @@ class CgroupV1:
         cpus = parse_cpuset_cached(self._read("cpuset", group, "cpuset.cpus"))
         return Observed(
             cpus=cpus,
-            effective=cpus,  # on v1 the two never differ (kernel/cgroup/cpuset.c, legacy hierarchy)
+            # on v1, the configured and effective CPUs are equal (kernel/cgroup/cpuset.c, legacy hierarchy)
+            effective=cpus,
             mems=0 if only.mems is None else parse_cpuset_cached(self._read("cpuset", group, "cpuset.mems")).mask,
             quota_us=None if only.quota_us is None else self._read_cpu_quota(group),
             shares=None if only.shares is None else self._read_int("cpu", group, "cpu.shares"),
@@ -182,9 +183,9 @@ class CgroupV1:
             self._shrink_descendants(group, name, wanted, action)
             self._write("cpuset", group, name, str(wanted), action)
         except OutsideParentError as error:
-            raise self._explain_eacces(group, name, wanted, error) from error
+            raise self._translate_eacces(group, name, wanted, error) from error
 
-    def _explain_eacces(self, group: PurePosixPath, name: str, wanted: CPUSet, error: CgroupError) -> CgroupError:
+    def _translate_eacces(self, group: PurePosixPath, name: str, wanted: CPUSet, error: CgroupError) -> CgroupError:
         """Return the error for EACCES, which means either "not a subset of the parent's cpuset" or "permission denied"."""
         parent = CPUSet.parse(self._read("cpuset", group.parent, name))
         path = f"{self._directory_path('cpuset', group)}/{name}"

@@ -1,11 +1,12 @@
-"""cgroup v2, the unified hierarchy (kernel: cgroup-v2.rst).
+"""Reads and writes cgroup v2, the unified hierarchy (kernel: cgroup-v2.rst).
 
-An accepted cpuset is not necessarily in effect. If its CPUs are offline or missing from the parent, cpuset.cpus keeps
-them while the tasks run on all of the parent's CPUs. Every set is therefore read back from the `.effective` file.
+The kernel accepts a cpuset even if its CPUs are offline or missing from the parent. The tasks then run on all of the
+parent's CPUs. Every write is therefore verified by reading the `.effective` file.
 
-Controllers must be enabled in every ancestor, and only leaf cgroups can have processes. The CPUs of a cpuset
-partition, which other programs create, are missing from the `.effective` file of every cgroup outside it, including
-its ancestors.
+Controllers must be enabled in every ancestor, and only leaf cgroups can have processes.
+
+Other programs may create cpuset partitions. A partition's CPUs are missing from the `.effective` file of every cgroup
+outside the partition, including its ancestors.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ class CgroupV2:
         self._root = str(root)
         self._controllers = controllers
         self._files = files
-        self._partitions: tuple[str, Mapping[PurePosixPath, CPUSet]] | None = None  # with the root's effective CPUs
+        # cached by the root's effective CPUs
+        self._partitions: tuple[str, Mapping[PurePosixPath, CPUSet]] | None = None
         self._own: PurePosixPath | None = None  # this process's cgroup, if its cpuset cannot be written
 
     @property
@@ -105,10 +107,10 @@ class CgroupV2:
         top = PurePosixPath()
         remaining = self._read(top, "cpuset.cpus.effective")
         if self._partitions is None or self._partitions[0] != remaining:
-            self._partitions = remaining, dict(self._partitions_below(top))
+            self._partitions = remaining, dict(self._find_descendant_partitions(top))
         return self._partitions[1]
 
-    def _partitions_below(self, parent: PurePosixPath) -> Iterator[tuple[PurePosixPath, CPUSet]]:
+    def _find_descendant_partitions(self, parent: PurePosixPath) -> Iterator[tuple[PurePosixPath, CPUSet]]:
         """Yield the cpuset partitions under `parent`, with their CPUs.
 
         The search descends only into cgroups that can contain a partition: other partitions and, since Linux 6.7,
@@ -121,7 +123,7 @@ class CgroupV2:
                 if is_partition:
                     yield group, CPUSet.parse(self._read(group, "cpuset.cpus.effective"))
                 if is_partition or self._read_optional(group, "cpuset.cpus.exclusive"):
-                    yield from self._partitions_below(group)
+                    yield from self._find_descendant_partitions(group)
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         usage = self._read_optional(group, "memory.current")
@@ -257,8 +259,9 @@ class CgroupV2:
         try:
             self._write(group, name, str(wanted), action)
         except CgroupError as error:
-            # With the mount option nsdelegate, a process cannot write the root of its own cgroup namespace, which an
-            # unprivileged container has (cgroup-v2.rst, "Delegation"). An empty cpuset there follows the pod's.
+            # With the mount option nsdelegate, a process cannot write the root cgroup of its own cgroup namespace
+            # (cgroup-v2.rst, "Delegation"). This affects an agent in an unprivileged container. If that cgroup's cpuset
+            # is empty, it inherits the pod's cpuset.
             if error.errno != errno.EPERM or self._read(group, name) or os.getpid() not in self.processes(group):
                 raise
             self._own = group

@@ -17,14 +17,14 @@ from agent.node.machine.sysfs import parse_mask
 
 _SOCKET = re.compile(r"irqbalance(\d{1,9})\.sock", re.ASCII)
 _BANNED = re.compile(rb"BANNED ([0-9a-f,]+)")
-_MAX_REQUEST_BYTES = 499  # it reads 500 bytes and ignores the rest
+_MAX_REQUEST_BYTES = 499  # irqbalance reads 500 bytes and ignores the rest
 _RESPONSE_SECONDS = 0.1
 
 
 class IrqbalanceBusyError(HostSettingError):
     """irqbalance does not accept requests at the moment."""
 
-    hint = "irqbalance accepts requests again after its current round, by default within 10 s"
+    hint = "wait for irqbalance to finish its balancing interval, 10 s by default"
 
 
 class Irqbalance:
@@ -64,7 +64,7 @@ class Irqbalance:
                 response += part
         except TimeoutError as error:
             self._queries[pid] = peer
-            raise self._busy_error(pid) from error
+            raise self._build_busy_error(pid) from error
         except OSError as error:
             peer.close()
             raise HostSettingError(f"{self._socket_path(pid)}: {error.strerror}") from error
@@ -78,7 +78,9 @@ class Irqbalance:
         """Replace the banned CPUs. An empty set restores irqbalance's own configuration. Raises HostSettingError."""
         request = f"settings cpus {cpus or 'NULL'}"
         if len(request) > _MAX_REQUEST_BYTES:
-            hint = "stop irqbalance; otherwise the agent has to move IRQs back after each of its rounds"
+            hint = (
+                "stop irqbalance; otherwise the agent has to restore the IRQ affinities after every balancing interval"
+            )
             raise HostSettingError(f"the list of {len(cpus)} banned CPUs is too long for irqbalance", hint=hint)
         self._send(pid, request).close()
 
@@ -95,7 +97,7 @@ class Irqbalance:
         except OSError as error:
             peer.close()
             if isinstance(error, BlockingIOError):
-                raise self._busy_error(pid) from error
+                raise self._build_busy_error(pid) from error
             hint = host_mounts_hint() if isinstance(error, FileNotFoundError) else None
             raise HostSettingError(f"{self._socket_path(pid)}: {error.strerror or error}", hint=hint) from error
         return peer
@@ -103,5 +105,5 @@ class Irqbalance:
     def _socket_path(self, pid: int) -> Path:
         return self._directory / f"irqbalance{pid}.sock"
 
-    def _busy_error(self, pid: int) -> IrqbalanceBusyError:
+    def _build_busy_error(self, pid: int) -> IrqbalanceBusyError:
         return IrqbalanceBusyError(f"{self._socket_path(pid)}: irqbalance is busy")

@@ -15,15 +15,15 @@ from agent.node.host.settings import HostSettingError, HostSettings, NoCpusetErr
 from agent.node.state.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
 from agent.policy.host_isolation import Goal, Key, Part, Record, Setting, Write, describe, plan_writes
 
-IRQBALANCE, RECORD = "irqbalance", "record"  # subjects of failures, besides settings and parts
+IRQBALANCE, RECORD = "irqbalance", "record"  # the keys of failures that concern no single setting or host part
 
 
 @dataclass(slots=True)
 class HostPartResult:
     """The state of one part of the host (services, IRQs or workqueues) after the writes."""
 
-    isolated: list[Setting] = field(default_factory=list)  # these exclude all exclusive CPUs
-    # these include exclusive CPUs, but are unmovable or belong to pods
+    isolated: list[Setting] = field(default_factory=list)  # the settings without exclusive CPUs
+    # the settings that include exclusive CPUs, but are unmovable or belong to pods
     exempt: list[Setting] = field(default_factory=list)
     failed: dict[str, AgentError] = field(default_factory=dict)  # by subject
 
@@ -32,7 +32,7 @@ class HostPartResult:
 class Result:
     """The outcome of one host isolation pass."""
 
-    parts: Mapping[Part, HostPartResult] = field(default_factory=dict)  # those that are isolated or had to be restored
+    parts: Mapping[Part, HostPartResult] = field(default_factory=dict)  # the parts that were isolated or restored
     written: Sequence[Write] = ()
     record_error: HostRecordError | None = None
 
@@ -44,13 +44,13 @@ class Isolator:
         self.settings = settings
         self.file = file
         self.irqbalance = Irqbalance(settings.host_path("run") / "irqbalance", settings.root / "proc")
-        self._record: Record | None = None  # as saved; None until it is loaded
+        self._record: Record | None = None  # the saved record; None until it is loaded
         self._damage: DamagedHostRecordError | None = None
         self._unmovable: set[tuple[Key, tuple[str, ...]]] = set()
-        self._sent: dict[int, CPUSet] = {}  # the last ban, by irqbalance's PID
+        self._sent: dict[int, CPUSet] = {}  # the banned CPUs last sent, by irqbalance's PID
 
     def apply(self, goal: Goal, *, dry_run: bool = False) -> Result:
-        """Write the settings that differ from the goal. Failures are part of the result."""
+        """Write the host CPU settings that differ from `goal`. Failures are returned in the result, not raised."""
         try:
             record = self._load_record()
         except HostRecordError as error:
@@ -74,7 +74,7 @@ class Isolator:
             unsaved = self._save_record(plan_writes(planned, current, goal, unknown)[0])
         for setting in settings.values():
             if setting.key[0] in goal.parts:
-                self._classify_setting(setting, goal, parts[setting.key[0]])
+                self._record_isolation_status(setting, goal, parts[setting.key[0]])
         return Result(parts, written, unsaved or self._damage)
 
     def update_irqbalance_bans(self, goal: Goal) -> AgentError | None:
@@ -155,7 +155,7 @@ class Isolator:
                 if not self._is_unmovable_irq(each):
                     settings[each.key] = each
                 elif part in goal.parts:
-                    self._classify_setting(each, goal, parts[part])
+                    self._record_isolation_status(each, goal, parts[part])
         return parts, settings, unknown
 
     def _write_setting(self, write: Write, settings: dict[Key, Setting]) -> bool:
@@ -177,11 +177,13 @@ class Isolator:
     def _is_unmovable_irq(self, setting: Setting) -> bool:
         return (setting.key, setting.handlers) in self._unmovable
 
-    def _classify_setting(self, setting: Setting, goal: Goal, result: HostPartResult) -> None:
+    def _record_isolation_status(self, setting: Setting, goal: Goal, result: HostPartResult) -> None:
         if not (shared := setting.effective & goal.exclusive):
             result.isolated.append(setting)
         elif setting.exempt or self._is_unmovable_irq(setting):
             result.exempt.append(setting)
         elif str(setting) not in result.failed:
-            hint = "widen its affinity to include non-exclusive CPUs, or add these CPUs to reservedSystemCPUs"
-            result.failed[str(setting)] = HostSettingError(f"it is restricted to exclusive CPUs ({shared})", hint=hint)
+            hint = "add non-exclusive CPUs to the affinity, or add the listed CPUs to reservedSystemCPUs"
+            result.failed[str(setting)] = HostSettingError(
+                f"the CPU affinity is restricted to exclusive CPUs ({shared})", hint=hint
+            )

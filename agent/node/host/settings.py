@@ -40,11 +40,11 @@ class UnmovableIRQError(HostSettingError):
 class NoCpusetError(HostSettingError):
     """A cgroup has no cpuset controller, so there is nothing to restrict or restore."""
 
-    hint = "enable it in cgroup.subtree_control of the parent, as Delegate= in pinfold.service does"
+    hint = "enable the cpuset controller in the parent's cgroup.subtree_control, as Delegate= in pinfold.service does"
 
 
 class HostFiles(KernelFiles):
-    """File operations on the host's settings. Writes truncate the file, so that they also work on a captured tree."""
+    """File operations on the host's CPU settings. Writes truncate the file, so they also work on a copy of sysfs or procfs."""
 
     def write(self, path: str, text: str) -> None:
         fd = os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -60,7 +60,7 @@ class HostPartSettings:
 
     settings: list[Setting] = field(default_factory=list)
     unreadable: dict[Key, HostSettingError] = field(default_factory=dict)
-    error: HostSettingError | None = None  # the settings cannot even be listed
+    error: HostSettingError | None = None  # set if the settings cannot be listed
 
 
 class HostSettings:
@@ -163,17 +163,21 @@ class HostSettings:
         if (error := service_isolation_error(self._cgroups)) is not None:
             raise error
         top = PurePosixPath()
-        found = {*workloads, *self._find_workloads(top, workloads)}
-        return dict.fromkeys(saved, True) | dict(self._host_cgroups(top, found))
+        found = {*workloads, *self._find_workload_cgroups(top, workloads)}
+        return dict.fromkeys(saved, True) | dict(self._find_host_cgroups(top, found))
 
-    def _find_workloads(self, parent: PurePosixPath, known: Collection[PurePosixPath]) -> Iterator[PurePosixPath]:
+    def _find_workload_cgroups(
+        self, parent: PurePosixPath, known: Collection[PurePosixPath]
+    ) -> Iterator[PurePosixPath]:
         for name in self._child_cgroups(parent):
             if is_workload(group := parent / name, known):
                 yield group
             elif len(group.parts) < _SEARCH_DEPTH:
-                yield from self._find_workloads(group, known)
+                yield from self._find_workload_cgroups(group, known)
 
-    def _host_cgroups(self, parent: PurePosixPath, workloads: Collection[PurePosixPath]) -> Iterator[tuple[str, bool]]:
+    def _find_host_cgroups(
+        self, parent: PurePosixPath, workloads: Collection[PurePosixPath]
+    ) -> Iterator[tuple[str, bool]]:
         """Yield (name, is exempt from isolation) for each topmost cgroup that contains no pods.
 
         A service or scope that contains pods is yielded as exempt, because it manages its own subtree.
@@ -183,7 +187,7 @@ class HostSettings:
                 continue
             holds_pods = contains_workload_cgroup(group, workloads)
             if holds_pods and group.suffix not in (".service", ".scope"):
-                yield from self._host_cgroups(group, workloads)
+                yield from self._find_host_cgroups(group, workloads)
             else:
                 yield str(group), holds_pods
 
@@ -257,7 +261,7 @@ def _to_setting_error(path: Path, error: OSError) -> HostSettingError:
 def host_mounts_hint() -> str:
     """Return the hint for host files that this process cannot access."""
     return hint_for_deployment(
-        on_host="install the current pinfold.service, which has BindPaths= for these files, and restart it",
+        on_host="install the current pinfold.service, which mounts these files with BindPaths=, and restart the service",
         in_pod="set the chart's config.enforcement.hostIsolation (both true and false mount these files), or reboot",
     )
 

@@ -49,10 +49,10 @@ def read_cpu_times(root: Path, *, virtual: bool) -> Mapping[int, CPUTimes]:
 def read_threads(root: Path) -> Mapping[int, Thread]:
     """Return every thread that can be read, by thread id."""
     threads = {}
-    for pid in _numeric_entries(root / "proc"):
+    for pid in _list_numeric_entries(root / "proc"):
         tasks = root / f"proc/{pid}/task"
-        for tid in _numeric_entries(tasks):
-            with suppress(OSError, ValueError, IndexError):  # it has exited, or is hidden from this user
+        for tid in _list_numeric_entries(tasks):
+            with suppress(OSError, ValueError, IndexError):  # the thread has exited, or is hidden from this user
                 head, _, tail = (tasks / f"{tid}/stat").read_text(errors="replace").rpartition(")")
                 fields = tail.split()
                 threads[tid] = Thread(
@@ -86,10 +86,10 @@ def read_interrupts(root: Path) -> Mapping[int, Interrupt]:
     except OSError:
         return {}
     irqs, found = root / "sys/kernel/irq", {}
-    writable = {number: _has_writable_affinity(root, number) for number in _numeric_entries(irqs)}
+    writable = {number: _has_writable_affinity(root, number) for number in _list_numeric_entries(irqs)}
     marks_fixed = False in writable.values()  # older kernels give managed interrupts a writable file too
     for number, is_writable in writable.items():
-        with suppress(OSError, ValueError):  # it has been freed
+        with suppress(OSError, ValueError):  # the IRQ has been freed
             counts, devices, chip = (
                 (irqs / f"{number}/{name}").read_text(errors="replace").strip()
                 for name in ("per_cpu_count", "actions", "chip_name")
@@ -108,6 +108,6 @@ def _has_writable_affinity(root: Path, number: int) -> bool | None:
         return None
 
 
-def _numeric_entries(directory: Path) -> Iterator[int]:
+def _list_numeric_entries(directory: Path) -> Iterator[int]:
     with suppress(OSError):
         yield from [int(each.name) for each in directory.iterdir() if each.name.isdecimal()]

@@ -43,7 +43,7 @@ def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[
     for level in levels:
         for name in SHARED_SETS:
             indexes = {cpu: shown[cpu][level] for cpu in rest if level in shown[cpu]}
-            groups, left = _shared_cpu_groups(sysfs, name, indexes, rest, online)
+            groups, left = _group_by_shared_cache(sysfs, name, indexes, rest, online)
             found += [_read_cache(sysfs, group, indexes) for group in groups]
             rest = left
     if found and rest:
@@ -67,7 +67,7 @@ def _read_cpu_caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
     return caches
 
 
-def _shared_cpu_groups(
+def _group_by_shared_cache(
     sysfs: Sysfs, name: str, indexes: Mapping[int, _CacheEntry], rest: CPUSet, online: CPUSet
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Group the CPUs by shared cache, using the sysfs file `name`. Return the groups and the ungrouped CPUs."""

@@ -61,7 +61,7 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
     else:
         if online is not None and directories:
             sysfs.notes.add(f"{CPU_DIR}/online is empty; using the per-CPU files instead")
-        online = _online_cpus_from_per_cpu_files(sysfs, directories) - (offline_file or CPUSet())
+        online = _read_per_cpu_online_files(sysfs, directories) - (offline_file or CPUSet())
     if not online:
         raise SysfsError(
             f"{sysfs.root}/{CPU_DIR}: no online CPU found; this is not a valid sysfs tree",
@@ -85,16 +85,16 @@ def _check_online_list(sysfs: Sysfs, online: CPUSet, directories: CPUSet) -> Non
     if running and name in sysfs.unterminated:
         raise SysfsError(
             f"{sysfs.root}/{name}: truncated: it ends after {online}, but cpu{min(running)}/online is 1",
-            hint="capture the tree again",
+            hint="capture the machine's sysfs files again",
         )
     if running:
         sysfs.notes.add(f"{name} omits CPUs whose own online file is 1; treated as offline", running)
 
 
-def _online_cpus_from_per_cpu_files(sysfs: Sysfs, directories: CPUSet) -> CPUSet:
+def _read_per_cpu_online_files(sysfs: Sysfs, directories: CPUSet) -> CPUSet:
     """Return the online CPUs from the per-CPU files, for kernels before 2.6.29 and snapshots without `cpu/online`.
 
-    A CPU that cannot be unplugged has no `online` file, and one that was never started has no topology directory.
+    Only hot-pluggable CPUs have an `online` file. Only CPUs that have been started have a topology directory.
     """
     flags = {cpu: sysfs.read_int(f"{CPU_DIR}/cpu{cpu}/online") for cpu in directories}
     started = CPUSet.of(
@@ -129,7 +129,7 @@ def read_sibling_groups(
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Group the CPUs by the sibling sets in their topology files. Return the groups and the ungrouped CPUs.
 
-    `partition` decides which sets are consistent enough to use.
+    `agent.node.machine.partition` decides which sets are consistent enough to use.
 
     names: the file names to try, in order. Each is read only for the CPUs that are still ungrouped.
     """

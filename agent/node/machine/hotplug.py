@@ -26,7 +26,7 @@ LONGEST_SECONDS = 2.0
 class HotplugError(AgentError):
     """The agent cannot subscribe to the kernel's hotplug events."""
 
-    hint = "the agent still reads the topology at start and on reload (pinfold config reload)"
+    hint = "run `pinfold config reload` or restart the agent after a CPU or memory hotplug"
 
 
 class Events(Protocol):
@@ -75,7 +75,7 @@ class KernelEvents:
         return None if device is None else f"{device.action} {device.sys_name}"
 
     def wake(self) -> None:
-        os.eventfd_write(self._woken, 1)  # never read: every later poll returns at once
+        os.eventfd_write(self._woken, 1)  # the eventfd is never read, so every later poll returns at once
 
     def close(self) -> None:
         self._socket.close()

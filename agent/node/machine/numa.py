@@ -37,7 +37,7 @@ def read_numa(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
     for node in nodes:
         if node.distances is not None and len(node.distances) != len(nodes):
             sysfs.notes.add(f"{NODE_DIR}/node{node.id}/distance does not have one column per node")
-    return tuple(replace(node, local_cpus=_nearest_cpus(sysfs, node, nodes)) for node in nodes)
+    return tuple(replace(node, local_cpus=_find_nearest_cpus(sysfs, node, nodes)) for node in nodes)
 
 
 def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
@@ -73,9 +73,9 @@ def map_cpus_to_numa_nodes(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUS
         for cpu in node.cpus:
             found.setdefault(cpu, node.id)
     if several:
-        sysfs.notes.add("listed by several NUMA nodes; the lowest is used", several)
+        sysfs.notes.add("some CPUs are listed by several NUMA nodes; the lowest node is used", several)
     if none := online - CPUSet.of(found):
-        sysfs.notes.add("listed by no NUMA node", none)
+        sysfs.notes.add("some CPUs are listed by no NUMA node", none)
     return found
 
 
@@ -160,7 +160,7 @@ def _read_hugepage_counts(sysfs: Sysfs, directory: str) -> tuple[HugePages, ...]
     )
 
 
-def _nearest_cpus(sysfs: Sysfs, node: NUMANode, nodes: Sequence[NUMANode]) -> CPUSet:
+def _find_nearest_cpus(sysfs: Sysfs, node: NUMANode, nodes: Sequence[NUMANode]) -> CPUSet:
     """Return the CPUs closest to a NUMA node.
 
     For a node without CPUs, these are the CPUs of its initiator nodes as reported by the firmware, or else those of

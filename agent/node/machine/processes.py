@@ -24,7 +24,9 @@ class TaskError(AgentError):
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process, identified by PID and start time so that a reused PID or one from another namespace does not match.
+    """A process, identified by PID and start time.
+
+    The start time distinguishes it from a process that reuses the PID or is in another PID namespace.
 
     started: the start time, in clock ticks since boot.
     """

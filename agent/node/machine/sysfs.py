@@ -1,4 +1,4 @@
-"""Reads and parses the small files of a sysfs tree, with a size limit, and adds a note for every invalid file.
+"""Reads and parses the small files of a sysfs tree, with a size limit, and records a warning for every invalid file.
 
 `cpus`, `caches` and `numa` interpret the files. No other code reads the topology from /sys or /proc.
 """
@@ -34,11 +34,11 @@ class SysfsWarnings:
         self._cpus: dict[str, int] = {}
 
     def add(self, text: str, cpus: CPUSet | None = None) -> None:
-        """Add a note. Notes with the same text are merged into one line that lists all their CPUs."""
+        """Add a warning. Warnings with the same text are merged into one line that lists all their CPUs."""
         self._cpus[text] = self._cpus.get(text, 0) | (cpus or CPUSet()).mask
 
     def lines(self) -> tuple[str, ...]:
-        """Return the notes in the order in which they were first added."""
+        """Return the warnings in the order in which they were first added."""
         return tuple(f"{text}: CPUs {CPUSet(mask)}" if mask else text for text, mask in self._cpus.items())
 
 
@@ -63,7 +63,7 @@ def parse_mask(text: str) -> CPUSet:
 class Sysfs:
     """A reader of one sysfs tree. File names are relative to `root`, for example "sys/devices/...".
 
-    Methods return None for a missing file. They also return None, and add a note, if the content cannot be parsed.
+    Methods return None for a missing file. They also return None, and add a warning, if the content cannot be parsed.
     They raise SysfsError for an unreadable file (permissions, I/O error), because a guess could yield the wrong topology.
 
     root: / on a host, or fixtures/sysfs/<machine> in a test.
@@ -136,7 +136,7 @@ class Sysfs:
         return self.read_cpu_list(name) if name.endswith("list") else self.read_cpu_mask(name)
 
     def note_invalid(self, name: str, what: str) -> None:
-        """Add a note about an invalid file, merged with the same note for other CPUs."""
+        """Add a warning about an invalid file, merged with the same warning for other CPUs."""
         match = _CPU_IN_PATH.search(name)
         if match and int(match[1]) < MAX_CPUS:
             self.notes.add(f"{_CPU_IN_PATH.sub('cpuN', name, count=1)} {what}", CPUSet.of([int(match[1])]))

@@ -35,7 +35,8 @@ def read_topology(root: Path) -> Topology:
     for _ in range(HOTPLUG_RETRIES):
         before = _read_online_files(root)
         topology = _read_topology_once(Sysfs(root))
-        # A CPU that went offline and returned leaves the lists unchanged, but causes notes that a second read does not repeat.
+        # If a CPU went offline and came back, the online lists are unchanged, but a second read yields different
+        # warnings.
         if _read_online_files(root) == before and topology.notes in ((), notes):
             return topology
         notes = topology.notes
@@ -57,7 +58,7 @@ def _read_topology_once(sysfs: Sysfs) -> Topology:
     groups = read_cpu_groups(sysfs, stated, [node.cpus for node in numa if node.cpus])
     llc = read_llc(sysfs, lists.online, groups.packages)
     node_of = map_cpus_to_numa_nodes(sysfs, numa, lists.online)
-    _note_cross_socket_caches(sysfs, llc, groups)
+    _warn_about_cross_socket_caches(sysfs, llc, groups)
     memory = read_memory(sysfs, numa)
     return Topology(
         lists=lists,
@@ -102,8 +103,8 @@ def _build_cpu_records(
     )
 
 
-def _note_cross_socket_caches(sysfs: Sysfs, llc: tuple[Cache, ...], groups: CPUGroups) -> None:
-    """Add a note for each last-level cache that spans sockets, which occurs if the device tree describes no caches."""
+def _warn_about_cross_socket_caches(sysfs: Sysfs, llc: tuple[Cache, ...], groups: CPUGroups) -> None:
+    """Warn about each last-level cache that spans sockets, which occurs if the device tree describes no caches."""
     package = map_to_lowest_cpu(groups.packages)
     for cache in llc:
         if len({package[cpu] for cpu in cache.cpus}) > 1:

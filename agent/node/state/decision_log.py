@@ -28,7 +28,7 @@ from agent.policy.reconcile.observation import Decision
 
 CURRENT = "decisions.jsonl"
 PREVIOUS = "decisions.previous.jsonl"
-_TAIL_BYTES = 4 << 20  # no record is longer
+_TAIL_BYTES = 4 << 20  # the maximum size of a record
 _MODE = 0o600  # pod names must not be world-readable
 
 
@@ -43,7 +43,7 @@ class DecisionLog:
         self._directory = directory
         self._max_file = max_bytes // 2
         self._machine: tuple[Machine, str] | None = None  # written to the current file
-        # the last record, which the next may refer to
+        # the last record, which the next record may refer to
         self._last: tuple[State, Managers, NodeCapacity, str] | None = None
         self._snapshots = SnapshotEncoder()
         self._written = 0

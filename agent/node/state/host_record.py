@@ -25,7 +25,7 @@ class HostRecordError(AgentError):
 class DamagedHostRecordError(HostRecordError):
     """The host isolation record is corrupt, so the original settings are lost."""
 
-    hint = "the host may stay restricted to fewer CPUs until the next reboot; pods are not affected"
+    hint = "reboot to restore the host's original CPU settings; pods are not affected"
 
 
 class HostRecordFile:
@@ -52,7 +52,7 @@ class HostRecordFile:
             raise HostRecordError(f"{self.path}: {error.strerror}") from error
         except (AgentError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
             raise DamagedHostRecordError(f"{self.path} is damaged, so the original values are lost") from error
-        hint = "use the pinfold version that wrote it, or reboot"
+        hint = "use the pinfold version that wrote this file, or reboot"
         raise HostRecordError(f"{self.path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
 
     def save(self, record: Record) -> None:
@@ -89,5 +89,5 @@ def _decode_record(found: Any) -> Record:
 def _decode_key(entry: Any) -> Key:
     path = PurePosixPath(entry["name"])
     if path.is_absolute() or ".." in path.parts:
-        raise ValueError("the name points outside its directory")
+        raise ValueError("the setting name must be a relative path without '..'")
     return Part(entry["part"]), entry["name"]

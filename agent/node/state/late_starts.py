@@ -1,4 +1,4 @@
-"""The file `late_starts`, which lists the containers that started unpinned since boot, and which ones were restarted.
+"""The file `late_starts`, which lists the containers that started unpinned since boot, and those that were restarted.
 
 The file is needed because the kernel shows only a container's current cpuset, not its cpuset at startup.
 """

@@ -1,4 +1,4 @@
-"""The agent's operating mode, which `pinfold pause` and `pinfold release` set and which persists across restarts."""
+"""The agent's operating mode, set by `pinfold pause` and `pinfold release` and persisted across restarts."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The epoch of occupancy reports, which increases with every start of the agent.
 
-Within an epoch, an in-memory counter numbers the reports. It is separate from the state's generation, because a pause,
-a reload or a failed save changes the report without changing the state.
+Within an epoch, reports are numbered by an in-memory counter. The state's generation cannot serve as this counter,
+because a pause, a reload or a failed save changes the report but not the state.
 
 The epoch is derived from both the clock and the file `report_epoch`, so it increases even if the disk is unwritable or
 the clock was set back.

@@ -51,7 +51,7 @@ _ADVICE = {
 }
 
 
-def _error_hint(error: OSError) -> str:
+def _hint_for_os_error(error: OSError) -> str:
     return _ADVICE.get(error.errno or 0, "fix the error above; the agent retries automatically")
 
 
@@ -64,7 +64,7 @@ class StateWriteError(AgentError):
 
     def __init__(self, path: Path, doing: str, error: OSError) -> None:
         name = errno.errorcode.get(error.errno or 0, "unknown error")
-        super().__init__(f"{path}: cannot {doing}: {error.strerror} ({name})", hint=_error_hint(error))
+        super().__init__(f"{path}: cannot {doing}: {error.strerror} ({name})", hint=_hint_for_os_error(error))
         self.path = path
         self.errno = error.errno
         self.undone = True
@@ -74,7 +74,7 @@ class StateReadError(AgentError):
     """The state file exists but cannot be read."""
 
     def __init__(self, path: Path, error: OSError) -> None:
-        super().__init__(f"{path}: cannot read: {error.strerror}", hint=_error_hint(error))
+        super().__init__(f"{path}: cannot read: {error.strerror}", hint=_hint_for_os_error(error))
         self.path = path
         self.errno = error.errno
 
@@ -160,7 +160,7 @@ def check_directory(directory: Path) -> None:
 def storage_problem(directory: Path) -> str:
     """Return why the next save in this directory is likely to fail, or "". Writes nothing."""
     try:
-        free, files = _free_space(directory)
+        free, files = _read_free_space(directory)
     except OSError as error:
         return f"{directory}: {error.strerror}"
     if not os.access(directory, os.W_OK):
@@ -170,7 +170,7 @@ def storage_problem(directory: Path) -> str:
     return f"{directory}: only {free >> 10} KiB free" if free < _LOW_SPACE_BYTES else ""
 
 
-def _free_space(directory: Path) -> tuple[int, int]:
+def _read_free_space(directory: Path) -> tuple[int, int]:
     """Return the free bytes and free inodes (1 if the file system has no inode limit). Raises OSError."""
     found = os.statvfs(directory)
     return found.f_bavail * found.f_frsize, found.f_favail if found.f_files else 1
@@ -179,7 +179,7 @@ def _free_space(directory: Path) -> tuple[int, int]:
 def needs_saving(path: Path) -> bool:
     """Return whether to save the state again: its file is missing, or its directory appears unwritable or full."""
     try:
-        return not path.exists() or not os.access(path.parent, os.W_OK) or not all(_free_space(path.parent))
+        return not path.exists() or not os.access(path.parent, os.W_OK) or not all(_read_free_space(path.parent))
     except OSError:
         return True
 
@@ -222,7 +222,7 @@ class StateStore:
         self.close()
 
     def close(self) -> None:
-        """Unlock the directory. If another thread is blocked in `save`, it stays locked until the process exits."""
+        """Unlock the state directory. If another thread is blocked in `save`, the lock is held until the process exits."""
         if not self._saving:
             self._unlock()
 
@@ -233,7 +233,7 @@ class StateStore:
 
     @property
     def files(self) -> FileOps:
-        """The file operations, for other files in the directory."""
+        """The `FileOps` of this store, for accessing other files in the state directory."""
         return self._files
 
     @property
@@ -333,7 +333,8 @@ class StateStore:
         try:
             return DamagedFile(path, self._rename_as_damaged(path, now), why)
         except OSError:
-            self._damaged[path] = now  # a read-only disk: `save` moves it before it would become `previous`
+            # the disk is read-only; `save` moves the corrupt file later, so it never becomes `previous`
+            self._damaged[path] = now
             return DamagedFile(path, path, why)
 
     def _rename_as_damaged(self, path: Path, now: datetime) -> Path:

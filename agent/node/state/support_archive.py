@@ -34,7 +34,7 @@ class SupportArchiveError(BadInputError):
 class ArchiveExistsError(AgentError):
     """The output file already exists."""
 
-    hint = "remove it, or specify another file with --output"
+    hint = "remove the existing file, or specify another file with --output"
     exit_status = 2
 
 
@@ -112,5 +112,5 @@ def open_decision_log(path: Path) -> IO[bytes]:
     except (tarfile.TarError, OSError, EOFError) as error:
         raise SupportArchiveError(f"{path}: {error}") from error
     raise SupportArchiveError(
-        f"{path}: contains no decisions", hint="the agent had not recorded any when the archive was created"
+        f"{path}: contains no decisions", hint="run `pinfold gather` again after the agent has logged a decision"
     )

@@ -13,7 +13,8 @@ from agent.formats.fields import Field, FieldError
 TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
 ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
 MAX_BYTES = 256 * 1024
-_TOKEN_EXTRAS_PREFIX = "authentication.kubernetes.io/"  # extras that identify a token, its pod or its node
+# user info `extra` keys that identify a token, its pod or its node
+_TOKEN_EXTRAS_PREFIX = "authentication.kubernetes.io/"
 _MAX_TEXT = 4096
 
 
@@ -34,7 +35,7 @@ class User:
 
     @property
     def account(self) -> User:
-        """The user without token-specific extras, so that all pods of a ServiceAccount share one access review."""
+        """A copy of the user without token-specific `extra` fields, so that all pods of a ServiceAccount share one review."""
         return replace(self, extra=tuple(each for each in self.extra if not each[0].startswith(_TOKEN_EXTRAS_PREFIX)))
 
 
@@ -66,7 +67,7 @@ def decode_token_review(data: bytes, audience: str) -> User | None:
     Raises AccessReviewError if the response is malformed.
     """
     try:
-        status = _decode_status(data, "TokenReview")
+        status = _decode_review_status(data, "TokenReview")
         # An authenticator without audience support accepts any audience and returns none.
         if not status.get("authenticated").boolean() or (
             audience and audience not in _decode_string_list(status.get("audiences"))
@@ -100,7 +101,7 @@ def encode_access_review(user: User, action: Action) -> bytes:
 def decode_access_review(data: bytes) -> bool:
     """Return whether the action is allowed. Raises AccessReviewError."""
     try:
-        return bool(_decode_status(data, "SubjectAccessReview").get("allowed").boolean())
+        return bool(_decode_review_status(data, "SubjectAccessReview").get("allowed").boolean())
     except FieldError as error:
         raise AccessReviewError(f"SubjectAccessReview: {error}") from error
 
@@ -113,7 +114,7 @@ def token_expiry(token: str) -> float:
         return inf
 
 
-def _decode_status(data: bytes, kind: str) -> Field:
+def _decode_review_status(data: bytes, kind: str) -> Field:
     try:
         root = Field(json.loads(data))
     except (ValueError, RecursionError) as error:

@@ -17,7 +17,7 @@ from agent.formats.pods import decode_pod
 from agent.model.pod import Pod
 
 API_VERSION = "admission.k8s.io/v1"
-VERSIONS = (API_VERSION, "admission.k8s.io/v1beta1")  # the fields used here are the same in both
+VERSIONS = (API_VERSION, "admission.k8s.io/v1beta1")  # all versions of AdmissionReview have the fields used here
 MAX_BYTES = 4 * 1024 * 1024  # holds the old and the new object; etcd limits an object to 1.5 MiB
 MAX_WARNING = 250  # characters; the API server truncates warnings at 256
 
@@ -29,7 +29,7 @@ _MAX_NAME = 320
 class ReviewError(BadInputError):
     """The request is not a valid AdmissionReview, so there is no UID to put in a response."""
 
-    hint = "this endpoint is for a ValidatingWebhookConfiguration with admissionReviewVersions [v1]"
+    hint = "call this endpoint from a ValidatingWebhookConfiguration with admissionReviewVersions [v1]"
 
 
 class ReviewedPodError(BadInputError):

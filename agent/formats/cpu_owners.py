@@ -14,14 +14,14 @@ from agent.policy.managers import Managers
 
 RESERVED = CPUOwner("reserved for the system", "reserved")
 SHARED = CPUOwner("shared pool", "shared")
-ISOLATED = CPUOwner("isolated: free, for exclusive allocation only", "reserved")
+ISOLATED = CPUOwner("free isolated CPUs, available only for exclusive allocation", "reserved")
 
 
 def pod_colours(state: State) -> Mapping[str, str]:
-    """Return the CSS class (`owner-N`) of each pod with exclusive CPUs, keyed by pod UID. There are 32 distinct styles.
+    """Return the CSS class (`owner-N`) of each pod with exclusive CPUs, keyed by pod UID.
 
-    The hue is derived from the UID, so a pod keeps it unless another pod has taken it. Once all hues are in use, they
-    are reused with the next border style.
+    There are 32 distinct styles. A pod's hue is derived from its UID, and changes only if another pod already uses that hue.
+    When all hues are in use, they are reused with the next border style.
     """
     colours: dict[str, str] = {}
     free: list[int] = []

@@ -53,7 +53,7 @@ _EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING}
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Return whether all of these decisions can be replayed, which lets the next record omit the full state."""
+    """Return whether all of these decisions can be replayed. If so, the next record can omit the full state."""
     return all(
         each.event in _REPLAYABLE_KINDS
         and each.reason != DEVICES_AWAITED
@@ -65,13 +65,13 @@ def can_follow(decisions: Sequence[Decision]) -> bool:
 def replay_differences(one: State, other: State) -> set[str]:
     """Return the UIDs of the pods whose recorded fields differ between the two states. The phase is not recorded."""
 
-    def recorded_fields(state: State, uid: str) -> object:
+    def get_recorded_fields(state: State, uid: str) -> object:
         record = state.pods.get(uid)
         return record and charged(record).as_asked, [held.get(uid) for held in state.grants.by_pod]
 
     pairs = zip((one.pods, *one.grants.by_pod), (other.pods, *other.grants.by_pod), strict=True)
     changed = {uid for pair in pairs for uid in changed_keys(*pair)}
-    return {uid for uid in changed if recorded_fields(one, uid) != recorded_fields(other, uid)}
+    return {uid for uid in changed if get_recorded_fields(one, uid) != get_recorded_fields(other, uid)}
 
 
 def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> bool:
@@ -135,7 +135,7 @@ def decision_record(
             ops.append({"op": "remove", "uid": decision.pod.uid})
             outcomes.append({})
         elif decision.event in _ADMISSION_KINDS and decision.reason not in _EXTERNAL_REASONS:
-            ops.append(_encode_admit_op(decision, after))
+            ops.append(_encode_admit_operation(decision, after))
             outcomes.append(_encode_admission_outcome(decision, after.grants))
     if not ops:
         return None
@@ -154,7 +154,7 @@ def decision_record(
     }
 
 
-def _encode_admit_op(decision: Decision, after: State) -> dict[str, Any]:
+def _encode_admit_operation(decision: Decision, after: State) -> dict[str, Any]:
     """Encode an admission decision as the `admit` operation of a decision record.
 
     Besides the pod, the operation has these fields:
@@ -173,7 +173,7 @@ def _encode_admit_op(decision: Decision, after: State) -> dict[str, Any]:
 
 
 def encode_config(config: ManagerConfig) -> dict[str, Any]:
-    """Encode the `input.config` of a record, which `agent.replay.node` decodes."""
+    """Encode the resource managers' configuration as a record's `input.config`. `agent.replay.node` decodes it."""
     return {
         "cpu_policy": config.cpu_policy,
         "cpu_options": dict(config.cpu_options),

@@ -187,7 +187,7 @@ def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES
 def read_value(text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: bool = False) -> Document:
     """Parse one document: as JSON if it starts with a brace or bracket, otherwise as YAML.
 
-    twice: allow duplicate keys in YAML; the last one wins.
+    twice: allow duplicate keys in YAML and use the last value.
 
     Raises DocumentError if the document is invalid.
     """
@@ -204,7 +204,7 @@ def read_value(text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: 
             raise (not_json if _JSON_START.match(text) else not_yaml) from None
 
 
-_JSON_START = re.compile(r'\s*[{\[]\s*["{\[]')  # a start that is typical of JSON rather than YAML
+_JSON_START = re.compile(r'\s*[{\[]\s*["{\[]')  # the text starts like JSON rather than YAML
 
 
 def split_documents(text: str) -> Iterator[tuple[int, str]]:
@@ -276,7 +276,7 @@ def read_yaml(
     builder = _YamlValueBuilder(first_line, most, twice=twice)
     for _ in _parse_yaml_events(text, builder, invisible=invisible):
         pass
-    return builder.document()
+    return builder.build_document()
 
 
 def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> Iterator[Value]:
@@ -291,7 +291,7 @@ def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> 
     """
     builder = _YamlValueBuilder(first_line, most, apart=True)
     yield from _parse_yaml_events(text, builder)
-    yield builder.document().value
+    yield builder.build_document().value
 
 
 def _parse_yaml_events(text: str, builder: _YamlValueBuilder, *, invisible: bool = False) -> Iterator[Value]:
@@ -301,15 +301,15 @@ def _parse_yaml_events(text: str, builder: _YamlValueBuilder, *, invisible: bool
     try:
         for event in yaml.parse(text, Loader=_LOADER):
             if check is not None:
-                check.event(event, is_key=builder.expects_key)
-            builder.take(event)
+                check.check_event(event, is_key=builder.expects_key)
+            builder.add_event(event)
             if builder.ready:
                 yield from builder.ready
                 builder.ready.clear()
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         if check is not None and mark is not None:
-            check.syntax_error(mark.line)
+            check.check_syntax_error_cause(mark.line)
         line = first_line if mark is None else first_line + min(mark.line, _count_line_breaks(text.rstrip()))
         raise DocumentError(
             line, f"invalid YAML: {_guess_syntax_error_cause(text, mark) or error.problem or 'syntax error'}"
@@ -332,10 +332,10 @@ class _InvisibleCharacterCheck:
         self._first_line = first_line
         self._parsed = 0  # earlier lines cannot be the cause of a syntax error
         for number, line in enumerate(self._lines):
-            if line.startswith("\ufeff"):  # libyaml drops it, but counts it as indentation
-                self._raise_if_found(number, line[0])
+            if line.startswith("\ufeff"):  # libyaml drops a byte order mark, but counts it as indentation
+                self._raise_if_invisible(number, line[0])
 
-    def event(self, event: yaml.Event, *, is_key: bool) -> None:
+    def check_event(self, event: yaml.Event, *, is_key: bool) -> None:
         """Check a YAML scalar for invisible characters. Only an unquoted scalar can contain a line's indentation."""
         if not isinstance(event, yaml.ScalarEvent) or event.start_mark is None or event.end_mark is None:
             return
@@ -344,20 +344,21 @@ class _InvisibleCharacterCheck:
         if not (character := first_invisible(event.value)):
             return
         if is_key:
-            self._raise_if_found(start, character)
+            self._raise_if_invisible(start, character)
         if event.style:
             return
         if end > start and all(map(first_invisible, self._lines[start][event.start_mark.column :].rstrip(" "))):
-            self._raise_if_found(start, character)  # after `key: `, it turns the nested block into a string
+            # an invisible character after `key: ` turns the nested block into a string
+            self._raise_if_invisible(start, character)
         for number in range(start, end + 1):
-            self._raise_if_found(number, invisible_indentation(self._lines[number], separator=number == start))
+            self._raise_if_invisible(number, invisible_indentation(self._lines[number], separator=number == start))
 
-    def syntax_error(self, line: int) -> None:
+    def check_syntax_error_cause(self, line: int) -> None:
         """Raise InvisibleCharacterError if an invisible character after the last scalar caused a syntax error."""
         for number, text in enumerate(self._lines[self._parsed : line + 1], self._parsed):
-            self._raise_if_found(number, invisible_before_value(text))
+            self._raise_if_invisible(number, invisible_before_value(text))
 
-    def _raise_if_found(self, number: int, character: str) -> None:
+    def _raise_if_invisible(self, number: int, character: str) -> None:
         if character:
             raise InvisibleCharacterError(self._first_line + number, character)
 
@@ -425,16 +426,16 @@ class _YamlValueBuilder:
     def expects_key(self) -> bool:
         return bool(self._open) and self._open[-1].is_mapping and self._open[-1].key is None
 
-    def document(self) -> Document:
+    def build_document(self) -> Document:
         if len(self._roots) != 1:
             raise DocumentError(self.first_line, f"expected one document, found {len(self._roots)}")
         return Document(self._roots[0].value, self._roots[0].lines)
 
-    def take(self, event: yaml.Event) -> None:
+    def add_event(self, event: yaml.Event) -> None:
         line = self.first_line if event.start_mark is None else self.first_line + event.start_mark.line
         if isinstance(event, yaml.ScalarEvent):
             if self.expects_key:
-                _set_pending_key(self._open[-1], event, line, self._allow_duplicates)
+                _set_current_mapping_key(self._open[-1], event, line, self._allow_duplicates)
             else:
                 self._add_to_parent(_ParsedValue(_resolve_scalar_event(event, line), Lines(line)), event.anchor, line)
         elif isinstance(event, yaml.CollectionStartEvent):
@@ -489,7 +490,7 @@ def _has_kind(value: Value) -> bool:
     return isinstance(value, Mapping) and "kind" in value
 
 
-def _set_pending_key(parent: _UnfinishedCollection, event: yaml.ScalarEvent, line: int, twice: bool) -> None:
+def _set_current_mapping_key(parent: _UnfinishedCollection, event: yaml.ScalarEvent, line: int, twice: bool) -> None:
     key = event.value
     parent.key = key
     parent.key_merges = key == "<<" and event.implicit[0]
@@ -505,7 +506,7 @@ def _finish_yaml_collection(done: _UnfinishedCollection, line: int) -> _ParsedVa
     for part in done.merged:  # explicit keys win, then the first merged mapping that has the key
         sources = [part.value] if isinstance(part.value, Mapping) else part.value
         if not isinstance(sources, list) or not all(isinstance(each, Mapping) for each in sources):
-            raise DocumentError(line, "<< can merge only mappings")
+            raise DocumentError(line, "the merge key << can merge only mappings")
         for source in sources:
             if isinstance(source, Mapping):
                 done.mapping = {**source, **done.mapping}
@@ -583,13 +584,13 @@ def _check_size_and_depth(value: Value, line: int, most: int) -> None:
         seen += len(level)
         if seen > most:
             raise DocumentError(line, f"has more than {most} values")
-        level = [member for each in level for member in _child_values(each)]
+        level = [member for each in level for member in _get_child_values(each)]
         if not level:
             return
     raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
 
 
-def _child_values(value: Value) -> Iterable[Value]:
+def _get_child_values(value: Value) -> Iterable[Value]:
     if isinstance(value, Mapping):
         return value.values()
     return value if isinstance(value, list) else ()

@@ -118,7 +118,9 @@ def explain_each(
         elif isinstance(each, DesiredPod) or each.is_named_pod:
             explanation = _explain_manifest(node, each if isinstance(each, DesiredPod) else each.desired)
         else:
-            explanation = _explain_new_pod(_with_unlimited_devices(node, each.desired.pod), each.desired, template=each)
+            explanation = _explain_new_pod(
+                _assume_unlimited_devices(node, each.desired.pod), each.desired, template=each
+            )
         yield explanation
         if not (isinstance(each, PodTemplate) and (each.hook or each.idle)):
             state = explanation.after(state)
@@ -140,7 +142,7 @@ def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
     return next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
 
 
-def _with_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
+def _assume_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
     """Return a node snapshot that treats unknown extended resources as unlimited. Only the kubelet can check them."""
     allocatable = node.capacity.allocatable
     requests = pod_requests(pod, SizingOptions())
@@ -154,7 +156,7 @@ def _explain_manifest(node: _NodeSnapshot, wanted: DesiredPod) -> Explanation:
     here = _find_running_pod(node.state, wanted.pod)
     if here is None or not is_resize(here, wanted):
         return _explain_new_pod(
-            _with_unlimited_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here
+            _assume_unlimited_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here
         )
     notes = _format_lint_findings(wanted.findings)
     if same_sizes(here.pod, wanted.pod):
@@ -215,7 +217,7 @@ def _explain_new_pod(
         and not admitted_by_kubelet(replaced.source)
         and (mistakes := describe_misspelled_fields(wanted))
     ):
-        rule = "a running pod is not replaced by a manifest with a misspelt field"
+        rule = "a manifest with a misspelt field does not replace a running pod"
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
     notes += _format_lint_findings(wanted.findings)
@@ -235,11 +237,11 @@ def _explain_new_pod(
 
 def _describe_workload(template: PodTemplate) -> Iterator[str]:
     if template.idle:
-        yield f"{template.idle}, so it creates no pods now; this is the result for its first pod"
+        yield f"{template.idle}, so the workload creates no pods now; the result is for its first pod"
     elif (template.replicas or 0) > 1:
-        yield f"this is one of its {template.replicas} pods; `kubectl pinfold fit` checks all of them in a cluster"
+        yield f"the result is for one of {template.replicas} replicas; `kubectl pinfold fit` checks all replicas in a cluster"
     if template.hook:
-        yield f"Helm hook ({template.hook}): its resources are not counted when later pods are checked"
+        yield f"Helm hook ({template.hook}): the hook's resources are not counted when later pods are checked"
 
 
 def _format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
@@ -503,7 +505,7 @@ def _format_manifest_quantity(resource: str, amount: int) -> str:
 
 def _describe_request(resource: str, amount: int) -> str:
     if not amount:
-        return "nothing exclusive to allocate"
+        return "no exclusive allocation requested"
     if resource == "cpu":
         return f"requests {format_count(amount, 'exclusive CPU')}"
     return f"requests {format_bytes(amount)}"
@@ -564,8 +566,9 @@ def _encode_hint(hint: Hint) -> Mapping[str, Any]:
 
 
 def _encode_hints(hints: ResourceHints) -> Any:
-    """Encode topology hints as a list. `CapacityHints` are encoded as constraints, because their list can be
-    exponentially long.
+    """Encode topology hints as a list.
+
+    `CapacityHints` are encoded as constraints instead, because listing them can take exponential space.
     """
     if hints is None:
         return None

@@ -75,7 +75,7 @@ class Field:
         return key in self._as_mapping()
 
     def only(self, known: Set[str]) -> None:
-        """Raise FieldError if the object has a member that is not in `known`."""
+        """Raise FieldError if the object has an unknown field. `known` lists the allowed field names."""
         for name in self._as_mapping():
             if name not in known:
                 raise self.get(name).error("is not a field of this schema")
@@ -101,7 +101,7 @@ class Field:
         if self.value is None:
             return
         if not isinstance(self.value, list | tuple):
-            raise self._wrong_type_error("a list")
+            raise self._make_wrong_type_error("a list")
         if limit is not None and len(self.value) > limit:
             raise self.error(f"has {len(self.value)} elements, at most {limit} are allowed")
         for index, value in enumerate(self.value):
@@ -112,8 +112,8 @@ class Field:
         if self.value is None:
             return ""
         if not isinstance(self.value, str):
-            quoted = "put it in quotes" if isinstance(self.value, bool | int | float) else None
-            raise self._wrong_type_error("a string", quoted)
+            quoted = "put the value in quotes" if isinstance(self.value, bool | int | float) else None
+            raise self._make_wrong_type_error("a string", quoted)
         if limit is not None and len(self.value) > limit:
             raise self.error(f"has {len(self.value)} characters, at most {limit} are allowed")
         return self.value
@@ -123,7 +123,7 @@ class Field:
         if self.value is None:
             return None
         if isinstance(self.value, bool) or not isinstance(self.value, int):
-            raise self._wrong_type_error("an integer")
+            raise self._make_wrong_type_error("an integer")
         if not -(2**31) <= self.value < 2**31:
             raise self.error("is not a 32-bit integer")
         return self.value
@@ -137,13 +137,13 @@ class Field:
     def number(self) -> float:
         """Return a required integer or floating-point value as a float."""
         if isinstance(self.value, bool) or not isinstance(self.value, int | float):
-            raise self._wrong_type_error("a number")
+            raise self._make_wrong_type_error("a number")
         return float(self.value)
 
     def boolean(self) -> bool | None:
         """Return the value as a boolean, or None if it is absent."""
         if self.value is not None and not isinstance(self.value, bool):
-            raise self._wrong_type_error("a boolean")
+            raise self._make_wrong_type_error("a boolean")
         return self.value
 
     def mapping(self, decode: Callable[[object, str], T]) -> dict[str, T]:
@@ -151,17 +151,17 @@ class Field:
         return {key: decode(each.value, each.path) for key, each in self.entries()}
 
     def decoded(self, decode: Callable[[object, str], T]) -> T:
-        """Return the result of `decode(value, path)` for this field."""
+        """Decode this field by calling `decode(value, path)`."""
         return decode(self.value, self.path)
 
     def _as_mapping(self) -> Mapping[str, object]:
         if self.value is None:
             return {}
         if not isinstance(self.value, dict):
-            raise self._wrong_type_error("an object")
+            raise self._make_wrong_type_error("an object")
         return self.value
 
-    def _wrong_type_error(self, wanted: str, hint: str | None = None) -> FieldError:
+    def _make_wrong_type_error(self, wanted: str, hint: str | None = None) -> FieldError:
         found = next((name for kind, name in _TYPE_NAMES if isinstance(self.value, kind)), type(self.value).__name__)
         return self.error(f"must be {wanted}, not {found if self.present else 'null'}", hint=hint)
 

@@ -16,7 +16,7 @@ _GRACE_SECONDS = 30  # allows for retries and clock skew
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The time at which the agent last updated the object."""
+    """The agent's heartbeat: the time of its last update to the NodeResourceTopology object."""
 
     unix_seconds: float
     period_seconds: float  # the maximum time until the next update

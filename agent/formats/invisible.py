@@ -1,7 +1,8 @@
-"""Finds invisible characters in the structure of YAML and JSON. Text pasted from a web page or chat often has them.
+"""Finds invisible characters in the keys and indentation of YAML and JSON.
 
-YAML treats them as letters. A no-break space before `limits:` therefore creates a different key at a different
-depth, and no parser reports it. Inside values, comments and block scalars they are ordinary text.
+Text pasted from a web page or chat often contains such characters, and YAML treats them as letters. For example, a
+no-break space before `limits:` creates a different key at a different depth, without a parser error. They are allowed
+in values, comments and block scalars.
 """
 
 from __future__ import annotations
@@ -23,20 +24,20 @@ _REST_OF_STRING = re.compile(rf'({_INVISIBLE_CLASS})(?:[^"\\\n]|\\.)*+"?(\s*:)?'
 
 def first_invisible(text: str) -> str:
     """Return the first invisible character of a text; "" if it has none."""
-    return "" if text.isascii() else _matched_character(_INVISIBLE.search(text))
+    return "" if text.isascii() else _get_matched_character(_INVISIBLE.search(text))
 
 
 def invisible_indentation(line: str, *, separator: bool = False) -> str:
     """Return the invisible character in a line's indentation, or "" if there is none.
 
-    separator: also find one that replaces the space after the line's first `-` or `key:`.
+    separator: also check the space after the line's first `-` or `key:`.
     """
-    return _matched_character((_SEPARATOR if separator else _INDENTATION).match(line))
+    return _get_matched_character((_SEPARATOR if separator else _INDENTATION).match(line))
 
 
 def invisible_before_value(line: str) -> str:
     """Return the invisible character in a YAML line's indentation or after its `-` or `key:`; "" if there is none."""
-    return _matched_character(_BEFORE_VALUE.match(line))
+    return _get_matched_character(_BEFORE_VALUE.match(line))
 
 
 def invisible_in_json_key(text: str) -> int | None:
@@ -50,5 +51,5 @@ def code_point(character: str) -> str:
     return f"U+{ord(character):04X} ({unicodedata.name(character, 'unassigned').lower()})"
 
 
-def _matched_character(match: re.Match[str] | None) -> str:
+def _get_matched_character(match: re.Match[str] | None) -> str:
     return "" if match is None else match[1]

@@ -121,9 +121,9 @@ def decode_shard(name: str, spec: Field) -> Shard:
     readers = {key: reader for key, (_, reader) in _FLAGS.items()}
     found = _parse_settings("flag", {key: text for key, text in flags.items() if key in _FLAGS}, readers, remarks)
     settings |= {_FLAGS[key][0]: value for key, value in found.items()}
-    if (actions := _enabled_actions(spec)) != ACTIONS:
+    if (actions := _list_enabled_actions(spec)) != ACTIONS:
         settings["actions"] = actions
-    if spread := _resources_with_spread_strategy(spec):
+    if spread := _find_spread_strategy_resources(spec):
         settings["placementStrategy"] = spread
     if off := frozenset(key for key, each in spec.get("plugins").entries(_MAX_ENTRIES) if _is_disabled(each)):
         settings["plugins"] = off
@@ -134,7 +134,7 @@ def decode_shard(name: str, spec: Field) -> Shard:
     if spec.get("queueDepthPerAction").present:
         settings["queueDepthPerAction"] = True
     remarks += [
-        (key, _unknown_key_message("key", key, _SHARD_KEYS))
+        (key, _describe_unknown_key("key", key, _SHARD_KEYS))
         for key, _ in spec.entries(_MAX_ENTRIES)
         if key not in _SHARD_KEYS
     ]
@@ -163,7 +163,7 @@ def _parse_settings(
     found: dict[str, object] = {}
     for key, text in texts.items():
         if key not in known:
-            remarks.append((key, _unknown_key_message(what, key, known)))
+            remarks.append((key, _describe_unknown_key(what, key, known)))
         elif (value := known[key](text)) is None:
             remarks.append((key, f"{key}: {visible(text)[:60]!r} is invalid, so KAI-Scheduler uses its default"))
         else:
@@ -171,7 +171,7 @@ def _parse_settings(
     return found
 
 
-def _unknown_key_message(what: str, key: str, known: Iterable[str]) -> str:
+def _describe_unknown_key(what: str, key: str, known: Iterable[str]) -> str:
     similar = get_close_matches(key, list(known), 1)
     return f"{visible(key)[:80]} is not a known {what}" + (f"; did you mean {similar[0]}?" if similar else "")
 
@@ -187,15 +187,15 @@ def _is_disabled(entry: Field) -> bool:
     return entry.get("enabled").boolean() is False
 
 
-def _resources_with_spread_strategy(spec: Field) -> tuple[str, ...]:
+def _find_spread_strategy_resources(spec: Field) -> tuple[str, ...]:
     """Return the resources whose placement strategy is `spread` rather than bin packing."""
     return tuple(name for name in ("cpu", "gpu") if spec.get("placementStrategy").get(name).text(_MAX_TEXT) == "spread")
 
 
-def _enabled_actions(spec: Field) -> Sequence[str]:
+def _list_enabled_actions(spec: Field) -> Sequence[str]:
     """Return the enabled actions in execution order. The `spread` strategy disables consolidation by default."""
     priorities = {name: 100 * (len(ACTIONS) - number) for number, name in enumerate(ACTIONS)}
-    off = {"consolidation"} if _resources_with_spread_strategy(spec) else set[str]()
+    off = {"consolidation"} if _find_spread_strategy_resources(spec) else set[str]()
     for name, entry in spec.get("actions").entries(_MAX_ENTRIES):
         if (enabled := entry.get("enabled").boolean()) is not None:
             (off.discard if enabled else off.add)(name)

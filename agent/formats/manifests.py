@@ -152,7 +152,7 @@ def _iter_pods_in_document(document: Document, source: str) -> Iterator[PodManif
     if not isinstance(value, Mapping):
         yield ManifestError(source, lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
     elif why := wrong_kind_message(value, (*_LISTS, "Pod")):
-        yield _wrong_kind_error(value, source, lines.line, why)
+        yield _make_wrong_kind_error(value, source, lines.line, why)
     elif value["kind"] == "Pod":
         yield PodManifest(value, lines)
     else:
@@ -170,7 +170,7 @@ def _iter_pods_in_list(value: Mapping[str, Value], lines: Lines, source: str) ->
             yield ManifestError(source, lines.find(path), f"{path} must be an object")
         # the items of a PodList may omit apiVersion and kind
         elif value["kind"] == "List" and (why := wrong_kind_message(item, ("Pod",))):
-            yield _wrong_kind_error(item, source, lines.find(path), f"{path}: {why}")
+            yield _make_wrong_kind_error(item, source, lines.find(path), f"{path}: {why}")
         else:
             yield PodManifest(item, lines.below("items", str(index)))
 
@@ -179,7 +179,7 @@ def _differs_only_in_case(key: str, right: str) -> bool:
     return key != right and key.lower() == right.lower()
 
 
-def _wrong_kind_error(value: Mapping[str, Value], source: str, line: int, why: str) -> ManifestError:
+def _make_wrong_kind_error(value: Mapping[str, Value], source: str, line: int, why: str) -> ManifestError:
     kind = value.get("kind")
     if not isinstance(kind, str) or "apiVersion" not in value or kind.lower() in ("pod", *map(str.lower, _LISTS)):
         return ManifestError(source, line, why)

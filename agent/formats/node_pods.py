@@ -74,20 +74,20 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         terminal=pod.terminal,
         running=next((each.name for each in reversed(pod.containers) if each.name in running), ""),
         instances={found: each.name for each in statuses if (found := container_id(each.container_id))},
-        controller=_controller_kind(obj),
+        controller=_get_controller_kind(obj),
         resize=_decode_resize(pod, allocated),
         phase=pod.status.phase,
         unconfirmed=_containers_without_allocated_resources(pod)
         if _find_active_condition(pod, RESIZE_PENDING) or _is_status_outdated(obj, pod)
         else (),
-        restartable=_restartable_containers(obj, pod),
+        restartable=_find_restartable_containers(obj, pod),
         running_containers=tuple(
             (each.name, container_id(each.container_id)) for each in statuses if each.name in running
         ),
     )
 
 
-def _restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
+def _find_restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
     """Return the sidecars, and the app containers whose restart policy (KEP-5307, or else the pod's) is Always."""
     spec = obj.get("spec")
     listed = spec.get("containers") if isinstance(spec, dict) else None
@@ -116,12 +116,14 @@ def _containers_without_allocated_resources(pod: Pod) -> tuple[str, ...]:
 
     The name "" stands for the pod-level resources.
     """
-    reported = {name for name, status in _statuses_by_name(pod).items() if status.allocated_resources is not None}
+    reported = {
+        name for name, status in _index_container_statuses(pod).items() if status.allocated_resources is not None
+    }
     names = tuple(each.name for each in pod.containers if each.name not in reported)
     return (*names, "") if pod.resources is not None and pod.status.allocated_resources is None else names
 
 
-def _controller_kind(obj: JSONObject) -> str:
+def _get_controller_kind(obj: JSONObject) -> str:
     """Return the kind of the owner with `controller: true` (metav1.GetControllerOf), or ""."""
     metadata = obj.get("metadata")
     owners = metadata.get("ownerReferences") if isinstance(metadata, dict) else None
@@ -144,20 +146,20 @@ def _with_allocated_sizes(pod: Pod) -> Pod:
     While a resize is pending, the allocated request differs from the spec, and the actual limit is used as the
     allocated limit. Otherwise the resources come from the spec.
     """
-    statuses = _statuses_by_name(pod)
+    statuses = _index_container_statuses(pod)
     containers = tuple(
         _container_with_allocated_resources(pod, each, statuses.get(each.name)) for each in pod.containers
     )
     return replace(
         pod,
         containers=containers,
-        resources=_allocated_pod_level_resources(pod),
+        resources=_get_allocated_pod_resources(pod),
         annotations={key: text for key, text in pod.annotations.items() if key != _LAST_APPLIED},
         status=PodStatus(qos_class=pod.status.qos_class),
     )
 
 
-def _statuses_by_name(pod: Pod) -> Mapping[str, ContainerStatus]:
+def _index_container_statuses(pod: Pod) -> Mapping[str, ContainerStatus]:
     return {each.name: each for each in pod.status.container_statuses if each.listed is not StatusList.EPHEMERAL}
 
 
@@ -182,16 +184,16 @@ def _is_completed_init_container(container: Container, status: ContainerStatus) 
     return container.kind is ContainerKind.INIT and status.state is ContainerState.TERMINATED
 
 
-def _allocated_pod_level_resources(pod: Pod) -> ResourceRequirements | None:
+def _get_allocated_pod_resources(pod: Pod) -> ResourceRequirements | None:
     if pod.resources is None or pod.status.allocated_resources is None:
         return pod.resources
     limits = pod.status.resources.limits if pod.status.resources is not None else None
     return _infer_allocated_resources(
-        pod, pod.resources, _without_overhead(pod, pod.status.allocated_resources), limits, pod.overhead
+        pod, pod.resources, _subtract_pod_overhead(pod, pod.status.allocated_resources), limits, pod.overhead
     )
 
 
-def _without_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
+def _subtract_pod_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
     """Return the pod-level `allocatedResources` without `.spec.overhead`, which the kubelet adds (kubelet_pods.go)."""
     return {
         name: amount - pod.overhead[name] if name in pod.overhead and amount >= pod.overhead[name] else amount
@@ -208,7 +210,8 @@ def _infer_allocated_resources(
     overhead: the pod overhead that the actual limits may include.
     """
     pending = _find_active_condition(pod, RESIZE_PENDING) is not None
-    addable = (CPU, MEMORY) if pending else ()  # if the status lacks one of these, the pending resize adds it
+    # a resource that is missing from the status is being added by the pending resize
+    addable = (CPU, MEMORY) if pending else ()
     waiting = {name for name, amount in spec.requests.items() if allocated.get(name, amount) != amount}
     if not waiting and not pending:
         return spec
@@ -237,10 +240,10 @@ def _decode_resize(pod: Pod, allocated: Pod) -> Resize:
     pending, progress = _find_active_condition(pod, RESIZE_PENDING), _find_active_condition(pod, _RESIZE_IN_PROGRESS)
     desired = replace(allocated, containers=pod.containers, resources=pod.resources)
     actual = _pod_with_actual_resources(pod, allocated)
-    waits = _pod_and_container_resources(desired) != _pod_and_container_resources(allocated) or (
+    waits = _collect_all_resources(desired) != _collect_all_resources(allocated) or (
         pending is not None and bool(_containers_without_allocated_resources(pod))
     )
-    moves = progress is not None or _pod_and_container_resources(actual) != _pod_and_container_resources(allocated)
+    moves = progress is not None or _collect_all_resources(actual) != _collect_all_resources(allocated)
     error = progress.message if progress is not None and progress.reason == "Error" else ""
     state = ResizeState.NONE
     if waits:
@@ -256,19 +259,19 @@ def _decode_resize(pod: Pod, allocated: Pod) -> Resize:
     )
 
 
-def _pod_and_container_resources(pod: Pod) -> object:
+def _collect_all_resources(pod: Pod) -> object:
     return [(container.name, container.resources) for container in pod.containers], pod.resources
 
 
 def _pod_with_actual_resources(pod: Pod, allocated: Pod) -> Pod:
     """Return the pod with the actual resources that the runtime reports, or the allocated ones if it reports none."""
-    statuses = _statuses_by_name(pod)
+    statuses = _index_container_statuses(pod)
     containers = tuple(_container_with_actual_resources(each, statuses.get(each.name)) for each in allocated.containers)
     own, reported = allocated.resources, pod.status.resources
-    # These values come from the pod's cgroup, which pinfold also writes, so they indicate a resize only if the
+    # These values come from the pod's cgroup, which pinfold also writes. They indicate a resize only if the resize
     # condition is set.
     if own is not None and reported is not None and _find_active_condition(pod, _RESIZE_IN_PROGRESS) is not None:
-        own = _actual_requests_and_limits(
+        own = _normalize_actual_resources(
             own, ResourceRequirements(reported.requests, reported.limits or {}), pod.overhead
         )
     return replace(allocated, containers=containers, resources=own)
@@ -277,10 +280,10 @@ def _pod_with_actual_resources(pod: Pod, allocated: Pod) -> Pod:
 def _container_with_actual_resources(container: Container, status: ContainerStatus | None) -> Container:
     if status is None or status.resources is None or _is_completed_init_container(container, status):
         return container
-    return replace(container, resources=_actual_requests_and_limits(container.resources, status.resources, {}))
+    return replace(container, resources=_normalize_actual_resources(container.resources, status.resources, {}))
 
 
-def _actual_requests_and_limits(
+def _normalize_actual_resources(
     allocated: ResourceRequirements, reported: ResourceRequirements, overhead: ResourceList
 ) -> ResourceRequirements:
     return ResourceRequirements(

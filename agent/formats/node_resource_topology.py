@@ -42,7 +42,7 @@ _DEPRECATED_POLICY_NAMES: Mapping[str, Mapping[str, str]] = {
 
 
 class SparseNUMAIdsError(AgentError):
-    """Publishing this machine's NodeResourceTopology object would crash schedulers."""
+    """The machine's NUMA IDs would crash schedulers that read its NodeResourceTopology object."""
 
     hint = (
         "without the object, schedulers skip NUMA filtering for this node; "
@@ -129,30 +129,32 @@ def encode_node_resource_topology(
 
 
 def offers_less(before: Occupancy, after: Occupancy) -> bool:
-    """Return whether a NUMA node's available resources shrank while the set of pods stayed the same.
+    """Return whether a NUMA node's available resources decreased although the set of pods is unchanged.
 
-    This happens after a pause or a resize. A caching scheduler can miss such a change: it rereads the object only
+    This happens after a pause or a resize. A caching scheduler can miss the decrease, because it rereads the object only
     after pods fail to fit on the node or an attribute changes (attr_watch.go).
     """
 
-    def amounts(report: Occupancy) -> dict[tuple[int, str], int]:
+    def get_available_amounts(report: Occupancy) -> dict[tuple[int, str], int]:
         resources = ((zone.node, name, each) for zone in report.zones for name, each in zone.resources.items())
-        return {(node, name): _available_amount(each) for node, name, each in resources}
+        return {(node, name): _get_available_amount(each) for node, name, each in resources}
 
-    def pods(report: Occupancy) -> set[tuple[str, str]]:
+    def get_pod_names(report: Occupancy) -> set[tuple[str, str]]:
         return {(pod.namespace, pod.name) for pod in report.pods.values() if report.bound is None} | {
             (pod.namespace, pod.name) for pod in report.bound or ()
         }
 
-    had = amounts(before)
-    return any(size < had.get(key, size) for key, size in amounts(after).items()) and pods(before) == pods(after)
+    had = get_available_amounts(before)
+    return any(size < had.get(key, size) for key, size in get_available_amounts(after).items()) and get_pod_names(
+        before
+    ) == get_pod_names(after)
 
 
 def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
-    """Return whether the node has just become empty, as the scheduler counts pods.
+    """Return whether the last pod that the scheduler counts has just left the node.
 
-    The scheduler's cache skips the fingerprint check for an empty node (overreserve.go). The node then appears full
-    until an attribute changes.
+    The scheduler's cache skips the fingerprint check for an empty node (overreserve.go). The node then appears full until
+    an attribute changes.
     """
     if any(_pods_counted_by_scheduler(after, running_pods_only)):
         return False
@@ -227,11 +229,11 @@ def _encode_amounts(amounts: Amounts) -> dict[str, str]:
     return {
         "capacity": str(Quantity.of(max(amounts.capacity, amounts.allocatable))),
         "allocatable": str(Quantity.of(amounts.allocatable)),
-        "available": str(Quantity.of(_available_amount(amounts))),
+        "available": str(Quantity.of(_get_available_amount(amounts))),
     }
 
 
-def _available_amount(amounts: Amounts) -> int:
+def _get_available_amount(amounts: Amounts) -> int:
     free = amounts.free if amounts.available is None else amounts.available
     return max(min(free, amounts.allocatable), 0)
 
@@ -256,7 +258,7 @@ def fingerprint(pods: Iterable[tuple[str, str]]) -> str:
 
 
 class Fingerprints:
-    """A cache for `fingerprint` that hashes only the pods added since the previous call."""
+    """A pod fingerprint cache that hashes only the pods added since the previous call."""
 
     def __init__(self) -> None:
         self._hashes: Derived[tuple[str, str], int] = Derived()

@@ -117,7 +117,7 @@ class MessageReader:
         self._header.clear()
         if number not in tuple(MuxConnection):
             raise NRIError(f"invalid NRI connection ID {number} in a frame; expected 1 or 2")
-        _check_length("frame", length)
+        _check_message_length("frame", length)
         self._connection, self._frame_left = MuxConnection(number), length
 
     def _pop_complete_messages(self, connection: MuxConnection) -> Iterable[WireMessage]:
@@ -126,7 +126,7 @@ class MessageReader:
             length, stream, kind, _ = _HEADER.unpack_from(buffer)
             if kind not in tuple(MessageKind):
                 raise NRIError(f"invalid ttrpc message type {kind}; expected 1 or 2")
-            _check_length("message", length)
+            _check_message_length("message", length)
             end = _HEADER.size + length
             if len(buffer) < end:
                 return
@@ -136,7 +136,7 @@ class MessageReader:
             yield found
 
 
-def _check_length(what: str, length: int) -> None:
+def _check_message_length(what: str, length: int) -> None:
     if length > MAX_MESSAGE + _HEADER.size:
         raise NRIError(f"a {what} of {length} bytes exceeds the limit of {MAX_MESSAGE}")
 
@@ -222,7 +222,8 @@ class Event(enum.IntEnum):
     UPDATE_CONTAINER = 8
     STOP_CONTAINER = 10
     REMOVE_CONTAINER = 11
-    VALIDATE_CONTAINER_ADJUSTMENT = 14  # subscribing on a runtime without it closes the connection
+    # a runtime that lacks this event closes the connection if a plugin subscribes to it
+    VALIDATE_CONTAINER_ADJUSTMENT = 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,7 +378,7 @@ def read_event(call: Call) -> ContainerEvent | None:
 
 
 def _decode_event(event: Event, pod: nri.PodSandbox, container: nri.Container) -> ContainerEvent:
-    return ContainerEvent(event, pod.uid[:_MAX_TEXT], _pod_qos(pod), _decode_container(pod, container))
+    return ContainerEvent(event, pod.uid[:_MAX_TEXT], _get_pod_qos_class(pod), _decode_container(pod, container))
 
 
 def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> NRIContainer | None:
@@ -395,15 +396,15 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
         container.annotations.get(_RESTART_COUNT, "0") != "0",
         container.state == _CONTAINER_CREATED,
     )
-    return NRIContainer(container.id, name, uid, shown, _pod_qos(pod), millis, is_restart, is_created)
+    return NRIContainer(container.id, name, uid, shown, _get_pod_qos_class(pod), millis, is_restart, is_created)
 
 
-def _pod_qos(pod: nri.PodSandbox) -> QOSClass | None:
-    group = parse_cgroup(_pod_cgroup_path(pod.linux.cgroup_parent[:4096]))
+def _get_pod_qos_class(pod: nri.PodSandbox) -> QOSClass | None:
+    group = parse_cgroup(_get_pod_cgroup_path(pod.linux.cgroup_parent[:4096]))
     return group.qos if group is not None else None
 
 
-def _pod_cgroup_path(parent: str) -> PurePosixPath:
+def _get_pod_cgroup_path(parent: str) -> PurePosixPath:
     """Return the path of a pod's cgroup. With the systemd driver, the runtime reports only the innermost slice."""
     if "/" in parent or not parent.endswith(".slice"):
         return PurePosixPath(parent)

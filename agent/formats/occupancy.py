@@ -170,16 +170,16 @@ def _encode_resize(resize: ResizeReport) -> dict[str, Any]:
     return {
         "state": str(resize.state),
         **{name: text for name, text in (("reason", resize.reason), ("message", resize.message)) if text},
-        **({"shortfall": [_encode_shortfall(lack) for lack in resize.shortfall]} if resize.shortfall else {}),
+        **({"shortfall": [_encode_resource_shortfall(lack) for lack in resize.shortfall]} if resize.shortfall else {}),
     }
 
 
-def _encode_shortfall(lack: Shortfall) -> Mapping[str, Any]:
+def _encode_resource_shortfall(lack: Shortfall) -> Mapping[str, Any]:
     unit = {"milliCpus": lack.amount} if lack.resource == "cpu" else {"amount": lack.amount}
-    return {"resource": lack.resource, **unit, "zones": _zone_names(lack.nodes)}
+    return {"resource": lack.resource, **unit, "zones": _format_zone_names(lack.nodes)}
 
 
-def _zone_names(nodes: NodeMask) -> list[str]:
+def _format_zone_names(nodes: NodeMask) -> list[str]:
     return [zone_name(node) for node in node_ids(nodes)]
 
 

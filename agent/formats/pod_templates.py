@@ -38,7 +38,7 @@ _HINT = "correct the manifest"
 
 
 class NoPodError(BadInputError):
-    """The input contains no pod, so it is probably the wrong file."""
+    """The input contains no pod, which usually means that the wrong file was given."""
 
     hint = "provide a Pod, Deployment, StatefulSet, DaemonSet, Job or CronJob"
 
@@ -104,7 +104,7 @@ def decode_templates(
     except DocumentError as error:
         raise ManifestError(source, error.line, error.why, hint=_HINT) from error
     if is_empty:
-        raise NoPodError(source, "the input is empty", hint="check the command that produced the input")
+        raise NoPodError(source, "the input is empty", hint="check that the command that produced the input succeeded")
     return Templates(tuple(reader.templates), tuple(reader.skipped), "".join(kept))
 
 
@@ -147,24 +147,24 @@ class _TemplateReader:
         name, line = template.desired.pod.namespaced_name, template.desired.line
         if template.is_named_pod:
             if name in self._pod_lines:
-                raise self._manifest_error(
+                raise self._make_manifest_error(
                     line, f"pod {name} is already defined in line {self._pod_lines[name]} of this file"
                 )
             self._pod_lines[name] = line
         if len(self.templates) == MAX_PODS:
-            raise self._manifest_error(line, f"pod {name} exceeds the limit of {MAX_PODS} pods per file")
+            raise self._make_manifest_error(line, f"pod {name} exceeds the limit of {MAX_PODS} pods per file")
         self.templates.append(template)
 
     def _find_templates(self, value: Value, lines: Lines) -> Iterator[PodTemplate]:
         if value is None:
             return
         if not isinstance(value, Mapping):
-            raise self._manifest_error(
+            raise self._make_manifest_error(
                 lines.line, "a document must be an object with apiVersion, kind, metadata and spec"
             )
         kind = str(value.get("kind") or "")
         if _looks_like_pod(value, kind) and (why := wrong_kind_message(value, ("Pod",))):
-            raise self._manifest_error(lines.line, why)
+            raise self._make_manifest_error(lines.line, why)
         if kind.endswith("List") and "items" in value:
             yield from self._find_templates_in_list(value, lines)
         elif (template := self._decode_template_if_supported(value, lines)) is not None:
@@ -177,7 +177,7 @@ class _TemplateReader:
     def _find_templates_in_list(self, value: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
         items, kind = value["items"], str(value["kind"]).removesuffix("List")
         if items is not None and not isinstance(items, list):
-            raise self._manifest_error(lines.find("items"), "items must be a list")
+            raise self._make_manifest_error(lines.find("items"), "items must be a list")
         for index, item in enumerate(items or ()):
             if kind and isinstance(item, Mapping):  # the items of a typed list have no kind of their own
                 item = {"apiVersion": value.get("apiVersion"), "kind": kind, **item}
@@ -222,7 +222,7 @@ class _TemplateReader:
         found = PodTemplate(kind, desired, manifest, replicas, idle, hook, has_claim_templates=claims)
         return replace(found, desired=replace(desired, line=lines.line, findings=tuple(found.locate(desired.findings))))
 
-    def _manifest_error(self, line: int, why: str) -> ManifestError:
+    def _make_manifest_error(self, line: int, why: str) -> ManifestError:
         return ManifestError(self._source, line, visible(why), hint=_HINT)
 
 
@@ -239,7 +239,7 @@ def _looks_like_pod(value: Mapping[str, Value], kind: str) -> bool:
 def _with_duplicate_key_warning(template: PodTemplate, duplicate: DuplicateKeyError) -> PodTemplate:
     message = f"{duplicate.why}; the last value is used, as Helm does"
     finding = LintFinding(
-        "duplicate-key", LintSeverity.WARNING, f"line {duplicate.line}", message, "remove one of them"
+        "duplicate-key", LintSeverity.WARNING, f"line {duplicate.line}", message, "remove the duplicate key"
     )
     return replace(template, desired=replace(template.desired, findings=(*template.desired.findings, finding)))
 
@@ -289,9 +289,9 @@ def has_pod_spec(value: object) -> bool:
     for _ in range(_MAX_DEPTH):
         if any(isinstance(each, Mapping) and isinstance(each.get("containers"), list) for each in level):
             return True
-        level = [part for each in level for part in _child_values(each)]
+        level = [part for each in level for part in _get_child_values(each)]
     return False
 
 
-def _child_values(value: object) -> Iterable[object]:
+def _get_child_values(value: object) -> Iterable[object]:
     return value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()

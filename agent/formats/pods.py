@@ -96,7 +96,7 @@ def _decode_pod(root: Field, status: PodStatus | None) -> Pod:
         raise root.get("kind").error(f"must be Pod, not {kind}")
     metadata, spec = root.get("metadata"), root.get("spec")
     return Pod(
-        uid=_validated_uid(metadata.get("uid")),
+        uid=_validate_uid(metadata.get("uid")),
         name=_decode_dns_subdomain(metadata.get("name")),
         namespace=_decode_dns_label(metadata.get("namespace")) if metadata.get("namespace").value else "default",
         containers=_decode_containers(spec),
@@ -208,11 +208,11 @@ def _decode_string_map(field: Field, limit: int) -> Mapping[str, str]:
 
 
 def _decode_dns_label(field: Field) -> str:
-    return _validated_name(field, _LABEL, 63)
+    return _validate_name(field, _LABEL, 63)
 
 
 def _decode_dns_subdomain(field: Field) -> str:
-    return _validated_name(field, _SUBDOMAIN, 253)
+    return _validate_name(field, _SUBDOMAIN, 253)
 
 
 def has_plain_names(uid: str, name: str, namespace: str) -> bool:
@@ -226,20 +226,22 @@ def has_plain_names(uid: str, name: str, namespace: str) -> bool:
     )
 
 
-def _validated_name(field: Field, pattern: re.Pattern[str], limit: int) -> str:
+def _validate_name(field: Field, pattern: re.Pattern[str], limit: int) -> str:
     text = field.text(MAX_TEXT)
     if not text:
         raise field.error("required")
     if len(text) > limit or not pattern.fullmatch(text):
         dots = ", optionally in several parts separated by '.'" if pattern is _SUBDOMAIN else ""
-        raise field.error(f"{text[:80]!r} is not a valid name", hint=f"at most {limit} characters: {_NAME_HINT}{dots}")
+        raise field.error(
+            f"{text[:80]!r} is not a valid name", hint=f"use at most {limit} characters: {_NAME_HINT}{dots}"
+        )
     return text
 
 
-def _validated_uid(field: Field) -> str:
+def _validate_uid(field: Field) -> str:
     text = field.text(MAX_TEXT)
     if text and not _UID.fullmatch(text):
-        raise field.error(f"{text[:80]!r} is not a valid uid", hint="at most 128 letters, digits, '-', '_' and '.'")
+        raise field.error(f"{text[:80]!r} is not a valid uid", hint="use at most 128 letters, digits, '-', '_' and '.'")
     return text
 
 

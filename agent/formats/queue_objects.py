@@ -126,20 +126,20 @@ def decode_objects(documents: Iterable[object]) -> QueueObjects:
     collector = _ObjectCollector()
     for item in _flatten_lists(documents):
         try:
-            collector.add(_require_object(item))
+            collector.add(_require_kubernetes_object(item))
         except AgentError as error:
             collector.problems.append(error)
     return collector.result()
 
 
-def _require_object(item: object) -> Mapping[str, object]:
+def _require_kubernetes_object(item: object) -> Mapping[str, object]:
     """Return the item if it is a Kubernetes object. Raises BadInputError otherwise."""
     if not isinstance(item, Mapping):
         raise _NotAnObjectError(item)
     for key in ("apiVersion", "kind"):
         if not isinstance(value := item.get(key), str | None):
             raise QueueObjectError(
-                "object", _display_name(item), FieldError(key, f"must be a string, not {value!r:.40}")
+                "object", _get_display_name(item), FieldError(key, f"must be a string, not {value!r:.40}")
             )
     return item
 
@@ -163,30 +163,32 @@ class _ObjectCollector:
     def add(self, item: Mapping[str, object]) -> None:
         """Decode one Kubernetes object and store the result. Raises AgentError if it is invalid."""
         if item.get("kind") == "Config" and _has_kai_api_version(item):
-            self._configs[_display_name(item)] = _decode_kai_config(item)
+            self._configs[_get_display_name(item)] = _decode_kai_config(item)
         elif item.get("kind") == USAGE_KIND:
             self._usage_by_queue |= _decode_queue_usage(item)
         elif is_workload_manifest(item):
-            self._workloads.append(_expand_workload(item, self._reader))
+            self._workloads.append(_decode_workload_with_pods(item, self._reader))
         elif (item.get("apiVersion"), item.get("kind")) == ("v1", "ConfigMap"):
             self._kind_defaults |= _extract_workload_defaults(item)
         elif (value := _decode_by_kind(item, self._reader)) is not None:
             self._found.append(value)
             self._unknown_keys.extend(_find_ignored_keys(item, value))
         elif scheduler := scheduler_of(item):
-            self._others.setdefault((str(item.get("kind")), scheduler), []).append(_display_name(item))
+            self._others.setdefault((str(item.get("kind")), scheduler), []).append(_get_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
-            self._notes.append(f"{item['kind']} {visible(_display_name(item))} is not applied to the pods in the input")
+            self._notes.append(
+                f"{item['kind']} {visible(_get_display_name(item))} is not applied to the pods in the input"
+            )
         elif has_unknown_pods(item):
-            kind, name = visible(str(item.get("kind"))), visible(_display_name(item))
+            kind, name = visible(str(item.get("kind"))), visible(_get_display_name(item))
             self._gaps.append(
-                f"{kind} {name}: its pods are unknown until a cluster creates them; add them to the input"
+                f"the pods of {kind} {name} cannot be derived from its manifest; add the pods to the input"
             )
         else:
             _reject_misspelt_kind(item)
 
     def result(self) -> QueueObjects:
-        listed = self._objects_of_kind(Pod)
+        listed = self._filter_by_kind(Pod)
         workloads = tuple(each for each in self._workloads if not any(map(each.may_own, listed)))
         truncated = (
             f"{each.kind} {visible(each.name)}: only its first {MAX_PODS} pods are counted"
@@ -194,24 +196,27 @@ class _ObjectCollector:
             if each.truncated
         )
         return QueueObjects(
-            queues=self._objects_of_kind(Queue),
-            pod_groups=self._objects_of_kind(PodGroup),
-            priority_classes=self._objects_of_kind(PriorityClass),
+            queues=self._filter_by_kind(Queue),
+            pod_groups=self._filter_by_kind(PodGroup),
+            priority_classes=self._filter_by_kind(PriorityClass),
             pods=(*listed, *(pod for each in workloads for pod in each.pods)),
-            nodes=self._objects_of_kind(ClusterNode),
+            nodes=self._filter_by_kind(ClusterNode),
             problems=tuple(self.problems),
             unknown_keys=tuple(self._unknown_keys),
-            others=(*(_other_scheduler_note(*key, names) for key, names in self._others.items()), *self._notes),
+            others=(
+                *(_describe_other_scheduler_objects(*key, names) for key, names in self._others.items()),
+                *self._notes,
+            ),
             settings=self._configs.get(SINGLETON) or next(iter(self._configs.values()), {}),
-            shards=self._objects_of_kind(Shard),
+            shards=self._filter_by_kind(Shard),
             gaps=(*self._gaps, *truncated),
-            topologies=self._objects_of_kind(Topology),
+            topologies=self._filter_by_kind(Topology),
             usage=self._usage_by_queue,
             workloads=workloads,
             kind_defaults=self._kind_defaults,
         )
 
-    def _objects_of_kind(self, kind: type[T]) -> tuple[T, ...]:
+    def _filter_by_kind(self, kind: type[T]) -> tuple[T, ...]:
         return tuple(each for each in self._found if isinstance(each, kind))
 
 
@@ -219,7 +224,7 @@ def _find_ignored_keys(item: Mapping[str, object], value: object) -> Iterable[Un
     if isinstance(value, Queue):
         return _find_unknown_queue_keys(item, value.name)
     if isinstance(value, PodGroup):
-        return _pod_group_warnings(item, value)
+        return _find_pod_group_warnings(item, value)
     if isinstance(value, Shard):
         return (UnknownKey("SchedulingShard", value.name, *each) for each in value.remarks)
     return ()
@@ -255,12 +260,12 @@ def from_file(objects: QueueObjects, name: str) -> QueueObjects:
     return replace(objects, problems=tuple(problems))
 
 
-def _expand_workload(document: Mapping[str, object], reader: QueuePods) -> Workload:
+def _decode_workload_with_pods(document: Mapping[str, object], reader: QueuePods) -> Workload:
     """Decode a workload manifest, including the pods that its controller would create."""
     try:
         return replace(decode_workload(document), pods=tuple(map(reader.read, pods_of_workload(document))))
     except FieldError as error:
-        raise QueueObjectError(str(document.get("kind")), _display_name(document), error) from error
+        raise QueueObjectError(str(document.get("kind")), _get_display_name(document), error) from error
 
 
 def _extract_workload_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
@@ -271,7 +276,7 @@ def _extract_workload_defaults(config_map: Mapping[str, object]) -> dict[str, st
     data, metadata = config_map.get("data"), config_map.get("metadata")
     if not (isinstance(data, Mapping) and isinstance(metadata, Mapping) and isinstance(data.get("types"), str)):
         return {}
-    return {f"{metadata.get('namespace') or 'default'}/{_display_name(config_map)}": data["types"]}
+    return {f"{metadata.get('namespace') or 'default'}/{_get_display_name(config_map)}": data["types"]}
 
 
 class _NotAnObjectError(BadInputError):
@@ -283,7 +288,7 @@ class _NotAnObjectError(BadInputError):
         super().__init__(f"{visible(str(value))[:80]!r} is not a Kubernetes object")
 
 
-def _other_scheduler_note(kind: str, scheduler: str, names: Sequence[str]) -> str:
+def _describe_other_scheduler_objects(kind: str, scheduler: str, names: Sequence[str]) -> str:
     """Return the note that another scheduler's queues or pod groups are ignored."""
     if len(names) == 1:
         return f"{kind} {visible(names[0])} belongs to {scheduler} and is ignored"
@@ -311,19 +316,19 @@ def _reject_misspelt_kind(document: Mapping[str, object]) -> None:
     if right is None and (group in {each.partition("/")[0] for each in _KINDS.values()} or not version):
         right = next(iter(get_close_matches(plain, _KINDS, 1, 0.8)), None)
     if not kind and ("spec" in document or "metadata" in document):
-        raise QueueObjectError("object", _display_name(document), FieldError("kind", "is missing"))
+        raise QueueObjectError("object", _get_display_name(document), FieldError("kind", "is missing"))
     if right is None and version == "v1" and isinstance(spec, Mapping) and isinstance(spec.get("containers"), list):
         right = "Pod"
     if right is None:
         return
     if right != kind:
         error = FieldError("kind", f"{kind} is not supported; did you mean {right}?", hint=f"write {right}")
-        raise QueueObjectError(kind, _display_name(document), error)
+        raise QueueObjectError(kind, _get_display_name(document), error)
     if group in (_KINDS[right].partition("/")[0], ""):
         error = FieldError(
             "apiVersion", f"{version} is not supported" if version else "is missing", hint=f"write {_KINDS[right]}"
         )
-        raise QueueObjectError(kind, _display_name(document), error)
+        raise QueueObjectError(kind, _get_display_name(document), error)
 
 
 def _has_kai_api_version(document: Mapping[str, object]) -> bool:
@@ -334,22 +339,22 @@ def _decode_kai_config(document: Mapping[str, object]) -> Mapping[str, object]:
     try:
         return decode_config(Field(document).get("spec"))
     except FieldError as error:
-        raise QueueObjectError("Config", _display_name(document), error) from error
+        raise QueueObjectError("Config", _get_display_name(document), error) from error
 
 
 def _decode_queue_usage(document: Mapping[str, object]) -> Mapping[str, ResourceQuantities]:
     try:
         return decode_usage(document)
     except FieldError as error:
-        raise QueueObjectError(USAGE_KIND, _display_name(document), error) from error
+        raise QueueObjectError(USAGE_KIND, _get_display_name(document), error) from error
 
 
 def _decode_shard_object(document: Mapping[str, object]) -> Shard:
     try:
         root = Field(document)
-        return decode_shard(_validated_name(root), root.get("spec"))
+        return decode_shard(_decode_object_name(root), root.get("spec"))
     except FieldError as error:
-        raise QueueObjectError("SchedulingShard", _display_name(document), error) from error
+        raise QueueObjectError("SchedulingShard", _get_display_name(document), error) from error
 
 
 _QUEUE_KEYS = frozenset(
@@ -394,18 +399,18 @@ _GROUP_KEYS = (
 
 
 @lru_cache(maxsize=1000)  # thousands of groups may have the same keys
-def _closest_pod_group_key(key: str) -> str:
+def _suggest_pod_group_key(key: str) -> str:
     return next(iter(get_close_matches(key, _GROUP_KEYS, 1, 0.8)), "")
 
 
-def _pod_group_warnings(document: Mapping[str, object], group: PodGroup) -> Iterator[UnknownKey]:
+def _find_pod_group_warnings(document: Mapping[str, object], group: PodGroup) -> Iterator[UnknownKey]:
     """Yield a warning for each misspelt key of a PodGroup, and for an unknown `preemptibility` value.
 
     Other unknown keys are accepted, because they may be fields of a newer version.
     """
     spec = document.get("spec")
     for key in spec if isinstance(spec, Mapping) else ():
-        if key not in _GROUP_KEYS and (similar := _closest_pod_group_key(str(key))):
+        if key not in _GROUP_KEYS and (similar := _suggest_pod_group_key(str(key))):
             text = f"PodGroup {group.name}: spec.{visible(str(key))} is not a PodGroup field; did you mean {similar}?"
             yield UnknownKey("PodGroup", group.name, str(key), text)
     said = Field(spec).get("preemptibility").text(_MAX_TEXT)
@@ -419,7 +424,7 @@ def _flatten_lists(documents: Iterable[object]) -> Iterator[object]:
     open_: list[Iterator[object]] = [iter(documents)]
     while open_:
         for document in open_[-1]:
-            inside = _list_items(document)
+            inside = _iter_list_items(document)
             if inside is None:
                 yield document
             elif len(open_) <= _MAX_DEPTH:
@@ -429,7 +434,7 @@ def _flatten_lists(documents: Iterable[object]) -> Iterator[object]:
             open_.pop()
 
 
-def _list_items(document: object) -> Iterator[object] | None:
+def _iter_list_items(document: object) -> Iterator[object] | None:
     """Return the items of a List, or None if the document is not a List.
 
     The items of a typed list, such as QueueList, inherit its kind and apiVersion.
@@ -478,7 +483,7 @@ def decode_queue(document: Mapping[str, object]) -> Queue:
         spec, resources = root.get("spec"), root.get("spec").get("resources")
         priority = spec.get("priority").integer()
         return Queue(
-            name=_validated_name(root),
+            name=_decode_object_name(root),
             parent=visible(spec.get("parentQueue").text(_MAX_TEXT)),
             priority=DEFAULT_QUEUE_PRIORITY if priority is None else priority,
             created=_decode_creation_time(root.get("metadata").get("creationTimestamp")),
@@ -494,7 +499,7 @@ def decode_queue(document: Mapping[str, object]) -> Queue:
             labels=_decode_labels(root),
         )
     except FieldError as error:
-        raise QueueObjectError("Queue", _display_name(document), error) from error
+        raise QueueObjectError("Queue", _get_display_name(document), error) from error
 
 
 def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
@@ -508,7 +513,8 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
         metadata, preemptibility = root.get("metadata"), spec.get("preemptibility").text(_MAX_TEXT)
         known = preemptibility in [each.value for each in Preemptibility]
         annotations = {
-            key: each.text(_MAX_TEXT) for key, each in _select_entries(metadata.get("annotations"), _GROUP_ANNOTATIONS)
+            key: each.text(_MAX_TEXT)
+            for key, each in _select_map_entries(metadata.get("annotations"), _GROUP_ANNOTATIONS)
         }
         created, least = _decode_creation_time(metadata.get("creationTimestamp")), spec.get("minMember").integer()
         subgroups = tuple(map(_decode_subgroup, spec.get("subGroups").elements(_MAX_SUBGROUPS)))
@@ -516,7 +522,7 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
         delay = duration(annotations.get(_DELAY, "") or spec.get("preemptionDelay").text(_MAX_TEXT)) or 0.0
         return PodGroup(
             namespace=metadata.get("namespace").text(_MAX_TEXT) or "default",
-            name=_validated_name(root),
+            name=_decode_object_name(root),
             queue=spec.get("queue").text(_MAX_TEXT),
             priority_class=spec.get("priorityClassName").text(_MAX_TEXT),
             preemptibility=Preemptibility(preemptibility) if known else Preemptibility.UNSET,
@@ -538,7 +544,7 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             labels=_decode_labels(root),
         )
     except FieldError as error:
-        raise QueueObjectError("PodGroup", _display_name(document), error) from error
+        raise QueueObjectError("PodGroup", _get_display_name(document), error) from error
 
 
 def _decode_topology(document: Mapping[str, object]) -> Topology:
@@ -546,9 +552,9 @@ def _decode_topology(document: Mapping[str, object]) -> Topology:
         root = Field(document)
         levels = root.get("spec").get("levels").elements(_MAX_LABELS)
         names = ((each.get("nodeLabel").text(_MAX_TEXT), each.get("alias").text(_MAX_TEXT)) for each in levels)
-        return Topology(_validated_name(root), tuple(names))
+        return Topology(_decode_object_name(root), tuple(names))
     except FieldError as error:
-        raise QueueObjectError("Topology", _display_name(document), error) from error
+        raise QueueObjectError("Topology", _get_display_name(document), error) from error
 
 
 def _decode_subgroup(field: Field) -> Subgroup:
@@ -565,7 +571,7 @@ def _decode_subgroup(field: Field) -> Subgroup:
 
 
 def _find_backoff_node_pool(root: Field) -> str:
-    """Return the node pool of the last scheduling failure if the group sets `schedulingBackoff`, otherwise ""."""
+    """Return the node pool in which a pod group last failed to schedule, or "" if it does not set `schedulingBackoff`."""
     if root.get("spec").get("schedulingBackoff").integer() != 1:
         return ""
     failures = root.get("status").get("schedulingConditions").elements(_MAX_SUBGROUPS)
@@ -574,7 +580,7 @@ def _find_backoff_node_pool(root: Field) -> str:
     return max(numbered)[1] or "default" if numbered else ""
 
 
-def _select_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
+def _select_map_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
     """Yield the map entries with these keys. Other entries are skipped, because annotations can be large."""
     return ((key, each) for key in keys if (each := field.get(key)).present)
 
@@ -595,9 +601,9 @@ def decode_priority_class(document: Mapping[str, object]) -> PriorityClass:
         value = root.get("value").integer()
         if value is None:
             raise root.get("value").error("required")
-        return PriorityClass(_validated_name(root), value, bool(root.get("globalDefault").boolean()))
+        return PriorityClass(_decode_object_name(root), value, bool(root.get("globalDefault").boolean()))
     except FieldError as error:
-        raise QueueObjectError("PriorityClass", _display_name(document), error) from error
+        raise QueueObjectError("PriorityClass", _get_display_name(document), error) from error
 
 
 def decode_node(document: Mapping[str, object]) -> ClusterNode:
@@ -610,12 +616,12 @@ def decode_node(document: Mapping[str, object]) -> ClusterNode:
         labels = root.get("metadata").get("labels")
         memory = labels.get(GPU_MEMORY_LABEL).value
         return ClusterNode(
-            _validated_name(root),
+            _decode_object_name(root),
             decode_resources(root.get("status").get("allocatable")),
             int(memory)
             if isinstance(memory, str) and memory.isascii() and memory.isdigit() and len(memory) < 10
             else None,
-            _unschedulable_reason(root),
+            _get_unschedulable_reason(root),
             _decode_labels(root),
             tuple(
                 Taint(*(each.get(key).text(_MAX_TEXT) for key in ("key", "value", "effect")))
@@ -623,19 +629,19 @@ def decode_node(document: Mapping[str, object]) -> ClusterNode:
             ),
         )
     except FieldError as error:
-        raise QueueObjectError("Node", _display_name(document), error) from error
+        raise QueueObjectError("Node", _get_display_name(document), error) from error
 
 
-def _unschedulable_reason(node: Field) -> str:
+def _get_unschedulable_reason(node: Field) -> str:
     """Return why the node is unschedulable, or "". As in KAI-Scheduler, a missing condition counts as healthy."""
     if node.get("spec").get("unschedulable").boolean():
-        return "it is cordoned"
+        return "the node is cordoned"
     for each in node.get("status").get("conditions").elements(_MAX_LABELS):
         kind, status = each.get("type").text(_MAX_TEXT), each.get("status").text(_MAX_TEXT)
         if kind == "Ready" and status != "True":
-            return "it is not ready"
+            return "the node is not ready"
         if kind in _PRESSURES and status != "False":
-            return f"it has {kind}"
+            return f"the node has {kind}"
     return ""
 
 
@@ -646,12 +652,12 @@ def _require_api_version(document: Mapping[str, object], api_version: str) -> Fi
     return root
 
 
-def _validated_name(root: Field) -> str:
+def _decode_object_name(root: Field) -> str:
     field = root.get("metadata").get("name")
     if not (name := field.text(_MAX_TEXT)):
         raise field.error("required")
     if visible(name) != name:  # control characters affect terminals, and lone surrogates cannot be encoded
-        raise field.error("has control characters", hint="lower case letters, digits, '-' and '.'")
+        raise field.error("has control characters", hint="use only lower case letters, digits, '-' and '.'")
     return name
 
 
@@ -659,7 +665,7 @@ def _decode_labels(root: Field) -> Mapping[str, str]:
     return {key: each.text(_MAX_TEXT) for key, each in root.get("metadata").get("labels").entries(_MAX_LABELS)}
 
 
-def _display_name(document: object) -> str:
+def _get_display_name(document: object) -> str:
     metadata = document.get("metadata") if isinstance(document, Mapping) else None
     name = metadata.get("name") or metadata.get("generateName") if isinstance(metadata, Mapping) else None
     return name[:253] if isinstance(name, str) else ""

@@ -21,7 +21,7 @@ USAGE_KIND = "QueueUsage"
 USAGE_HINT = f"write apiVersion: {USAGE_API}, kind: {USAGE_KIND} and queues: {{NAME: {{gpu: 0.25}}}}"
 
 _KEYS = frozenset({"apiVersion", "kind", "metadata", "queues"})
-_FRACTION_HINT = "write the fraction of the cluster's capacity: 24 of 100 available GPU hours are 0.24"
+_FRACTION_HINT = "write a fraction of the cluster's capacity, such as 0.24 for 24 of 100 available GPU hours"
 
 
 def decode_usage(document: object) -> Mapping[str, ResourceQuantities]:

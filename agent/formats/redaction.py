@@ -205,7 +205,7 @@ class Redaction:
         return changed
 
     def status(self, status: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Redact the output of `pinfold status -o json`. Problems contain file names, so only their count is preserved."""
+        """Redact the output of `pinfold status -o json`. The `problems` list contains file names, so only its length is kept."""
         pods = [self._redact_pod_status_entry(pod) for pod in status["pods"]]
         refused = [{**self._redact_pod_name_and_uid(each), **self._redact_messages(each)} for each in status["refused"]]
         numa = [

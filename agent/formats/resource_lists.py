@@ -23,7 +23,7 @@ def decode_resources(field: Field) -> ResourceList:
     for name, amount in field.entries(MAX_RESOURCES):
         if not _RESOURCE.fullmatch(name):
             raise amount.error(
-                "is not a resource name", hint="cpu, memory, hugepages-2Mi or a name such as example.com/device"
+                "is not a resource name", hint="use cpu, memory, hugepages-2Mi or a name such as example.com/device"
             )
         try:
             resources[name] = Quantity.parse(amount.value)

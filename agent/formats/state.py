@@ -159,7 +159,7 @@ def decode(data: bytes) -> State:
 
     Raises DamagedStateError, UnreadableStateError (with the invalid field) or NewerStateError.
     """
-    schema, payload = _verify_and_parse(data)
+    schema, payload = _verify_and_parse_file(data)
     if schema > SCHEMA:
         raise NewerStateError(schema, _decode_known_fields(payload))
     try:
@@ -172,7 +172,7 @@ def decode(data: bytes) -> State:
         ) from error
 
 
-def _verify_and_parse(data: bytes) -> tuple[int, Any]:
+def _verify_and_parse_file(data: bytes) -> tuple[int, Any]:
     """Verify a state file's checksum, and return its schema version and parsed payload.
 
     If a file with a newer schema is damaged, the payload is empty.
@@ -205,14 +205,14 @@ def _verify_and_parse(data: bytes) -> tuple[int, Any]:
     return schema, parsed
 
 
-def _migrate_1_to_2(payload: object) -> None:
+def _migrate_to_schema_2(payload: object) -> None:
     """Migrate a state payload to schema 2 by adding an empty manifest fingerprint to each pod."""
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict):
             pod.value.setdefault("fingerprint", "")
 
 
-def _migrate_2_to_3(payload: object) -> None:
+def _migrate_to_schema_3(payload: object) -> None:
     """Migrate to schema 3 by adding default values for the new resize fields. Schema 2 never stored a resize in progress."""
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict) and isinstance(resize := pod.value.get("resize"), dict):
@@ -221,13 +221,13 @@ def _migrate_2_to_3(payload: object) -> None:
             resize.setdefault("shortfall", [])
 
 
-_MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _migrate_1_to_2, 2: _migrate_2_to_3}
+_MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _migrate_to_schema_2, 2: _migrate_to_schema_3}
 
 
 def _decode_known_fields(payload: object) -> State | None:
     """Decode a state file from a newer pinfold version, on a best-effort basis.
 
-    Unknown fields of the state, its policy and its pods are ignored. Any other unknown content returns None.
+    Unknown fields in the state, its policy and its pods are ignored. Return None if anything else is unknown.
     """
     try:
         return _decode_state(payload, strict=False)
@@ -369,14 +369,14 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
         source=fields["source"].text(),
         fingerprint=fields["fingerprint"].text(),
         first=_decode_original_allocation(fields["first"]),
-        resize=_decode_optional(fields, "resize", _decode_resize) or Resize(),
+        resize=_decode_optional_field(fields, "resize", _decode_resize) or Resize(),
         affinities={name: _decode_affinity(each) for name, each in fields.get("affinities").entries()},
-        unplaced=_decode_optional(fields, "unplaced", _decode_pod_problem),
-        degraded=_decode_optional(fields, "degraded", _decode_pod_problem),
+        unplaced=_decode_optional_field(fields, "unplaced", _decode_pod_problem),
+        degraded=_decode_optional_field(fields, "degraded", _decode_pod_problem),
     )
 
 
-def _decode_optional(fields: Field, name: str, decode: Callable[[Field], T]) -> T | None:
+def _decode_optional_field(fields: Field, name: str, decode: Callable[[Field], T]) -> T | None:
     """Decode an optional member, or return None if it is absent."""
     return decode(fields[name]) if name in fields else None
 
@@ -399,8 +399,8 @@ def _decode_original_allocation(first: Field) -> FirstGrant:
     return FirstGrant(
         cpus=first["cpus"].mapping(decode_set),
         memory=first["memory"].mapping(decode_blocks),
-        pod_cpus=_decode_optional(first, "pod_cpus", lambda field: field.decoded(decode_set)),
-        pod_memory=_decode_optional(first, "pod_memory", lambda field: field.decoded(decode_blocks)),
+        pod_cpus=_decode_optional_field(first, "pod_cpus", lambda field: field.decoded(decode_set)),
+        pod_memory=_decode_optional_field(first, "pod_memory", lambda field: field.decoded(decode_blocks)),
     )
 
 
@@ -410,9 +410,9 @@ def _decode_resize(resize: Field) -> Resize:
         state=_decode_enum(ResizeState, resize["state"]),
         reason=resize["reason"].text(),
         message=resize["message"].text(),
-        desired=_decode_optional(resize, "desired", _decode_pod),
+        desired=_decode_optional_field(resize, "desired", _decode_pod),
         since_seconds=resize["since_seconds"].number(),
-        actual=_decode_optional(resize, "actual", _decode_pod),
+        actual=_decode_optional_field(resize, "actual", _decode_pod),
         error=resize["error"].text(),
         generation=resize["generation"].count(),
         shortfall=tuple(map(_decode_resize_shortfall, resize["shortfall"].elements())),
@@ -445,7 +445,7 @@ _MEMORY = frozenset({"machine", "entries", "pod_entries"})
 
 
 def encode_sets(sets: Mapping[str, CPUSet]) -> dict[str, str]:
-    """Encode CPU sets in kernel list format, keeping their keys."""
+    """Encode each CPU set of a mapping in kernel list format."""
     return {name: str(cpus) for name, cpus in sets.items()}
 
 

@@ -98,7 +98,7 @@ def encode_status(
             for node, numa in state.grants.memory.machine.items()
         },
         "numa": _encode_numa(state, managers),
-        "pods": [_show_as_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
+        "pods": [_clear_pinning_fields(pod, managers.machine.topology.all) for pod in shown] if released else shown,
         # separate from `pods`, which clients compare to detect changes
         "interference": [
             {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_reading(container, reading)}
@@ -187,12 +187,12 @@ def _with_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verific
     """
     verdicts = verification.of_pod(record.pod)
 
-    def mark(outcome: Outcome) -> str:
+    def describe_containers_with_outcome(outcome: Outcome) -> str:
         return "; ".join(
             f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome
         )
 
-    def fields(verdict: Verdict | None) -> dict[str, str | None]:
+    def encode_enforcement_fields(verdict: Verdict | None) -> dict[str, str | None]:
         return {
             "enforcement": str(verdict.outcome) if verdict else None,
             "enforcementReason": verdict.reason if verdict else "",
@@ -200,14 +200,14 @@ def _with_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verific
 
     return {
         **pod,
-        "notApplied": mark(Outcome.NOT_APPLIED),
-        "unverified": "" if verification.disabled else mark(Outcome.UNKNOWN),
-        "containers": [{**each, **fields(verdicts.get(each["name"]))} for each in pod["containers"]],
+        "notApplied": describe_containers_with_outcome(Outcome.NOT_APPLIED),
+        "unverified": "" if verification.disabled else describe_containers_with_outcome(Outcome.UNKNOWN),
+        "containers": [{**each, **encode_enforcement_fields(verdicts.get(each["name"]))} for each in pod["containers"]],
     }
 
 
-def _show_as_unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
-    """Return a pod's status entry without CPU or memory pinning. Used when the node is released."""
+def _clear_pinning_fields(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
+    """Return a pod's status entry without CPU or memory pinning, for a node on which all pods have been unpinned."""
     anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online), "memory": []}
     return {
         **pod,

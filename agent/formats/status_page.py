@@ -115,7 +115,7 @@ def render_body(content: PageContent) -> str:
         _render_topology(content),
         _render_numa_cards(content),
         _render_pod_table(content),
-        _render_drift(status.get("drift", ())),
+        _render_repaired_drift(status.get("drift", ())),
     ]
     return "".join(parts)
 
@@ -202,7 +202,7 @@ def _describe_requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mappi
     for resource, amount in asked.items():
         if not amount:
             continue
-        free = {node["node"]: _free_amount(node, resource) for node in nodes}
+        free = {node["node"]: _get_free_amount(node, resource) for node in nodes}
         every = ", ".join(f"NUMA {node}: {_format_amount(resource, count)}" for node, count in free.items())
         if len(free) > _LISTED_NODES:
             most = max(free, key=lambda node: free[node])
@@ -216,7 +216,7 @@ def _describe_requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mappi
         yield f"Requests {requested}; free now: {every}."
 
 
-def _free_amount(node: Mapping[str, Any], resource: str) -> int:
+def _get_free_amount(node: Mapping[str, Any], resource: str) -> int:
     if resource == "cpu":
         return len(CPUSet.parse(node["shared"]) | CPUSet.parse(node["freeIsolated"]))
     return sum(table["free"] for table in node["memory"] if table["type"] == resource)
@@ -244,7 +244,7 @@ def _render_resizes(pods: Sequence[Mapping[str, Any]]) -> str:
     return f"<section><h2>Active resizes ({len(waiting)})</h2>{items}</section>"
 
 
-def _render_drift(lines: Sequence[str]) -> str:
+def _render_repaired_drift(lines: Sequence[str]) -> str:
     if not lines:
         return ""
     items = "".join(f'<li class="wrap">{safe(line)}</li>' for line in reversed(lines))
@@ -260,7 +260,7 @@ def _render_topology(content: PageContent) -> str:
     """Render the topology diagram with its legend, or "" if the topology is unknown."""
     if content.topology is None:
         return ""
-    owners = _owners_with_interference(content)
+    owners = _add_interference_to_cpu_owners(content)
     picture = render_svg(content.topology, owners, legend=False)
     return (
         f'<section><h2>CPU topology</h2>{_render_legend(content, owners)}<div class="machine" tabindex="0" role="group" '
@@ -270,7 +270,7 @@ def _render_topology(content: PageContent) -> str:
     )
 
 
-def _owners_with_interference(content: PageContent) -> Mapping[int, CPUOwner]:
+def _add_interference_to_cpu_owners(content: PageContent) -> Mapping[int, CPUOwner]:
     """Return the CPU owners with interference readings added. A container's reading overrides its pod's."""
     owners = dict(content.owners)
     for reading in content.status.get("interference", ()):

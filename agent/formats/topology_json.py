@@ -95,7 +95,7 @@ def _encode_last_level_caches(topology: Topology) -> dict[str, JSON]:
 
 
 def _unwrap_single_value(values: Sequence[JSON]) -> JSON:
-    """Collapse a collection: None if it is empty, its only value if it has one, otherwise a list."""
+    """Return None for an empty collection, the only value of a one-element collection, and a list otherwise."""
     if len(values) < 2:
         return values[0] if values else None
     return list(values)

@@ -92,7 +92,7 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
     owners = owners or {}
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
     footer = [*_build_footer_lines(topology), *(_build_legend_lines(owners) if legend else ())]
-    width = max(width, *(_footer_width(line) for line in footer), 260)
+    width = max(width, *(_estimate_footer_width(line) for line in footer), 260)
     total_height = height + 2 * _MARGIN + (GAP + len(footer) * _LINE if footer else 0)
     cpus = {cpu.id: cpu for cpu in topology.cpus}
     parts = [_render_svg_header(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
@@ -108,30 +108,31 @@ def owner_fills(*scopes: str) -> str:
     scopes: the CSS selectors under which the rules apply.
     """
 
-    def rules(scheme: int) -> str:
+    def render_scheme_rules(scheme: int) -> str:
         names = [
             name for name in _FILLS if name.startswith("owner-") or name in ("shared", "reserved", "alarm", "doubt")
         ]
-        return f"{_css_fill_rules(names, scopes, scheme)}{_css_border_rules(scopes, scheme)}"
+        return f"{_render_css_fill_rules(names, scopes, scheme)}{_render_css_border_rules(scopes, scheme)}"
 
-    return f"{rules(0)}@media (prefers-color-scheme:dark){{{rules(1)}}}"
+    return f"{render_scheme_rules(0)}@media (prefers-color-scheme:dark){{{render_scheme_rules(1)}}}"
 
 
-def _css_fill_rules(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
+def _render_css_fill_rules(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
     return "".join(
-        f"{_css_selector(scopes, _css_classes_with_same_fill(name))}{{fill:{_FILLS[name][scheme]}}}" for name in names
+        f"{_build_css_selector(scopes, _css_classes_with_same_fill(name))}{{fill:{_FILLS[name][scheme]}}}"
+        for name in names
     )
 
 
-def _css_border_rules(scopes: Sequence[str], scheme: int) -> str:
+def _render_css_border_rules(scopes: Sequence[str], scheme: int) -> str:
     ink = f"stroke:{_FILLS['ink'][scheme]}"
     rules = [
-        f"{_css_selector(scopes, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
+        f"{_build_css_selector(scopes, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
         f"{{{ink};vector-effect:non-scaling-stroke;{edge}}}"
         for turn, edge in enumerate(_BORDERS)
         if edge
     ]
-    return f"{''.join(rules)}{_css_selector(scopes, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
+    return f"{''.join(rules)}{_build_css_selector(scopes, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
 
 
 def _css_classes_with_same_fill(name: str) -> list[str]:
@@ -141,7 +142,7 @@ def _css_classes_with_same_fill(name: str) -> list[str]:
     return [f"owner-{number}" for number in range(int(name.removeprefix("owner-")), OWNER_LOOKS, HUES)]
 
 
-def _css_selector(scopes: Iterable[str], names: Iterable[str]) -> str:
+def _build_css_selector(scopes: Iterable[str], names: Iterable[str]) -> str:
     return ",".join(f"{scope} .{name}" for scope in scopes for name in names)
 
 
@@ -166,14 +167,17 @@ def _render_style_element(cell: int) -> str:
         "font-family:system-ui,-apple-system,'Segoe UI',Roboto,'DejaVu Sans',sans-serif}"
         ".pinfold-machine .name{font-weight:600}"
         f".pinfold-machine .number{{font-size:{digits:.1f}px;text-anchor:middle;pointer-events:none}}"
-        f"{_css_colour_rules(0)}@media (prefers-color-scheme:dark){{{_css_colour_rules(1)}}}</style>"
+        f"{_render_css_colour_rules(0)}@media (prefers-color-scheme:dark){{{_render_css_colour_rules(1)}}}</style>"
     )
 
 
-def _css_colour_rules(scheme: int) -> str:
+def _render_css_colour_rules(scheme: int) -> str:
     scope = (".pinfold-machine",)
-    frames = _css_selector(scope, ("socket", "die", "node"))
-    return f"{_css_fill_rules(_FILLS, scope, scheme)}{frames}{{stroke:{_FRAMES[scheme]}}}{_css_border_rules(scope, scheme)}"
+    frames = _build_css_selector(scope, ("socket", "die", "node"))
+    return (
+        f"{_render_css_fill_rules(_FILLS, scope, scheme)}{frames}{{stroke:{_FRAMES[scheme]}}}"
+        f"{_render_css_border_rules(scope, scheme)}"
+    )
 
 
 def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
@@ -182,7 +186,7 @@ def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[
     yield f'<g transform="translate({placed.x:.1f} {placed.y:.1f})">'
     yield (
         f'<rect class="{block.level.value}" width="{placed.width:.1f}" height="{placed.height:.1f}" rx="5">'
-        f"<title>{escape(_block_tooltip(block))}</title></rect>"
+        f"<title>{escape(_format_block_tooltip(block))}</title></rect>"
         f'<text class="ink" x="8" y="13"><tspan class="name">{escape(name)}</tspan> '
         f'<tspan class="fact">{escape(fact)}</tspan></text>'
     )
@@ -193,13 +197,13 @@ def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[
     yield "</g>"
 
 
-def _block_tooltip(block: Block) -> str:
+def _format_block_tooltip(block: Block) -> str:
     return "\n".join(
         [
             block.name,
             f"CPUs {block.cpus}",
             *block.facts,
-            *([] if block.whole else ["partial: has more CPUs elsewhere in the diagram"]),
+            *([] if block.whole else ["partial: the remaining CPUs are shown elsewhere in the diagram"]),
         ]
     )
 
@@ -216,7 +220,7 @@ def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int,
         classes = f"cpu {owner.classes}" if owner else "cpu"
         yield (
             f'<rect class="{classes}" data-cpu="{cpu}" x="{x + 0.5}" y="{y + 0.5}" width="{core.cell - 1}" '
-            f'height="{core.cell - 1}" rx="2"><title>{escape(_cpu_tooltip(cpus[cpu], owner))}</title></rect>'
+            f'height="{core.cell - 1}" rx="2"><title>{escape(_format_cpu_tooltip(cpus[cpu], owner))}</title></rect>'
             f'<text class="ink number" x="{x + core.cell / 2}" y="{y + core.cell / 2}" dy=".35em">{cpu}</text>'
         )
         if owner and owner.mark:
@@ -226,7 +230,7 @@ def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int,
     yield "</g>"
 
 
-def _cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
+def _format_cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
     node = "no NUMA node" if cpu.node is None else f"NUMA node {cpu.node}"
     lines = [f"CPU {cpu.id}", f"core of CPU {cpu.core}, {node}"]
     if cpu.capacity is not None:
@@ -257,7 +261,7 @@ def _build_legend_lines(owners: Mapping[int, CPUOwner]) -> list[tuple[str, str]]
     return [(owner.classes, f"{owner.label}: {format_count(count, 'CPU')}") for owner, count in counts.items()]
 
 
-def _footer_width(line: tuple[str, str]) -> float:
+def _estimate_footer_width(line: tuple[str, str]) -> float:
     return min(MAX_WIDTH, len(line[1]) * 6.4 + 20)
 
 
@@ -272,7 +276,7 @@ def _render_footer_line(line: tuple[str, str], y: float) -> str:
 
 @dataclass(frozen=True, slots=True)
 class PlacedCore:
-    """The position of a core, whose CPUs are drawn as rows of `columns` squares of side `cell`."""
+    """The position of a core in the diagram. Its CPUs are drawn as squares of size `cell`, with `columns` per row."""
 
     x: float
     y: float
@@ -367,7 +371,7 @@ def _layout_cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore,
     columns = threads if threads < 4 else ceil(threads / 2)
     width = columns * cell + 4
     height = ceil(threads / columns) * cell + 4
-    per_row = _cores_per_row(len(cores), sqrt(len(cores) * 2 * height / width))
+    per_row = _choose_cores_per_row(len(cores), sqrt(len(cores) * 2 * height / width))
     placed = tuple(
         PlacedCore((index % per_row) * (width + 3), (index // per_row) * (height + 3), core, columns, cell)
         for index, core in enumerate(cores)
@@ -376,7 +380,7 @@ def _layout_cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore,
     return placed, per_row * (width + 3) - 3, rows * (height + 3) - 3
 
 
-def _cores_per_row(count: int, ideal: float) -> int:
-    """Return the column count for a grid of cores that minimizes empty cells, between `ideal` and 1.7 * `ideal`."""
+def _choose_cores_per_row(count: int, ideal: float) -> int:
+    """Return the number of cores per row that leaves the fewest empty grid cells, between `ideal` and 1.7 * `ideal`."""
     least = max(1, round(ideal))
     return min(range(least, max(least + 1, ceil(ideal * 1.7) + 1)), key=lambda per_row: (-count % per_row, per_row))

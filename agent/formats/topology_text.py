@@ -49,12 +49,12 @@ _Layer = tuple[TreeLevel, Sequence[_CPUGroup]]
 
 
 def topology_blocks(topology: Topology) -> tuple[Block, ...]:
-    """Return the outermost blocks, ordered by lowest CPU. Together they contain every online CPU exactly once."""
+    """Return the top-level blocks of the topology tree, ordered by lowest CPU. Each online CPU is in exactly one block."""
     layers: list[_Layer] = [
         (TreeLevel.SOCKET, _group_cpus_by_socket(topology)),
         (TreeLevel.NUMA_NODE, _group_cpus_by_numa_node(topology)),
     ]
-    if topology.dies is not None and _differs_from_sockets_and_cores(topology.dies, topology):
+    if topology.dies is not None and _is_distinct_topology_level(topology.dies, topology):
         layers.append(
             (TreeLevel.DIE, [_CPUGroup(f"die {index}", (), cpus) for index, cpus in enumerate(topology.dies)])
         )
@@ -81,7 +81,7 @@ def _should_show_caches(topology: Topology) -> bool:
     return any(cache.level is not None and cache.cpus not in topology.cores for cache in topology.llc)
 
 
-def _differs_from_sockets_and_cores(groups: Sequence[CPUSet], topology: Topology) -> bool:
+def _is_distinct_topology_level(groups: Sequence[CPUSet], topology: Topology) -> bool:
     """Return whether these CPU groups form a topology level that is distinct from sockets and cores."""
     return tuple(groups) not in (tuple(package.cpus for package in topology.packages), topology.cores)
 
@@ -177,7 +177,7 @@ def _render_summary(topology: Topology) -> list[str]:
         format_count(len(topology.cores), "core"),
         format_count(len(topology.cpus), "CPU"),
         f"{' or '.join(map(str, threads))} CPU{'s' if threads[-1] > 1 else ''} per core",
-        _cache_summary(topology),
+        _summarize_caches(topology),
     ]
     lines = [", ".join(parts)]
     lists = topology.lists
@@ -192,7 +192,7 @@ def _render_summary(topology: Topology) -> list[str]:
     return [line for text in lines for line in textwrap.wrap(text, WIDTH, subsequent_indent="  ")]
 
 
-def _cache_summary(topology: Topology) -> str:
+def _summarize_caches(topology: Topology) -> str:
     levels = sorted({cache.level for cache in topology.llc if cache.level is not None})
     if not levels:
         return "no cache reported"

@@ -113,7 +113,7 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
     """Yield a Pod object for each of the workload's concurrent pods, named NAME-0, NAME-1 and so on. Raises FieldError."""
     root, workload = Field(document), decode_workload(document)
     if workload.kind == "Pod":
-        yield {**document, "metadata": {**dict(_raw_entries(root.get("metadata"))), "name": workload.name}}
+        yield {**document, "metadata": {**dict(_iter_raw_map_entries(root.get("metadata"))), "name": workload.name}}
         return
     template = template_owner(root).get("spec")["template"]
     labels, annotations = (
@@ -125,7 +125,7 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         annotations[SKIP_GROUPER_ANNOTATION] = "true"
     if annotations.get(SKIP_GROUPER_ANNOTATION) != "true":  # KAI replaces the annotation of a pod that has an owner
         annotations[POD_GROUP_ANNOTATION] = workload.name
-    spec = dict(_raw_entries(template["spec"]))
+    spec = dict(_iter_raw_map_entries(template["spec"]))
     if claims := list(root.get("spec").get("volumeClaimTemplates").elements(_MAX_ENTRIES)):
         names = (each.get("metadata").get("name").text(_MAX_TEXT) for each in claims)
         volumes = [each.value for each in template["spec"].get("volumes").elements(_MAX_ENTRIES)]
@@ -136,7 +136,7 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def _raw_entries(field: Field) -> Iterator[tuple[str, object]]:
+def _iter_raw_map_entries(field: Field) -> Iterator[tuple[str, object]]:
     return ((key, each.value) for key, each in field.entries())
 
 

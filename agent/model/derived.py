@@ -46,7 +46,10 @@ def changed_span(before: Sequence[object], after: Sequence[object]) -> tuple[sli
 
 
 class Derived(Generic[K, V]):
-    """A memoized `{key: compute(key) for key in keys}`. It caches only the inputs and results of the last call."""
+    """A cache of one computed value per key, recomputed only when the key's inputs change.
+
+    Only the inputs and results of the last call are cached.
+    """
 
     def __init__(self) -> None:
         self._inputs: tuple[Mapping[K, object], ...] = ()

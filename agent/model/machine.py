@@ -74,7 +74,7 @@ class CPUTopology:
     def without_uncore(self) -> frozenset[int]:
         """The placeholder masks in `uncore_masks`, which group the CPUs that have no uncore cache.
 
-        Placeholders exist only on machines where some of the CPUs have an uncore cache.
+        The result is empty unless at least one CPU has an uncore cache.
         """
         return frozenset(mask for uncore, mask in self.uncore_masks.items() if uncore < 0)
 

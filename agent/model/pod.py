@@ -39,7 +39,7 @@ class ContainerKind(StrEnum):
 
 
 class ContainerState(StrEnum):
-    """The member of core/v1 ContainerState that is set. UNKNOWN means none, which Kubernetes treats as waiting."""
+    """A container's state, as in core/v1 ContainerState. UNKNOWN means unset, which Kubernetes treats as waiting."""
 
     UNKNOWN = ""
     WAITING = "waiting"
@@ -48,7 +48,7 @@ class ContainerState(StrEnum):
 
 
 class StatusList(StrEnum):
-    """The list in a pod's status that contains a container's status."""
+    """The status list that a container appears in: app, init or ephemeral container statuses."""
 
     APP = "containerStatuses"
     INIT = "initContainerStatuses"
@@ -109,7 +109,7 @@ class PodStatusResources:
 
 @dataclass(frozen=True, slots=True)
 class PodStatus:
-    """The parts of core/v1 PodStatus that decisions read."""
+    """The fields of core/v1 PodStatus that pinfold's policies use."""
 
     phase: str = ""
     qos_class: str = ""

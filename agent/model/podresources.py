@@ -57,7 +57,7 @@ NOTHING_PASSED = Passed()
 
 @dataclass(frozen=True, slots=True)
 class PassedDevices:
-    """The devices in one response from another PodResources server."""
+    """The device assignments reported in one response from another PodResources server."""
 
     # (namespace, name) -> container -> its devices
     pods: Mapping[tuple[str, str], Mapping[str, Passed]] = field(default_factory=dict)

@@ -33,7 +33,7 @@ RESOURCES = tuple(ResourceName)  # cached, because iterating over an Enum class 
 
 
 class ResourceQuantities(NamedTuple):
-    """One amount per resource, in the order of RESOURCES: millicores, bytes, devices."""
+    """An amount of each queue resource: CPU in millicores, memory in bytes and GPUs in devices, in the order of RESOURCES."""
 
     cpu: float = 0.0
     memory: float = 0.0
@@ -45,7 +45,7 @@ ZERO = ResourceQuantities()
 
 @dataclass(frozen=True, slots=True)
 class QueueStatus:
-    """`Queue.status` as KAI's queue controller writes it: Kubernetes amounts (CPUs, bytes), children included."""
+    """A Queue's status as written by KAI's queue controller. Amounts are in CPUs and bytes, and include child queues."""
 
     allocated: ResourceList = field(default_factory=dict)
     allocated_non_preemptible: ResourceList = field(default_factory=dict)
@@ -145,7 +145,7 @@ class Topology:
 
 @dataclass(frozen=True, slots=True)
 class PodGroup:
-    """A gang of pods: the unit that belongs to a queue."""
+    """A KAI-Scheduler PodGroup: a gang of pods that is submitted to a queue."""
 
     namespace: str
     name: str

@@ -122,8 +122,8 @@ _EPOCH = re.compile(r"([0-9a-f]{12})-([0-9a-f]{16})", re.ASCII)
 class Epoch:
     """The ID of an unbroken sequence of state generations.
 
-    A new epoch begins at the first start, and whenever the agent has to fall back from its latest state file. Epochs
-    and their strings are ordered, so a client that tracks the greatest (epoch, generation) never goes backwards.
+    A new epoch begins at the first start, and whenever the agent cannot use its latest state file. Later epochs sort
+    after earlier ones, also as strings, so clients can order states by (epoch, generation).
     """
 
     number: int  # greater than that of every earlier epoch
@@ -215,11 +215,11 @@ class PodProblem:
     message: str
 
 
-def _retained_cpus(first: CPUSet, now: CPUSet) -> CPUSet:
+def _update_original_cpus(first: CPUSet, now: CPUSet) -> CPUSet:
     return first if first <= now else now
 
 
-def _retained_blocks(first: Blocks, now: Blocks) -> Blocks:
+def _update_original_memory(first: Blocks, now: Blocks) -> Blocks:
     sizes = {block.type: block.size for block in now}
     return first if all(sizes.get(block.type, 0) >= block.size for block in first) else now
 
@@ -246,16 +246,16 @@ class FirstGrant:
         )
 
     def within(self, grants: Grants, uid: str) -> FirstGrant:
-        """Return the pod's original allocation, updated for any CPUs or memory that the pod has since lost.
+        """Return the pod's original allocation, adjusted for CPUs or memory that the pod no longer has.
 
-        If part of an original CPU set or memory allocation is lost, the current one in `grants` replaces it.
+        An original CPU set or memory allocation that is partly lost is replaced by the current one from `grants`.
         """
         now = FirstGrant.of(grants, uid)
         return FirstGrant(
-            {name: _retained_cpus(cpus, now.cpus.get(name, CPUSet())) for name, cpus in self.cpus.items()},
-            {name: _retained_blocks(blocks, now.memory.get(name, ())) for name, blocks in self.memory.items()},
-            None if self.pod_cpus is None else _retained_cpus(self.pod_cpus, now.pod_cpus or CPUSet()),
-            None if self.pod_memory is None else _retained_blocks(self.pod_memory, now.pod_memory or ()),
+            {name: _update_original_cpus(cpus, now.cpus.get(name, CPUSet())) for name, cpus in self.cpus.items()},
+            {name: _update_original_memory(blocks, now.memory.get(name, ())) for name, blocks in self.memory.items()},
+            None if self.pod_cpus is None else _update_original_cpus(self.pod_cpus, now.pod_cpus or CPUSet()),
+            None if self.pod_memory is None else _update_original_memory(self.pod_memory, now.pod_memory or ()),
         )
 
 

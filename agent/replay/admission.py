@@ -57,7 +57,7 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     (`agent.formats.decision_record`) start from the state in `before`, or from the end of the record named in `follows`.
     """
     if "follows" in record_input:
-        return _continue_previous_record(record_input, context)
+        return _replay_from_previous_state(record_input, context)
     machine = context.machine(record_input["topology"])
     config = dict(record_input["config"])
     managers, error = start_or_error(machine, decode_config(config))
@@ -82,7 +82,7 @@ def _load_initial_state(node: _SimulatedNode, record_input: JSONObject) -> None:
     )
 
 
-def _continue_previous_record(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
+def _replay_from_previous_state(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     if context.last is None or context.last[0] != record_input["follows"]:
         raise BadInputError(f"this record must directly follow record {record_input['follows']!r}")
     node: _SimulatedNode = context.last[1]
@@ -128,7 +128,7 @@ def _admit_simulated_pod(
     if pod.uid in node.pods:  # a running pod's allocation is unchanged
         return {"admitted": True, "pod": _encode_pod_outcome(node, node.pods[pod.uid])}
     if node.fit is not None:
-        verdict = _admit_with_node_fit(node, node.fit, pod, devices, second=second)
+        verdict = _admit_with_capacity_check(node, node.fit, pod, devices, second=second)
     else:
         verdict = admit(node.managers, node.grants, pod, device_hints(node.machine.numa_mask, devices))
     if not verdict.admitted:
@@ -140,7 +140,7 @@ def _admit_simulated_pod(
     return {"admitted": True, "pod": _encode_pod_outcome(node, pod)}
 
 
-def _admit_with_node_fit(
+def _admit_with_capacity_check(
     node: _SimulatedNode, fit: NodeCapacity, pod: Pod, devices: PodDevices | None, *, second: bool
 ) -> AdmissionResult:
     """Run the daemon's full admission. Node fit is skipped for a pod that a kubelet has already admitted."""

@@ -67,7 +67,7 @@ def _cpu_selection_violation(record_input: JSONObject, output: JSONObject) -> st
         return None
     cpus = CPUSet.parse(output["cpus"])
     if len(cpus) != record_input["n"] or not cpus <= CPUSet.parse(record_input["available"]):
-        return f"unsafe: CPUs {cpus} are not {record_input['n']} of the available CPUs {record_input['available']}"
+        return f"unsafe: selected CPUs {cpus}, expected {record_input['n']} of the available CPUs {record_input['available']}"
     return None
 
 
@@ -99,9 +99,9 @@ def _scenario_safety_violation(record_input: JSONObject, outcomes: Sequence[JSON
         if not state:
             if down:
                 continue
-            return f"ops[{index}]: unsafe: no state"
-        owned = _cpus_by_pod(state)
-        if found := _state_safety_violation(state, owned, running):
+            return f"ops[{index}]: unsafe: the outcome has no state"
+        owned = _collect_cpus_by_pod(state)
+        if found := _find_state_violation(state, owned, running):
             return f"ops[{index}]: unsafe: {found}"
         for uid in (running & set(held)) - {fresh}:
             if owned.get(uid, CPUSet()) != held[uid]:
@@ -110,7 +110,7 @@ def _scenario_safety_violation(record_input: JSONObject, outcomes: Sequence[JSON
     return None
 
 
-def _cpus_by_pod(state: Mapping[str, Any]) -> dict[str, CPUSet]:
+def _collect_cpus_by_pod(state: Mapping[str, Any]) -> dict[str, CPUSet]:
     entries, pod_entries = state.get("cpu_entries") or {}, state.get("cpu_pod_entries") or {}
     return {
         uid: union(map(CPUSet.parse, [*(entries.get(uid) or {}).values(), pod_entries.get(uid) or ""]))
@@ -118,14 +118,14 @@ def _cpus_by_pod(state: Mapping[str, Any]) -> dict[str, CPUSet]:
     }
 
 
-def _state_safety_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
+def _find_state_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
     holders = {*owned, *(state.get("memory_entries") or {}), *(state.get("memory_pod_entries") or {})}
     if gone := sorted(holders - running):
         return f"removed pods still have allocations: {gone}"
     seen = CPUSet.parse(state.get("shared_cpus") or "")
     for uid, cpus in sorted(owned.items()):
         if cpus & seen:
-            return f"{uid} shares CPUs {cpus & seen}"
+            return f"pod {uid} shares CPUs {cpus & seen} with another pod or the shared pool"
         seen |= cpus
     return None
 
@@ -230,7 +230,7 @@ def _without_informational_fields(kind: object, want: Any) -> Any:
     if kind == "resize_admission":
         return {k: v for k, v in want.items() if k not in ("message", "oldSpec", "newSpec", "effectiveOld")}
     if kind == "fair_share":  # shares are floats, but whole ones are recorded without a decimal point
-        return {**want, "fairShare": {queue: _as_floats(shares) for queue, shares in want["fairShare"].items()}}
+        return {**want, "fairShare": {queue: _convert_to_floats(shares) for queue, shares in want["fairShare"].items()}}
     return want
 
 
@@ -241,7 +241,7 @@ def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
         case "admission":
             ops = output.get("ops") or []
             if len(ops) != len(record["input"]["ops"]):
-                return f"{len(ops)} outcomes for {len(record['input']['ops'])} ops"
+                return f"got {len(ops)} outcomes for {len(record['input']['ops'])} operations"
             return _scenario_safety_violation(record["input"], ops)
     return None
 
@@ -253,11 +253,11 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
     """
     want, ops = record["want"], output.get("ops") or []
     if len(ops) != len(record["input"]["ops"]):
-        return output.get("error") or f"{len(ops)} outcomes for {len(record['input']['ops'])} ops"
+        return output.get("error") or f"got {len(ops)} outcomes for {len(record['input']['ops'])} operations"
     if difference := compare(output.get("init"), want["init"], "init"):
         return difference
     for index in range(record.get("parity_until", len(ops))):
-        wanted = _without_appended_details(want["ops"][index])
+        wanted = _strip_message_details(want["ops"][index])
         where = f"ops[{index}]"
         if (ops[index].get("boot") or {}).get("error"):
             return f"{where}: failed to start: {ops[index]['boot']['error']}"
@@ -268,8 +268,8 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
     return _scenario_safety_violation(record["input"], ops)
 
 
-def _without_appended_details(outcome: Any) -> Any:
-    """Return an outcome with only the kubelet's part of its message, so that logs of other versions still match."""
+def _strip_message_details(outcome: Any) -> Any:
+    """Remove pinfold's details from an outcome's message, so that decision logs of other versions still match."""
     if isinstance(outcome, Mapping) and isinstance(outcome.get("message"), str):
         return {**outcome, "message": _APPENDED_DETAILS.sub("", outcome["message"])}
     return outcome
@@ -277,18 +277,18 @@ def _without_appended_details(outcome: Any) -> Any:
 
 def compare(have: Any, want: Any, where: str = "", key: str = "") -> str | None:
     """Return the first difference between a result and the expected value, with its path, or None if they match."""
-    difference = f"{where or 'output'}: {_truncated_json(have)}, expected {_truncated_json(want)}"
+    difference = f"{where or 'output'}: {_format_truncated_json(have)}, expected {_format_truncated_json(want)}"
     if key in _AS_SET and (isinstance(want, list) or want is None):
         return None if _normalize_unordered_list(have) == _normalize_unordered_list(want) else difference
     match want:
         case Mapping():
             if isinstance(want.get("q"), str) and isinstance(have, Mapping):  # a quantity, not a queue named "q"
-                return None if _same_quantity(have, want) else difference
+                return None if _is_same_quantity(have, want) else difference
             return _compare_maps(have, want, where, key, difference)
         case list():
             return _compare_lists(have, want, where, difference)
         case _:
-            return None if _same_scalar(have, want, key) else difference
+            return None if _is_same_scalar(have, want, key) else difference
 
 
 def _compare_lists(have: Any, want: list[Any], where: str, difference: str) -> str | None:
@@ -300,7 +300,7 @@ def _compare_lists(have: Any, want: list[Any], where: str, difference: str) -> s
     return next((d for i, (a, b) in pairs if (d := compare(a, b, f"{where}[{i}]"))), None)
 
 
-def _same_scalar(have: Any, want: Any, key: str) -> bool:
+def _is_same_scalar(have: Any, want: Any, key: str) -> bool:
     if isinstance(want, bool | None):
         return have is want or (want is None and have in ([], {}))
     if isinstance(want, str):
@@ -318,7 +318,7 @@ def _compare_maps(have: Any, want: JSONObject, where: str, key: str, difference:
     if not isinstance(have, Mapping):
         return difference
     if key == "delta":
-        return None if _nonzero_amounts(have) == _nonzero_amounts(want) else difference
+        return None if _parse_nonzero_amounts(have) == _parse_nonzero_amounts(want) else difference
     if key in _EXACT_KEY_MAPS and (extra := {k for k, v in have.items() if v} - set(want)):
         return f"{where}: unexpected keys {sorted(extra)}"
     for name, wanted in want.items():
@@ -339,7 +339,7 @@ def _compare_maps(have: Any, want: JSONObject, where: str, key: str, difference:
     return None
 
 
-def _same_quantity(have: JSONObject, want: JSONObject) -> bool:
+def _is_same_quantity(have: JSONObject, want: JSONObject) -> bool:
     """Return whether two quantities have the same value, regardless of spelling."""
     try:
         same = Quantity.parse(have.get("q", "")).number == Quantity.parse(want["q"]).number
@@ -348,12 +348,12 @@ def _same_quantity(have: JSONObject, want: JSONObject) -> bool:
     return same and all(have.get(k) == v for k, v in want.items() if k != "q")
 
 
-def _nonzero_amounts(quantities: JSONObject) -> dict[str, Any]:
+def _parse_nonzero_amounts(quantities: JSONObject) -> dict[str, Any]:
     parsed = {name: Quantity.parse(text).number for name, text in quantities.items()}
     return {name: number for name, number in parsed.items() if number}
 
 
-def _as_floats(shares: JSONObject) -> JSONObject:
+def _convert_to_floats(shares: JSONObject) -> JSONObject:
     return {resource: float(amount) for resource, amount in shares.items()}
 
 
@@ -368,6 +368,6 @@ def _normalize_unordered_list(items: Any) -> list[str]:
     return sorted(rows)
 
 
-def _truncated_json(value: Any) -> str:
+def _format_truncated_json(value: Any) -> str:
     text = json.dumps(value, sort_keys=True)
     return text if len(text) <= 160 else text[:157] + "..."

@@ -37,7 +37,7 @@ def _decode_quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:
 def _queue_share(record: JSONObject) -> QueueShare:
     """Decode a recorded queue and its per-resource amounts. An absent amount is 0."""
 
-    def decode_per_resource(key: str) -> ResourceQuantities:
+    def decode_resource_amounts(key: str) -> ResourceQuantities:
         return ResourceQuantities(*(float((record.get(resource) or {}).get(key, 0)) for resource in RESOURCES))
 
     queue = Queue(
@@ -45,17 +45,17 @@ def _queue_share(record: JSONObject) -> QueueShare:
         parent=record.get("parent") or "",
         priority=DEFAULT_QUEUE_PRIORITY if record.get("priority") is None else record["priority"],
         created=record.get("created") or 0,
-        deserved=decode_per_resource("deserved"),
-        limit=decode_per_resource("limit"),
-        over_quota_weight=decode_per_resource("overQuotaWeight"),
+        deserved=decode_resource_amounts("deserved"),
+        limit=decode_resource_amounts("limit"),
+        over_quota_weight=decode_resource_amounts("overQuotaWeight"),
     )
     return QueueShare(
         queue,
-        allocated=decode_per_resource("allocated"),
-        allocated_non_preemptible=decode_per_resource("allocatedNonPreemptible"),
-        request=decode_per_resource("request"),
-        usage=decode_per_resource("usage"),
-        fair_share=decode_per_resource("fairShare"),
+        allocated=decode_resource_amounts("allocated"),
+        allocated_non_preemptible=decode_resource_amounts("allocatedNonPreemptible"),
+        request=decode_resource_amounts("request"),
+        usage=decode_resource_amounts("usage"),
+        fair_share=decode_resource_amounts("fairShare"),
     )
 
 
@@ -74,8 +74,8 @@ def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
 
 
 def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay a `queue_order` record. Return the order, the deciding rule, and the order with the queues swapped."""
-    left, right = (_decode_compared_queue(record_input[side]) for side in ("left", "right"))
+    """Replay a `queue_order` record. Return the comparison result, the deciding rule, and the result with swapped queues."""
+    left, right = (_decode_queue_order_operand(record_input[side]) for side in ("left", "right"))
     total = _decode_quantities(record_input["total"])
     off = QueueOptions(profile=Profile.parse(context.profile))
     return {
@@ -84,7 +84,7 @@ def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]
     }
 
 
-def _decode_compared_queue(record: JSONObject) -> Contender:
+def _decode_queue_order_operand(record: JSONObject) -> Contender:
     victims = tuple(map(_decode_quantities, record.get("victims") or ()))
     return Contender(_queue_share(record["queue"]), _decode_quantities(record.get("job")), victims)
 
@@ -114,13 +114,15 @@ def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str,
     )
     return {
         "canReclaimResources": can_reclaim(shares, reclaimer, off).allowed,
-        "leveled": [_encode_reclaim_branches(shares, reclaimer.queue, group.queue) for group in victims],
+        "leveled": [_encode_reclaim_ancestor_queues(shares, reclaimer.queue, group.queue) for group in victims],
         "off": _evaluate_reclaim(shares, reclaimer, victims, off),
         "on": _evaluate_reclaim(shares, reclaimer, victims, replace(off, queue_priority_in_quota_reclaim=True)),
     }
 
 
-def _encode_reclaim_branches(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Mapping[str, str | None]:
+def _encode_reclaim_ancestor_queues(
+    shares: QueueShares, reclaimer_queue: str, victim_queue: str
+) -> Mapping[str, str | None]:
     level = level_queues(shares, reclaimer_queue, victim_queue)
     return {
         "victim": victim_queue,

@@ -50,7 +50,7 @@ class Reading:
     inline_differs: bool = False  # the inline fields for older kubelets differ from `data`
 
     def content(self) -> Mapping[str, Any]:
-        """Return `fields`. Raises CheckpointError if the file is damaged or unreadable."""
+        """Return the checkpoint's decoded fields. Raises CheckpointError if the file is damaged or unreadable."""
         if self.fields is None:
             raise CheckpointError(
                 f"{self.verdict}: {self.why}",

@@ -108,7 +108,7 @@ def read_cpu_checkpoint(data: bytes) -> Reading:
 
 
 def _decode_checkpoint_fields(members: Members) -> tuple[bool, GoFields]:
-    """Decode a CPU checkpoint. Return whether its entries are keyed by container ID, and its fields."""
+    """Decode a CPU checkpoint. Return a pair: whether entries are keyed by container ID, and the decoded fields."""
     try:
         return False, decode(_FILE, members, dict(_EMPTY_FILE))
     except GoJSONError as error:
@@ -198,7 +198,7 @@ def write_cpu_checkpoint(
     match version:
         case CPUVersion.V1:
             return encode(
-                _V1.type, seal(_V1, {**content, "entries": _entries_by_container_id(content["entries"], ids or {})})
+                _V1.type, seal(_V1, {**content, "entries": _key_entries_by_container_id(content["entries"], ids or {})})
             ).encode()
         case CPUVersion.V2:
             return encode(_V2.type, seal(_V2, content)).encode()
@@ -210,7 +210,7 @@ def write_cpu_checkpoint(
             return encode(_FILE, with_data(_DATA, {**content, "checksum": 0})).encode()
 
 
-def _entries_by_container_id(
+def _key_entries_by_container_id(
     entries: Mapping[str, Mapping[str, str]], ids: Mapping[ContainerKey, str]
 ) -> dict[str, str]:
     try:

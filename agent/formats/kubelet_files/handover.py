@@ -31,6 +31,7 @@ from agent.formats.kubelet_files.memory_manager import (
 )
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
+from agent.model.plurals import format_cpus
 from agent.model.pod import Pod
 from agent.model.state import (
     CPUState,
@@ -150,10 +151,10 @@ def _without_pod_level_memory(memory: MemoryState) -> MemoryState:
     if not memory.pod_entries:
         return memory
     left = replace(memory, pod_entries={})
-    return replace(left, machine=count(_without_allocations(memory.machine), left).machine)
+    return replace(left, machine=count(_clear_memory_allocations(memory.machine), left).machine)
 
 
-def _without_allocations(machine: MachineState) -> MachineState:
+def _clear_memory_allocations(machine: MachineState) -> MachineState:
     return {
         node: NUMANodeState(
             0,
@@ -168,31 +169,31 @@ def _describe_export_losses(state: State, forms: Forms) -> Iterator[str]:
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
     if not forms.pod_entries:
         for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
-            yield f"pod {names.get(uid, uid)}: its pod-level allocation; the target kubelet supports only per-container ones"
+            yield f"pod-level allocation of pod {names.get(uid, uid)}: the target kubelet supports only container allocations"
     if forms.memory is None and state.grants.memory.entries:
-        yield "all memory allocations: that kubelet has no memory manager"
+        yield "all memory allocations: the target kubelet has no memory manager"
     for uid, record in state.pods.items():
         if record.resize.state is not ResizeState.NONE:
-            yield f"pod {names[uid]}: the progress of its resize ({record.resize.state}), which starts again"
+            yield f"resize status of pod {names[uid]} ({record.resize.state}): the resize starts again"
         if record.unplaced is not None:
             yield (
-                f"pod {names[uid]}: its unplaced status. The kubelet terminates this pod if it does not fit: "
+                f"unplaced status of pod {names[uid]}. The kubelet terminates this pod if it does not fit: "
                 "free resources or move the pod before you hand the node back"
             )
         if record.degraded is not None:
-            yield f"pod {names[uid]}: its degraded status ({record.degraded.message})"
+            yield f"degraded status of pod {names[uid]} ({record.degraded.message})"
     if state.pods:
         yield "the original allocations, topology hints and admission times of all pods"
     theirs = {uid for uid, record in state.pods.items() if admitted_by_kubelet(record.source)}
     if set(state.manifest_uids.values()) - theirs:
-        yield "the UIDs generated for manifests: the kubelet generates its own and treats those pods as new"
+        yield "the UIDs generated for manifests: the kubelet generates new UIDs and treats those pods as new"
 
 
 def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
     """Yield the running pods that a kubelet with `full-pcpus-only` terminates at startup with SMTAlignmentError.
 
-    The kubelet (observed with 1.34) admits each pod as if it were new: the request must be a whole number of cores, and
-    that many CPUs must be free in addition to the pod's current ones.
+    The kubelet (observed with 1.34) admits each pod as if it were new. The request must be a whole number of cores.
+    The same number of CPUs must also be free, not counting the pod's current CPUs.
     """
     if not parse_bool(state.policy.cpu_options.get(FULL_PCPUS_ONLY, "false")):
         return
@@ -204,7 +205,7 @@ def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
 
 
 def _predict_kubelet_startup_failures(state: State, cpu: CPUState) -> Iterator[str]:
-    """Yield the kubelet's startup checks that this state would fail, as far as they can be predicted."""
+    """Yield the predictable reasons why the kubelet would reject this state at startup."""
     if state.policy.cpu_policy != "static":
         return
     held = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
@@ -219,7 +220,7 @@ def _predict_kubelet_startup_failures(state: State, cpu: CPUState) -> Iterator[s
     expected = state.policy.online - reserved if strict else state.policy.online
     known = cpu.default | held | union(cpu.pod_entries.values())
     if known != expected:
-        yield f"CPUs {_symmetric_difference(known, expected)} are in the checkpoint but not online, or vice versa"
+        yield f"the checkpoint's CPUs and the online CPUs differ in {format_cpus(_symmetric_difference(known, expected))}"
 
 
 def _symmetric_difference(one: CPUSet, other: CPUSet) -> CPUSet:
@@ -269,7 +270,7 @@ def read_files(
     notes += [
         f"{name}: {newer}, which will be ignored"
         for name, data in files.items()
-        if (newer := _unknown_fields_message(data))
+        if (newer := _describe_unknown_fields(data))
     ]
     found = allocations(allocated) if allocated is not None else {}
     return Imported(grants, cpu_policy, memory_policy, found, tuple(notes))
@@ -286,7 +287,7 @@ _DAMAGED_FILE_HINT = (
 )
 
 
-def _unknown_fields_message(data: bytes) -> str:
+def _describe_unknown_fields(data: bytes) -> str:
     """Return a message that names the file's unknown fields, or "" if it has none."""
     try:
         members = json.loads(data)
@@ -299,7 +300,7 @@ def _unknown_fields_message(data: bytes) -> str:
 def _read_verified_checkpoint(name: str, data: bytes, *, accept_unverified: bool) -> Reading:
     reading = _READERS[name](data)
     if reading.verdict in (ChecksumResult.DAMAGED, ChecksumResult.UNREADABLE):
-        newer = _unknown_fields_message(data)
+        newer = _describe_unknown_fields(data)
         text = f"{name}{f' (version {reading.version})' if reading.version else ''}: {reading.verdict}: {reading.why}"
         raise CheckpointError(
             f"{text}; {newer}" if newer else text,

@@ -75,13 +75,13 @@ def guess_manager(name: str, data: bytes) -> str:
 def view(manager: str, data: bytes) -> CheckpointView:
     """Parse a state file of the given manager for display. Errors are reported in the result, not raised."""
     if manager == "pinfold":
-        return _view_pinfold_state(data)
+        return _parse_pinfold_state(data)
     reading = _KUBELET_READERS[manager](data)
     note = "the fields for older kubelets differ from data" if reading.inline_differs else ""
     return CheckpointView(manager, reading.version, reading.verdict, reading.why, note, reading.fields)
 
 
-def _view_pinfold_state(data: bytes) -> CheckpointView:
+def _parse_pinfold_state(data: bytes) -> CheckpointView:
     try:
         pinfold_state.decode(data)
     except pinfold_state.NewerStateError as error:

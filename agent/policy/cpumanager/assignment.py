@@ -28,14 +28,15 @@ class PickOptions:
     """The options for CPU selection, derived from those of the static policy."""
 
     distribute_across_numa: bool = False  # an even share from each of several NUMA nodes
-    distribute_across_cores: bool = False  # no whole cores: single threads by ascending id inside a socket
+    distribute_across_cores: bool = False  # take single threads by ascending id within a socket, instead of whole cores
     prefer_uncore: bool = False  # consider uncore caches before cores; packed selection only
-    cpu_group_size: int = 1  # CPUs that stay together when distributing: the SMT width with full-pcpus-only, else 1
+    # the number of CPUs that are distributed as one unit: the SMT width with full-pcpus-only, else 1
+    cpu_group_size: int = 1
     spread_by_topology: bool = False  # `distribute_across_cores` as in Kubernetes 1.38: one thread per core first
 
 
 class NotEnoughCPUs(AgentError):  # noqa: N818 - a negative result, not a failure
-    """Fewer CPUs are free than requested. The text is the kubelet's."""
+    """Fewer CPUs are free than requested. The error message matches the kubelet's."""
 
     exit_status = 1
     hint = "request fewer CPUs, or wait for other pods to terminate"
@@ -88,11 +89,11 @@ def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptio
 
 
 def _take_full_first_topology_level(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_fully_free_groups(_sort_first_topology_level(topology, free), free, need)
+    return _take_whole_free_cpu_groups(_sort_first_topology_level(topology, free), free, need)
 
 
 def _take_full_second_topology_level(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_fully_free_groups(_sort_second_topology_level(topology, free), free, need)
+    return _take_whole_free_cpu_groups(_sort_second_topology_level(topology, free), free, need)
 
 
 def _take_cpus_by_uncore_cache(topology: CPUTopology, free: int, need: int) -> int:
@@ -106,7 +107,7 @@ def _take_cpus_by_uncore_cache(topology: CPUTopology, free: int, need: int) -> i
     if topology.without_uncore:
         order.sort(key=topology.without_uncore.__contains__)
     caches = (uncore for uncore in order if uncore not in topology.without_uncore)
-    taken = _take_fully_free_groups(caches, free, need) if need >= topology.cpus_per_uncore else 0
+    taken = _take_whole_free_cpu_groups(caches, free, need) if need >= topology.cpus_per_uncore else 0
     free, need = free & ~taken, need - taken.bit_count()
     for uncore in order if need else ():
         part = _take_cpus_from_one_uncore_cache(topology.cores_of[uncore], free, need)
@@ -116,7 +117,7 @@ def _take_cpus_by_uncore_cache(topology: CPUTopology, free: int, need: int) -> i
 
 
 def _take_full_cores(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_fully_free_groups(_sort_available_cores(topology, free), free, need)
+    return _take_whole_free_cpu_groups(_sort_available_cores(topology, free), free, need)
 
 
 def _take_threads_core_by_core(topology: CPUTopology, free: int, need: int) -> int:
@@ -130,17 +131,19 @@ def _take_threads_socket_by_socket(topology: CPUTopology, free: int, need: int) 
 def _take_threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
     """Select, socket by socket, the first free thread of every core and then the second (kubernetes/kubernetes#140766)."""
 
-    def threads(socket: int) -> Iterator[int]:
+    def interleave_core_threads(socket: int) -> Iterator[int]:
         loose = (core & free for _, core in sorted(topology.core_masks.items()) if core & socket & free)
         rounds = zip_longest(*(CPUSet(core) for core in sorted(loose, key=int.bit_count)))
         return (1 << cpu for cpus in rounds for cpu in cpus if cpu is not None)
 
     return _take_individual_cpus(
-        (cpu for socket in _sort_available_sockets(topology, free) for cpu in threads(socket)), free, need
+        (cpu for socket in _sort_available_sockets(topology, free) for cpu in interleave_core_threads(socket)),
+        free,
+        need,
     )
 
 
-def _take_fully_free_groups(elements: Iterable[int], free: int, need: int) -> int:
+def _take_whole_free_cpu_groups(elements: Iterable[int], free: int, need: int) -> int:
     """Select the CPU groups (sockets, NUMA nodes, caches or cores) that are entirely free and fit the remaining need."""
     taken = 0
     for element in elements:
@@ -272,7 +275,7 @@ def _pick_distributed(topology: CPUTopology, free: int, need: int, options: Pick
             split = best_split(counts, width, groups, group_size)
             if split is not None:
                 per_node = zip(nodes, split, strict=True)
-                return _take_share_from_each_numa_node(topology, free, per_node, groups // width, options)
+                return _take_cpus_from_each_numa_node(topology, free, per_node, groups // width, options)
     return _pick_packed(topology, free, need, options)
 
 
@@ -291,7 +294,7 @@ def _numa_node_counts_to_try(
     return chain(range(floor, most + 1), range(floor - 1, least - 1, -1))
 
 
-def _take_share_from_each_numa_node(
+def _take_cpus_from_each_numa_node(
     topology: CPUTopology, free: int, split: Iterable[tuple[int, int]], share: int, options: PickOptions
 ) -> int:
     """Select CPUs from each NUMA node: first its even share, then any additional CPU groups one by one.

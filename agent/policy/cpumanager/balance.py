@@ -27,7 +27,9 @@ from functools import cache, cached_property
 from heapq import heapify, heapreplace
 from math import isqrt
 
-MAX_WORK = 500_000  # steps, about 0.1 s; 12 nodes take at most 250,000 (792 combinations of 7 x 252, and bounds)
+# The limit on search steps, about 0.1 s. 12 NUMA nodes need at most 250,000 (792 combinations of 7 nodes at 252 steps
+# each, plus the bounds).
+MAX_WORK = 500_000
 _NEVER = 1 << 62  # the cost of an impossible split; far above any real cost
 
 
@@ -65,16 +67,17 @@ class _BalanceScoreConverter:
 
     nodes: int
     group_size: int
-    squares: int  # sum of squared free counts before
-    free_after: int  # sum of free counts afterwards
+    squares: int  # the sum of the squared free CPU counts before the allocation
+    free_after: int  # the total number of free CPUs after the allocation
 
     @cached_property
-    def _base_squared_deviation(self) -> int:
-        mean = (2000 * self.free_after + self.nodes) // (2 * self.nodes)  # rounded to thousandths before it is used
+    def _squared_deviation_at_zero_cost(self) -> int:
+        # the mean is rounded to thousandths before it is used
+        mean = (2000 * self.free_after + self.nodes) // (2 * self.nodes)
         return 1_000_000 * self.squares - 2000 * mean * self.free_after + self.nodes * mean**2
 
-    def score(self, cost: int) -> int:
-        deviations = self._base_squared_deviation + 1_000_000 * self.group_size * cost
+    def cost_to_score(self, cost: int) -> int:
+        deviations = self._squared_deviation_at_zero_cost + 1_000_000 * self.group_size * cost
         return (isqrt(4 * deviations // self.nodes) + 1) // 2
 
     def max_cost_for_score(self, score: int) -> int:
@@ -82,11 +85,11 @@ class _BalanceScoreConverter:
         if score < 0:
             return -_NEVER
         deviations = (self.nodes * (2 * score + 1) ** 2 - 1) // 4
-        return (deviations - self._base_squared_deviation) // (1_000_000 * self.group_size)
+        return (deviations - self._squared_deviation_at_zero_cost) // (1_000_000 * self.group_size)
 
-    def max_tied_cost(self, cost: int) -> int:
+    def max_cost_with_same_score(self, cost: int) -> int:
         """Return the largest cost that has the same score as `cost`."""
-        return self.max_cost_for_score(self.score(cost))
+        return self.max_cost_for_score(self.cost_to_score(cost))
 
 
 class _NUMACombinationSearch:
@@ -108,8 +111,8 @@ class _NUMACombinationSearch:
         """Run the search, and return how many CPU groups each chosen NUMA node provides on top of the even share."""
         by_count = sorted(range(len(self._counts)), key=lambda index: -self._counts[index])
         self._best = sorted(by_count[: self._width])
-        self._best_cost = self._cost(self._best)
-        self._limit = self._scale.max_tied_cost(self._best_cost)  # an earlier combination wins a tie
+        self._best_cost = self._min_combination_cost(self._best)
+        self._limit = self._scale.max_cost_with_same_score(self._best_cost)  # an earlier combination wins a tie
         self._search_combinations(0, [])
         extras = self._assign_remaining_cpu_groups(self._best, self._best_cost)
         return {index: extras.get(index, 0) for index in self._best}
@@ -117,10 +120,10 @@ class _NUMACombinationSearch:
     def _search_combinations(self, start: int, chosen: list[int]) -> None:
         missing = self._width - len(chosen)
         if not missing:
-            cost = self._cost(chosen)
+            cost = self._min_combination_cost(chosen)
             if cost <= self._limit:
                 self._best, self._best_cost = chosen, cost
-                self._limit = self._scale.max_cost_for_score(self._scale.score(cost) - 1)
+                self._limit = self._scale.max_cost_for_score(self._scale.cost_to_score(cost) - 1)
             return
         prefix = [self._counts[index] for index in chosen]
         before = None
@@ -135,14 +138,14 @@ class _NUMACombinationSearch:
             if self._cost_lower_bound([*prefix, count, *self._largest[index + 1][: missing - 1]]) <= self._limit:
                 self._search_combinations(index + 1, [*chosen, index])
 
-    def _even_share_cost(self, counts: Sequence[int]) -> int:
+    def _even_split_cost(self, counts: Sequence[int]) -> int:
         """Return the balance cost of taking an equal number of CPUs from NUMA nodes with these free CPU counts."""
         return self._share * (self._width * self._size * self._share - 2 * sum(counts))
 
     def _cost_lower_bound(self, counts: Sequence[int]) -> int:
         """Return a lower bound for the balance cost of any distribution over NUMA nodes with these free CPU counts."""
         taken = self._share * self._size
-        return self._even_share_cost(counts) + _greedy_cost_bound(
+        return self._even_split_cost(counts) + _greedy_cost_bound(
             [count - taken for count in counts], self._left, self._size
         )
 
@@ -152,15 +155,15 @@ class _NUMACombinationSearch:
         able = [index for index in chosen if self._counts[index] - taken >= self._size]
         return able, _Remainder([self._counts[index] - taken for index in able], self._left, self._size)
 
-    def _cost(self, chosen: Sequence[int]) -> int:
+    def _min_combination_cost(self, chosen: Sequence[int]) -> int:
         """Return the lowest balance cost of distributing the CPUs over these NUMA nodes, up to the kubelet's rounding."""
         counts = [self._counts[index] for index in chosen]
         if not self._left:
-            return self._even_share_cost(counts)
-        base = self._even_share_cost(counts)
+            return self._even_split_cost(counts)
+        base = self._even_split_cost(counts)
         _, remainder = self._create_remainder_search(chosen)
         self._work += remainder.work
-        return base + remainder.lowest_cost(self._scale.max_tied_cost(self._cost_lower_bound(counts)) - base)
+        return base + remainder.lowest_cost(self._scale.max_cost_with_same_score(self._cost_lower_bound(counts)) - base)
 
     def _assign_remaining_cpu_groups(self, chosen: Sequence[int], cost: int) -> Mapping[int, int]:
         """Distribute the remainder of the even split, and return the extra CPU groups per NUMA node.
@@ -170,8 +173,8 @@ class _NUMACombinationSearch:
         if not self._left:
             return {}
         able, remainder = self._create_remainder_search(chosen)
-        base = self._even_share_cost([self._counts[index] for index in chosen])
-        return dict(zip(able, remainder.first(self._scale.max_tied_cost(cost) - base), strict=True))
+        base = self._even_split_cost([self._counts[index] for index in chosen])
+        return dict(zip(able, remainder.first(self._scale.max_cost_with_same_score(cost) - base), strict=True))
 
 
 def _greedy_cost_bound(spare: Sequence[int], left: int, group_size: int) -> int:
@@ -202,20 +205,20 @@ class _Remainder:
         self._left = left
         self._size = group_size
         self._groups = [cpus // group_size for cpus in spare]
-        self._lowest_by_rounds = cache(self._lowest_cost_for_rounds)
-        self._cached_subset_cost = cache(self._subset_cost)
+        self._lowest_by_rounds = cache(self._min_round_robin_cost)
+        self._cached_subset_cost = cache(self._min_node_subset_cost)
 
     @property
     def work(self) -> int:
         """The maximum number of steps that `lowest_cost` takes."""
-        return len(self._spare) * self._left * len(self._possible_round_counts)
+        return len(self._spare) * self._left * len(self._round_robin_pass_counts)
 
     def lowest_cost(self, enough: int) -> int:
         """Return the lowest balance cost of any subset of NUMA nodes. Stop early at a cost of `enough` or less."""
         cost = _NEVER
         if len(self._spare) >= self._left:
             cost = self._left * self._size - 2 * sum(sorted(self._spare)[-self._left :])
-        for rounds in self._possible_round_counts:
+        for rounds in self._round_robin_pass_counts:
             if cost <= enough:
                 break
             cost = min(cost, self._lowest_by_rounds(rounds))
@@ -223,20 +226,22 @@ class _Remainder:
 
     def first(self, limit: int) -> Sequence[int]:
         """Return the first remainder distribution (CPU groups per NUMA node) with cost <= `limit`. One must exist."""
-        givers = self._find_subset_with_one_group_per_node(limit)
+        givers = self._find_single_pass_distribution(limit)
         if givers is not None:
             return givers
         for members in range(min(len(self._spare), self._left - 1), 0, -1):
-            given = self._find_subset_of_size(members, limit)
+            given = self._find_distribution_by_node_count(members, limit)
             if given is not None:
                 return given
-        raise AssertionError(f"cannot take {self._left} groups of {self._size} from {self._spare} within {limit}")
+        raise AssertionError(
+            f"no distribution of {self._left} groups of {self._size} CPUs over free CPU counts {self._spare} costs {limit} or less"
+        )
 
     @property
-    def _possible_round_counts(self) -> range:
+    def _round_robin_pass_counts(self) -> range:
         return range(1, min(self._left, max(self._groups)) + 1)
 
-    def _find_subset_with_one_group_per_node(self, limit: int) -> Sequence[int] | None:
+    def _find_single_pass_distribution(self, limit: int) -> Sequence[int] | None:
         """Find the first distribution that takes at most one CPU group per NUMA node and costs at most `limit`.
 
         Returns the groups per node, or None.
@@ -262,7 +267,7 @@ class _Remainder:
                     break
         return given
 
-    def _possible_node_contributions(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
+    def _possible_cpu_group_counts(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
         """Return the numbers of CPU groups that a NUMA node can contribute to the round-robin distribution.
 
         Each item is (number of groups, whether the final partial round continues to the next node).
@@ -272,10 +277,10 @@ class _Remainder:
             return [(groups, more)]
         return [(rounds + 1, True), (rounds, False)] if more else [(rounds, False)]
 
-    def _cost(self, place: int, groups: int) -> int:
+    def _node_balance_cost(self, place: int, groups: int) -> int:
         return groups * (self._size * groups - 2 * self._spare[place])
 
-    def _lowest_cost_for_rounds(self, rounds: int) -> int:
+    def _min_round_robin_cost(self, rounds: int) -> int:
         """Return the lowest balance cost of a round-robin distribution with `rounds` full rounds and one partial round.
 
         Uses dynamic programming from the last NUMA node to the first. Two tables map a CPU group count to its cost:
@@ -284,10 +289,10 @@ class _Remainder:
         going_on = ended = [0] + [_NEVER] * self._left
         for place in reversed(range(len(self._spare))):
             groups = min(self._groups[place], rounds)
-            cost = self._cost(place, groups)
+            cost = self._node_balance_cost(place, groups)
             taken = [min(skip, take + cost) for skip, take in zip(ended[groups:], ended, strict=False)]
             if self._groups[place] > rounds:
-                one_more = self._cost(place, groups + 1)
+                one_more = self._node_balance_cost(place, groups + 1)
                 best = [
                     min(skip, take + one_more) for skip, take in zip(going_on[groups + 1 :], going_on, strict=False)
                 ]
@@ -299,26 +304,26 @@ class _Remainder:
             ended = ended[:groups] + taken
         return going_on[self._left]
 
-    def _subset_cost(self, start: int, members: int, left: int, rounds: int, more: bool) -> int:
+    def _min_node_subset_cost(self, start: int, members: int, left: int, rounds: int, more: bool) -> int:
         """Return the lowest cost of taking `left` groups from exactly `members` nodes at index `start` or later."""
         if not members:
             return _NEVER if left else 0
         if len(self._spare) - start < members or not members <= left <= members * (rounds + 1):
             return _NEVER
         cost = self._cached_subset_cost(start + 1, members, left, rounds, more)
-        for groups, goes_on in self._possible_node_contributions(start, rounds, more):
+        for groups, goes_on in self._possible_cpu_group_counts(start, rounds, more):
             rest = self._cached_subset_cost(start + 1, members - 1, left - groups, rounds, goes_on)
-            cost = min(cost, rest + self._cost(start, groups))
+            cost = min(cost, rest + self._node_balance_cost(start, groups))
         return cost
 
-    def _find_subset_of_size(self, members: int, limit: int) -> Sequence[int] | None:
+    def _find_distribution_by_node_count(self, members: int, limit: int) -> Sequence[int] | None:
         """Find the first assignment that uses exactly `members` NUMA nodes and costs at most `limit`.
 
         Returns the CPU groups per node, or None. `members` must be less than the number of remaining groups.
         """
         alive = [
             _PartialNodeSubset(members, self._left, rounds, True, limit, ())
-            for rounds in self._possible_round_counts
+            for rounds in self._round_robin_pass_counts
             if self._lowest_by_rounds(rounds) <= limit
             and self._cached_subset_cost(0, members, self._left, rounds, True) <= limit
         ]
@@ -327,8 +332,8 @@ class _Remainder:
         for place in range(len(self._spare)):
             taking = []
             for state in alive:
-                for groups, goes_on in self._possible_node_contributions(place, state.rounds, state.more):
-                    allowed = state.allowed - self._cost(place, groups)
+                for groups, goes_on in self._possible_cpu_group_counts(place, state.rounds, state.more):
+                    allowed = state.allowed - self._node_balance_cost(place, groups)
                     rest = (state.members - 1, state.left - groups, state.rounds, goes_on)
                     if self._cached_subset_cost(place + 1, *rest) <= allowed:
                         taking.append(_PartialNodeSubset(*rest, allowed, (*state.given, groups)))
@@ -345,9 +350,9 @@ class _Remainder:
 class _PartialNodeSubset:
     """A partial subset of NUMA nodes, built node by node during the remainder search."""
 
-    members: int  # nodes still to choose
-    left: int  # groups still to take
-    rounds: int  # full rounds that its nodes take part in
-    more: bool  # whether the partial round after them continues
+    members: int  # the number of NUMA nodes still to choose
+    left: int  # the number of CPU groups still to distribute
+    rounds: int  # the number of full round-robin passes over the subset
+    more: bool  # whether the final partial pass continues to the next node
     allowed: int  # the cost limit for the remaining nodes
-    given: tuple[int, ...]  # groups per node so far
+    given: tuple[int, ...]  # the CPU groups assigned to each node so far

@@ -41,11 +41,11 @@ def grow(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, affinity: 
 def _choose_enlarged_cpuset(
     manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
 ) -> CPUSet:
-    ideal = _cpus_if_newly_admitted(manager, usable, held, count, affinity)
+    ideal = _simulate_fresh_allocation(manager, usable, held, count, affinity)
     if ideal is not None and held <= ideal:
         return ideal
     if ideal is not None and manager.options.distribute_across_numa:
-        spread = _grow_on_each_numa_node(manager, usable, held, ideal)
+        spread = _add_cpus_per_numa_node(manager, usable, held, ideal)
         if spread is not None:
             return spread
     return held | _take_nearest_cpus(manager, usable, held, count, affinity)
@@ -64,7 +64,7 @@ def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUS
     return grow(manager, held - kept, kept, total - len(kept), numa_nodes_of(manager.topology, kept))
 
 
-def _cpus_if_newly_admitted(
+def _simulate_fresh_allocation(
     manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
 ) -> CPUSet | None:
     """Dry-run a fresh CPU allocation at the container's new size. Return the CPUs, or None on failure."""
@@ -74,7 +74,7 @@ def _cpus_if_newly_admitted(
         return None
 
 
-def _grow_on_each_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
+def _add_cpus_per_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
     """Grow the cpuset `held` until it has as many CPUs on each NUMA node as `ideal`.
 
     Returns None if `held` already has more CPUs than `ideal` on some node.
@@ -106,11 +106,11 @@ def _candidate_cpusets_nearest_first(
     """Yield the CPU sets to take additional CPUs from, starting with those closest to the container's current CPUs."""
     topology = manager.topology
     within = affine_cpus(manager, affinity) if affinity is not None else usable
-    own_cores = _cpus_of_overlapping_groups(topology.core_masks.values(), held)
+    own_cores = _expand_to_topology_boundaries(topology.core_masks.values(), held)
     levels = [topology.numa_masks, topology.socket_masks]
     if manager.options.prefer_uncore:
         levels.insert(0, topology.uncore_masks)
-    surroundings = [_cpus_of_overlapping_groups(masks.values(), held) for masks in levels]
+    surroundings = [_expand_to_topology_boundaries(masks.values(), held) for masks in levels]
     if manager.options.distribute_across_cores:
         yield from ((within & region) - own_cores for region in surroundings)  # a separate core for every CPU
         yield within - own_cores
@@ -121,7 +121,7 @@ def _candidate_cpusets_nearest_first(
     yield usable
 
 
-def _cpus_of_overlapping_groups(masks: Iterable[int], held: CPUSet) -> CPUSet:
+def _expand_to_topology_boundaries(masks: Iterable[int], held: CPUSet) -> CPUSet:
     """Return all CPUs of the cores, caches, NUMA nodes or sockets in `masks` that overlap `held`."""
     result = 0
     for mask in masks:

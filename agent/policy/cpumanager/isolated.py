@@ -15,7 +15,7 @@ from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerKind, Pod,
 from agent.model.state import CPUState
 from agent.policy.cpumanager.static import CPUManager
 
-POD = ""  # in place of a container's name: the pod-level allocation
+POD = ""  # used instead of a container name for the pod-level allocation
 _BOOLEANS = {"true": True, "false": False}
 
 
@@ -26,7 +26,7 @@ class _ExclusiveCPURequest:
     name: str
     count: int
     is_lasting: bool  # False for an init container, whose CPUs later containers can reuse
-    kinds: tuple[CPUSet, ...]  # the kinds that it accepts, the preferred one first
+    kinds: tuple[CPUSet, ...]  # the acceptable CPU pools (ordinary, isolated), in order of preference
 
 
 def requests_isolated_cpus(pod: Pod, container: str) -> bool | None:
@@ -60,19 +60,21 @@ def ordinary_or_isolated_choices(
     spare = {**room, ordinary: min(room[ordinary], len(free - manager.isolated) - min_shared)}
     dead_ends: set[tuple[int, int]] = set()
 
-    def fitting(index: int, left: Mapping[CPUSet, int]) -> Iterator[dict[str, CPUSet]]:
+    def generate_feasible_assignments(index: int, left: Mapping[CPUSet, int]) -> Iterator[dict[str, CPUSet]]:
         if index == len(requests):
             yield {}
         elif (index, left[isolated]) not in dead_ends:
             request, found = requests[index], False
             for kind in (kind for kind in request.kinds if request.count <= left[kind]):
-                for rest in fitting(index + 1, {**left, kind: left[kind] - request.count * request.is_lasting}):
+                for rest in generate_feasible_assignments(
+                    index + 1, {**left, kind: left[kind] - request.count * request.is_lasting}
+                ):
                     found = True
                     yield {request.name: kind, **rest}
             if not found:
                 dead_ends.add((index, left[isolated]))
 
-    yield from fitting(0, spare)
+    yield from generate_feasible_assignments(0, spare)
     if (0, spare[isolated]) in dead_ends:
         yield {each.name: max(each.kinds, key=room.__getitem__) for each in requests}
 
@@ -93,20 +95,24 @@ def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, 
     """
     ordinary, isolated = manager.kinds
 
-    def kinds(wish: bool | None, by_default: bool) -> tuple[CPUSet, ...]:
+    def cpu_pools_by_preference(wish: bool | None, by_default: bool) -> tuple[CPUSet, ...]:
         if wish is False:
             return (ordinary,)
         return (isolated, ordinary) if wish or by_default else (ordinary, isolated)
 
     if POD in counts:
         wishes = {requests_isolated_cpus(pod, each.name) for each in pod.containers} - {None}
-        return [_ExclusiveCPURequest(POD, counts[POD], True, kinds(all(wishes) if wishes else None, counts[POD] == 1))]
+        return [
+            _ExclusiveCPURequest(
+                POD, counts[POD], True, cpu_pools_by_preference(all(wishes) if wishes else None, counts[POD] == 1)
+            )
+        ]
     requests: list[_ExclusiveCPURequest] = []
     for container in reversed(pod.containers):
         if count := counts.get(container.name):
             is_lasting = container.kind is not ContainerKind.INIT
             by_default = count == 1 and (is_lasting or any(each.kinds[0] == isolated for each in requests))
-            accepted = kinds(requests_isolated_cpus(pod, container.name), by_default)
+            accepted = cpu_pools_by_preference(requests_isolated_cpus(pod, container.name), by_default)
             requests.insert(0, _ExclusiveCPURequest(container.name, count, is_lasting, accepted))
     return requests
 
@@ -120,11 +126,12 @@ def ordinary_and_isolated_cpu_needs(
     """
     sets = list(sets)
 
-    def part(kind: CPUSet, held: CPUSet, total: int) -> int:
+    def cpus_needed_from_pool(kind: CPUSet, held: CPUSet, total: int) -> int:
         return len(held & kind) + (total - len(held) if manager.kind_of(held) == kind else 0)
 
     return [
-        (kind, most_at_once((life, part(kind, held, total)) for life, held, total in sets)) for kind in manager.kinds
+        (kind, most_at_once((life, cpus_needed_from_pool(kind, held, total)) for life, held, total in sets))
+        for kind in manager.kinds
     ]
 
 
@@ -147,5 +154,7 @@ def describe_missing_load_balancing(manager: CPUManager | None, cpu: CPUState, p
         if isolated and isolated != cpus:
             texts.append(f"container {name} mixes isolated CPUs {isolated} with ordinary ones, so recreate the pod")
         elif len(isolated) > 1:
-            texts.append(f"container {name} has isolated CPUs {isolated}, so it must pin its threads itself")
+            texts.append(
+                f"container {name} has isolated CPUs {isolated}, so the application must set the CPU affinity of each thread"
+            )
     return f"the kernel does not balance threads across isolated CPUs: {'; '.join(texts)}" if texts else ""

@@ -35,7 +35,8 @@ class CPUManager:
     options: StaticOptions
     reserved: CPUSet  # never allocated exclusively
     reserved_physical: CPUSet  # the reserved CPUs and their SMT siblings
-    isolated: CPUSet = field(default_factory=CPUSet)  # never shared, see isolated.py; may include offline CPUs
+    # isolated CPUs are never in the shared pool (see isolated.py); may include offline CPUs
+    isolated: CPUSet = field(default_factory=CPUSet)
 
     def free(self, cpu: CPUState) -> CPUSet:
         """Return the shared pool, plus the assignable isolated CPUs that are not allocated."""
@@ -90,7 +91,7 @@ class CPUManager:
 
     @property
     def uneven_cores(self) -> bool:
-        """Whether cores differ in size (hybrid chips, offline siblings), which makes averages meaningless."""
+        """Whether cores have different thread counts (hybrid CPUs, offline SMT siblings), so that averages do not apply."""
         return self.topology.uneven_cores
 
 
@@ -207,7 +208,7 @@ def affine_cpus(manager: CPUManager, affinity: NodeMask) -> CPUSet:
     for node in node_ids(affinity):
         mask |= topology.numa_masks.get(node, 0)
     if manager.options.align_by_socket:
-        # the hint is widened to whole sockets, so that a socket's other nodes come before another socket
+        # widen the hint to whole sockets, so that NUMA nodes of the same socket are used before those of other sockets
         mask = sum(cpus for cpus in topology.socket_masks.values() if cpus & mask)
     return CPUSet(mask)
 

@@ -45,7 +45,7 @@ def replace_blocks(
         raise AllocationError("[memorymanager] failed to find NUMA nodes to extend the current topology hint")
     if affinity is not None and affinity.preferred and not extended.preferred:
         raise AllocationError("[memorymanager] failed to find the extended preferred hint")
-    # a hint always has enough memory and respects the groups
+    # every hint has enough memory and is compatible with the existing NUMA node groups
     return place(machine, request, extended.affinity or 0, {})
 
 
@@ -53,11 +53,11 @@ def _can_allocate_on_nodes(machine: MachineState, request: Request, nodes: NodeM
     return (
         has_free(machine, request, nodes)
         and not breaks_groups(machine, nodes)
-        and not _is_one_node_of_numa_group(machine, nodes)
+        and not _is_member_of_multi_numa_group(machine, nodes)
     )
 
 
-def _is_one_node_of_numa_group(machine: MachineState, nodes: NodeMask) -> bool:
+def _is_member_of_multi_numa_group(machine: MachineState, nodes: NodeMask) -> bool:
     """Return whether `nodes` is a single NUMA node that belongs to a multi-node group in use."""
     return nodes.bit_count() == 1 and any(
         machine[node].assignments > 0 and machine[node].cells.bit_count() > 1 for node in bits(nodes)

@@ -17,7 +17,8 @@ from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.refusal import AllocationError
 
-HUGEPAGES_IN_USE = "HugepagesInUse"  # the reason of an admission with fewer free hugepages than were allocated
+# the reason recorded when a pod is admitted although too few hugepages are actually free
+HUGEPAGES_IN_USE = "HugepagesInUse"
 
 
 class FreeHugepagesRule(StrEnum):

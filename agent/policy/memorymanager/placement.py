@@ -54,7 +54,7 @@ def allocate_memory(
     if breaks_groups(machine, nodes):
         raise AllocationError(
             "[memorymanager] preferred hint violates NUMA node allocation",
-            hint=f"{_GROUP_RULE}; with topologyManagerPolicy: none the memory manager chooses the nodes itself",
+            hint=f"{_GROUP_RULE}; set topologyManagerPolicy: none to let the memory manager choose the NUMA nodes",
         )
     return place(machine, request, nodes, reusable)
 
@@ -66,7 +66,7 @@ def check_page_sizes(machine: MachineState, request: Request) -> None:
         if size and resource not in known:
             raise AllocationError(
                 f"[memorymanager] no NUMA node has {resource}",
-                hint=f"this machine lists: {', '.join(sorted(known))}; other page sizes are set up at boot",
+                hint=f"request a resource that this machine has ({', '.join(sorted(known))}), or configure the hugepage size at boot",
             )
 
 
@@ -112,6 +112,6 @@ def _describe_shortfall(machine: MachineState, request: Mapping[str, int]) -> st
     parts = []
     for resource, size in sorted(request.items()):
         free = ", ".join(f"{_free_bytes(machine, 1 << node, resource)} on NUMA node {node}" for node in sorted(machine))
-        parts.append(f"{resource}: requested {size} bytes; free: {free}")
+        parts.append(f"{size} bytes of {resource} were requested, and the free bytes are {free}")
     enough = all(size <= _free_bytes(machine, node_mask(machine), resource) for resource, size in request.items())
     return "; ".join([*parts, _GROUP_RULE] if enough else parts)

@@ -47,7 +47,7 @@ def reserve(machine: Machine, reserved: Mapping[int, Request], node_allocatable:
             known = ", ".join(map(str, machine.numa_nodes))
             raise MemoryReservationError(
                 f"the reserved memory configuration references a NUMA node {node} that does not exist on this machine",
-                hint=f"NUMA nodes of this machine: {known}",
+                hint=f"in reservedMemory, use only the NUMA nodes of this machine: {known}",
             )
         for resource, amount in reserved[node].items():
             totals[resource] = totals.get(resource, 0) + amount

@@ -81,7 +81,7 @@ def count(fresh: MachineState, memory: MemoryState) -> Count:
                 cells[node] |= mask
             sizes[mask, block.type] = sizes.get((mask, block.type), 0) + block.size
     reserved: dict[tuple[int, str], int] = {}
-    # single-node blocks first, because their memory is unavailable to groups
+    # charge single-node blocks first, because multi-node blocks cannot use that memory
     for (mask, resource), size in sorted(sizes.items(), key=lambda item: item[0][0].bit_count()):
         nodes = list(node_ids(mask))
         taken = {node: reserved.get((node, resource), 0) for node in nodes}
@@ -157,17 +157,19 @@ class PodMemoryByNUMANode:
         nodes = self._nodes.update(lambda uid: nodes_of(charged_blocks(memory, uid)), held)
         spanned = union_of(mask for mask in set(nodes.values()) if mask.bit_count() > 1)
         shared = (
-            pod_splits(_restrict_to_pods(memory, [uid for uid in nodes if nodes[uid] & spanned]), order)
+            pod_splits(_filter_memory_state_by_pods(memory, [uid for uid in nodes if nodes[uid] & spanned]), order)
             if spanned
             else {}
         )
         self._shared = {uid: self._shared[uid] if self._shared.get(uid) == now else now for uid, now in shared.items()}
         return self._splits.update(
-            lambda uid: shared.get(uid) or pod_splits(_restrict_to_pods(memory, [uid]), ())[uid], held, self._shared
+            lambda uid: shared.get(uid) or pod_splits(_filter_memory_state_by_pods(memory, [uid]), ())[uid],
+            held,
+            self._shared,
         )
 
 
-def _restrict_to_pods(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
+def _filter_memory_state_by_pods(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
     """Return the memory state with the same tables, but only these pods' blocks."""
     return MemoryState(
         memory.machine,

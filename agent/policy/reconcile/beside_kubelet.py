@@ -25,7 +25,7 @@ _PERMANENT_REASONS = ("exclusiveness_changed", "cpu_manager_policy_none")
 PAUSED = "Paused"
 PAUSED_MESSAGE = "no new exclusive CPUs or memory are allocated while the agent is paused"
 PAUSED_HINT = "resume with `pinfold pause --off`"
-CRITICAL_PRIORITY = 2_000_000_000  # scheduling SystemCriticalPriority, that of system-cluster-critical
+CRITICAL_PRIORITY = 2_000_000_000  # Kubernetes' SystemCriticalPriority, the priority of system-cluster-critical
 _CRITICAL_CLASSES = ("system-cluster-critical", "system-node-critical")
 _STATIC_POD_ANNOTATIONS = (
     "kubernetes.io/config.mirror",
@@ -75,10 +75,10 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
 
 def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
     """Sync the record's sizes and resize state from the pod status. The kubelet is authoritative for both."""
-    wanted = _with_last_confirmed_resources(wanted, record.pod)
+    wanted = _revert_unconfirmed_resources(wanted, record.pod)
     before, reported = record.resize, wanted.resize
     listed = wanted.pod if wanted.pod.status.qos_class else replace(wanted.pod, status=record.pod.status)
-    pod = record.pod if same_sizes(record.pod, listed) and _same_qos_class(record.pod, listed) else listed
+    pod = record.pod if same_sizes(record.pod, listed) and _has_same_qos_class(record.pod, listed) else listed
     edited = not same_sizes(before.desired or record.pod, reported.desired or wanted.pod)
     waited = before.desired is not None
     resize = replace(
@@ -91,25 +91,25 @@ def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> P
     return replace(record, pod=pod, resize=resize)
 
 
-def _with_last_confirmed_resources(wanted: DesiredPod, known: Pod) -> DesiredPod:
+def _revert_unconfirmed_resources(wanted: DesiredPod, known: Pod) -> DesiredPod:
     """Return the desired pod, falling back to the last known sizes where the kubelet has not confirmed new ones."""
     if not wanted.unconfirmed:
         return wanted
     kept = {each.name: each for each in known.containers if each.name in wanted.unconfirmed}
 
-    def restored(pod: Pod) -> Pod:
+    def restore_confirmed_resources(pod: Pod) -> Pod:
         own = known.resources if "" in wanted.unconfirmed else pod.resources
         return replace(pod, containers=tuple(kept.get(each.name, each) for each in pod.containers), resources=own)
 
-    allocated, resize = restored(wanted.pod), wanted.resize
+    allocated, resize = restore_confirmed_resources(wanted.pod), wanted.resize
     if resize.actual is not None:
-        resize = replace(resize, actual=restored(resize.actual))
+        resize = replace(resize, actual=restore_confirmed_resources(resize.actual))
     if resize.desired is None and not same_sizes(allocated, wanted.pod):
         resize = replace(resize, state=ResizeState.PENDING, desired=wanted.pod)
     return replace(wanted, pod=allocated, resize=resize)
 
 
-def _same_qos_class(one: Pod, other: Pod) -> bool:
+def _has_same_qos_class(one: Pod, other: Pod) -> bool:
     """Return whether two pods of equal sizes have the same QoS class. A pod may have been recorded without `qosClass`."""
     return one.status.qos_class == other.status.qos_class or all(
         pod_qos(one, pod_level_resources=gate) is pod_qos(other, pod_level_resources=gate) for gate in (True, False)
@@ -122,7 +122,7 @@ def _reuse_pod_if_resources_unchanged(before: Pod | None, now: Pod | None) -> Po
 
 
 def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
-    """Mark a pod as degraded because its allocation could not follow the kubelet's resize."""
+    """Mark a pod as degraded because the kubelet resized it, but its allocation could not be resized."""
     reason = PINS_KEPT if refusal.reason in _PERMANENT_REASONS else RESIZE_SHORT
     text = f"the kubelet resized the pod, but its allocation is unchanged: {refusal}"
     if lacks:

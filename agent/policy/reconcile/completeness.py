@@ -27,8 +27,8 @@ class UnconfirmedPods:
     """The known pods that no pod list has confirmed yet, after an agent start or an outage of their source."""
 
     uids: frozenset[str] = frozenset()  # these keep their allocations although they may be missing from the list
-    listed: frozenset[str] = frozenset()  # at the last update
-    grew_at: float = inf  # when that list last gained a pod
+    listed: frozenset[str] = frozenset()  # the pod UIDs in the most recent pod list
+    grew_at: float = inf  # when a pod was last added to the pod list
 
     @classmethod
     def at_start(cls, state: State) -> UnconfirmedPods:
@@ -61,20 +61,20 @@ class UnconfirmedPods:
         from_api = _APISERVER in heard and _APISERVER not in unreachable
         of_kubelet = [each.pod for each in pods if each.source != _APISERVER]
 
-        def is_gone(uid: str) -> bool:
+        def is_pod_deleted(uid: str) -> bool:
             record = state.pods.get(uid)
             pod = record.pod if record is not None else Pod(uid, uid)
             if record is not None and record.phase is PodPhase.TERMINATING:
                 return True
             if from_api and (not is_static(pod) or len(heard) == 1):
                 return True
-            return _list_proves_pod_is_gone(of_kubelet, pod, state, settled=settled)
+            return _is_deletion_confirmed_by_list(of_kubelet, pod, state, settled=settled)
 
         missing = uids & {*state.pods, *state.grants.holders} - listed
-        return UnconfirmedPods(frozenset(uid for uid in missing if not is_gone(uid)), listed, grew_at)
+        return UnconfirmedPods(frozenset(uid for uid in missing if not is_pod_deleted(uid)), listed, grew_at)
 
 
-def _list_proves_pod_is_gone(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
+def _is_deletion_confirmed_by_list(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
     """Return whether the kubelet's pod list is complete enough to prove that `pod` no longer exists."""
     from_api = [each for each in listed if not is_static(each)]
     if is_static(pod):  # the kubelet reads static pods before it contacts the API server

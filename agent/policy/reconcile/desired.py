@@ -61,13 +61,17 @@ def with_uids(
     for each in wanted:
         if not each.pod.uid:
             key = each.pod.namespaced_name
-            uid = state.manifest_uids.get(key) or _previous_uid(remembered.pop(key, None), each.pod) or next(fresh, "")
+            uid = (
+                state.manifest_uids.get(key)
+                or _reuse_uid_if_pod_unchanged(remembered.pop(key, None), each.pod)
+                or next(fresh, "")
+            )
             each = replace(each, pod=replace(each.pod, uid=uid))
         result.append(each)
     return result
 
 
-def _previous_uid(before: Pod | None, pod: Pod) -> str:
+def _reuse_uid_if_pod_unchanged(before: Pod | None, pod: Pod) -> str:
     if before is not None and before.as_asked == replace(pod, uid=before.uid).as_asked:
         return before.uid
     return ""
@@ -79,12 +83,17 @@ def speakers(state: State, wanted: Iterable[DesiredPod]) -> dict[str, DesiredPod
     for each in wanted:
         record = state.pods.get(each.pod.uid)
         before = found.get(each.pod.uid)
-        if before is None or record is None or _matches_record(record, each) or not _matches_record(record, before):
+        if (
+            before is None
+            or record is None
+            or _is_same_pod_as_record(record, each)
+            or not _is_same_pod_as_record(record, before)
+        ):
             found[each.pod.uid] = each
     return found
 
 
-def _matches_record(record: PodRecord, wanted: DesiredPod) -> bool:
+def _is_same_pod_as_record(record: PodRecord, wanted: DesiredPod) -> bool:
     return record.pod.namespaced_name == wanted.pod.namespaced_name and goes_on(record, wanted)
 
 
@@ -97,11 +106,13 @@ def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
         return False
     if admitted_by_kubelet(wanted.source):
         return True
-    if is_host_workload(record.pod.uid):  # its slice may never be empty, so a successor would wait forever
+    # a host service's slice may never become empty, so a replacement pod would wait forever
+    if is_host_workload(record.pod.uid):
         return record.pod.namespaced_name == wanted.pod.namespaced_name
     if record.phase is PodPhase.TERMINATING:
         return False
-    return record.fingerprint in ("", wanted.fingerprint)  # "": imported, or saved by a version without fingerprints
+    # the fingerprint is "" if the pod was imported, or saved by a version without fingerprints
+    return record.fingerprint in ("", wanted.fingerprint)
 
 
 class MissingPods:
@@ -130,12 +141,14 @@ class MissingPods:
         self._ended = frozenset((*ended, *(uid for uid in self._ended if uid in state.pods and uid not in listed)))
         names = {each.pod.namespaced_name for each in listed.values()}
         self._missing = {
-            uid: self._missing.get(uid, _MissingPodRecord(now)).after(heard.get(record.source, now))
+            uid: self._missing.get(uid, _MissingPodRecord(now)).count_response_without_pod(
+                heard.get(record.source, now)
+            )
             for uid in ending
             if (record := state.pods.get(uid)) is not None and admitted_by_kubelet(record.source)
             if uid not in listed and uid not in self._ended and record.pod.namespaced_name not in names
         }
-        return frozenset(uid for uid, missing in self._missing.items() if not missing.proves_deletion(now))
+        return frozenset(uid for uid, missing in self._missing.items() if not missing.is_grace_period_over(now))
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,8 +157,8 @@ class _MissingPodRecord:
     responses: int = 0
     heard: float | None = None  # the time of the last response without the pod
 
-    def after(self, heard: float) -> _MissingPodRecord:
+    def count_response_without_pod(self, heard: float) -> _MissingPodRecord:
         return self if heard == self.heard else _MissingPodRecord(self.since, self.responses + 1, heard)
 
-    def proves_deletion(self, now: float) -> bool:
+    def is_grace_period_over(self, now: float) -> bool:
         return self.responses >= MISSING_ANSWERS and now >= self.since + MISSING_SECONDS

@@ -24,7 +24,7 @@ _NATIVE_PREFIX = "kubernetes.io/"  # the domain of native resources; devices use
 def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_seconds: float) -> tuple[str, ...]:
     """Return the device resources that a pod should wait for before it is placed; () once the wait has timed out."""
     waited = now_seconds - record.admitted_seconds
-    late = not 0 <= waited < devices.wait_seconds  # a clock that was set back ends the wait too
+    late = not 0 <= waited < devices.wait_seconds  # the wait also ends if the clock was set back
     if late or not devices.answering or not managers.aligned or not asks_for_a_place(managers, record.pod):
         return ()
     reported = devices.pods.get(record.pod.uid, {})
@@ -87,16 +87,16 @@ def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mappin
         if record is None or record.unplaced is not None:
             continue
         sentences = [
-            f"container {name}: {text}"
+            text
             for name, held in sorted(containers.items())
-            for text in _describe_remote_devices(managers.machine, state.grants, uid, name, held)
+            for text in _describe_misaligned_devices(managers.machine, state.grants, uid, name, held)
         ]
         if sentences:
             found[uid] = PodProblem(DEVICES_ELSEWHERE, "; ".join(sentences))
     return found
 
 
-def _describe_remote_devices(
+def _describe_misaligned_devices(
     machine: Machine, grants: Grants, uid: str, container: str, held: DeviceNodes
 ) -> Iterator[str]:
     what, nodes = _allocated_numa_nodes(machine, grants, uid, container)
@@ -106,7 +106,10 @@ def _describe_remote_devices(
         far = [mask for mask in masks if mask & machine.numa_mask and not mask & nodes]
         if far:
             where = " and ".join(format_list(mask) for mask in sorted(set(far)))
-            yield f"{len(far)} {resource} on NUMA node {where}, but its {what} on NUMA node {format_list(nodes)}"
+            yield (
+                f"container {container} has {len(far)} {resource} on NUMA node {where}, "
+                f"but is allocated {what} on NUMA node {format_list(nodes)}"
+            )
 
 
 def _allocated_numa_nodes(machine: Machine, grants: Grants, uid: str, container: str) -> tuple[str, NodeMask]:

@@ -29,7 +29,7 @@ class _ReportedReasons:
     unplaced: frozenset[str] = frozenset()
     degraded: frozenset[str] = frozenset()
 
-    def updated(self, unplaced: PodProblem | None, degraded: PodProblem | None) -> _ReportedReasons:
+    def record_current_reasons(self, unplaced: PodProblem | None, degraded: PodProblem | None) -> _ReportedReasons:
         return _ReportedReasons(
             self.unplaced | {unplaced.reason} if unplaced else frozenset(),
             self.degraded | {degraded.reason} if degraded else frozenset(),
@@ -70,18 +70,20 @@ class PodEvents:
                 unplaced = _unplaced_reason_to_report(record, accepted=uid in created or bool(reported.unplaced))
                 if unplaced is not None and uid in repeat:
                     reported = _ReportedReasons(degraded=reported.degraded)
-                events += _pod_events(reported, record, unplaced)
-                self._reported[uid] = reported.updated(unplaced, record.degraded)
+                events += _generate_pod_events(reported, record, unplaced)
+                self._reported[uid] = reported.record_current_reasons(unplaced, record.degraded)
         return events
 
 
-def _pod_events(reported: _ReportedReasons, record: PodRecord, unplaced: PodProblem | None) -> Iterator[PodEvent]:
+def _generate_pod_events(
+    reported: _ReportedReasons, record: PodRecord, unplaced: PodProblem | None
+) -> Iterator[PodEvent]:
     pod, degraded = record.pod, record.degraded
-    yield from _problem_or_recovery_event(
+    yield from _generate_warning_or_recovery_event(
         pod, reported.unplaced, unplaced, "Unplaced", "Placed", "the pod now has its requested allocation"
     )
     reason = degraded.reason if degraded else ""
-    yield from _problem_or_recovery_event(
+    yield from _generate_warning_or_recovery_event(
         pod, reported.degraded, degraded, reason, "Restored", "the pod's full CPU and memory allocation is restored"
     )
 
@@ -95,7 +97,7 @@ def _unplaced_reason_to_report(record: PodRecord, *, accepted: bool) -> PodProbl
     return None if uncertain or is_awaiting(record.unplaced) else record.unplaced
 
 
-def _problem_or_recovery_event(
+def _generate_warning_or_recovery_event(
     pod: Pod, reported: frozenset[str], now: PodProblem | None, bad: str, good: str, text: str
 ) -> Iterator[PodEvent]:
     if now is not None and now.reason not in reported:
@@ -115,6 +117,6 @@ def device_events(
         if admitted_by_kubelet(record.source):
             text = "the pod's devices are on the NUMA nodes of its CPUs"
             reported = frozenset({before[uid].reason}) if uid in before else frozenset()
-            yield from _problem_or_recovery_event(
+            yield from _generate_warning_or_recovery_event(
                 record.pod, reported, after.get(uid), DEVICES_ELSEWHERE, "DevicesNear", text
             )

@@ -13,20 +13,22 @@ from dataclasses import dataclass
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.pod import INVALID_POD
-from agent.policy.reconcile.beside_kubelet import CRITICAL_PRIORITY as CRITICAL_PRIORITY  # a released name
+from agent.policy.reconcile.beside_kubelet import (
+    CRITICAL_PRIORITY as CRITICAL_PRIORITY,  # re-exported for compatibility
+)
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, is_critical, is_static
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import DesiredPod, Observation
 
 _EXEMPT_OWNERS = {
-    "": "no controller would recreate it",
-    "DaemonSet": "its DaemonSet would recreate it on this node",
-    "Node": "it is a static pod",
+    "": "the pod has no controller to recreate it",
+    "DaemonSet": "a DaemonSet would recreate the pod on this node",
+    "Node": "the pod is a static pod",
 }
 _EXEMPT_REASONS = {
-    INVALID_POD: "it is invalid on every node",
+    INVALID_POD: "the pod spec is invalid on every node",
     PAUSED: "the agent was paused",
-    DEVICES_AWAITED: "it is waiting for its devices",
+    DEVICES_AWAITED: "the pod is waiting for its devices",
 }
 
 
@@ -35,7 +37,7 @@ class EvictionRule:
     """The timing of evictions of unplaced pods."""
 
     after_seconds: float  # how long a pod must be unplaced before it is evicted
-    interval_seconds: float  # between two evictions, successful or not
+    interval_seconds: float  # the minimum time between two eviction attempts
 
 
 def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
@@ -50,7 +52,7 @@ def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
     if controller in _EXEMPT_OWNERS:
         return _EXEMPT_OWNERS[controller]
     if is_critical(pod):
-        return "it is critical"
+        return "the pod has a system-critical priority"
     return ""
 
 

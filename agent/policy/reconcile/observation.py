@@ -24,13 +24,13 @@ class DecisionKind(StrEnum):
 
     ADMITTED = "admitted"
     REFUSED = "refused"
-    WAITING = "waiting"  # its predecessor of the same name has not terminated, or its devices are not known yet
+    WAITING = "waiting"  # an earlier pod of the same name has not terminated, or the pod's devices are not known yet
     TERMINATING = "terminating"
     UNPLACED = "unplaced"  # admitted by a kubelet, but its allocation does not fit; it runs in the shared pool
-    PLACED = "placed"  # it was unplaced, and now has its allocation
+    PLACED = "placed"  # a previously unplaced pod now has its allocation
     RELEASED = "released"
-    ADOPTED = "adopted"  # it was already running, and its allocation was recovered from its cgroups
-    NOT_PROVEN = "not-proven"  # it was already running, and no allocation could be recovered from its cgroups
+    ADOPTED = "adopted"  # the allocation of a running pod was recovered from its cgroups
+    NOT_PROVEN = "not-proven"  # no allocation could be recovered from the cgroups of a running pod
     RESIZE_REQUESTED = "resize-requested"
     RESIZE_WITHDRAWN = "resize-withdrawn"
     RESIZE_DEFERRED = "resize-deferred"
@@ -76,7 +76,8 @@ class Refused:
     def is_news(self) -> bool:
         """Whether this rejection reason is new for the pod, and so should be logged.
 
-        Reasons alternate and amounts in messages change as other pods come and go. Such changes are shown but not logged.
+        A pod's rejection reason and message can change whenever other pods start or terminate. A repeated reason or a
+        changed message is displayed, but not logged.
         """
         return self.reason not in self.earlier_reasons
 
@@ -99,7 +100,7 @@ class DesiredPod:
     unconfirmed: tuple[str, ...] = ()
     restartable: tuple[str, ...] = ()  # on a Kubernetes node: containers that are restarted regardless of exit code
     running_containers: tuple[ContainerCgroup, ...] = ()  # on a Kubernetes node: from the pod's status
-    bound: BoundPod = field(init=False, compare=False, repr=False)  # its entry in occupancy reports
+    bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "bound", BoundPod(self.pod.namespace, self.pod.name, self.phase))
@@ -109,7 +110,7 @@ class DesiredPod:
 class Scope:
     """The pods that a reconciliation must process; see `agent.policy.reconcile.steady`."""
 
-    # managers, state, listed: the inputs for which it is valid
+    # managers, state, listed: the inputs from which this scope was computed
     managers: Managers
     state: State
     listed: Sequence[DesiredPod]
@@ -132,16 +133,19 @@ class Observation:
 
     wanted: Sequence[DesiredPod] = ()  # the desired pods, in the order of their sources
     silent_sources: frozenset[str] = frozenset()  # unreachable sources; their pods still count as desired
-    alive: frozenset[ContainerKey] = frozenset()  # containers with tasks; those of pods in `ending` suffice
-    fresh_uids: Sequence[str] = ()  # random, one for each pod without a UID
+    # containers with running tasks; only those of the pods in `ending` are required
+    alive: frozenset[ContainerKey] = frozenset()
+    fresh_uids: Sequence[str] = ()  # random UIDs, one for each pod that has none
     now_seconds: float = 0.0  # Unix time
     hugepages: FreeHugepages | None = None  # the hugepages that are actually free; None if not read
     paused: bool = False  # no new exclusive allocations are made
-    sources: frozenset[str] | None = None  # the names of all sources; None assumes that every record's is configured
+    # the names of all configured pod sources; if None, every record's source counts as configured
+    sources: frozenset[str] | None = None
     # whether `alive` was read from cgroups; if so, an unlisted pod is gone once none of its containers is alive
     cgroups_seen: bool = False
     devices: NodeDevices = NO_DEVICES  # the devices that a kubelet has allocated to pods
-    over_queue: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" -> why its queue denies an increase
+    # "namespace/name" -> why the pod's queue rejects a resource increase
+    over_queue: Mapping[str, str] = field(default_factory=dict)
     scope: Scope | None = field(default=None, compare=False, repr=False)  # None: process every pod
 
 

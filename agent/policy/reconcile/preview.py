@@ -26,7 +26,7 @@ class ResizeOutcome(StrEnum):
     ACCEPTED = "accepted"
     DEFERRED = "deferred"
     INFEASIBLE = "infeasible"
-    DEGRADED = "degraded"  # a kubelet accepts it, but the pod's CPUs or memory cannot follow
+    DEGRADED = "degraded"  # the kubelet accepts the resize, but the pod's CPU or memory allocation cannot be resized
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,23 +58,24 @@ def preview_resize(
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if admitted_by_kubelet(record.source):
-        kubelet = replace(managers, cpu=None, memory=None)  # its resource managers are disabled when pinfold runs
+        # the kubelet's resource managers are disabled when pinfold runs
+        kubelet = replace(managers, cpu=None, memory=None)
         verdict = decide_resize(kubelet, node, Grants(), map(occupied, state.pods.values()), record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
-            return _deferred_or_infeasible_preview(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
+            return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
     wanted = [DesiredPod(desired, record.source, record.fingerprint)]
     seen = Observation(wanted, paused=is_paused, scope=Scope(managers, state, wanted, wanted, [uid]))
     after = decide(managers, node, state, seen, {}, retry=True).state
     resized = after.pods[uid]
     if resized.resize.desired is not None:
-        return _deferred_or_infeasible_preview(after, resized.resize)
+        return _preview_pending_resize(after, resized.resize)
     if (mark := resized.unplaced or resized.degraded) is not None:
         return ResizePreview(ResizeOutcome.DEGRADED, after, mark.reason, mark.message)
     return ResizePreview(ResizeOutcome.ACCEPTED, after)
 
 
-def _deferred_or_infeasible_preview(state: State, resize: Resize) -> ResizePreview:
+def _preview_pending_resize(state: State, resize: Resize) -> ResizePreview:
     if resize.state is ResizeState.PENDING:
         return ResizePreview(ResizeOutcome.DEFERRED, state, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
     outcome = ResizeOutcome.DEFERRED if resize.state is ResizeState.DEFERRED else ResizeOutcome.INFEASIBLE

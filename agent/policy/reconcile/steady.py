@@ -17,7 +17,7 @@ from agent.policy.reconcile.desired import goes_on, with_uids
 from agent.policy.reconcile.observation import DesiredPod, Observation, Scope
 from agent.policy.reconcile.steps import Reconciliation, follow_known
 
-_ANY_NODE = NodeCapacity({}, {})  # `follow_known` admits nothing
+_ANY_NODE = NodeCapacity({}, {})  # a placeholder: `follow_known` admits no pods, so node capacity is unused
 
 
 class SteadyPods:
@@ -30,12 +30,12 @@ class SteadyPods:
         """Return the pods that the next reconciliation must process: those that have changed or are waiting for something."""
         listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in wanted}
 
-        def name_if_skippable(uid: str) -> str:
+        def pod_name_if_unchanged(uid: str) -> str:
             record, each = state.pods[uid], listed.get(uid)
             steady = each is not None and _can_skip_pod(managers, state, record, each)
             return record.pod.namespaced_name if steady else ""
 
-        names = self._names.update(name_if_skippable, state.pods, listed, *state.grants.by_pod, context=managers)
+        names = self._names.update(pod_name_if_unchanged, state.pods, listed, *state.grants.by_pod, context=managers)
         uids = [uid for uid, name in names.items() if not name]
         rest = [each for uid, each in listed.items() if not names.get(uid)]
         taken = set(names.values())

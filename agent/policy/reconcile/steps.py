@@ -55,7 +55,7 @@ class Reconciliation:
 
     managers: Managers
     node: NodeCapacity
-    before: State  # at the beginning
+    before: State  # the state at the start of the reconciliation
     seen: Observation
     state: State
     amounts: PodAmounts
@@ -124,7 +124,7 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
     by_uid = speakers(run.state, wanted)
     for uid, record in run.records().items():
         each = by_uid.get(uid)
-        if _source_is_unavailable(run, record):
+        if _is_pod_source_unavailable(run, record):
             if each is not None and each.source not in run.seen.silent_sources:
                 record = replace(record, source=each.source)  # another source takes over the pod
                 run.put(record)
@@ -135,12 +135,12 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             if admitted_by_kubelet(each.source):
                 _record_kubelet_resize(run, record, each)
             else:
-                _record_manifest_resize(run, _update_host_workload(run, record, each), each.pod)
+                _record_manifest_resize(run, _update_host_workload_record(run, record, each), each.pod)
         else:
             _terminate_pod(run, record, listed=each is not None)
 
 
-def _source_is_unavailable(run: Reconciliation, record: PodRecord) -> bool:
+def _is_pod_source_unavailable(run: Reconciliation, record: PodRecord) -> bool:
     """Return whether the pod's source is unreachable or no longer configured."""
     sources = run.seen.sources
     return record.source in run.seen.silent_sources or (sources is not None and record.source not in sources)
@@ -168,11 +168,15 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, wanted: D
     if wanted.running:
         _release_init_container_resources(run, record.pod, wanted.running)
     if after.phase is PodPhase.TERMINATING and record.phase is not PodPhase.TERMINATING:
-        run.say(DecisionKind.TERMINATING, record.pod, message="keeps its allocation until its containers have stopped")
+        run.say(
+            DecisionKind.TERMINATING,
+            record.pod,
+            message="the pod keeps its allocation until its containers have stopped",
+        )
     return after
 
 
-def _update_host_workload(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
+def _update_host_workload_record(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
     """Sync the record of a `pinfold pin` pod with its current service. Pinning it again cancels its termination."""
     if not is_host_workload(record.pod.uid):
         return record
@@ -185,7 +189,7 @@ def _update_host_workload(run: Reconciliation, record: PodRecord, wanted: Desire
 
 
 def _release_init_container_resources(run: Reconciliation, pod: Pod, container: str) -> None:
-    """Release the resources that only the init containers needed, now that `container` is running."""
+    """Release the resources that only the init containers needed, once `container` is running."""
     grants = init_containers_ended(run.managers, run.state.grants, pod, container)
     if grants is not run.state.grants:
         run.hold(grants)
@@ -203,7 +207,8 @@ def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) ->
     if after is record:
         return
     run.put(after)
-    run.resized |= record.resize.state is ResizeState.DEFERRED  # the resources that it reserved may be free now
+    # the resources reserved for the deferred resize may be free now
+    run.resized |= record.resize.state is ResizeState.DEFERRED
     if after.resize.desired is None:
         run.say(DecisionKind.RESIZE_WITHDRAWN, pod, message="the manifest matches the allocated resources again")
     else:
@@ -231,7 +236,7 @@ def _terminate_pod(run: Reconciliation, record: PodRecord, *, listed: bool) -> N
             return  # a kubelet that has just started omits running pods
         if record.phase is not PodPhase.TERMINATING:
             run.put(replace(record, phase=PodPhase.TERMINATING))
-            run.say(DecisionKind.TERMINATING, record.pod, message="waiting for its containers to stop")
+            run.say(DecisionKind.TERMINATING, record.pod, message="waiting for the pod's containers to stop")
         return
     run.free(uid)
     key = record.pod.namespaced_name
@@ -284,7 +289,7 @@ def _apply_kubelet_resizes(run: Reconciliation, *, retry: bool) -> None:
             continue
         if not holds(run.state.grants, uid):
             if asks_for_a_place(run.managers, record.pod):
-                run.put(replace(pins_follow(record), unplaced=resized()))  # `place` comes next
+                run.put(replace(pins_follow(record), unplaced=resized()))  # the next step, `place`, tries to allocate
         elif run.seen.paused:
             run.put(pins_wait(record))
         else:
@@ -320,7 +325,7 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     after = answered(record, verdict)
     if verdict.state is ResizeState.IN_PROGRESS:
         run.hold_resized(verdict.grants, free, record.pod.uid)
-        if is_host_workload(record.pod.uid):  # it may shrink below its first allocation
+        if is_host_workload(record.pod.uid):  # a `pinfold pin` pod may shrink below its initial allocation
             after = replace(after, first=after.first.within(run.state.grants, record.pod.uid))
         run.put(after)
         run.say(DecisionKind.RESIZE_STARTED, after.pod, trigger, resize_events.started(after.pod, resize.generation))
@@ -355,7 +360,7 @@ def place(run: Reconciliation, *, retry: bool) -> None:
         elif (mark := unplaced(verdict)) != record.unplaced:
             run.put(replace(record, unplaced=mark))
             if waited:
-                run.decisions.append(_unplaced_decision(run, record.pod, mark.reason, verdict))
+                run.decisions.append(_build_unplaced_decision(run, record.pod, mark.reason, verdict))
 
 
 def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping[str, Refused], *, retry: bool) -> None:
@@ -414,7 +419,7 @@ def _try_admit(run: Reconciliation, wanted: DesiredPod, last: Refused | None) ->
     elif admitted_by_kubelet(wanted.source):
         mark = unplaced(verdict)
         run.put(replace(record, unplaced=mark))
-        run.decisions.append(_unplaced_decision(run, pod, mark.reason, verdict))
+        run.decisions.append(_build_unplaced_decision(run, pod, mark.reason, verdict))
     else:
         _record_rejection(run, last, Refused(pod, verdict.reason, verdict.message, verdict.hint))
 
@@ -440,6 +445,6 @@ def _record_rejection(
         run.say(event, refused.pod, refused.reason, refused.message, refused.hint)
 
 
-def _unplaced_decision(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:
+def _build_unplaced_decision(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:
     devices = run.seen.devices.of(pod.uid)
     return Decision(DecisionKind.UNPLACED, pod, reason, verdict.message, verdict.hint, devices=devices)

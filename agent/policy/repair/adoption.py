@@ -73,10 +73,11 @@ def recover(
     unknown = {uid for uid in running.containers if uid not in state.pods and not holds(state.grants, uid)}
     if not unknown:
         return state, ()
-    here = {*state.pods, *state.grants.holders}  # an import without the kubelet's pod list has only the allocations
+    # a state imported without the kubelet's pod list has allocations, but no pod records
+    here = {*state.pods, *state.grants.holders}
     known = [each for each in with_uids(state, seen.wanted) if each.pod.uid in here]
     before = decide(managers, node, state, replace(seen, wanted=known, fresh_uids=()), refused)
-    wanted = _match_desired_pods(before.state, seen.wanted, unknown, running.names)
+    wanted = _match_desired_to_running_pods(before.state, seen.wanted, unknown, running.names)
     pods = {uid: record.pod for uid, record in before.state.pods.items()}
     pods.update((uid, each.pod) for uid, each in wanted.items())
     everything = {
@@ -117,7 +118,7 @@ def recover(
     return (state if after == state else after), tuple(decisions)
 
 
-def _match_desired_pods(
+def _match_desired_to_running_pods(
     state: State, wanted: Iterable[DesiredPod], unknown: Iterable[str], names: Mapping[str, str]
 ) -> dict[str, DesiredPod]:
     """Match the desired pods to running pods that are missing from the state, and return them by UID.
@@ -148,7 +149,7 @@ def _reserve_cpus_of_unlisted_pods(
         cpu = grants.cpu
         sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
         mine = union(sets.values())
-        others = _cpus_of_restricted_containers(managers, (each for other, each in unlisted.items() if other != uid))
+        others = _cpus_of_pinned_containers(managers, (each for other, each in unlisted.items() if other != uid))
         free = managers.cpu.free(cpu) & managers.cpu.allocatable
         if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
@@ -173,7 +174,7 @@ def adopt(
         if holds(grants, uid):
             continue
         asked = exclusive_requests(each.pod, managers.gates)
-        others = _cpus_of_restricted_containers(
+        others = _cpus_of_pinned_containers(
             managers, (pod.containers for other, pod in running.items() if other != uid)
         )
         pod_level = asked.pod_level and managers.effective_scope is TopologyScope.POD
@@ -194,7 +195,7 @@ def adopt(
     return grants, tuple(steps)
 
 
-def _cpus_of_restricted_containers(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
+def _cpus_of_pinned_containers(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
     """Return the CPUs of the containers that are restricted to a part of the machine."""
     every = managers.machine.topology.all
     return union(seen.cpus for containers in pods for seen in containers.values() if not every <= seen.cpus)

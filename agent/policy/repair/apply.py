@@ -89,29 +89,29 @@ def _repair_initial_allocation(first: FirstGrant, uid: str, before: Grants, afte
         cpus={
             name: swapped
             for name, cpus in first.cpus.items()
-            if (swapped := _repair_initial_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
+            if (swapped := _replace_lost_initial_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
         },
         memory={
             name: shortened
             for name, blocks in first.memory.items()
-            if (shortened := _repair_initial_memory_blocks(blocks, new.memory.get(name, ())))
+            if (shortened := _clamp_initial_memory_blocks(blocks, new.memory.get(name, ())))
         },
-        pod_cpus=_repair_initial_cpus(first.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet())
+        pod_cpus=_replace_lost_initial_cpus(first.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet())
         if first.pod_cpus is not None
         else None,
-        pod_memory=_repair_initial_memory_blocks(first.pod_memory, new.pod_memory or ())
+        pod_memory=_clamp_initial_memory_blocks(first.pod_memory, new.pod_memory or ())
         if first.pod_memory is not None
         else None,
     )
 
 
-def _repair_initial_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
+def _replace_lost_initial_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
     """Replace the lost CPUs in a pod's initial allocation. CPUs without a replacement are dropped."""
     lost, gained = first - after, after - before
     return (first & after) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
 
 
-def _repair_initial_memory_blocks(first: Blocks, after: Blocks) -> Blocks:
+def _clamp_initial_memory_blocks(first: Blocks, after: Blocks) -> Blocks:
     """Clamp the initial memory blocks to the sizes and NUMA nodes of the repaired allocation."""
     left = {(block.type, number): block for number, block in enumerate(after)}
     result = []

@@ -45,10 +45,10 @@ def repair_cpus(
     """
     held = {uid: cpu.held_by(uid) for uid in holders.order if cpu.held_by(uid)}
     if manager is None:
-        return _repair_with_policy_none(cpu, change, holders, held)
-    steps = _config_change_steps(manager, cpu, change, held)
-    steps += _shared_pool_repair_steps(manager, cpu, change, holders, held, isolated or CPUSet())
-    lost, marks, lost_steps = _find_lost_cpus(manager, holders, held)
+        return _plan_repair_for_none_policy(cpu, change, holders, held)
+    steps = _report_config_changes(manager, cpu, change, held)
+    steps += _plan_shared_pool_repair(manager, cpu, change, holders, held, isolated or CPUSet())
+    lost, marks, lost_steps = _find_invalid_cpu_allocations(manager, holders, held)
     steps += lost_steps
     pool = manager.managed - union(held.values())
     unconfirmed = union(step.cpus for step in steps if step.rule is RepairRule.CPUS_ADDED and not step.safe)
@@ -65,7 +65,9 @@ def repair_cpus(
     return CPURepair(tuple(steps), safe, whole, marks, marks_after)
 
 
-def _repair_with_policy_none(cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet]) -> CPURepair:
+def _plan_repair_for_none_policy(
+    cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet]
+) -> CPURepair:
     # if there was a shared pool, widen it to all CPUs so that containers are no longer restricted
     widened = CPUState(change.now.online)
     if held:
@@ -79,7 +81,7 @@ def _repair_with_policy_none(cpu: CPUState, change: Change, holders: Holders, he
     return CPURepair((), left, left)
 
 
-def _config_change_steps(
+def _report_config_changes(
     manager: CPUManager, cpu: CPUState, change: Change, held: Mapping[str, CPUSet]
 ) -> list[RepairStep]:
     """Return the repair steps that report configuration changes. These come before the steps that the changes cause."""
@@ -95,7 +97,7 @@ def _config_change_steps(
         }
         texts = [f"{name} from {old} to {new}" for name, (old, new) in options.items() if old != new]
         if texts:
-            text = f"cpuManagerPolicyOptions: {', '.join(texts)}; existing allocations are unchanged"
+            text = f"cpuManagerPolicyOptions changed: {', '.join(texts)}; existing allocations are unchanged"
             steps.append(RepairStep(RepairRule.OPTIONS_CHANGED, True, text, tuple(held)))
         if was.reserved_cpus != manager.reserved:
             text = f"reserved CPUs changed from {was.reserved_cpus or 'none'} to {manager.reserved}"
@@ -103,7 +105,7 @@ def _config_change_steps(
     return steps
 
 
-def _shared_pool_repair_steps(
+def _plan_shared_pool_repair(
     manager: CPUManager, cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet], isolated: CPUSet
 ) -> list[RepairStep]:
     """Return a step, with its reason, for each difference between the saved and the correct shared pool."""
@@ -161,12 +163,12 @@ def _classify_cpus_joining_shared_pool(
     ]
 
 
-def _find_lost_cpus(
+def _find_invalid_cpu_allocations(
     manager: CPUManager, holders: Holders, held: Mapping[str, CPUSet]
 ) -> tuple[dict[str, CPUSet], dict[str, PodProblem], list[RepairStep]]:
     """Find the allocated CPUs that are offline, allocated twice, or now reserved.
 
-    Returns the CPUs by pod UID, the degraded marks, and the repair steps.
+    Returns those CPUs by pod UID, the degraded reason of each pod, and the repair steps.
     """
     lost: dict[str, CPUSet] = {}
     marks: dict[str, PodProblem] = {}
@@ -252,11 +254,11 @@ def _pick_replacement_cpus(
 def _apply_cpu_replacements(state: CPUState, uid: str, swap: Mapping[int, int | None]) -> CPUState:
     """Replace the lost CPUs in each cpuset of the pod. A set that becomes empty is removed."""
 
-    def changed(cpus: CPUSet) -> CPUSet:
+    def substitute_cpus(cpus: CPUSet) -> CPUSet:
         return CPUSet.of(new for cpu in cpus if (new := swap.get(cpu, cpu)) is not None)
 
-    entries = {name: new for name, cpus in state.entries.get(uid, {}).items() if (new := changed(cpus))}
-    pod_cpus = changed(state.pod_entries.get(uid, CPUSet()))
+    entries = {name: new for name, cpus in state.entries.get(uid, {}).items() if (new := substitute_cpus(cpus))}
+    pod_cpus = substitute_cpus(state.pod_entries.get(uid, CPUSet()))
     others = {other: sets for other, sets in state.entries.items() if other != uid}
     pod_entries = {other: cpus for other, cpus in state.pod_entries.items() if other != uid}
     return CPUState(

@@ -34,7 +34,7 @@ def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Ch
     manager: the current Static policy; None with policy None.
     """
     if manager is None:
-        return _repair_with_policy_none(memory, change, holders)
+        return _plan_repair_for_none_policy(memory, change, holders)
     fresh = fresh_machine_state(manager)
     counted = count(fresh, memory)
     steps: list[RepairStep] = []
@@ -42,8 +42,8 @@ def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Ch
         text = "memoryManagerPolicy is now Static; pods that are already running have no pinned memory"
         steps.append(RepairStep(RepairRule.POLICY_CHANGED, True, text))
     if memory.machine:
-        steps += _memory_table_repair_steps(memory.machine, counted)
-        steps += _numa_node_change_steps(memory.machine, fresh, change)
+        steps += _plan_memory_table_repair(memory.machine, counted)
+        steps += _report_numa_memory_changes(memory.machine, fresh, change)
     trimmed, gone_steps, gone_marks = _drop_removed_numa_nodes(memory, fresh, holders)
     whole, short_steps, short_marks = _shrink_allocations_to_fit(
         fresh, replace(trimmed, machine=counted.machine), change, holders
@@ -62,7 +62,7 @@ def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Ch
     )
 
 
-def _repair_with_policy_none(memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:
+def _plan_repair_for_none_policy(memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:
     held = tuple(uid for uid in holders.order if charged_blocks(memory, uid))
     if held:
         pods = ", ".join(map(holders.name, held))
@@ -74,30 +74,36 @@ def _repair_with_policy_none(memory: MemoryState, change: Change, holders: Holde
     return MemoryRepair((), MemoryState(), MemoryState())
 
 
-def _memory_table_repair_steps(old: MachineState, counted: Count) -> Iterator[RepairStep]:
+def _plan_memory_table_repair(old: MachineState, counted: Count) -> Iterator[RepairStep]:
     """Yield a step for each NUMA node whose tables do not match the pods' blocks, for example after a lost write."""
     for node, state in old.items():
         new = counted.machine.get(node)
         if new is None:
             continue
         faults = [
-            f"{resource} {print_bytes(table.reserved)} reserved and {print_bytes(table.free)} free of "
+            f"the {resource} table shows {print_bytes(table.reserved)} reserved and {print_bytes(table.free)} free of "
             f"{print_bytes(table.allocatable)}, but pods are allocated {print_bytes(held)}"
             for resource, table in state.memory.items()
             if (held := counted.reserved.get((node, resource), 0)) != table.reserved
             or (table.reserved + table.free != table.allocatable and table.reserved <= table.allocatable)
         ]
         if state.assignments != new.assignments:
-            faults.append(f"the block count is {state.assignments}, but should be {new.assignments}")
+            faults.append(
+                f"the recorded number of memory allocations is {state.assignments}, but should be {new.assignments}"
+            )
         if state.cells != new.cells:
-            faults.append(f"grouped with {format_list(state.cells)}, but its blocks span {format_list(new.cells)}")
+            faults.append(
+                f"the recorded NUMA node group is {format_list(state.cells)}, but should be {format_list(new.cells)}"
+            )
         if faults:
             yield RepairStep(
-                RepairRule.MEMORY_RECOUNTED, True, f"NUMA node {node}: {'; '.join(faults)}: memory tables recomputed"
+                RepairRule.MEMORY_RECOUNTED,
+                True,
+                f"the memory tables of NUMA node {node} were recomputed: {'; '.join(faults)}",
             )
 
 
-def _numa_node_change_steps(old: MachineState, fresh: MachineState, change: Change) -> Iterator[RepairStep]:
+def _report_numa_memory_changes(old: MachineState, fresh: MachineState, change: Change) -> Iterator[RepairStep]:
     """Yield a step for each memory size or reservation that has changed since the state was written."""
     for node, state in fresh.items():
         if node not in old:
@@ -138,10 +144,10 @@ def _drop_removed_numa_nodes(
     if not marks:
         return memory, steps, marks
 
-    def without_removed_nodes(blocks: Blocks) -> Blocks:
+    def filter_to_existing_nodes(blocks: Blocks) -> Blocks:
         return tuple(replace(block, nodes=block.nodes & present) for block in blocks if block.nodes & present)
 
-    return _transform_memory_blocks(memory, dict.fromkeys(marks, without_removed_nodes)), steps, marks
+    return _transform_memory_blocks(memory, dict.fromkeys(marks, filter_to_existing_nodes)), steps, marks
 
 
 def _shrink_allocations_to_fit(

@@ -54,8 +54,8 @@ class RepairPlan:
     """The steps of a repair and two resulting sets of grants: after the safe steps only, and after all steps."""
 
     steps: tuple[RepairStep, ...]
-    safe: Grants  # after the safe steps; the allocations of running pods are unchanged
-    whole: Grants  # after all steps
+    safe: Grants  # the allocations after the safe steps; those of running pods are unchanged
+    whole: Grants  # the allocations after all steps
     marks: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason while steps are pending
     marks_after: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason after all steps
 
@@ -136,4 +136,4 @@ class Change:
         try:
             return self.was is not None and parse_bool(self.was.cpu_options.get(STRICT_RESERVATION, "false"))
         except ValueError:
-            return False  # neither the kubelet nor pinfold starts with such a value
+            return False  # neither the kubelet nor pinfold starts with an invalid option value

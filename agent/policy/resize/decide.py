@@ -41,7 +41,7 @@ class ResizeResult:
     """The result of a resize decision."""
 
     state: ResizeState
-    grants: Grants  # after the resize; unchanged if it is rejected
+    grants: Grants  # the allocations after the resize; unchanged if the resize is rejected
     reason: str = ""  # an identifier for Events and metrics; "" if the resize is allocated
     message: str = ""
     shortfall: tuple[Shortfall, ...] = ()
@@ -180,7 +180,7 @@ def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> l
     before new, and waiting time.
     """
 
-    def key(record: PodRecord) -> tuple[bool, int, bool, bool, float]:
+    def retry_sort_key(record: PodRecord) -> tuple[bool, int, bool, bool, float]:
         desired = record.resize.desired or record.pod
         return (
             _increases_requests(record.pod, desired),
@@ -190,7 +190,7 @@ def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> l
             record.resize.since_seconds,
         )
 
-    return sorted((record for record in records if record.resize.desired is not None), key=key)
+    return sorted((record for record in records if record.resize.desired is not None), key=retry_sort_key)
 
 
 def _increases_requests(allocated: Pod, desired: Pod) -> bool:

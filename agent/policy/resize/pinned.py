@@ -49,7 +49,7 @@ class PinnedResizeRefusal(Refusal):
 class PinnedResize:
     """The result of an accepted resize of a pinned pod."""
 
-    grants: Grants  # after the resize
+    grants: Grants  # the allocations after the resize
     affinities: Mapping[str, Hint]  # container -> the hint that was merged for it
 
 
@@ -65,7 +65,7 @@ def resize_pinned(
     asked = exclusive_requests(new, managers.gates)
     floor = _minimum_allocation(grants, first, new.uid)
     if not keep_first:
-        floor = _lower_minimum_to_new_request(floor, asked)
+        floor = _relax_minimum_allocation(floor, asked)
     _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
     try:
         return _try_resize(managers, grants, floor, asked, new)
@@ -98,17 +98,20 @@ def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGra
     )
 
 
-def _lower_minimum_to_new_request(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
+def _relax_minimum_allocation(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
     """Relax the pod's minimum allocation so that the pod can shrink: drop any part that exceeds the new request."""
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
-        {name: _drop_blocks_if_above_request(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
+        {
+            name: _drop_memory_minimum_above_request(blocks, asked.memory.get(name))
+            for name, blocks in floor.memory.items()
+        },
         CPUSet() if floor.pod_cpus is not None and len(floor.pod_cpus) > asked.pod_cpus else floor.pod_cpus,
-        None if floor.pod_memory is None else _drop_blocks_if_above_request(floor.pod_memory, asked.pod_memory),
+        None if floor.pod_memory is None else _drop_memory_minimum_above_request(floor.pod_memory, asked.pod_memory),
     )
 
 
-def _drop_blocks_if_above_request(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
+def _drop_memory_minimum_above_request(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
     return blocks if all((wanted or {}).get(block.type, 0) >= block.size for block in blocks) else ()
 
 
@@ -156,7 +159,7 @@ def _check_against_initial_allocation(
             if held or target:
                 _validate_cpu_resize(managers.cpu, f'container "{name}"', target, held, floor.cpus.get(name, CPUSet()))
     else:
-        _check_cpus_with_policy_none(grants, was, asked, pod)
+        _reject_cpu_resize_under_none_policy(grants, was, asked, pod)
     if managers.memory is not None:
         if pod.uid in grants.memory.pod_entries:
             _validate_memory_resize(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
@@ -166,7 +169,9 @@ def _check_against_initial_allocation(
                 _validate_memory_resize(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))
 
 
-def _check_cpus_with_policy_none(grants: Grants, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod) -> None:
+def _reject_cpu_resize_under_none_policy(
+    grants: Grants, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod
+) -> None:
     """Reject a change of the CPU count after the CPU policy has become `none`. The pod keeps its allocation."""
     pod_cpus = grants.cpu.pod_entries.get(pod.uid, CPUSet())
     held = union([pod_cpus, *grants.cpu.entries.get(pod.uid, {}).values()])
@@ -257,13 +262,13 @@ def _resize_containers(draft: ResizeDraft) -> None:
     """
     containers = [each for each in draft.pod.containers if each.kind is not ContainerKind.INIT]
     for container in containers:
-        _shrink_container(draft, container)
+        _scale_down_container(draft, container)
     growing = [each for each in containers if _additional_cpus_needed(draft, each) or _is_memory_increased(draft, each)]
     if not growing:
         return
     for_pod = _pod_numa_affinity(draft) if draft.managers.effective_scope is TopologyScope.POD else None
     for container in growing:
-        _grow_container(draft, container, for_pod or _container_numa_affinity(draft, container))
+        _scale_up_container(draft, container, for_pod or _container_numa_affinity(draft, container))
 
 
 def _desired_cpu_count(draft: ResizeDraft, container: Container) -> int:
@@ -283,12 +288,14 @@ def _is_memory_increased(draft: ResizeDraft, container: Container) -> bool:
 
 def _is_memory_decreased(draft: ResizeDraft, container: Container) -> bool:
     wanted = draft.asked.memory.get(container.name)
-    if wanted is None:  # not eligible with the current gates and scope, so it keeps its allocation
+    # the container is not eligible for pinned memory with the current feature gates and scope, so its allocation is
+    # unchanged
+    if wanted is None:
         return False
     return any(size > wanted.get(kind, 0) for kind, size in bytes_of(draft.memory, container.name).items())
 
 
-def _shrink_container(draft: ResizeDraft, container: Container) -> None:
+def _scale_down_container(draft: ResizeDraft, container: Container) -> None:
     name = container.name
     held = draft.cpus.get(name)
     if held and not draft.keeps_cpus and _desired_cpu_count(draft, container) < len(held):
@@ -301,7 +308,7 @@ def _shrink_container(draft: ResizeDraft, container: Container) -> None:
         draft.memory[name] = draft.resize_blocks(draft.memory[name], first, draft.asked.memory[name], None)
 
 
-def _grow_container(draft: ResizeDraft, container: Container, affinity: Hint) -> None:
+def _scale_up_container(draft: ResizeDraft, container: Container, affinity: Hint) -> None:
     name = container.name
     draft.affinities[name] = affinity
     if _additional_cpus_needed(draft, container):

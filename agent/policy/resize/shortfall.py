@@ -30,10 +30,15 @@ def node_shortfall(refusal: OutOfResource) -> Shortfall:
 def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shortfall, ...]:
     """Return the exclusive CPUs and pinned memory that are missing to grow a pod to the size of `pod`."""
     asked = exclusive_requests(pod, managers.gates)
-    return (*_cpu_shortfalls(managers, grants, pod, asked), *_memory_shortfalls(managers, grants, pod, asked))
+    return (
+        *_compute_cpu_shortfalls(managers, grants, pod, asked),
+        *_compute_memory_shortfalls(managers, grants, pod, asked),
+    )
 
 
-def _cpu_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> Iterator[Shortfall]:
+def _compute_cpu_shortfalls(
+    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests
+) -> Iterator[Shortfall]:
     manager = managers.cpu
     if manager is None:
         return
@@ -41,10 +46,10 @@ def _cpu_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: Exclusi
         free = manager.usable((manager.free(grants.cpu) - manager.reserved) & kind)
         units = _current_and_desired_cpus(managers, grants, pod, asked, kind)
         spare = len(free) if kind <= manager.isolated else max(len(grants.cpu.default) - managers.min_shared_cpus, 0)
-        yield from _shortfalls_in_cpu_pool(managers, manager, units, free, spare)
+        yield from _compute_cpu_pool_shortfalls(managers, manager, units, free, spare)
 
 
-def _shortfalls_in_cpu_pool(
+def _compute_cpu_pool_shortfalls(
     managers: Managers, manager: CPUManager, units: list[tuple[CPUSet, int]], free: CPUSet, spare: int
 ) -> Iterator[Shortfall]:
     """Yield the CPU shortfalls of the allocations of one kind (ordinary or isolated).
@@ -112,7 +117,9 @@ def _cpus_of_numa_nodes(manager: CPUManager, nodes: NodeMask) -> CPUSet:
     return union(CPUSet(manager.topology.numa_masks.get(node, 0)) for node in node_ids(nodes))
 
 
-def _memory_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> Iterator[Shortfall]:
+def _compute_memory_shortfalls(
+    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests
+) -> Iterator[Shortfall]:
     if managers.memory is None:
         return
     for blocks, wanted in _current_and_desired_memory(managers, grants, pod, asked):

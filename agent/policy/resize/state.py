@@ -59,7 +59,10 @@ def as_status(record: PodRecord) -> Pod:
     actual = record.resize.actual or allocated
     actual_resources = {container.name: container.resources for container in actual.containers}
     statuses = sorted(
-        (_container_status(each, actual_resources.get(each.name, each.resources)) for each in allocated.containers),
+        (
+            _build_container_status(each, actual_resources.get(each.name, each.resources))
+            for each in allocated.containers
+        ),
         key=lambda status: status.listed is StatusList.INIT,
     )
     status = replace(record.pod.status, conditions=conditions(record.resize), container_statuses=tuple(statuses))
@@ -73,7 +76,7 @@ def as_status(record: PodRecord) -> Pod:
     return replace(allocated, containers=desired.containers, resources=desired.resources, status=status)
 
 
-def _container_status(container: Container, actual_resources: ResourceRequirements) -> ContainerStatus:
+def _build_container_status(container: Container, actual_resources: ResourceRequirements) -> ContainerStatus:
     listed = StatusList.APP if container.kind is ContainerKind.APP else StatusList.INIT
     return ContainerStatus(container.name, container.resources.requests, actual_resources, listed=listed)
 
@@ -112,7 +115,7 @@ def edited(record: PodRecord, pod: Pod, now_seconds: float) -> PodRecord:
         return record
     generation = resize.generation + 1
     if same_sizes(record.pod, pod):
-        return replace(record, resize=_without_pending_resize(record, generation))
+        return replace(record, resize=_clear_pending_resize(record, generation))
     # keep the start time, like the transition time of the kubelet's condition
     waits_already = resize.state is ResizeState.DEFERRED
     return replace(
@@ -130,7 +133,7 @@ def edited(record: PodRecord, pod: Pod, now_seconds: float) -> PodRecord:
     )
 
 
-def _without_pending_resize(record: PodRecord, generation: int) -> Resize:
+def _clear_pending_resize(record: PodRecord, generation: int) -> Resize:
     resize = record.resize
     return replace(
         resize,
@@ -162,7 +165,7 @@ def answered(record: PodRecord, verdict: ResizeResult) -> PodRecord:
     started = replace(resize, actual=largest(resize.actual, record.pod), error="")
     allocated = replace(desired, status=record.pod.status)
     moved = replace(record, pod=allocated, resize=started, affinities={**record.affinities, **verdict.affinities})
-    return replace(moved, resize=_without_pending_resize(moved, resize.generation))
+    return replace(moved, resize=_clear_pending_resize(moved, resize.generation))
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +173,7 @@ class Actuation:
     """The outcome of writing the pods' sizes to their cgroups."""
 
     errors: Mapping[str, str] = field(default_factory=dict)  # pod UID -> why its sizes are not applied
-    unsettled: frozenset[str] = frozenset()  # pods with a cgroup that does not have its settings yet
+    unsettled: frozenset[str] = frozenset()  # pods whose new cgroup settings are not all written yet
 
 
 def settled(record: PodRecord, done: Actuation) -> PodRecord:

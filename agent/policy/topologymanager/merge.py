@@ -122,13 +122,13 @@ def _best_hint(
 def _best_single_node_hint(offers: Sequence[MergeHints], numa_nodes: NodeMask) -> Hint:
     """Return the best hint for the single-numa-node policy: the lowest NUMA node that is acceptable to every resource."""
     for node in bits(numa_nodes):
-        having = [_prefers_node(offer, 1 << node) for offer in offers]
+        having = [_has_preferred_hint_for_node(offer, 1 << node) for offer in offers]
         if any(having) and all(has or offer.anywhere_preferred for has, offer in zip(having, offers, strict=True)):
             return Hint(1 << node, True)
     return Hint(numa_nodes, all(offer.anywhere_preferred for offer in offers))
 
 
-def _prefers_node(offer: MergeHints, node: NodeMask) -> bool:
+def _has_preferred_hint_for_node(offer: MergeHints, node: NodeMask) -> bool:
     if isinstance(offer.hints, CapacityHints):
         return offer.hints.prefers(node) and offer.hints.admits(node)
     return any(hint.preferred and hint.affinity == node for hint in offer.hints)
@@ -148,7 +148,9 @@ def deciding(merged: Merged, numa_nodes: NodeMask, policy: TopologyPolicy) -> tu
         if not (offer := _normalize_hints_for_merge(item.hints)).anywhere_preferred
     ]
     if policy.name is TopologyPolicyName.SINGLE_NUMA_NODE:
-        able = [any(_prefers_node(offer, 1 << node) for node in bits(numa_nodes)) for _, offer in restricting]
+        able = [
+            any(_has_preferred_hint_for_node(offer, 1 << node) for node in bits(numa_nodes)) for _, offer in restricting
+        ]
     else:
         able = [
             bool(offer.hints) and CommonMasks([offer], numa_nodes, None).best_preferred().mask is not None

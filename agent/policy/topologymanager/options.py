@@ -77,17 +77,18 @@ def validate_topology_options(
         else:
             raise TopologyOptionError(
                 f"unknown Topology Manager Policy option: {quote(name)}",
-                hint=f"options are: {MAX_ALLOWABLE}, {PREFER_CLOSEST}",
+                hint=f"use one of the supported options: {MAX_ALLOWABLE}, {PREFER_CLOSEST}",
             )
     if prefer_closest:
         _require_numa_distances(numa_nodes, distances)
     if policy not in list(TopologyPolicyName):
         raise TopologyOptionError(
-            f"unknown policy: {quote(policy)}", hint=f"topologyManagerPolicy is one of: {', '.join(TopologyPolicyName)}"
+            f"unknown policy: {quote(policy)}",
+            hint=f"set topologyManagerPolicy to one of: {', '.join(TopologyPolicyName)}",
         )
     if scope not in list(TopologyScope):
         raise TopologyOptionError(
-            f"unknown scope: {quote(scope)}", hint=f"topologyManagerScope is one of: {', '.join(TopologyScope)}"
+            f"unknown scope: {quote(scope)}", hint=f"set topologyManagerScope to one of: {', '.join(TopologyScope)}"
         )
     return TopologyPolicy(TopologyPolicyName(policy), prefer_closest, TopologyScope(scope))
 
@@ -108,7 +109,7 @@ def _validate_max_allowable_numa_nodes(name: str, text: str) -> None:
     if fault:
         raise TopologyOptionError(
             f"unable to convert policy option to integer {quote(name)}: strconv.Atoi: parsing {quote(text)}: {fault}",
-            hint=f"set it to a number of NUMA nodes, {DEFAULT_MAX_ALLOWABLE} or more",
+            hint=f"set {MAX_ALLOWABLE} to an integer of at least {DEFAULT_MAX_ALLOWABLE}",
         )
     if int(text) < DEFAULT_MAX_ALLOWABLE:
         raise TopologyOptionError(

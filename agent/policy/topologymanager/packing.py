@@ -25,8 +25,8 @@ from agent.policy.topologymanager.hints import SearchResult
 
 BUDGET_STEPS = 10_000  # a step is one or two microseconds of Python
 BEAMS = (8, 64)  # the beam widths to try: how many assignments of excluded nodes are tracked at once
-MOST_KINDS = 5  # the most node kinds (usually sockets) for which the exact bound is computed
-_WEIGHT_SCALE = 1 << 64  # scale of the integer weights; far above the bytes of any machine
+MOST_KINDS = 5  # the maximum number of equidistant node groups (usually sockets) for which the exact bound is computed
+_WEIGHT_SCALE = 1 << 64  # the scale of the integer weights; far larger than any machine's memory size in bytes
 Room: TypeAlias = tuple[int, ...]  # the remaining slack for each requirement
 
 
@@ -35,7 +35,8 @@ class Slack:
     """A resource's spare capacity, and how much of it is lost if a given NUMA node is excluded."""
 
     limits: tuple[int, ...]  # for each requirement, the amount that may be excluded
-    costs: Mapping[int, tuple[int, ...]]  # node -> the slack that excluding it uses; unlisted nodes are required
+    # NUMA node -> the spare capacity lost by excluding it; unlisted nodes cannot be excluded
+    costs: Mapping[int, tuple[int, ...]]
 
 
 @dataclass(slots=True)
@@ -80,26 +81,26 @@ class Packing:
         self.nodes, self.slacks, self.budget = nodes, slacks, budget
         self.ids = node_ids(nodes)
         self.room: Room = tuple(limit for slack in slacks for limit in slack.limits)
-        self._requirement_index_ranges = _requirement_index_ranges(slacks)
+        self._requirement_slices_by_resource = _requirement_slices_by_resource(slacks)
         self._identical_families = [
-            [span for span, other in zip(self._requirement_index_ranges, slacks, strict=True) if other is slack]
+            [span for span, other in zip(self._requirement_slices_by_resource, slacks, strict=True) if other is slack]
             for rank, slack in enumerate(slacks)
             if slack in slacks[rank + 1 :] and slack not in slacks[:rank]
         ]
-        self._charges = [self._costs_of_excluding_node(node) for node in self.ids]
+        self._charges = [self._capacity_lost_without_node(node) for node in self.ids]
         self.start(BEAMS[0])
 
     def start(self, beam: int) -> None:
         """Start a search with this beam width. Afterwards, `doubtful` is True if the beam may have missed a solution."""
         self._beam, self.doubtful = beam, False
 
-    def _costs_of_excluding_node(self, node: int) -> list[Room]:
+    def _capacity_lost_without_node(self, node: int) -> list[Room]:
         """Return the ways to exclude this NUMA node, as the spare capacity that each resource would lose.
 
         If one resource would lose nothing, only that option is returned.
         """
         ways = []
-        for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
+        for slack, span in zip(self.slacks, self._requirement_slices_by_resource, strict=True):
             if node in slack.costs:
                 way = [0] * len(self.room)
                 way[span] = slack.costs[node]
@@ -124,7 +125,7 @@ class Packing:
 
     def _search_lowest_mask(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
         """Find the lowest NUMA node mask by depth-first search, trying to exclude the highest-numbered nodes first."""
-        if self._can_one_resource_exclude_nodes(index, drops, rooms):
+        if self._can_any_resource_spare_nodes(index, drops, rooms):
             return kept | sum(1 << node for node in self.ids[: index - drops])
         rooms = self.promising(index, drops, kept, rooms)
         if not rooms.each:
@@ -139,7 +140,7 @@ class Packing:
 
         The beam search is approximate, so false negatives are possible.
         """
-        if any(_has_enough_slack(self.room, load) for load in self._costs_of_excluding_other_nodes(mask)):
+        if any(_has_enough_spare_capacity(self.room, load) for load in self._capacity_lost_outside_mask(mask)):
             return True
         rooms = Rooms([self.room])
         for index, node in enumerate(self.ids):
@@ -147,10 +148,10 @@ class Packing:
                 rooms = self.charge(index, rooms)
         return bool(rooms.each)
 
-    def _costs_of_excluding_other_nodes(self, mask: NodeMask) -> Iterator[Room]:
+    def _capacity_lost_outside_mask(self, mask: NodeMask) -> Iterator[Room]:
         """Yield the spare capacity that each resource would lose if all NUMA nodes outside the mask were excluded."""
         outside = [rank for rank, node in enumerate(self.ids) if not mask >> node & 1]
-        for sums, stuck in self._exclusion_cost_prefix_sums:
+        for sums, stuck in self._cumulative_capacity_loss:
             if all(stuck[rank + 1] == stuck[rank] for rank in outside):
                 loads = [tuple(map(sub, sums[rank + 1], sums[rank])) for rank in outside]
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
@@ -162,14 +163,14 @@ class Packing:
         left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
         if len(left) <= self._beam:
             return Rooms(list(left), rooms.complete)
-        best = _keep_pareto_optimal(
-            sorted({self._normalize_remaining_slack(room) for room in left}, reverse=True), self.budget
+        best = _drop_dominated_search_states(
+            sorted({self._normalize_search_state(room) for room in left}, reverse=True), self.budget
         )
         if len(best) <= self._beam:
             return Rooms(best, rooms.complete)
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
-    def _normalize_remaining_slack(self, room: Room) -> Room:
+    def _normalize_search_state(self, room: Room) -> Room:
         """Normalize a search state so that equivalent states compare equal. Resources with identical hints are sorted."""
         if not self._identical_families:
             return room
@@ -179,7 +180,7 @@ class Packing:
                 result[span] = part
         return tuple(result)
 
-    def _can_one_resource_exclude_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
+    def _can_any_resource_spare_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
         """Return whether one resource alone has enough spare capacity to exclude the next `drops` NUMA nodes below `index`."""
         if drops > index or not rooms.each:
             return False
@@ -187,17 +188,17 @@ class Packing:
             return True
         self.budget.spend(1)
         return any(
-            _has_enough_slack(room, tuple(map(sub, sums[index], sums[index - drops])))
-            for sums, stuck in self._exclusion_cost_prefix_sums
+            _has_enough_spare_capacity(room, tuple(map(sub, sums[index], sums[index - drops])))
+            for sums, stuck in self._cumulative_capacity_loss
             if stuck[index] == stuck[index - drops]
             for room in rooms.each
         )
 
     @cached_property
-    def _exclusion_cost_prefix_sums(self) -> list[tuple[list[Room], list[int]]]:
+    def _cumulative_capacity_loss(self) -> list[tuple[list[Room], list[int]]]:
         """Running totals over the NUMA nodes, per resource: (capacity lost by excluding them, number of required nodes)."""
         result = []
-        for slack, span in zip(self.slacks, self._requirement_index_ranges, strict=True):
+        for slack, span in zip(self.slacks, self._requirement_slices_by_resource, strict=True):
             total = [0] * len(self.room)
             sums, stuck = [tuple(total)], [0]
             for node, ways in zip(self.ids, self._charges, strict=True):
@@ -224,10 +225,10 @@ class Packing:
             least = cheapest[index][drops]
             each = [room for room in each if sum(map(mul, weights, room)) >= least]
         if not each and not rooms.complete and not self.doubtful:
-            self.doubtful = not self._exclusions_exceed_total_slack(index, drops, kept)
+            self.doubtful = not self._exceeds_total_spare_capacity(index, drops, kept)
         return Rooms(each, rooms.complete)
 
-    def _exclusions_exceed_total_slack(self, index: int, drops: int, kept: NodeMask) -> bool:
+    def _exceeds_total_spare_capacity(self, index: int, drops: int, kept: NodeMask) -> bool:
         """Return whether excluding `drops` more NUMA nodes would exceed the combined spare capacity of all resources."""
         out = [rank for rank in range(index, len(self.ids)) if not kept >> self.ids[rank] & 1]
         self.budget.spend(len(out))
@@ -249,7 +250,11 @@ class Packing:
         result = []
         for chosen in list(
             product(
-                *(range(span.start, span.stop) for span in self._requirement_index_ranges if span.start < span.stop)
+                *(
+                    range(span.start, span.stop)
+                    for span in self._requirement_slices_by_resource
+                    if span.start < span.stop
+                )
             )
         )[:8]:
             weights = tuple(
@@ -266,17 +271,17 @@ class Packing:
         return result
 
 
-def _requirement_index_ranges(slacks: Sequence[Slack]) -> list[slice]:
+def _requirement_slices_by_resource(slacks: Sequence[Slack]) -> list[slice]:
     """Return the slice that each resource occupies in a tuple of spare capacities (`Room`)."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
 
 
-def _has_enough_slack(room: Room, load: Room) -> bool:
+def _has_enough_spare_capacity(room: Room, load: Room) -> bool:
     return min(map(sub, room, load), default=0) >= 0
 
 
-def _keep_pareto_optimal(rooms: list[Room], budget: Budget) -> list[Room]:
+def _drop_dominated_search_states(rooms: list[Room], budget: Budget) -> list[Room]:
     """Return the Pareto-optimal search states, dropping any state that another matches or beats in every resource.
 
     `rooms` must be sorted, largest first.
@@ -284,7 +289,7 @@ def _keep_pareto_optimal(rooms: list[Room], budget: Budget) -> list[Room]:
     best: list[Room] = []
     for room in rooms:
         budget.spend(len(best) // 4 + 1)
-        if not any(_has_enough_slack(other, room) for other in best):
+        if not any(_has_enough_spare_capacity(other, room) for other in best):
             best.append(room)
     return best
 
@@ -320,7 +325,7 @@ class _ClosestNodesSearch:
         self._pair = [[distances.pair[one][other] for other in ranks] for one in ranks]
         self._own = [2 * distances.own[rank] for rank in ranks]
         self._near = {len(ranks): distances.near} if len(ranks) == len(distances.nodes) else {}
-        self._kinds = _EquidistantNodeGroups.of(self._ids, self._own, self._pair, size)
+        self._kinds = _EquidistantNodeGroups.from_distances(self._ids, self._own, self._pair, size)
         self.best: NodeMask | None = None
         self._bound = None if beat is None else (2 * distances.total(beat), beat)
 
@@ -328,22 +333,24 @@ class _ClosestNodesSearch:
         """Run the search, improving `best` until no better mask can exist."""
         index, rooms = len(self._ids), Rooms([self._packing.room])
         cross = [0] * index
-        near = self._nearest_distance_sums(index)
+        near = self._cumulative_neighbour_distances(index)
         promising = sorted(range(index), key=lambda seed: (self._own[seed] + near[seed][self._size - 1], seed))
         for seed in promising:
             if not self._can_improve_best_mask(index, 0, 0, cross, self._size):
                 return
             order = sorted(range(index), key=lambda other: (other != seed, self._pair[seed][other], other))
-            self._try_mask(sum(1 << self._ids[other] for other in order[: self._size]))
-        self._branch_on_next_node(index, 0, 0, cross, rooms)
+            self._update_best_mask_if_closer(sum(1 << self._ids[other] for other in order[: self._size]))
+        self._search_with_and_without_node(index, 0, 0, cross, rooms)
 
-    def _try_mask(self, mask: NodeMask) -> None:
+    def _update_best_mask_if_closer(self, mask: NodeMask) -> None:
         self._packing.budget.spend(self._size)
         found = (2 * self._distances.total(mask), mask)
         if (self._bound is None or found < self._bound) and self._packing.allows(mask):
             self.best, self._bound = mask, found
 
-    def _branch_on_next_node(self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms) -> None:
+    def _search_with_and_without_node(
+        self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms
+    ) -> None:
         """Search recursively, first excluding and then including the next NUMA node below `index`.
 
         inside: the total distance within `kept`.
@@ -362,10 +369,10 @@ class _ClosestNodesSearch:
                 self.best, self._bound = mask, found
             return
         node = index - 1
-        self._branch_on_next_node(node, kept, inside, cross, self._packing.charge(node, rooms))
+        self._search_with_and_without_node(node, kept, inside, cross, self._packing.charge(node, rooms))
         if wanted:
             nearer = [so_far + 2 * more for so_far, more in zip(cross[:node], self._pair[node], strict=False)]
-            self._branch_on_next_node(
+            self._search_with_and_without_node(
                 node, kept | 1 << self._ids[node], inside + self._own[node] + cross[node], nearer, rooms
             )
 
@@ -390,13 +397,13 @@ class _ClosestNodesSearch:
         """
         if wanted == 0:
             return 0
-        near = self._nearest_distance_sums(index)
+        near = self._cumulative_neighbour_distances(index)
         each = [
             own + so_far + sums[wanted - 1] for own, so_far, sums in zip(self._own[:index], cross, near, strict=False)
         ]
         return sum(sorted(each)[:wanted])
 
-    def _nearest_distance_sums(self, index: int) -> Sequence[Sequence[int]]:
+    def _cumulative_neighbour_distances(self, index: int) -> Sequence[Sequence[int]]:
         """Return each NUMA node's total distance to its nearest 0, 1, 2, ... neighbours below `index`. The result is cached."""
         if index not in self._near:
             self._packing.budget.spend(4 * index)
@@ -406,21 +413,21 @@ class _ClosestNodesSearch:
 
 @dataclass
 class _EquidistantNodeGroups:
-    """Equivalence classes ("kinds") of NUMA nodes: members of a class have equal distances to all other nodes.
+    """Groups of NUMA nodes whose members have equal distances to all other nodes.
 
     Only the number of nodes from each group affects the total distance. All distances are doubled.
     """
 
     size: int  # the number of nodes in the mask to find
-    ids: Sequence[int]  # of all nodes, ascending
-    masks: Sequence[NodeMask]  # kind -> its nodes
-    own: Sequence[int]  # kind -> the distance of a node to itself
-    within: Sequence[int]  # kind -> the distance of two of its nodes
-    between: Sequence[Sequence[int]]  # kind -> kind -> the distance between a node of each
+    ids: Sequence[int]  # the ids of all NUMA nodes, in ascending order
+    masks: Sequence[NodeMask]  # group -> its NUMA nodes
+    own: Sequence[int]  # group -> the distance of a node to itself
+    within: Sequence[int]  # group -> the distance between two of its nodes
+    between: Sequence[Sequence[int]]  # group -> group -> the distance between a node of each
     _cache: dict[tuple[int, ...], int] = field(default_factory=dict)
 
     @classmethod
-    def of(
+    def from_distances(
         cls, ids: Sequence[int], own: Sequence[int], pair: Sequence[Sequence[int]], size: int
     ) -> _EquidistantNodeGroups | None:
         """Group the NUMA nodes by their distances.

@@ -22,7 +22,7 @@ MOST_LISTED_NODES = 16  # 65535 hints
 class TooManyHintsError(BadInputError):
     """The machine has too many NUMA nodes to enumerate its topology hints."""
 
-    hint = "use the hint merge instead, which needs no enumeration"
+    hint = "call `merge` instead, which finds the best topology hint without listing all hints"
 
     def __init__(self, nodes: NodeMask) -> None:
         super().__init__(
@@ -49,11 +49,13 @@ def cpu_hints(
     """
     nodes = topology.numa_masks
 
-    def by_node(*sets: CPUSet) -> dict[int, int]:
+    def count_cpus_per_numa_node(*sets: CPUSet) -> dict[int, int]:
         return {node: sum((each.mask & cpus).bit_count() for each in sets) for node, cpus in nodes.items()}
 
     parts = [(part, count) for part, count in parts if count] or [(topology.all, n)]
-    smallest = max(_min_numa_node_count(by_node(part), count) for part, count in (*parts, (topology.all, n)))
+    smallest = max(
+        _min_numa_node_count(count_cpus_per_numa_node(part), count) for part, count in (*parts, (topology.all, n))
+    )
     sockets: dict[int, int] = {}
     socket_count = 0
     per_socket = len(nodes) // len(topology.socket_masks) if topology.socket_masks else 0
@@ -65,7 +67,9 @@ def cpu_hints(
         socket_count = -(-smallest // per_socket)
     hints = CapacityHints(
         nodes=node_mask(nodes),
-        needs=tuple(Requirement(by_node(available & part, reusable & part), count) for part, count in parts),
+        needs=tuple(
+            Requirement(count_cpus_per_numa_node(available & part, reusable & part), count) for part, count in parts
+        ),
         preferred_size=smallest,
         required=node_mask(node for node, cpus in nodes.items() if cpus & reusable.mask),
         sockets=sockets,
@@ -105,20 +109,21 @@ def memory_family(
     """Return the hints whose NUMA nodes have all requested memory resources free; None if there is no such hint."""
     table = _MemoryHintCalculator(machine, request, reusable)
     loose = node_mask(node for node, state in machine.items() if state.assignments == 0)
-    requirements = table.requirements(loose)
+    requirements = table.build_capacity_requirements(loose)
     others = {state.cells for state in machine.values() if state.assignments > 0} | set(reusable) - {0}
     if any(machine[node].cells.bit_count() > 1 for node in node_ids(loose)):
-        # a node that is unused but still in a group can only be used in groups, so single nodes are checked separately
+        # an unused NUMA node that still belongs to a group is valid only in multi-node hints, so check single nodes
+        # separately
         requirements += (Requirement(dict.fromkeys(node_ids(loose), 1), 2),)
         others |= {1 << node for node in node_ids(loose)}
-    smallest, exact = table.fewest_nodes()
+    smallest, exact = table.min_numa_node_count()
     by_rule = CapacityHints(loose, requirements, smallest, exact=exact)
-    members = tuple(mask for mask in sorted(others) if table.fits(mask) and not by_rule.admits(mask))
+    members = tuple(mask for mask in sorted(others) if table.is_valid_hint(mask) and not by_rule.admits(mask))
     return replace(by_rule, others=members) if members or by_rule.is_open() else None
 
 
 class _MemoryHintCalculator:
-    """A memory request, with the free and allocatable amounts of each NUMA node."""
+    """A helper that computes the topology hints for a memory request from each NUMA node's free and allocatable memory."""
 
     def __init__(
         self,
@@ -138,7 +143,7 @@ class _MemoryHintCalculator:
             for resource in request
         }
 
-    def requirements(self, nodes: NodeMask) -> tuple[Requirement, ...]:
+    def build_capacity_requirements(self, nodes: NodeMask) -> tuple[Requirement, ...]:
         requirements = []
         for resource, size in self._request.items():
             free, allocatable = self._free[resource], self._allocatable[resource]
@@ -147,7 +152,7 @@ class _MemoryHintCalculator:
                 requirements.append(Requirement(allocatable, size))
         return tuple(requirements)
 
-    def fewest_nodes(self) -> tuple[int, bool]:
+    def min_numa_node_count(self) -> tuple[int, bool]:
         """Return the fewest NUMA nodes with enough allocatable memory, and whether that number is exact."""
         requirements = tuple(Requirement(self._allocatable[resource], size) for resource, size in self._request.items())
         if len(requirements) == 1:
@@ -156,10 +161,10 @@ class _MemoryHintCalculator:
             ), True
         family = CapacityHints(node_mask(self._machine), requirements, 0)
         size, exact = narrowest_size(family)
-        # with a lower bound, no hint is wrongly marked as preferred
+        # if the search was inexact, use a lower bound, so that no hint is wrongly marked as preferred
         return (size, True) if exact else (least_size(family), False)
 
-    def fits(self, mask: NodeMask) -> bool:
+    def is_valid_hint(self, mask: NodeMask) -> bool:
         """Return whether a mask is a valid hint: its nodes exist, respect the groups, and have enough memory."""
         nodes = node_ids(mask)
         if any(node not in self._machine for node in nodes):

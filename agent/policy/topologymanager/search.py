@@ -21,7 +21,7 @@ from agent.policy.topologymanager.packing import Budget, BudgetExhaustedError, P
 from agent.policy.topologymanager.tables import MOST_TABLE_NODES, TABLE_NODES, TableSearch, Universe
 
 MOST_LISTED = 64  # with more explicitly listed masks than this, tables are faster than packing
-MOST_WAYS = 4096  # the most combinations of listed masks to consider for each offer
+MOST_WAYS = 4096  # the maximum number of combinations of explicitly listed masks to consider per resource
 LAST_STEPS = 500  # extra steps to find a mask of the target size after the budget is exhausted
 
 
@@ -88,15 +88,15 @@ def _numa_nodes_in_any_hint(offers: Sequence[MergeHints], default: NodeMask) -> 
 def search_narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
     """Find the narrowest hint that includes `containing` by bin packing; on a tie, the lowest mask value."""
     listed = fittest((mask for mask in hints.others if not containing & ~mask), 1, None)
-    ruled = _narrowest_mask_with_capacity(hints, containing, Budget())
+    ruled = _find_narrowest_fitting_mask(hints, containing, Budget())
     return SearchResult(fittest([mask for mask in (listed, ruled.mask) if mask is not None], 1, None), ruled.exact)
 
 
-def _narrowest_mask_with_capacity(hints: CapacityHints, containing: NodeMask, budget: Budget) -> SearchResult:
+def _find_narrowest_fitting_mask(hints: CapacityHints, containing: NodeMask, budget: Budget) -> SearchResult:
     slack = _slack_of((hints,), hints.nodes, containing)
     if slack is None:
         return SearchResult(None)
-    some = _greedy_narrow_mask(hints, containing)
+    some = _select_numa_nodes_greedily(hints, containing)
     packing = Packing(hints.nodes, (slack,), budget)
     exact = True
     for size in range(max(least_size(hints), (hints.required | containing).bit_count(), 1), some.bit_count() + 1):
@@ -113,7 +113,7 @@ def _search_narrowest_size(hints: CapacityHints, budget: Budget) -> tuple[int, b
     if not hints.is_open():
         return listed, True
     least = max(least_size(hints), hints.required.bit_count(), 1)
-    most = _greedy_narrow_mask(hints, 0).bit_count()
+    most = _select_numa_nodes_greedily(hints, 0).bit_count()
     most = min(most, listed) if listed else most
     if least >= most:
         return most, True
@@ -128,16 +128,16 @@ def _search_narrowest_size(hints: CapacityHints, budget: Budget) -> tuple[int, b
     return most, exact
 
 
-def _greedy_narrow_mask(hints: CapacityHints, containing: NodeMask) -> NodeMask:
+def _select_numa_nodes_greedily(hints: CapacityHints, containing: NodeMask) -> NodeMask:
     """Greedily choose a small set of NUMA nodes with enough capacity, largest contribution first. Such a set must exist."""
     staying = hints.required | containing
 
-    def share(node: int) -> float:
+    def fraction_of_request_on_node(node: int) -> float:
         return sum(need.amounts.get(node, 0) / need.at_least for need in hints.needs if need.at_least > 0)
 
     mask = staying
     have = [sum(need.amounts.get(node, 0) for node in bits(staying)) for need in hints.needs]
-    for node in sorted(bits(hints.nodes & ~staying), key=share, reverse=True):
+    for node in sorted(bits(hints.nodes & ~staying), key=fraction_of_request_on_node, reverse=True):
         if mask and all(total >= need.at_least for total, need in zip(have, hints.needs, strict=True)):
             break
         mask |= 1 << node
@@ -184,21 +184,21 @@ def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances
 
     default: all NUMA nodes of the machine.
     """
-    return _IntersectionSearch(offers, default, distances).run()
+    return _HintIntersectionSearch(offers, default, distances).run()
 
 
 @dataclass(frozen=True, slots=True)
-class _SearchSubspace:
+class _CandidateNUMANodes:
     """One part of the search space: the hint intersections that use only the NUMA nodes in `nodes`."""
 
     nodes: NodeMask
-    slacks: tuple[Slack, ...]  # what each offer's masks can exclude
+    slacks: tuple[Slack, ...]  # the spare capacity of each resource, which limits the nodes that its hints can exclude
 
     @property
-    def size(self) -> int:
+    def node_count(self) -> int:
         return self.nodes.bit_count()
 
-    def lowest_mask_of_size(self, size: int) -> NodeMask:
+    def mask_of_first_n_nodes(self, size: int) -> NodeMask:
         """Return the mask of the `size` lowest-numbered NUMA nodes in `nodes`."""
         rest = self.nodes
         for _ in range(size):
@@ -206,7 +206,7 @@ class _SearchSubspace:
         return self.nodes ^ rest
 
 
-class _IntersectionSearch:
+class _HintIntersectionSearch:
     """A search for the best intersection of one topology hint per resource.
 
     A resource's hint is either listed explicitly or derived from its capacity. Combinations that leave the same NUMA nodes
@@ -221,11 +221,11 @@ class _IntersectionSearch:
     def run(self) -> SearchResult:
         target = max(map(self._min_node_count, self._offers))
         parts = self._split_search_space()
-        best = self._best_mask_of_size(parts, target)
+        best = self._best_mask_with_node_count(parts, target)
         if best is None and not self._exact:
             best = self._find_fallback_mask(parts, target)
         if best is None:
-            best = self._best_mask_of_nearest_size(parts, target)
+            best = self._best_mask_near_target_size(parts, target)
         return SearchResult(best, self._exact)
 
     def _min_node_count(self, offer: MergeHints) -> int:
@@ -235,7 +235,7 @@ class _IntersectionSearch:
         self._exact &= exact
         return size
 
-    def _split_search_space(self) -> list[_SearchSubspace]:
+    def _split_search_space(self) -> list[_CandidateNUMANodes]:
         """Split the search space into parts that can be searched separately.
 
         Each part fixes an explicitly listed hint for some resources. The other resources use their capacity-based hints.
@@ -245,7 +245,7 @@ class _IntersectionSearch:
         for offer in self._offers:
             masks = {*offer.listed, self._default} if offer.anywhere else set(offer.listed)
             most = max(MOST_WAYS // max(len(ways), 1), 1)
-            if len(masks) > most:  # keep the widest, which restrict the other offers least
+            if len(masks) > most:  # keep the widest masks, which restrict the other resources least
                 self._exact = False
                 masks = set(sorted(masks, key=lambda mask: (-mask.bit_count(), mask))[:most])
             longer: dict[_Combination, None] = {
@@ -261,17 +261,17 @@ class _IntersectionSearch:
             ways = longer
         slacks = [_slack_of((rule,), rule.nodes) for rule in rules]
         return [
-            _SearchSubspace(nodes, tuple(slack for rank in chosen if (slack := slacks[rank]) is not None))
+            _CandidateNUMANodes(nodes, tuple(slack for rank in chosen if (slack := slacks[rank]) is not None))
             for nodes, chosen in ways
         ]
 
-    def _best_mask_of_size(self, parts: Sequence[_SearchSubspace], size: int) -> NodeMask | None:
+    def _best_mask_with_node_count(self, parts: Sequence[_CandidateNUMANodes], size: int) -> NodeMask | None:
         if size < 1:
             return None
-        best = fittest((part.nodes for part in parts if part.size == size), size, self._distances)
-        wider = [part for part in parts if part.size > size and part.slacks]
-        for part in sorted(wider, key=lambda part: part.lowest_mask_of_size(size)):
-            if best is not None and self._distances is None and part.lowest_mask_of_size(size) >= best:
+        best = fittest((part.nodes for part in parts if part.node_count == size), size, self._distances)
+        wider = [part for part in parts if part.node_count > size and part.slacks]
+        for part in sorted(wider, key=lambda part: part.mask_of_first_n_nodes(size)):
+            if best is not None and self._distances is None and part.mask_of_first_n_nodes(size) >= best:
                 break
             found = best_of_size(Packing(part.nodes, part.slacks, self._budget), size, self._distances, best)
             self._exact &= found.exact
@@ -279,25 +279,25 @@ class _IntersectionSearch:
                 best = fittest([found.mask] if best is None else [found.mask, best], size, self._distances)
         return best
 
-    def _find_fallback_mask(self, parts: Sequence[_SearchSubspace], size: int) -> NodeMask | None:
+    def _find_fallback_mask(self, parts: Sequence[_CandidateNUMANodes], size: int) -> NodeMask | None:
         """Find a fallback mask of `size` NUMA nodes after the search budget runs out, trying one resource at a time."""
         for part in parts:
-            for slack in part.slacks if part.size >= size else ():
+            for slack in part.slacks if part.node_count >= size else ():
                 found = Packing(part.nodes, (slack,), Budget(LAST_STEPS)).lowest(size)
                 if found.mask is not None:
                     return found.mask
         return None
 
-    def _best_mask_of_nearest_size(self, parts: Sequence[_SearchSubspace], target: int) -> NodeMask | None:
+    def _best_mask_near_target_size(self, parts: Sequence[_CandidateNUMANodes], target: int) -> NodeMask | None:
         """Return the hint intersection nearest to the target size, preferring fewer NUMA nodes over more.
 
         Each part's full node set is itself an intersection, so only sizes above the target need a search.
         """
-        smaller = [part.nodes for part in parts if part.size < target]
+        smaller = [part.nodes for part in parts if part.node_count < target]
         if smaller:
             return fittest(smaller, target, self._distances)
-        for size in range(target + 1, max((part.size for part in parts), default=0) + 1):
-            best = self._best_mask_of_size(parts, size)
+        for size in range(target + 1, max((part.node_count for part in parts), default=0) + 1):
+            best = self._best_mask_with_node_count(parts, size)
             if best is not None:
                 return best
         return None
@@ -328,7 +328,7 @@ class _PreferredHintSearch:
         families = [hints for hints in strict if isinstance(hints, CapacityHints)]
         if families and len(families) == len(strict):
             try:
-                best = self._search_capacity_hints(families, best)
+                best = self._find_preferred_mask_by_capacity(families, best)
             except BudgetExhaustedError:
                 self._exact = False
         return SearchResult(best, self._exact)
@@ -348,7 +348,7 @@ class _PreferredHintSearch:
     def _best_mask(self, masks: Iterable[NodeMask]) -> NodeMask | None:
         return fittest(masks, 1, self._distances)
 
-    def _search_capacity_hints(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
+    def _find_preferred_mask_by_capacity(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
         nodes = self._default
         for family in families:
             nodes &= family.nodes
@@ -358,12 +358,12 @@ class _PreferredHintSearch:
         least = max(map(least_size, families))
         most = nodes.bit_count() if best is None else best.bit_count()
         for size in fixed or range(max(least, 1), most + 1):
-            found = self._best_mask_of_size(families, nodes, size)
+            found = self._best_mask_with_node_count(families, nodes, size)
             if found is not None:
                 return found if best is None else self._best_mask([found, best])
         return best
 
-    def _best_mask_of_size(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
+    def _best_mask_with_node_count(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
         by_socket = [family for family in families if family.sockets and family.preferred_size != size]
         found = []
         for part, touching in _socket_combinations(by_socket, nodes):
@@ -392,7 +392,7 @@ def _socket_combinations(
     if not aligned:
         yield nodes, []
         return
-    sockets, count = aligned[0].sockets, aligned[0].socket_count  # there is one CPU manager
+    sockets, count = aligned[0].sockets, aligned[0].socket_count  # only the CPU hints use align-by-socket
     every = 0
     for node in bits(nodes):
         every |= sockets.get(node, 0)

@@ -122,28 +122,31 @@ def intersections(one: Table, other: Table, universe: Universe) -> Table:
     Inclusion-exclusion then gives the number of pairs whose intersection equals the set.
     """
     count = len(universe.nodes)
-    ways = _superset_counts(one, universe)
-    others = ways if one == other else _superset_counts(other, universe)
+    ways = _count_supersets_per_node_set(one, universe)
+    others = ways if one == other else _count_supersets_per_node_set(other, universe)
     pairs = int.from_bytes(
         struct.pack(f"<{universe.size}I", *[a * b for a, b in zip(ways, others, strict=True)]), "little"
     )
     for step in range(count):
-        pairs -= (pairs >> _superset_bit_offset(step)) & _bitmask_of_sets_without_node(step, count)
+        pairs -= (pairs >> _superset_counter_bit_offset(step)) & _bitmask_of_sets_without_node(step, count)
     exactly = struct.unpack(f"<{universe.size}I", pairs.to_bytes(4 * universe.size, "little"))
     return int.from_bytes(bytes([ways != 0 for ways in exactly]), "little")
 
 
-def _superset_counts(table: Table, universe: Universe) -> tuple[int, ...]:
+def _count_supersets_per_node_set(table: Table, universe: Universe) -> tuple[int, ...]:
     """Return, for every node set, the number of its supersets in the table."""
     members = table.to_bytes(universe.size, "little")
     lanes = int.from_bytes(struct.pack(f"<{universe.size}I", *members), "little")
     for step in range(len(universe.nodes)):
-        lanes += (lanes >> _superset_bit_offset(step)) & _bitmask_of_sets_without_node(step, len(universe.nodes))
+        lanes += (lanes >> _superset_counter_bit_offset(step)) & _bitmask_of_sets_without_node(
+            step, len(universe.nodes)
+        )
     return struct.unpack(f"<{universe.size}I", lanes.to_bytes(4 * universe.size, "little"))
 
 
-def _superset_bit_offset(step: int) -> int:
-    # each set has a 32-bit lane, enough for 4096 * 4096 pairs; this is the bit offset of its superset with node `step`
+def _superset_counter_bit_offset(step: int) -> int:
+    # Each node set has a 32-bit counter, enough for 4096 * 4096 pairs. Return the distance in bits from a set's counter
+    # to that of the same set plus node `step`.
     return 32 << step
 
 

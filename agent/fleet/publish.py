@@ -88,7 +88,7 @@ class StatusBuilder:
             uid: before[uid] if before.get(uid) == own else own for uid, own in node.verification.by_pod.items()
         }
         pinnings = self._pinnings.update(
-            lambda uid: _status_to_publish(state.pods[uid], state.grants, managers, node),
+            lambda uid: _build_status_if_needed(state.pods[uid], state.grants, managers, node),
             state.pods,
             *state.grants.by_pod,
             self._verdicts,
@@ -116,7 +116,9 @@ class StatusBuilder:
         )
 
 
-def _status_to_publish(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning | None:
+def _build_status_if_needed(
+    record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition
+) -> PodPinning | None:
     """Return the pinning status to publish for a pod, or None if the pod needs no annotation.
 
     Pods whose QoS class already implies the shared pool are not annotated.

@@ -253,7 +253,8 @@ def host_processes(
     subject = format_count(len(found), "host process", "host processes")
     text = f"{subject} can run on the exclusive CPUs {exclusive}: {shown}"
     hint = hint_for_deployment(
-        on_host="run `pinfold host-services --apply` to confine host services to the reserved CPUs; as a temporary fix on cgroup v2, run "
+        on_host="run `pinfold host-services --apply` to confine host services to the reserved CPUs; "
+        "as a temporary fix on cgroup v2, run "
         f"`systemctl set-property --runtime system.slice AllowedCPUs={others}`, and the same for user.slice and init.scope",
         in_pod="add the systemd drop-ins that `pinfold host-services` prints to the node's image",
     )

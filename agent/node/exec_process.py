@@ -81,7 +81,7 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
         caller, pid = os.getpid(), os.fork()
         if pid == 0:
             os.close(going)  # otherwise the guard would not notice that its parent has exited
-            _run_command_supervisor(caller, where, command, before, writing)
+            _join_cgroups_and_run_command(caller, where, command, before, writing)
         os.close(where)
         os.close(writing)
         with os.fdopen(reading, "rb") as results:
@@ -119,7 +119,7 @@ def _prepare_and_send_cgroups(
     return directories
 
 
-def _run_command_supervisor(
+def _join_cgroups_and_run_command(
     caller: int, where: int, command: Sequence[str], mask: set[int | signal.Signals], results: int
 ) -> NoReturn:
     """Run the guard process: join the cgroups, run the command, and write the result to `results`.

@@ -226,7 +226,7 @@ class SystemdBus:
         self._set_socket_deadline(peer, deadline).sendall(message.serialise(serial=serial))
         read = 0
         while read < MAX_ANSWER:
-            while (found := _next_message(parser)) is not None:
+            while (found := _parse_next_message(parser)) is not None:
                 if found.header.fields.get(HeaderFields.reply_serial) == serial:
                     return found
             data = self._receive(peer, deadline)
@@ -257,7 +257,7 @@ def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:
         time.sleep(_PAUSE_SECONDS)
 
 
-def _next_message(parser: Parser) -> Message | None:
+def _parse_next_message(parser: Parser) -> Message | None:
     """Return the next complete message, if any. Raises ConnectionError if the data is not valid D-Bus."""
     try:
         return parser.get_next_message()

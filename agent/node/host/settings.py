@@ -125,7 +125,7 @@ class HostSettings:
             self._files.write(str(path), f"{cpus if is_irq or part is Part.SERVICES else _format_cpu_mask(cpus)}\n")
         except OSError as error:
             if error.errno == errno.ENOSPC and not cpus:  # a cgroup with tasks cannot return to an empty cpuset
-                self.write(setting, self._cpus_outside_partitions())
+                self.write(setting, self._read_cpus_outside_partitions())
             elif is_irq and error.errno in (errno.EPERM, errno.EIO):  # older kernels return EIO
                 raise UnmovableIRQError(f"{path}: {error.strerror}") from error
             elif error.errno not in _GONE:
@@ -134,7 +134,7 @@ class HostSettings:
     def read_raw_cpusets(self, names: Collection[str]) -> dict[str, str]:
         """Read the unparsed `cpuset.cpus` of the named cgroups and all top-level cgroups, to detect changes cheaply."""
         values = {}
-        for name in {*names, *self._child_cgroups(PurePosixPath())}:
+        for name in {*names, *self._list_child_cgroups(PurePosixPath())}:
             with suppress(OSError):
                 values[name] = self._files.read(f"{self._cgroups}/{name}/cpuset.cpus")
         return values
@@ -169,7 +169,7 @@ class HostSettings:
     def _find_workload_cgroups(
         self, parent: PurePosixPath, known: Collection[PurePosixPath]
     ) -> Iterator[PurePosixPath]:
-        for name in self._child_cgroups(parent):
+        for name in self._list_child_cgroups(parent):
             if is_workload(group := parent / name, known):
                 yield group
             elif len(group.parts) < _SEARCH_DEPTH:
@@ -182,7 +182,7 @@ class HostSettings:
 
         A service or scope that contains pods is yielded as exempt, because it manages its own subtree.
         """
-        for name in self._child_cgroups(parent):
+        for name in self._list_child_cgroups(parent):
             if (group := parent / name) in workloads:
                 continue
             holds_pods = contains_workload_cgroup(group, workloads)
@@ -191,7 +191,7 @@ class HostSettings:
             else:
                 yield str(group), holds_pods
 
-    def _child_cgroups(self, group: PurePosixPath) -> list[str]:
+    def _list_child_cgroups(self, group: PurePosixPath) -> list[str]:
         path = self._cgroups / group
         try:
             return self._files.children(str(path))
@@ -217,7 +217,7 @@ class HostSettings:
         is_passed_through = any(name.startswith("vfio") for name in handlers)
         return Setting(key, cpus, cpus, handlers=handlers, local=local, exempt=is_passed_through)
 
-    def _cpus_outside_partitions(self) -> CPUSet:
+    def _read_cpus_outside_partitions(self) -> CPUSet:
         """Return all CPUs, including offline ones, except those in cpuset partitions.
 
         Writing a partition's CPU to another cpuset would invalidate the partition.

@@ -103,16 +103,16 @@ class Hotplug:
         if self._worker.problem:
             self._changed("events were lost")
         while not self._worker.stopping.is_set():
-            first = self._next_event(None)
+            first = self._wait_for_event(None)
             if first is None:
                 continue
             seen = [first]
             end = time.monotonic() + LONGEST_SECONDS
-            while time.monotonic() < end and (event := self._next_event(DEBOUNCE_SECONDS)) is not None:
+            while time.monotonic() < end and (event := self._wait_for_event(DEBOUNCE_SECONDS)) is not None:
                 seen.append(event)
             self._changed(_summarize_events(seen))
 
-    def _next_event(self, timeout_seconds: float | None) -> str | None:
+    def _wait_for_event(self, timeout_seconds: float | None) -> str | None:
         try:
             return self._events.next(timeout_seconds)
         except OSError:  # ENOBUFS: the socket's buffer overflowed

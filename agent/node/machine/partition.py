@@ -26,7 +26,10 @@ def partition(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet,
         reporting |= mask
     rest = cpus.mask
     groups: list[CPUSet] = []
-    for agreed in (lambda mask: mask & reporting == claimants[mask], lambda mask: _is_majority(claimants[mask], mask)):
+    for agreed in (
+        lambda mask: mask & reporting == claimants[mask],
+        lambda mask: _is_reported_by_majority(claimants[mask], mask),
+    ):
         for mask in sorted(claimants, key=lambda mask: mask & -mask):
             if not mask & ~rest and agreed(mask):
                 groups.append(CPUSet(mask))
@@ -34,7 +37,7 @@ def partition(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet,
     return tuple(sorted(groups, key=min)), CPUSet(rest)
 
 
-def _is_majority(some: int, mask: int) -> bool:
+def _is_reported_by_majority(some: int, mask: int) -> bool:
     return 2 * some.bit_count() > mask.bit_count()
 
 

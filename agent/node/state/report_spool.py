@@ -63,7 +63,7 @@ class ReportSpool:
             self.directory.mkdir(mode=0o750, parents=True, exist_ok=True)
             if not self._files.exists(path):
                 self._write(path, report)
-            self._drop_oldest()
+            self._delete_oldest_reports()
         except OSError as error:
             raise ReportSpoolError(f"{self.directory}: {error.strerror or error}") from error
         return path
@@ -79,7 +79,7 @@ class ReportSpool:
         replace_file(self._files, path, report, 0o640, temporary=path.with_suffix(_PARTIAL))
         sync_directory(self._files, self.directory)
 
-    def _drop_oldest(self) -> None:
+    def _delete_oldest_reports(self) -> None:
         waiting = self.unread_reports()
         unread = waiting[: max(len(waiting) - self._keep, 0)]
         for path in unread:

@@ -234,7 +234,8 @@ class _Remainder:
             if given is not None:
                 return given
         raise AssertionError(
-            f"no distribution of {self._left} groups of {self._size} CPUs over free CPU counts {self._spare} costs {limit} or less"
+            f"no distribution of {self._left} groups of {self._size} CPUs "
+            f"over free CPU counts {self._spare} costs {limit} or less"
         )
 
     @property

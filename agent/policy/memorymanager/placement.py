@@ -66,7 +66,8 @@ def check_page_sizes(machine: MachineState, request: Request) -> None:
         if size and resource not in known:
             raise AllocationError(
                 f"[memorymanager] no NUMA node has {resource}",
-                hint=f"request a resource that this machine has ({', '.join(sorted(known))}), or configure the hugepage size at boot",
+                hint=f"request a resource that this machine has ({', '.join(sorted(known))}), "
+                "or configure the hugepage size at boot",
             )
 
 

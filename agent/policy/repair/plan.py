@@ -78,9 +78,9 @@ class RepairPlan:
 
     def applied(self) -> RepairPlan:
         """Return the plan reworded for display after the repair, with each pod's new CPUs in the step text."""
-        return replace(self, steps=tuple(map(self._reword_step_as_applied, self.steps)))
+        return replace(self, steps=tuple(map(self._describe_applied_step, self.steps)))
 
-    def _reword_step_as_applied(self, step: RepairStep) -> RepairStep:
+    def _describe_applied_step(self, step: RepairStep) -> RepairStep:
         if step.safe or not step.cpus or len(step.pods) != 1:
             return step
         held = self.whole.cpu.held_by(step.pods[0])

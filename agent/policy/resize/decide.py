@@ -66,7 +66,7 @@ def decide_resize(
     violations = resize_violations(allocated, desired, pod_level_resources=gates.pod_level_resources)
     if violations:
         return ResizeResult(_NEVER, grants, "invalid", "; ".join(map(str, violations)))
-    never = _check_infeasible(managers, node, grants, allocated, desired)
+    never = _check_resize_feasibility(managers, node, grants, allocated, desired)
     if never is not None:
         return never
     pinned = None
@@ -101,7 +101,7 @@ def _is_guaranteed(managers: Managers, pod: Pod) -> bool:
     return pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
 
 
-def _check_infeasible(
+def _check_resize_feasibility(
     managers: Managers, node: NodeCapacity, grants: Grants, allocated: Pod, desired: Pod
 ) -> ResizeResult | None:
     """Return an Infeasible result if the configuration or the node's capacity rules out the resize; otherwise None."""

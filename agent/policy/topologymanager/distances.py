@@ -43,11 +43,11 @@ def numa_distances(numa_nodes: NodeMask, distances: Mapping[int, tuple[int, ...]
 
     distances: NUMA id -> row of the sysfs distance file.
     """
-    return _numa_distances(numa_nodes, tuple(distances.get(node, ()) for node in node_ids(numa_nodes)))
+    return _build_distance_tables(numa_nodes, tuple(distances.get(node, ()) for node in node_ids(numa_nodes)))
 
 
 @lru_cache(maxsize=8)
-def _numa_distances(numa_nodes: NodeMask, rows: tuple[tuple[int, ...], ...]) -> NUMADistances:
+def _build_distance_tables(numa_nodes: NodeMask, rows: tuple[tuple[int, ...], ...]) -> NUMADistances:
     nodes = node_ids(numa_nodes)
     columns = range(len(nodes)) if all(len(row) == len(nodes) for row in rows) else nodes
     table = [[row[column] if column < len(row) else UNREACHABLE for column in columns] for row in rows]

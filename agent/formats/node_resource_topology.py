@@ -156,9 +156,11 @@ def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) 
     The scheduler's cache skips the fingerprint check for an empty node (overreserve.go). The node then appears full until
     an attribute changes.
     """
-    if any(_pods_counted_by_scheduler(after, running_pods_only)):
+    if any(_find_pods_counted_by_scheduler(after, running_pods_only)):
         return False
-    return any(_pods_counted_by_scheduler(before, running_pods_only)) or bool(before.pods.keys() - after.pods.keys())
+    return any(_find_pods_counted_by_scheduler(before, running_pods_only)) or bool(
+        before.pods.keys() - after.pods.keys()
+    )
 
 
 def _encode_policy_attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]:
@@ -175,11 +177,11 @@ def _encode_policy_attributes(policies: NodePolicies, most_nodes: int) -> list[d
 def _encode_fingerprint_attributes(
     report: Occupancy, running_only: bool, fingerprints: Fingerprints
 ) -> list[dict[str, str]]:
-    value = fingerprints.of(_pods_counted_by_scheduler(report, running_only))
+    value = fingerprints.of(_find_pods_counted_by_scheduler(report, running_only))
     return [{"name": ATTRIBUTE, "value": value}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
 
 
-def _pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
+def _find_pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
     """Return the pods that a scheduler counts: bound and not Pending, including completed ones.
 
     Source: podprovider.go, IsPodRelevantDedicated.
@@ -289,14 +291,14 @@ def xxh64(data: bytes, seed: int = 0) -> int:
             digest = ((digest ^ _xxh64_round(0, lane)) * _P1 + _P4) & _MASK
     else:
         digest = (seed + _P5) & _MASK
-    return _xxh64_avalanche(_xxh64_remaining_bytes((digest + length) & _MASK, data[position:]))
+    return _xxh64_avalanche(_xxh64_hash_remaining_bytes((digest + length) & _MASK, data[position:]))
 
 
 def _xxh64_round(lane: int, word: int) -> int:
     return _rotate_left((lane + word * _P2) & _MASK, 31) * _P1 & _MASK
 
 
-def _xxh64_remaining_bytes(digest: int, rest: bytes) -> int:
+def _xxh64_hash_remaining_bytes(digest: int, rest: bytes) -> int:
     while len(rest) >= 8:
         digest ^= _xxh64_round(0, int.from_bytes(rest[:8], "little"))
         digest = (_rotate_left(digest, 27) * _P1 + _P4) & _MASK

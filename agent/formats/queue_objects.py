@@ -528,7 +528,7 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             preemptibility=Preemptibility(preemptibility) if known else Preemptibility.UNSET,
             min_member=least if least is not None and least >= 0 else 0 if subgroups else 1,
             created=created,
-            backed_off=_find_backoff_node_pool(root),
+            backed_off=_find_last_failed_node_pool(root),
             delayed_until=max(created, unix_time(annotations.get(_LAST_EVICTION, "")) or 0.0) + delay
             if delay > 0
             else 0.0,
@@ -570,7 +570,7 @@ def _decode_subgroup(field: Field) -> Subgroup:
     )
 
 
-def _find_backoff_node_pool(root: Field) -> str:
+def _find_last_failed_node_pool(root: Field) -> str:
     """Return the node pool in which a pod group last failed to schedule, or "" if it does not set `schedulingBackoff`."""
     if root.get("spec").get("schedulingBackoff").integer() != 1:
         return ""

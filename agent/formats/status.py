@@ -62,7 +62,7 @@ def encode_status(
     """
     late = late_starts or {}
     shown = [
-        _with_enforcement_results(
+        _add_enforcement_results(
             _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
         )
         for uid, record in (state.pods.items() if pods else ())
@@ -180,7 +180,7 @@ def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, Sha
     return {**fields, "whyShared": str(reason)}
 
 
-def _with_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
+def _add_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
     """Return a pod's status entry with the results of checking that its allocation is applied.
 
     The pod-level fields also cover ephemeral containers, which are not listed individually.

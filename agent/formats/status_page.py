@@ -363,7 +363,7 @@ def _render_memory(table: Mapping[str, Any]) -> str:
     taken = table["allocatable"] - table["free"]
     lines = "".join(
         f'<li><span class="wrap">{safe(each["pod"])}</span>'
-        f"<span>{format_bytes(each['size'])}{_format_multi_numa_suffix(each['numa'])}</span></li>"
+        f"<span>{format_bytes(each['size'])}{_describe_numa_span(each['numa'])}</span></li>"
         for each in table["held"]
     )
     return (
@@ -372,7 +372,7 @@ def _render_memory(table: Mapping[str, Any]) -> str:
     )
 
 
-def _format_multi_numa_suffix(numa: Sequence[int]) -> str:
+def _describe_numa_span(numa: Sequence[int]) -> str:
     return f" across NUMA {','.join(map(str, numa))}" if len(numa) > 1 else ""
 
 

@@ -119,7 +119,7 @@ def owner_fills(*scopes: str) -> str:
 
 def _render_css_fill_rules(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
     return "".join(
-        f"{_build_css_selector(scopes, _css_classes_with_same_fill(name))}{{fill:{_FILLS[name][scheme]}}}"
+        f"{_build_css_selector(scopes, _find_css_classes_with_same_fill(name))}{{fill:{_FILLS[name][scheme]}}}"
         for name in names
     )
 
@@ -135,7 +135,7 @@ def _render_css_border_rules(scopes: Sequence[str], scheme: int) -> str:
     return f"{''.join(rules)}{_build_css_selector(scopes, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
 
 
-def _css_classes_with_same_fill(name: str) -> list[str]:
+def _find_css_classes_with_same_fill(name: str) -> list[str]:
     """Return the CSS classes that share the fill colour of this class."""
     if not name.startswith("owner-"):
         return [name]

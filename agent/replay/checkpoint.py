@@ -23,10 +23,10 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     if manager not in READERS:
         raise BadInputError(f"manager {manager!r} is neither cpu nor memory")
     reading = READERS[manager](as_text(record_input["file"]).encode("utf-8"))
-    return {"verdict": reading.verdict, "state": _with_string_numa_ids(reading.fields)}
+    return {"verdict": reading.verdict, "state": _stringify_numa_ids(reading.fields)}
 
 
-def _with_string_numa_ids(fields: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+def _stringify_numa_ids(fields: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
     """Return the fields with the NUMA IDs in `machineState` as strings, as JSON requires."""
     if fields is None or not fields.get("machineState"):
         return fields

@@ -110,7 +110,7 @@ def export(state: State, forms: Forms) -> Export:
     """Encode the state as kubelet checkpoint files in the given formats."""
     cpu, memory = state.grants.cpu, state.grants.memory
     if not forms.pod_entries:
-        cpu, memory = _without_pod_level_cpus(cpu), _without_pod_level_memory(memory)
+        cpu, memory = _drop_pod_level_cpus(cpu), _drop_pod_level_memory(memory)
     files = {CPU_FILE: write_cpu_checkpoint(state.policy.cpu_policy, cpu, forms.cpu)}
     if forms.memory is not None:
         files[MEMORY_FILE] = write_memory_checkpoint(state.policy.memory_policy, memory, forms.memory)
@@ -141,13 +141,13 @@ def with_isolated_cpus_shared(state: State) -> State:
     return replace(state, grants=replace(state.grants, cpu=cpu))
 
 
-def _without_pod_level_cpus(cpu: CPUState) -> CPUState:
+def _drop_pod_level_cpus(cpu: CPUState) -> CPUState:
     """Move unused pod-level CPUs to the shared pool, so that the checkpoint accounts for every CPU."""
     kept = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
     return CPUState(cpu.default | (union(cpu.pod_entries.values()) - kept), cpu.entries)
 
 
-def _without_pod_level_memory(memory: MemoryState) -> MemoryState:
+def _drop_pod_level_memory(memory: MemoryState) -> MemoryState:
     if not memory.pod_entries:
         return memory
     left = replace(memory, pod_entries={})

@@ -40,7 +40,7 @@ from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 Steps = Sequence[Mapping[str, Any]]
-# These keys only select which agent to contact; all others change its configuration.
+# Overriding these keys only selects which agent to contact. Overriding any other key changes the configuration.
 _LOCATION_KEYS = {"state.directory", "control.socket"}
 _OUTPUT = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 _MANAGER = click.option(
@@ -98,7 +98,7 @@ def verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
       pinfold checkpoint verify cpu_manager_state.bak --manager cpu
     """
     found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
-    notes = [note for path in paths if path.is_dir() for note in _check_cpu_memory_consistency(path)]
+    notes = [note for path in paths if path.is_dir() for note in _check_checkpoint_consistency(path)]
     if output == "json":
         files = [{"file": str(path), **each.as_json(), "state": None} for path, each in found]
         click.echo(json.dumps({"files": files, "notes": notes}, indent=2))
@@ -126,7 +126,7 @@ def _read_checkpoint(path: Path, manager: str | None) -> CheckpointView:
     return view(manager or guess_manager(path.name, data), data)
 
 
-def _check_cpu_memory_consistency(directory: Path) -> tuple[str, ...]:
+def _check_checkpoint_consistency(directory: Path) -> tuple[str, ...]:
     files = {name: read_file(directory / name) for name in (CPU_FILE, MEMORY_FILE) if (directory / name).is_file()}
     try:
         return read_files(files, accept_unverified=True).notes
@@ -141,7 +141,7 @@ def _check_cpu_memory_consistency(directory: Path) -> tuple[str, ...]:
     "--sysroot",
     "root",
     type=click.Path(path_type=Path),
-    help="Read the machine from a sysfs capture (directory or archive).",
+    help="Read the machine topology from a sysfs capture (directory or archive).",
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 @config_options
@@ -206,7 +206,7 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
     values = load(find_config(config), parse_flags(flags)).config
     rules = build_local_rules(values, root)
     directory = Path(values.state.directory)
-    # check this first, because opening a store creates the directory
+    # check for the state file first, because opening a StateStore creates the directory
     if not any((directory / name).exists() for name in (NAME, f"{NAME}.previous")):
         raise BadInputError(
             f"{directory}: no state to repair",
@@ -218,7 +218,7 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
     with StateStore(directory) as store:
         loaded = store.load(datetime.now(UTC)).state
         if loaded is None:
-            raise BadInputError(f"{store.path}: no state to repair", hint="the agent creates the state when it starts")
+            raise BadInputError(f"{store.path}: no state to repair", hint="start the agent, which creates the state")
         plan = plan_repair(rules.managers, loaded.grants, loaded.pods, rules.policy_change_since(loaded))
         after = with_all_steps(loaded, plan, rules.policy_change_since(loaded))
         if after is not loaded:

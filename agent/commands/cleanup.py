@@ -27,12 +27,12 @@ from agent.node.state.store import NAME
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
 _POLL_SECONDS = 1.0
 _LISTED_NODES = 20
-# Removed in this order. The state file is last, so that a repeated run can still read the pods' CPU limits.
+# The files to delete, in order. The state file is last, so that a repeated run can still read the pods' CPU limits.
 _STATE_FILES = ("mode", "late_starts", HANDED_BACK, f"{NAME}.previous", NAME)
 
 
 class StillInstalledError(AgentError):
-    """pinfold is still installed: its DaemonSet exists, so a stopped agent may only be restarting."""
+    """The cleanup cannot run, because the agent's DaemonSet still exists and may restart the agent."""
 
     hint = "uninstall pinfold first; to keep pinfold, delete the DaemonSet pinfold-cleanup"
 
@@ -40,7 +40,7 @@ class StillInstalledError(AgentError):
 class CleanupTimeoutError(AgentError):
     """The cleanup did not finish on all nodes before the timeout."""
 
-    hint = "when these nodes are available, repeat the cleanup (see `pinfold docs upgrade`), or reboot them"
+    hint = "repeat the cleanup when the listed nodes are available (see `pinfold docs upgrade`), or reboot those nodes"
     exit_status = 1
 
 
@@ -99,7 +99,7 @@ def _require_uninstalled(server: Server) -> None:
 @click.option("--timeout", type=click.FloatRange(min=0), default=240, show_default=True, help="Timeout in seconds.")
 @config_options
 def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Wait until the cleanup DaemonSets have released all their nodes. The exit status is 1 on timeout.
+    """Wait until the cleanup DaemonSets have unpinned the containers on all nodes. The exit status is 1 on timeout.
 
     \b
     Example:
@@ -132,4 +132,4 @@ def _describe_pending_nodes(server: Server, namespace: str) -> str:
     if not nodes:
         return f"some nodes have no ready cleanup pod; see `kubectl -n {namespace} events`"
     more = f", and {len(nodes) - _LISTED_NODES} more" if len(nodes) > _LISTED_NODES else ""
-    return f"not released: {', '.join(nodes[:_LISTED_NODES])}{more}"
+    return f"nodes not released: {', '.join(nodes[:_LISTED_NODES])}{more}"

@@ -58,12 +58,12 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
     """
     loaded = load_with_kubelet_defaults(find_config(config), parse_flags(flags))
     values = {
-        key: (value, _value_origin(loaded, key, default=default))
+        key: (value, _find_value_origin(loaded, key, default=default))
         for key, value, default in flatten_config(loaded.config)
     }
     if changed:
         values = {key: found for key, found in values.items() if found[1] != "default"}
-        for key in _present_optional_sections(loaded.config):
+        for key in _list_enabled_sections(loaded.config):
             if not any(other.startswith(f"{key}.") for other in values):
                 values[key] = {}, loaded.origin(key)  # the section is enabled, although all its values are defaults
     origins = {key: origin for key, (_, origin) in values.items()}
@@ -79,7 +79,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
     "--sysroot",
     "root",
     type=click.Path(path_type=Path),
-    help="Read the machine from a sysfs capture (directory or archive).",
+    help="Read the machine topology from a sysfs capture (directory or archive).",
 )
 def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int:
     """Check whether the agent would start with this configuration, on this machine or a captured one.
@@ -115,7 +115,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
 @command.command("kubelet")
 @config_options
 def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
-    """Show where this node's kubelet was found, and its effective settings that are relevant to pinfold.
+    """Show the effective settings of this node's kubelet that pinfold uses, and where they were found.
 
     The output is a KubeletConfiguration, which `checkpoint import --kubelet-config` reads.
 
@@ -174,7 +174,7 @@ def summary_lines(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
         if managers.isolated:
             yield f"isolated CPUs, only for exclusive use: {managers.isolated}; shared pool: {managers.cpu.managed}"
         if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
-            yield from _adjacent_sibling_warnings(machine.topology)
+            yield from _warn_if_smt_siblings_adjacent(machine.topology)
         if managers.gates.pod_level_resource_managers:
             origin = loaded.origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
@@ -196,16 +196,14 @@ def _describe_pod_level_scope(managers: Managers) -> str:
     if managers.effective_scope is TopologyScope.POD:
         return "pod-level allocation: on (topologyManagerScope: pod), CPUs are allocated to the whole pod from spec.resources"
     policy = "" if managers.aligned else " and a topologyManagerPolicy other than none"
-    return (
-        f"pod-level allocation: off, only containers get exclusive CPUs; it requires topologyManagerScope: pod{policy}"
-    )
+    return f"pod-level allocation: off, only containers get exclusive CPUs; to enable it, set topologyManagerScope: pod{policy}"
 
 
-def _adjacent_sibling_warnings(topology: CPUTopology) -> Iterator[str]:
+def _warn_if_smt_siblings_adjacent(topology: CPUTopology) -> Iterator[str]:
     if any(core & core >> 1 for core in topology.core_masks.values()):
         yield (
             "warning: distribute-cpus-across-cores has no effect here, because SMT siblings have adjacent numbers; "
-            'kubeletVersion: "1.38" spreads by topology'
+            'set kubeletVersion: "1.38" to distribute CPUs by topology instead of by number'
         )
 
 
@@ -223,16 +221,16 @@ def flatten_config(section: Section, prefix: str = "") -> Iterator[tuple[str, An
             yield f"{prefix}{key}", plain[key], inner == field.default
 
 
-def _present_optional_sections(section: Section, prefix: str = "") -> Iterator[str]:
+def _list_enabled_sections(section: Section, prefix: str = "") -> Iterator[str]:
     """Yield the dotted key of each optional configuration section that is set."""
     for key, field in type(section).model_fields.items():
         inner = getattr(section, key)
         if isinstance(inner, Section):
             if field.default is None:
                 yield f"{prefix}{key}"
-            yield from _present_optional_sections(inner, f"{prefix}{key}.")
+            yield from _list_enabled_sections(inner, f"{prefix}{key}.")
 
 
-def _value_origin(loaded: LoadedConfig, key: str, *, default: bool) -> str:
+def _find_value_origin(loaded: LoadedConfig, key: str, *, default: bool) -> str:
     """Return where a configuration value was set, or "default" if no file or flag sets it."""
     return "default" if default and key not in loaded.origins else loaded.origin(key)

@@ -1,4 +1,4 @@
-"""`pinfold demo`: runs the agent in a temporary directory, first on this machine and then on a captured one."""
+"""`pinfold demo`: runs the agent in a temporary directory, first on this machine and then on a saved sysfs capture."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class DemoError(AgentError):
 
 @click.command()
 def command() -> int:
-    """Run a short demo of CPU pinning, first on this machine and then on a captured two-socket machine.
+    """Run a short demo of CPU pinning, first on this machine and then on a sysfs capture of a two-socket machine.
 
     The demo does not require root, and keeps its files in a temporary directory. If you have permission to write cgroups, it
     also starts two processes and shows how their CPU affinity changes.
@@ -85,9 +85,9 @@ def command() -> int:
       pinfold demo
     """
     with tempfile.TemporaryDirectory(prefix="pinfold-demo-") as directory:
-        _demo_this_machine(Path(directory) / "here")
+        _run_demo_on_local_machine(Path(directory) / "here")
         with as_file(files("agent.examples") / "two-socket-smt.tar.gz") as archive, open_sysroot(archive) as root:
-            _demo_captured_machine(Path(directory) / "captured", root)
+            _run_demo_on_sysfs_capture(Path(directory) / "captured", root)
     click.echo(f"\n{NEXT_STEPS}")
     return 0
 
@@ -101,7 +101,7 @@ def _print_result(lines: Iterable[str]) -> None:
         click.echo(f"   {line}".rstrip())
 
 
-def _demo_this_machine(directory: Path) -> None:
+def _run_demo_on_local_machine(directory: Path) -> None:
     machine = policy_machine(read_topology(Path("/")))
     cpus = machine.topology.all
     reserved = CPUSet.of([next(iter(cpus))])
@@ -111,7 +111,7 @@ def _demo_this_machine(directory: Path) -> None:
     if hierarchy is None:
         click.echo("You cannot write cgroups here, so CPUs are allocated but no process is pinned; that requires root.")
     config = {
-        **_base_config(directory, reserved),
+        **_build_base_config(directory, reserved),
         "enforcement": {
             "backend": "none" if hierarchy is None else "cgroup",
             "parent": str(parent),
@@ -124,14 +124,16 @@ def _demo_this_machine(directory: Path) -> None:
             _add_manifest(directory, "shared.yaml", SHARED_PODS)
             _wait_for_status(client, lambda status: len(status["pods"]) == 2)
             with contextlib.nullcontext(()) if hierarchy is None else _run_shared_pool_processes(directory) as pids:
-                _demo_exclusive_pod(directory, client, pids, has_spare_cpu=len(cpus) > 1)
+                _demonstrate_exclusive_cpus(directory, client, pids, has_spare_cpu=len(cpus) > 1)
     finally:
         if hierarchy is not None:
             with contextlib.suppress(AgentError):  # do not mask an earlier error
                 hierarchy.remove(parent)
 
 
-def _demo_exclusive_pod(directory: Path, client: ControlClient, pids: Sequence[int], *, has_spare_cpu: bool) -> None:
+def _demonstrate_exclusive_cpus(
+    directory: Path, client: ControlClient, pids: Sequence[int], *, has_spare_cpu: bool
+) -> None:
     """Create and delete a Guaranteed pod, and show the shared pool before, during and after.
 
     pids: the processes of the shared pods; empty if allocations are not enforced.
@@ -189,14 +191,14 @@ def _wait_for_pid(path: Path) -> int:
         if path.exists():
             return int(path.read_text(encoding="ascii"))
         time.sleep(0.02)
-    raise DemoError("the example process did not start", hint="see the messages above")
+    raise DemoError("the example process did not start", hint="see the output of `pinfold exec` above for the cause")
 
 
-def _demo_captured_machine(directory: Path, root: Path) -> None:
+def _run_demo_on_sysfs_capture(directory: Path, root: Path) -> None:
     click.echo("\nA captured machine: 2 sockets, 2 NUMA nodes, 32 CPUs with SMT")
     click.echo("The agent reads a saved copy of another machine's sysfs, so no process is pinned.")
     config = {
-        **_base_config(directory, CPUSet.parse("0,16")),
+        **_build_base_config(directory, CPUSet.parse("0,16")),
         "node": {"root": str(root)},
         "memoryManagerPolicy": "Static",
         "evictionHard": {},
@@ -221,10 +223,10 @@ def _demo_captured_machine(directory: Path, root: Path) -> None:
             6, "A pod requests 18 CPUs, more than any one NUMA node has. `pinfold explain` shows what would fit."
         )
         (result,) = client.call("explain", {"manifest": OVERSIZED_POD})["pods"]
-        _print_result(_explanation_summary(result["text"]))
+        _print_result(_summarize_explanation(result["text"]))
 
 
-def _explanation_summary(text: str) -> Iterator[str]:
+def _summarize_explanation(text: str) -> Iterator[str]:
     """Yield the lines of `pinfold explain` output that the demo shows: the verdict, reason, rule and suggestion."""
     lines = text.splitlines()
     for line in (*lines[:3], lines[-1]):
@@ -246,7 +248,7 @@ def _add_manifest(directory: Path, name: str, text: str) -> Path:
     return (directory / name).rename(directory / "manifests" / name)
 
 
-def _base_config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
+def _build_base_config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
     return {
         "cpuManagerPolicy": "static",
         "reservedSystemCPUs": str(reserved),

@@ -61,16 +61,16 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
     """
     findings = list(run_checks(load(find_config(config), parse_flags(flags)).config))
     shown = [{"check": each.check, "level": str(each.level), "text": each.text, "hint": each.hint} for each in findings]
-    show(output, {"ok": all_passed(findings), "findings": shown}, render(findings))
-    return 0 if all_passed(findings) else 1
+    show(output, {"ok": has_no_failures(findings), "findings": shown}, format_check_results(findings))
+    return 0 if has_no_failures(findings) else 1
 
 
-def all_passed(findings: Sequence[CheckResult]) -> bool:
-    """Return whether no check failed."""
+def has_no_failures(findings: Sequence[CheckResult]) -> bool:
+    """Return whether no check failed. Warnings are ignored."""
     return all(each.level is not Severity.FAILURE for each in findings)
 
 
-def render(findings: Sequence[CheckResult]) -> Iterator[str]:
+def format_check_results(findings: Sequence[CheckResult]) -> Iterator[str]:
     """Format the check results as lines of text."""
     for each in findings:
         yield f"{toned(f'{each.level:<8}', _TONES[each.level])} {each.check:<12} {visible(each.text)}"
@@ -86,7 +86,7 @@ def run_checks(config: Config) -> Iterator[CheckResult]:
     """Run all checks, in the order in which their problems should be fixed."""
     root, kubelet = Path(config.node.root), node_kubelet(config)
     yield from doctor_checks.kernel(root)
-    yield from _check_machine(config, root, kubelet)
+    yield from _check_machine_topology(config, root, kubelet)
     section = config.enforcement
     if section.traits.enforces:
         yield from doctor_checks.cgroups(Path(section.cgroupRoot), group_path(section.parent))
@@ -95,7 +95,7 @@ def run_checks(config: Config) -> Iterator[CheckResult]:
         yield from _check_nri(config)
         yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
-        yield _pod_source_check_result(name, fault, kubelet)
+        yield _diagnose_pod_source(name, fault, kubelet)
     yield from doctor_checks.services(root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else [])
     yield from doctor_checks.check_unit_enabled(root)
     yield from _check_running_agent(config)
@@ -111,7 +111,7 @@ def run_checks(config: Config) -> Iterator[CheckResult]:
 
 
 def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
-    """Check that the kubelet's own managers do not pin pods, and that its settings can be found."""
+    """Check that the kubelet's CPU and memory managers are disabled, and that the kubelet config can be found."""
     if not kubelet.is_present and not inherits_kubelet_settings(config):
         yield CheckResult("kubelet", Severity.OK, "no kubelet found, and no pod source requires one")
         return
@@ -119,10 +119,12 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     found = list(policy.conflicts())
     for conflict in found:
         if observes:
-            text = f"{conflict}; pinfold only observes, because enforcement.onKubeletPolicy is observe"
+            text = (
+                f"{conflict}; pinfold does not enforce its allocations, because enforcement.onKubeletPolicy is observe"
+            )
             hint = hint_for_deployment(
-                on_host="pinfold does not pin pods while the kubelet's managers are enabled",
-                in_pod=f"to take the node over, {MIGRATE}",
+                on_host="to let pinfold pin pods, disable the kubelet's CPU and memory managers; see `pinfold docs migration`",
+                in_pod=f"to migrate the node to pinfold, {MIGRATE}",
             )
             yield CheckResult("kubelet", Severity.WARNING, text, hint)
         else:
@@ -140,7 +142,7 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
 
 
 def _check_nri(config: Config) -> Iterator[CheckResult]:
-    """Check the runtime's NRI socket, if the start gate is configured."""
+    """Check that the container runtime listens on its NRI socket, if the NRI plugin is enabled."""
     if config.enforcement.nri is None or not is_start_gate_enabled(config):
         return
     problem = check_nri_support(config)
@@ -159,7 +161,7 @@ def _check_systemd_units(section: EnforcementSection) -> Iterator[CheckResult]:
     yield from doctor_checks.units(systemd(section, hierarchy))
 
 
-def _check_machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
+def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
     """Check that the topology can be read, and that the configuration is valid for it."""
     try:
         topology = read_topology(root)
@@ -215,7 +217,7 @@ def _check_running_agent(config: Config) -> Iterator[CheckResult]:
         yield from doctor_checks.host_processes(Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive)
 
 
-def _pod_source_check_result(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
+def _diagnose_pod_source(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if fault is None:
         return CheckResult("source", Severity.OK, f"sources.{name} is reachable")
     if name in ("kubelet", "pods") and not kubelet.runs and not isinstance(fault, StatusError):

@@ -44,7 +44,7 @@ _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
 
 @dataclass(frozen=True, slots=True)
-class _OfflineNode:
+class _OfflineNodeSnapshot:
     managers: Managers
     capacity: NodeCapacity
     state: State
@@ -55,7 +55,9 @@ class _OfflineNode:
 @click.argument("pods", nargs=-1, metavar="[POD]...")
 @namespace_option
 @files_option
-@click.option("--lint", is_flag=True, help="Only check the manifests for mistakes; needs no agent or node.")
+@click.option(
+    "--lint", is_flag=True, help="Only check the manifests for mistakes. This does not require an agent or a node."
+)
 @click.option(
     "--offline", is_flag=True, help="Do not contact the agent. Implied by --sysroot, --config, --set and --state."
 )
@@ -63,7 +65,7 @@ class _OfflineNode:
     "--sysroot",
     "root",
     type=click.Path(path_type=Path),
-    help="Read the machine from a sysfs capture (directory or archive).",
+    help="Read the machine topology from a sysfs capture (directory or archive).",
 )
 @config_options
 @click.option(
@@ -111,7 +113,7 @@ def command(
         return lint_files(dict(_read_manifest_arguments(pods, files)), _load_config_for_lint(config, flags), output)
     if offline or root is not None or config is not None or flags or state_path is not None:
         results = _explain_offline(
-            dict(_read_manifest_arguments(pods, files)), _load_offline_node(root, config, flags, state_path)
+            dict(_read_manifest_arguments(pods, files)), _load_offline_node_snapshot(root, config, flags, state_path)
         )
     else:
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
@@ -160,7 +162,7 @@ def _explain_via_agent(
     for subject in subjects:
         if isinstance(subject, Path):
             for name in filter(found.__contains__, files[subject]):
-                yield from _explain_file(client, socket, name, found[name])
+                yield from _explain_manifest_file(client, socket, name, found[name])
         else:
             name = subject if namespace is None else full_names(subject, namespace)[0]
             yield from (
@@ -168,7 +170,9 @@ def _explain_via_agent(
             )
 
 
-def _explain_file(client: ControlClient, socket: Path, name: str, found: Templates) -> Sequence[Mapping[str, Any]]:
+def _explain_manifest_file(
+    client: ControlClient, socket: Path, name: str, found: Templates
+) -> Sequence[Mapping[str, Any]]:
     """Return the agent's explanation of each pod in a manifest file.
 
     A large file is evaluated in this process instead, so that it does not stall the agent.
@@ -177,19 +181,19 @@ def _explain_file(client: ControlClient, socket: Path, name: str, found: Templat
     if len(data) > MAX_BYTES and (values := load(find_config(None)).config).control.socket == str(socket):
         directory = Path(values.state.directory)
         click.echo(f"note: {name} is large, so it is evaluated locally, using the state in {directory}", err=True)
-        return _explain_offline({name: data}, _load_offline_node(None, find_config(None), (), directory))
+        return _explain_offline({name: data}, _load_offline_node_snapshot(None, find_config(None), (), directory))
     try:
         results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": found.text})["pods"]
     except AgentNotRunningError as error:
         raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
     if len(results) != len(found.templates):
         raise AgentError(
-            f"{name}: the running agent is too old to check workloads", hint=f"restart it; {_OFFLINE_HINT}"
+            f"{name}: the running agent is too old to check workloads", hint=f"restart the agent; {_OFFLINE_HINT}"
         )
     return results
 
 
-def _explain_offline(files: Mapping[str, bytes], node: _OfflineNode) -> list[Mapping[str, Any]]:
+def _explain_offline(files: Mapping[str, bytes], node: _OfflineNodeSnapshot) -> list[Mapping[str, Any]]:
     templates = [
         each for found in _decode_manifest_files(files, node.managers.gates).values() for each in found.templates
     ]
@@ -205,9 +209,9 @@ def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
     return load(path, parse_flags(flags)).config if path is not None or flags else Config()
 
 
-def _load_offline_node(
+def _load_offline_node_snapshot(
     root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None
-) -> _OfflineNode:
+) -> _OfflineNodeSnapshot:
     config = load_with_kubelet_defaults(config_path, parse_flags(flags)).config
     with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
@@ -217,8 +221,9 @@ def _load_offline_node(
     if state_path is not None:
         state = read_state(state_path)
     fitted = replace(state, grants=refit(managers, state.grants))
-    capacity = replace(node_capacity(machine, config), has_kubelet=True)  # the file may be meant for any node
-    return _OfflineNode(managers, capacity, fitted, hugepages)
+    # the manifest may be meant for a Kubernetes node
+    capacity = replace(node_capacity(machine, config), has_kubelet=True)
+    return _OfflineNodeSnapshot(managers, capacity, fitted, hugepages)
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:

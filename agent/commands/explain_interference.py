@@ -1,6 +1,6 @@
-"""The part of `pinfold explain POD` that finds the causes of interference on the pod's exclusive CPUs.
+"""Finds the causes of interference on a pod's exclusive CPUs, for `pinfold explain POD`.
 
-It samples every thread on the machine twice, so it runs in the command's process rather than in the agent's loop.
+The search samples every thread on the machine twice. It runs in the command's process, so that it does not block the agent.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> li
     try:
         found = _find_interference_causes(site, measured, wait) if measured else {}
     except AgentError as error:
-        found = {name: {"notChecked": [f"causes, because the cgroups cannot be read: {error}"]} for name in measured}
+        found = {
+            name: {"notChecked": [f"interference causes, because the cgroups cannot be read: {error}"]}
+            for name in measured
+        }
     return [
         {**each["reading"], "causes": None, "notChecked": [], **found.get(name, {})} for name, each in owners.items()
     ]
@@ -71,7 +74,7 @@ def _find_interference_causes(
     pids = {name: set(hierarchy.processes(subject.group)) for name, subject in subjects.items()}
     virtual = is_virtual(root)
 
-    def snapshot() -> Activity:
+    def sample_cpu_activity() -> Activity:
         now, times = time.monotonic(), read_cpu_times(root, virtual=virtual)
         for name, subject in subjects.items():
             if (own := read_times(hierarchy, subject.group)) is not None:
@@ -80,12 +83,12 @@ def _find_interference_causes(
         return Activity(now, times, threads, read_interrupts(root))
 
     siblings = {name: CPUSet.parse(each["siblings"]) for name, each in owners.items()}
-    with _run_outside_measured_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
-        before = snapshot()
+    with _avoid_measured_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
+        before = sample_cpu_activity()
         wait(_SAMPLE_SECONDS)
-        after = snapshot()
+        after = sample_cpu_activity()
     cgroups = {pid: read_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in busy_threads(before, after)}}
-    containers = dict(_container_processes(hierarchy, site["containers"]))
+    containers = dict(_list_container_pids(hierarchy, site["containers"]))
     scene = MachineSamples(before, after, containers, cgroups, hierarchy.version, site["isolated"])
     found = {}
     for name, subject in subjects.items():
@@ -104,7 +107,7 @@ def _find_interference_causes(
 
 
 @contextmanager
-def _run_outside_measured_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
+def _avoid_measured_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
     """Temporarily move this process off the measured CPUs and their SMT siblings, if other CPUs are available."""
     allowed = CPUSet.of(os.sched_getaffinity(0))
     os.sched_setaffinity(0, allowed - cpus - siblings or allowed - cpus or allowed)
@@ -114,7 +117,7 @@ def _run_outside_measured_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]
         os.sched_setaffinity(0, allowed)
 
 
-def _container_processes(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
+def _list_container_pids(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
     """Yield the PID and container name of every process in a container.
 
     /proc/PID/cgroup cannot be used, because it is relative to this process's cgroup namespace.
@@ -128,11 +131,13 @@ def _list_skipped_checks(root: Path, activity: Activity, *, has_memory: bool) ->
     """Return the interference checks that had to be skipped, each with the reason."""
     gaps = []
     if not any(each.is_kernel for each in activity.threads.values()):
-        gaps.append(f"other processes, because {root / 'proc'} hides them; run as root in the host's PID namespace")
+        gaps.append(
+            f"interference from other processes, because {root / 'proc'} hides them; run as root in the host's PID namespace"
+        )
     if not activity.times:
-        gaps.append(f"SMT siblings and steal time, because {root / 'proc/stat'} cannot be read")
+        gaps.append(f"interference from SMT siblings and steal time, because {root / 'proc/stat'} cannot be read")
     if not activity.interrupts:
-        gaps.append(f"interrupts, because {root / 'sys/kernel/irq'} cannot be read")
+        gaps.append(f"interference from interrupts, because {root / 'sys/kernel/irq'} cannot be read")
     if not has_memory:
-        gaps.append("remote memory, because memory.numa_stat of its cgroup cannot be read")
+        gaps.append("use of remote memory, because the cgroup's memory.numa_stat cannot be read")
     return gaps

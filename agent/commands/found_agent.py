@@ -23,7 +23,7 @@ def find_socket() -> Path:
     if _socket_may_exist(CONTROL_SOCKET):
         return CONTROL_SOCKET
     directory = find_agent_directory()
-    return directory / CONTROL_NAME if directory is not None else _configured_socket()
+    return directory / CONTROL_NAME if directory is not None else _read_configured_socket_path()
 
 
 def find_podresources_socket() -> Path:
@@ -52,7 +52,7 @@ def find_config(named: Path | None) -> Path | None:
     return named if directory is None else directory / CONFIG_NAME
 
 
-def _configured_socket() -> Path:
+def _read_configured_socket_path() -> Path:
     """Return the control socket path from the installed configuration.
 
     Loading the configuration is slow, so callers try other locations first.
@@ -65,7 +65,7 @@ def _configured_socket() -> Path:
     return CONTROL_SOCKET
 
 
-def _directory_symlink_path() -> Path:
+def _get_agent_symlink_path() -> Path:
     """Return the path of the per-user symlink to the directory of `pinfold run --directory`."""
     caches = Path(os.environ.get("XDG_CACHE_HOME", ""))
     return (caches if caches.is_absolute() else Path.home() / ".cache") / "pinfold" / "directory"
@@ -74,7 +74,7 @@ def _directory_symlink_path() -> Path:
 def find_agent_directory() -> Path | None:
     """Return the directory of the running `pinfold run --directory`, or None if there is none."""
     with contextlib.suppress(OSError, RuntimeError):  # no home directory
-        directory = _directory_symlink_path().readlink()
+        directory = _get_agent_symlink_path().readlink()
         return directory if (directory / CONTROL_NAME).exists() else None
     return None
 
@@ -86,7 +86,7 @@ def register_agent_directory(directory: Path) -> Iterator[None]:
     If several agents are running, the one that started last is used.
     """
     with contextlib.suppress(OSError, RuntimeError):
-        link = _directory_symlink_path()
+        link = _get_agent_symlink_path()
         link.parent.mkdir(parents=True, exist_ok=True)
         new = link.with_name(f"{link.name}.{os.getpid()}")
         new.unlink(missing_ok=True)
@@ -96,5 +96,5 @@ def register_agent_directory(directory: Path) -> Iterator[None]:
         yield
     finally:
         with contextlib.suppress(OSError, RuntimeError):
-            if _directory_symlink_path().readlink() == directory:
-                _directory_symlink_path().unlink()
+            if _get_agent_symlink_path().readlink() == directory:
+                _get_agent_symlink_path().unlink()

@@ -1,10 +1,10 @@
 """Removes pinfold's cgroup settings while no agent is running.
 
-The kubelet sets the cpusets of container cgroups, but never those of QoS class and pod cgroups. If pinfold left these
-restricted, new containers would fail to start (cgroup v1) or run on too few CPUs (cgroup v2).
+The kubelet sets cpusets only on container cgroups, so pinfold must reset the QoS class and pod cgroups. Otherwise new
+containers would fail to start (cgroup v1) or run on too few CPUs (cgroup v2).
 
-`hand_back_cgroups` prepares the node for the kubelet's managers, so containers keep their CPUs. `release_cgroups` also
-resets the containers to all CPUs.
+A rollback to the kubelet's managers resets only these parent cgroups, so containers keep their CPUs. `pinfold release`
+also resets the container cgroups to all CPUs.
 """
 
 from __future__ import annotations
@@ -68,19 +68,19 @@ def widen_cpusets(writer: CgroupOperations, groups: Iterable[PurePosixPath], onl
 
 
 def release_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
-    """Undo host isolation and unpin all cgroups. Return the result in the format of the `release` response.
+    """Undo host isolation, unpin all cgroups, and return the changes and failures for `pinfold release`.
 
-    Raises CgroupError.
+    The result has the same format as the agent's `release` response. Raises CgroupError.
     """
     host = restore_host(config, apply=apply)
-    return host.added_to(release_cgroups(config, state, apply=apply))
+    return host.added_to(unpin_cgroups(config, state, apply=apply))
 
 
-def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
+def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
     """Reset every container to all CPUs, all memory nodes and the CFS quota of its limits.
 
     Return the changes and the failures. The cpusets of systemd units are reset too. If the kubelet's managers are active, only
-    the QoS class and pod cgroups are widened.
+    the QoS class and pod cgroups are reset.
 
     state: identifies the owners of exclusive CPUs; empty if the state was lost.
 
@@ -125,7 +125,7 @@ def _update_runtime_cpusets(
     from agent.node.cgroups.runtime import CRIClient, StoredCpusets
 
     failed: dict[CgroupKey, AgentError] = {}
-    # a long timeout is fine, because this blocks only the command
+    # a long timeout is safe, because the call blocks this command and not the agent
     with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
         sets = StoredCpusets(client)
         for container_id, key in containers.items():
@@ -180,10 +180,12 @@ def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bo
 
 
 def persist_unlimited_quotas(config: Config, state: State, endpoint: str) -> None:
-    """Tell the container runtime which pinned containers run without a CPU quota. Raises CgroupError.
+    """Remove the CPU quota of pinned containers from the container runtime's stored settings.
 
     The runtime still stores the quota that was set under the kubelet's none policy, and would reapply it on the
     container's next update.
+
+    Raises CgroupError.
     """
     from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
 

@@ -64,7 +64,7 @@ HANDED_BACK = "handed-back"
 
 
 @dataclass(frozen=True, slots=True)
-class KubeletState:
+class KubeletCheckpointState:
     """The kubelet's checkpoint files and their decoded contents.
 
     records: the records of the pods that have allocations, by UID.
@@ -93,7 +93,7 @@ class KubeletState:
     type=click.Path(exists=True, path_type=Path),
     help='JSON file that lists the containers as [{"ID", "UID", "Name"}]. Required for a V1 CPU checkpoint.',
 )
-@click.option("--accept-unverified", is_flag=True, help="Accept files without a checksum.")
+@click.option("--accept-unverified", is_flag=True, help="Accept checkpoint files that have no checksum.")
 @click.option(
     "--kubelet-config",
     "saved_settings",
@@ -109,7 +109,7 @@ class KubeletState:
     "--sysroot",
     "root",
     type=click.Path(path_type=Path),
-    help="Read the machine from a sysfs capture (directory or archive).",
+    help="Read the machine topology from a sysfs capture (directory or archive).",
 )
 @config_options
 def import_command(
@@ -147,7 +147,7 @@ def import_command(
     loaded, drop_in = load(config, options), (config or DEFAULT_PATH).parent / "config.d" / "kubelet.yaml"
     values, settings, whole = loaded.config, {}, directory is None
     running = node_kubelet(values) if whole else None
-    kubelet = _locate_kubelet_as_stopped(values, saved_settings)
+    kubelet = _locate_kubelet_from_files(values, saved_settings)
     if running is not None and running.runs and running.directory.resolve() != kubelet.directory.resolve():
         raise BadInputError(
             f"the kubelet's root directory {running.directory} cannot be found once the kubelet is stopped",
@@ -181,7 +181,9 @@ def import_command(
         click.echo(line)
     if apply_:
         with StateStore(Path(values.state.directory)) as store:
-            known = save_imported_state(store, rules, KubeletState(files, imported, records, uids), whole=whole)
+            known = save_imported_state(
+                store, rules, KubeletCheckpointState(files, imported, records, uids), whole=whole
+            )
         named = format_count(len(records), "pod")
         click.echo(f"{'written' if known else 'unchanged'}: {values.state.directory}, {named} identified by name")
     if whole:
@@ -194,7 +196,7 @@ def import_command(
     return 1 if plan.waiting else 0
 
 
-def _locate_kubelet_as_stopped(config: Config, saved_settings: Path | None) -> Kubelet:
+def _locate_kubelet_from_files(config: Config, saved_settings: Path | None) -> Kubelet:
     """Locate the kubelet, ignoring its running process, so that --plan and --apply see the same settings."""
     kubelet = locate_kubelet(config, stopped=True)
     if saved_settings is None:
@@ -215,21 +217,23 @@ def _check_kubelet_settings(running: Kubelet, stopped: Kubelet, *, force: bool) 
         later = " once it is stopped" if running.runs and running.settings is not None else ""
         problem = f"the kubelet's settings cannot be found{later}: {stopped.problem}"
         if not force:
-            raise BadInputError(problem, hint=f"{save}; or set them in pinfold's configuration and add --force")
+            raise BadInputError(
+                problem, hint=f"{save}; or copy the settings to pinfold's configuration and add --force"
+            )
         click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be imported")
     elif running.runs and (keys := find_unpersisted_kubelet_settings(running, stopped)):
-        found = f"the import reads the kubelet's files and unit, but the running kubelet differs in {', '.join(keys)}"
+        found = f"the import reads the kubelet's config files and systemd unit, but the running kubelet has other values for {', '.join(keys)}"
         click.echo(f"warning: {found}. To import the running values: {save}")
 
 
-def read_kubelet_state(config: Config, directory: Path) -> KubeletState:
+def read_kubelet_state(config: Config, directory: Path) -> KubeletCheckpointState:
     """Read the checkpoints of this node's kubelet, using the backups if an earlier import was interrupted.
 
     Raises BadInputError or CheckpointError.
     """
     files = _read_kubelet_checkpoints(directory)
     files |= _read_backups_if_import_interrupted(files, Path(config.state.directory))
-    return KubeletState(files, read_files(files), {}, {})
+    return KubeletCheckpointState(files, read_files(files), {}, {})
 
 
 def _read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
@@ -238,10 +242,9 @@ def _read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
 
 
 def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
-    """Return the backed-up kubelet checkpoints that are needed to resume an interrupted import.
+    """Return the checkpoint backups that are needed to resume an interrupted import.
 
-    An interrupted import is recognized by a mix of checkpoints: one is already replaced (none policy), and the other
-    is still the original.
+    An import was interrupted if only one of the two checkpoints has been replaced with a none-policy checkpoint.
 
     own: pinfold's state directory.
     """
@@ -329,12 +332,17 @@ def replace_kubelet_checkpoints(own: Path, directory: Path, files: Mapping[str, 
         write_file(directory / name, data)
 
 
-def _next_epoch(before: Epoch | None) -> Epoch:
+def _create_state_epoch(before: Epoch | None) -> Epoch:
     return Epoch.after(before, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 
 def save_imported_state(
-    store: StateStore, rules: NodeRules, theirs: KubeletState, *, whole: bool = True, replace_any: bool = False
+    store: StateStore,
+    rules: NodeRules,
+    theirs: KubeletCheckpointState,
+    *,
+    whole: bool = True,
+    replace_any: bool = False,
 ) -> bool:
     """Save the kubelet's allocations as pinfold's state. Return False if they were already imported.
 
@@ -345,10 +353,10 @@ def save_imported_state(
     """
     directory, change = store.path.parent, rules.policy_change_from(None)
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)
-    # Apply the safe repair steps. The others need `repair --apply`, and their pods are marked as degraded.
+    # Apply only the safe repair steps. Pods that need other steps are marked degraded until `repair --apply` runs.
     marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in theirs.records.items()}
     before = store.load(datetime.now(UTC)).state
-    epoch = _next_epoch(before.epoch if before is not None else None)
+    epoch = _create_state_epoch(before.epoch if before is not None else None)
     state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, marked, theirs.uids)
     is_new = True
     if before is not None and not replace_any and (before.pods or Holders.of(before.grants, {}).order):
@@ -408,12 +416,12 @@ def require_agent_and_kubelet_stopped(config: Config, kubelet: Kubelet) -> None:
     else:
         raise BadInputError(
             "the agent is running and would pin the pods again",
-            hint=hint_for_deployment(on_host="stop it first: systemctl stop pinfold", in_pod=MIGRATE),
+            hint=hint_for_deployment(on_host="stop the agent first: systemctl stop pinfold", in_pod=MIGRATE),
         )
     if kubelet.runs:
         raise BadInputError(
-            "the kubelet is running and would overwrite these files",
-            hint=hint_for_deployment(on_host="stop it first; its pods keep running", in_pod=MIGRATE),
+            "the kubelet is running and would overwrite the checkpoint files",
+            hint=hint_for_deployment(on_host="stop the kubelet first; its pods keep running", in_pod=MIGRATE),
         )
 
 

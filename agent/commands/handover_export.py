@@ -52,7 +52,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 @click.option(
     "--pod-level-managers",
     is_flag=True,
-    help="The kubelet has the feature gate PodLevelResourceManagers enabled.  [default: from the kubelet config or pinfold's]",
+    help="Write checkpoints for a kubelet that enables the PodLevelResourceManagers feature gate.  [default: auto-detected]",
 )
 @click.option(
     "--state",
@@ -66,13 +66,13 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
     "--apply",
     "mode",
     flag_value="apply",
-    help="Hand this node back: write the kubelet's checkpoints, and reset the pod cgroups to all CPUs.",
+    help="Roll this node back to the kubelet's managers: write the checkpoints, and reset the pod cgroups to all CPUs.",
 )
 @click.option(
     "--to",
     "target",
     type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Output directory. Defaults to the kubelet's with --apply; otherwise no files are written.",
+    help="Write the checkpoint files to this directory.  [default: the kubelet's root directory with --apply, otherwise none]",
 )
 @click.option(
     "--force", is_flag=True, help="Overwrite existing files, and write files even if the kubelet would reject them."
@@ -88,9 +88,9 @@ def export_command(
     config: Path | None,
     flags: tuple[str, ...],
 ) -> int:
-    """Convert pinfold's state to kubelet checkpoints, and list anything that they cannot represent.
+    """Convert pinfold's state to kubelet checkpoints, and list any data that is lost in the conversion.
 
-    To hand the node back to the kubelet, stop the kubelet and the agent, run this command with --apply, set the kubelet's
+    To roll back to the kubelet's managers, stop the kubelet and the agent, run this command with --apply, set the kubelet's
     policies, and start the kubelet. No container is moved or resized. The exit status is 1 if the kubelet would fail to start
     with these checkpoints.
 
@@ -128,7 +128,7 @@ def export_command(
     elif mode == "plan":
         _print_file_sizes(f"to write: {target}/", files)
         _reset_cgroups_for_kubelet(values, state, kubelet, apply_=False)
-        _print_kubelet_settings("afterwards the kubelet needs these settings:", settings)
+        _print_kubelet_settings("after the export, the kubelet needs these settings:", settings)
     elif mode == "apply":
         if not (force or kubelet.is_present or target != kubelet.directory):
             raise BadInputError(
@@ -140,7 +140,7 @@ def export_command(
         if state_path is None:
             write_file(Path(values.state.directory) / HANDED_BACK, encode_export_marker(state))
         _print_kubelet_settings(
-            "next: set the kubelet's cpuManagerPolicy and the other keys below, then start it:", settings
+            "next: set the kubelet's cpuManagerPolicy and the other keys below, then start the kubelet:", settings
         )
     else:
         _write_checkpoints(target, files, force=force, hands_back=False)
@@ -159,7 +159,7 @@ def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
     if made.refused:
         raise BadInputError(
             f"kubelet {version} would not start: {'; '.join(made.refused)}",
-            hint="set the kubelet's policies back to none, and delete these pods before the next attempt",
+            hint="set the kubelet's policies back to none, and delete the listed pods before the next attempt",
         )
     for text in made.lost:
         click.echo(f"lost: {text}")
@@ -194,7 +194,7 @@ def _print_file_sizes(prefix: str, files: Mapping[str, bytes]) -> None:
 
 
 def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
-    """Return the configuration, removing `full-pcpus-only` if that option would make the kubelet terminate running pods."""
+    """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
     if not (ended := list(ended_by_whole_cores(with_isolated_cpus_shared(state), read_machine(config).topology))):
         return config
     click.echo(
@@ -217,7 +217,7 @@ def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool,
         if not force and not _is_safe_to_overwrite(target / name):
             hint = "move or delete the file, or add --force"
             if hands_back:
-                hint = "if the kubelet wrote it after an earlier export, the node is already handed back: start the kubelet"
+                hint = "if the kubelet wrote this file after an earlier export, the rollback is complete: start the kubelet"
             raise BadInputError(f"{target / name} already exists", hint=hint)
     for name, data in files.items():
         if name in to_write:
@@ -235,7 +235,7 @@ def _is_safe_to_overwrite(path: Path) -> bool:
 
 
 def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
-    # Imported here because they load the systemd and runtime clients, which no other checkpoint command needs.
+    # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
     from agent.commands.hand_back import hand_back_cgroups, persist_unlimited_quotas
     from agent.daemon.host_isolation import restore_host
 
@@ -252,7 +252,7 @@ def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *
             persist_unlimited_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
     except AgentError as error:
         click.echo(
-            f"warning: the runtime may restore the CPU quota of pinned containers; run this command again: {visible(str(error))}"
+            f"warning: the container runtime may reapply old CPU quotas to pinned containers; run this command again: {visible(str(error))}"
         )
 
 

@@ -33,7 +33,7 @@ _HEADER = """\
 
 _NO_SETTINGS = KubeletConfig({}, {})
 _GATES = "featureGates"
-_ALPHA_GATES = {  # the feature gate that enables the alpha options of each key
+_ALPHA_GATES = {  # maps each policy options key to the feature gate that enables its alpha options
     "cpuManagerPolicyOptions": "CPUManagerPolicyAlphaOptions",
     "topologyManagerPolicyOptions": "TopologyManagerPolicyAlphaOptions",
 }
@@ -63,14 +63,14 @@ def select_settings_to_import(
     if imported.memory_policy == "Static":
         kubelet_values["memoryManagerPolicy"] = imported.memory_policy
         kubelet_values["reservedMemory"] = kubelet_values.get("reservedMemory") or _derive_reserved_memory(imported)
-    # With `kubeletConfig`, reservations are still read from the kubelet. The manager keys are always copied, because
-    # the administrator may remove them from the kubelet config.
+    # If `kubeletConfig` is set, pinfold keeps reading reservations from the kubelet config. The resource manager keys
+    # are always copied, because the administrator may remove them from that file.
     keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *RESERVATION_KEYS)
     own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
     adopted = {key: kubelet_values[key] for key in keys if kubelet_values.get(key) and key not in own}
     ours = config.featureGates if _GATES in own else {}
-    if (gates := {**_feature_gates_to_import(kubelet_values, imported, config), **ours}) != ours:
-        adopted[_GATES] = gates  # the complete map, because a drop-in replaces it
+    if (gates := {**_select_feature_gates_to_import(kubelet_values, imported, config), **ours}) != ours:
+        adopted[_GATES] = gates  # write all feature gates, because a drop-in replaces the whole map
     if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.traits.enforces:
         # the runtime must be notified when pinfold changes a cpuset that the kubelet set
         adopted[RUNTIME] = kubelet.runtime
@@ -99,7 +99,7 @@ def find_missing_kubelet_settings(
     )
     if reserves_more or missing.keys() & {"memoryManagerPolicy", "reservedMemory"}:
         missing |= {key: kubelet_values[key] for key in RESERVATION_KEYS if kubelet_values.get(key)}
-    gates, effective = _feature_gates_to_import(kubelet_values, imported, config), feature_gates(config)
+    gates, effective = _select_feature_gates_to_import(kubelet_values, imported, config), feature_gates(config)
     if not pod_level_pods:
         del gates[POD_LEVEL_MANAGERS]
     relevant = (*_MANAGER_GATES, *_ALPHA_GATES.values(), POD_LEVEL_MANAGERS)
@@ -108,18 +108,20 @@ def find_missing_kubelet_settings(
     return missing
 
 
-def _feature_gates_to_import(kubelet_values: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
+def _select_feature_gates_to_import(
+    kubelet_values: Mapping[str, Any], imported: Imported, config: Config
+) -> dict[str, bool]:
     """Return the kubelet's feature gates that pinfold supports.
 
     The result always includes PodLevelResourceManagers. pinfold enables that gate by default, which could change the
     CPUs of running pods.
     """
-    gates = {name: on for name, on in _get_map(kubelet_values, _GATES).items() if name in known_gates()}
+    gates = {name: on for name, on in _get_dict_setting(kubelet_values, _GATES).items() if name in known_gates()}
     in_use = bool(imported.grants.cpu.pod_entries or imported.grants.memory.pod_entries)
     return {**gates, POD_LEVEL_MANAGERS: in_use or kubelet_has_pod_level_managers(gates, config.kubeletVersion)}
 
 
-def _get_map(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
+def _get_dict_setting(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
     return dict(found) if isinstance(found := settings.get(key), Mapping) else {}
 
 
@@ -130,10 +132,10 @@ def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> lis
     def value(settings: Mapping[str, Any], key: str) -> str:
         found = settings.get(key) or Config.model_fields[key].default
         if key == _GATES:
-            found = {name: on for name, on in _get_map(settings, key).items() if name in known_gates()}
+            found = {name: on for name, on in _get_dict_setting(settings, key).items() if name in known_gates()}
         return _normalize_setting(key, found)
 
-    # a running kubelet rewrites the reservations if it has reservedSystemCPUs, and adds defaults to evictionHard
+    # Skip keys that a running kubelet modifies: evictionHard, and the reservations if reservedSystemCPUs is set.
     keys = (*MANAGER_KEYS, _GATES, *(() if now.get("reservedSystemCPUs") else ("systemReserved", "kubeReserved")))
     return [key for key in keys if running.settings is not None and value(now, key) != value(later, key)]
 
@@ -198,7 +200,9 @@ def needs_pod_level_managers(config: Config, kubelet_values: Mapping[str, Any], 
     """
     if minor < 36:
         return False
-    named = config.featureGates.get(POD_LEVEL_MANAGERS) or _get_map(kubelet_values, _GATES).get(POD_LEVEL_MANAGERS)
+    named = config.featureGates.get(POD_LEVEL_MANAGERS) or _get_dict_setting(kubelet_values, _GATES).get(
+        POD_LEVEL_MANAGERS
+    )
     return bool(named or (minor >= 37 and feature_gates(config).get(POD_LEVEL_MANAGERS)))
 
 
@@ -211,7 +215,7 @@ def kubelet_settings(
     """
     plain = config.model_dump(include=set(MANAGER_KEYS))
     values = {key: plain[key] for key in MANAGER_KEYS if getattr(config, key) != Config.model_fields[key].default}
-    gates, warnings = _get_map(kubelet_values, _GATES), []
+    gates, warnings = _get_dict_setting(kubelet_values, _GATES), []
     for key, alpha_gate in _ALPHA_GATES.items():
         options = {}
         for name, text in values.pop(key, {}).items():
@@ -224,14 +228,14 @@ def kubelet_settings(
         values |= {key: options} if options else {}
     gates |= {name: on for name, on in config.featureGates.items() if minor >= _MANAGER_GATES.get(name, minor + 1)}
     gates |= {POD_LEVEL_MANAGERS: True} if pod_level_managers and minor >= 36 else {}
-    values |= _required_reservation_changes(config, kubelet_values) | (
-        {_GATES: gates} if gates != _get_map(kubelet_values, _GATES) else {}
+    values |= _compute_reservation_changes(config, kubelet_values) | (
+        {_GATES: gates} if gates != _get_dict_setting(kubelet_values, _GATES) else {}
     )
     return KubeletSettings(values, tuple(warnings))
 
 
 def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
-    """Return the configuration, using the kubelet's CPU reservation if it rounds up to the same CPU count as pinfold's.
+    """Return a copy of the configuration that uses the kubelet's CPU reservation, if both reserve the same number of CPUs.
 
     For example, 500m and 1 both reserve one CPU. Raising the kubelet's value to 1 would lower the node's allocatable
     CPU, and the restarted kubelet would reject running pods that no longer fit.
@@ -242,13 +246,13 @@ def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, An
         return config
     amounts = {
         key: {name: text for name, text in getattr(config, key).items() if name != CPU}
-        | {name: text for name, text in _get_map(kubelet_values, key).items() if name == CPU}
+        | {name: text for name, text in _get_dict_setting(kubelet_values, key).items() if name == CPU}
         for key in ("systemReserved", "kubeReserved")
     }
     return config.model_copy(update=amounts)
 
 
-def _required_reservation_changes(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str, Any]:
+def _compute_reservation_changes(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the changes to the kubelet's resource reservations that its static policies require.
 
     The static CPU policy needs a CPU reservation. The static memory policy needs the memory reservations to add up
@@ -263,7 +267,9 @@ def _required_reservation_changes(config: Config, kubelet_values: Mapping[str, A
     changed: dict[str, Any] = {}
     for key in RESERVATION_KEYS:
         before = (
-            _get_map(kubelet_values, key) if key in kubelet_values or key != "evictionHard" else DEFAULT_EVICTION_HARD
+            _get_dict_setting(kubelet_values, key)
+            if key in kubelet_values or key != "evictionHard"
+            else DEFAULT_EVICTION_HARD
         )
         after = {name: text for name, text in before.items() if not is_checked_by_static_policy(name)}
         after |= {name: text for name, text in getattr(config, key).items() if is_checked_by_static_policy(name)}
@@ -272,7 +278,7 @@ def _required_reservation_changes(config: Config, kubelet_values: Mapping[str, A
 
 
 def format_settings_yaml(settings: Mapping[str, Any], header: str = _HEADER, *, flow: bool = False) -> str:
-    """Render the settings as a configuration file; with `flow`, on one line."""
+    """Format the settings as a YAML configuration file, or as a single line if `flow` is set."""
     plain = dict(settings)
     if RUNTIME in plain:
         section, _, key = RUNTIME.partition(".")

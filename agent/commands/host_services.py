@@ -29,14 +29,14 @@ from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
 from agent.serve.control_client import ControlClient
 
-_IN_POD_HINT = "add them to the node's image or configuration management"
-_NEXT_STEP_V2 = "next, run this; `pinfold doctor` then lists any processes that can still use exclusive CPUs:"
+_IN_POD_HINT = "add the drop-in files to the node's image or configuration management"
+_NEXT_STEP_V2 = (
+    "next, run the command below; `pinfold doctor` then lists any processes that can still use exclusive CPUs:"
+)
 _NEXT_STEP_V2_REMOVED = (
-    "next, run this, because systemd does not widen the cpuset of a unit that has running processes:"
+    "next, run the commands below, because systemd does not reset the cpuset of a unit that has running processes:"
 )
-_NEXT_STEP_V1 = (
-    "next, run this and restart the services or the node, because the affinity applies only to new processes:"
-)
+_NEXT_STEP_V1 = "next, run the command below and restart the services or the node, because CPU affinity applies only to new processes:"
 
 
 @click.command()
@@ -47,7 +47,9 @@ _NEXT_STEP_V1 = (
 @click.option("--apply", "mode", flag_value="apply", help="Write the drop-in files.")
 @click.option("--remove", "mode", flag_value="remove", help="Remove the drop-in files.")
 @click.option(
-    "--shared", is_flag=True, help="Also allow the CPUs of the current shared pool. Requires a running agent."
+    "--shared",
+    is_flag=True,
+    help="Also let host services use the CPUs of the current shared pool. Requires a running agent.",
 )
 @click.option(
     "--directory",
@@ -77,25 +79,25 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
     notes: list[str] = []
     wanted: Mapping[PurePosixPath, str] = {}
     if mode != "remove":
-        _require_pods_outside_host_units(loaded)
-        cpus, notes = cpus_for_host_services(loaded, shared=shared)
+        _reject_pod_cgroups_in_host_slices(loaded)
+        cpus, notes = select_host_service_cpus(loaded, shared=shared)
         wanted = drop_ins(cpus, detect(Path(loaded.enforcement.cgroupRoot)).version)
     changes = drop_in_files.plan(directory, wanted, every_path(), MARK)
     done = mode != "plan"
     if done:
         drop_in_files.apply(changes)
-    after = commands_to_apply_drop_ins(changes, loaded) if done else []
+    after = list_systemd_reload_commands(changes, loaded) if done else []
     if output == "json":
         files = [{"path": str(each.path), "change": str(each.verb), "content": each.content} for each in changes]
         click.echo(json.dumps({"applied": done, "files": files, "next": after, "warnings": notes}, indent=2))
         return 0
     for note in notes:
         click.echo(f"warning: {note}", err=True)
-    click.echo("\n".join(render(changes, after, done=done)))
+    click.echo("\n".join(format_drop_in_changes(changes, after, done=done)))
     return 0
 
 
-def cpus_for_host_services(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
+def select_host_service_cpus(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
     """Return the CPUs that host services may use, and any warnings. Raises ConfigError if there are no such CPUs."""
     machine = policy_machine(read_topology(Path(config.node.root)))
     managers = start(machine, manager_config(machine, config))
@@ -104,7 +106,7 @@ def cpus_for_host_services(config: Config, *, shared: bool) -> tuple[CPUSet, lis
     if not config.reservedSystemCPUs and cpus:
         notes.append(
             f"reservedSystemCPUs is empty, so pinfold chose CPUs {cpus} based on the reserved amount. "
-            f"To keep them, set reservedSystemCPUs: {str(cpus)!r}"
+            f"To keep this choice, set reservedSystemCPUs: {str(cpus)!r}"
         )
     if shared:
         status = ControlClient(Path(config.control.socket)).call("status", {})
@@ -118,7 +120,7 @@ def cpus_for_host_services(config: Config, *, shared: bool) -> tuple[CPUSet, lis
     return cpus, notes
 
 
-def commands_to_apply_drop_ins(changes: Sequence[FileChange], config: Config) -> list[str]:
+def list_systemd_reload_commands(changes: Sequence[FileChange], config: Config) -> list[str]:
     """Return the shell commands that root must run to apply the drop-in changes.
 
     Removing a drop-in also requires writing the unit's cpuset directly. systemd tries to reset the cpuset to empty,
@@ -141,10 +143,10 @@ def _is_cgroup_v1_drop_in(change: FileChange) -> bool:
     return change.path.parent.name == "system.conf.d"
 
 
-def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -> Iterator[str]:
+def format_drop_in_changes(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -> Iterator[str]:
     """Format the changes as lines of text, including the contents of each file.
 
-    after: the result of `commands_to_apply_drop_ins`.
+    after: the result of `list_systemd_reload_commands`.
     """
     count = sum(change.verb is not FileAction.KEEP for change in changes)
     for change in changes:
@@ -163,11 +165,11 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
         )
         yield from (f"  {each}" for each in after)
     else:
-        hint = hint_for_deployment(on_host="add --apply to write them", in_pod=_IN_POD_HINT)
+        hint = hint_for_deployment(on_host="add --apply to write the files", in_pod=_IN_POD_HINT)
         yield f"{format_count(count, 'file')} to change; nothing was changed ({hint})"
 
 
-def _require_pods_outside_host_units(config: Config) -> None:
+def _reject_pod_cgroups_in_host_slices(config: Config) -> None:
     """Raise ConfigError if container cgroups are nested in a host unit such as system.slice.
 
     Such containers would be restricted to the reserved CPUs along with the host services.

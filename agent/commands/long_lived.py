@@ -11,19 +11,19 @@ import gc
 from itertools import starmap
 
 _YOUNG = 10_000  # size of the young generation; collecting it takes a few milliseconds
-_MAX_COLLECTED = 3 * _YOUNG  # larger batches are frozen without being collected first
+_MAX_COLLECTED = 3 * _YOUNG  # above this count, objects are frozen without a garbage collection first
 _NEVER = 1 << 30
-# Frozen objects that become cyclic garbage are freed only by a full collection. One runs when the number of frozen
-# objects far exceeds what the pods account for.
+# Only a full collection frees frozen objects that have become cyclic garbage. A full collection runs when there are far
+# more frozen objects than the number of pods explains.
 _OBJECTS_PER_POD = 20
 _MIN_FROZEN = 300_000
 
 
-def _count_unfrozen_objects() -> int:
-    """Return the number of objects that the collector tracks, without letting another thread run while they are listed.
+def _count_gc_tracked_objects() -> int:
+    """Return the number of objects that the garbage collector tracks, without allowing a thread switch.
 
-    The list references tuples that other threads are still building, and resizing such a tuple raises SystemError
-    (bpo-15108). `len(gc.get_objects())` can switch threads between its two calls; these chained C iterators cannot.
+    `len(gc.get_objects())` is unsafe, because another thread can run while the list exists. If that thread resizes a tuple
+    that the list references, it raises SystemError (bpo-15108). Chained C iterators never switch threads.
     """
     return sum(map(len, starmap(gc.get_objects, [()])))
 
@@ -32,7 +32,7 @@ class GarbageCollectionPolicy:
     """Controls the garbage collection of old objects for the whole process. Call `collect` every few seconds."""
 
     def __init__(self) -> None:
-        self._frozen = 0  # an upper bound, because an exact count is slow
+        self._frozen = 0  # upper bound on the number of frozen objects; an exact count is slow
         self._alive = 0  # objects that survived the last full collection
         gc.set_threshold(_YOUNG, _NEVER)
 
@@ -41,7 +41,7 @@ class GarbageCollectionPolicy:
 
         kept: the number of pods in the state.
         """
-        if (unfrozen := _count_unfrozen_objects()) < _YOUNG:
+        if (unfrozen := _count_gc_tracked_objects()) < _YOUNG:
             return
         if unfrozen <= _MAX_COLLECTED:
             gc.collect()

@@ -51,7 +51,7 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient, Cont
 
 _log = logging.getLogger("pinfold")
 _POLL_SECONDS = 0.5
-# intervals between checks of a running kubelet: normally, and after a failure
+# seconds between readiness checks of a running kubelet: after a success, and after a failure
 _CHECK_SECONDS, _RETRY_SECONDS = 300.0, 10.0
 _AGENT_EXIT_SECONDS = 30.0
 _OFF = Policies(cpu=False, memory=False)
@@ -69,7 +69,7 @@ class MigrationError(AgentError):
 )
 @config_options
 def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Wait for the kubelet to restart with different policies, and convert the state so that no container moves.
+    """Wait for the kubelet to restart with different policies, and migrate the allocations so that containers keep their CPUs.
 
     If the kubelet's static policies are disabled, its allocations are imported. If they are enabled, pinfold's allocations are
     exported. The agent is stopped during the conversion. The command runs until it receives SIGTERM. The Helm value
@@ -96,7 +96,7 @@ class NodeFacts:
     """Information about the node from the API server."""
 
     kubelet_version: str
-    pod_level_pods: bool  # whether one of its pods has pod-level resources
+    pod_level_pods: bool  # whether any pod on the node has pod-level resources
 
 
 class Migration:
@@ -126,7 +126,7 @@ class Migration:
         try:
             kubelet = locate_kubelet(self._config, earlier=self._start)
             if not kubelet.runs:
-                self._convert_state(kubelet, *_read_kubelet_policies(kubelet))
+                self._import_or_export_state(kubelet, *_read_kubelet_policies(kubelet))
             elif kubelet.start != self._start or self._clock() >= self._next_check:
                 self._start, self._next_check = kubelet.start, self._clock() + _RETRY_SECONDS
                 self._check_migration_readiness(kubelet, *_read_kubelet_policies(kubelet))
@@ -142,7 +142,7 @@ class Migration:
         """
         config, facts = self._config, self._get_node_info()
         if any(written):
-            _check_import(config, kubelet, facts)
+            _check_import_preconditions(config, kubelet, facts)
             text = f"ready to import: restart the kubelet with {_OFF}, and without cpuManagerPolicyOptions"
         else:
             needed = settings_for_kubelet(config, kubelet, facts.kubelet_version)
@@ -153,9 +153,9 @@ class Migration:
         )
         self._is_ready, self._next_check = True, self._clock() + _CHECK_SECONDS
 
-    def _convert_state(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
+    def _import_or_export_state(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
         config = self._config
-        own = _static_policies(config.model_dump())
+        own = _detect_static_policies(config.model_dump())
         step = decide_migration(written, configured, own)
         if step is Step.UNSUPPORTED:
             raise MigrationError(
@@ -164,19 +164,19 @@ class Migration:
             )
         if step is Step.IMPORT:
             rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
-            with self._stop_agent_and_lock() as store:
+            with self._stop_agent_and_lock_state() as store:
                 save_imported_state(store, rules, theirs, replace_any=True)
                 replace_kubelet_checkpoints(Path(config.state.directory), kubelet.directory, theirs.files)
             self._log_if_changed(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
         elif step is Step.EXPORT:
             version = self._get_node_info().kubelet_version
-            with self._stop_agent_and_lock():
+            with self._stop_agent_and_lock_state():
                 hand_back(config, kubelet, version)
             self._log_if_changed(logging.INFO, "exported pinfold's allocations; the kubelet can start")
 
-    def _stop_agent_and_lock(self) -> StateStore:
+    def _stop_agent_and_lock_state(self) -> StateStore:
         """Stop the agent and lock its state directory. The kubelet restarts the agent later."""
-        with suppress(AgentNotRunningError, ControlSocketError):  # it may exit before it responds
+        with suppress(AgentNotRunningError, ControlSocketError):  # the agent may exit before it responds
             ControlClient(Path(self._config.control.socket)).call("stop", {})
         return lock_state(Path(self._config.state.directory), _AGENT_EXIT_SECONDS)
 
@@ -207,18 +207,21 @@ def _read_kubelet_policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
         )
     active, configured = kubelet_policy(kubelet).active, kubelet.settings.values
     if kubelet.runs and not any(active.values()):
-        raise MigrationError(f"{kubelet.directory} has no state files", hint="set the chart's paths.kubeletRoot")
+        raise MigrationError(
+            f"{kubelet.directory} has no state files",
+            hint="set the chart's paths.kubeletRoot to the kubelet's --root-dir",
+        )
     # a kubelet creates a missing file with its configured policy
-    return _static_policies({key: name or configured.get(key) for key, name in active.items()}), _static_policies(
-        configured
-    )
+    return _detect_static_policies(
+        {key: name or configured.get(key) for key, name in active.items()}
+    ), _detect_static_policies(configured)
 
 
-def _static_policies(settings: Mapping[str, Any]) -> Policies:
+def _detect_static_policies(settings: Mapping[str, Any]) -> Policies:
     return Policies(settings.get("cpuManagerPolicy") == "static", settings.get("memoryManagerPolicy") == "Static")
 
 
-def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
+def _check_import_preconditions(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
     rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
     reserved = rules.managers.cpu.reserved if rules.managers.cpu is not None else CPUSet()
     if missing := find_missing_kubelet_settings(
@@ -226,7 +229,7 @@ def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
     ):
         raise MigrationError(
             "the kubelet has settings that pinfold lacks",
-            hint=f"add them to `config` in the chart's values, or to this node's pool: {_format_settings_inline(missing)}",
+            hint=f"add these settings to `config` in the chart's values, or to this node's pool: {_format_settings_inline(missing)}",
         )
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.policy_change_from(None))
     if plan.waiting:

@@ -14,7 +14,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def config_options(function: _F) -> _F:
-    """Add the options `--config FILE` and `--set KEY=VALUE`, passed as `config` and `flags`."""
+    """Add the options `--config FILE` and `--set KEY=VALUE` to a command, as the parameters `config` and `flags`."""
     function = click.option(
         "--set", "flags", multiple=True, metavar="KEY=VALUE", help="Override a configuration value. May be repeated."
     )(function)
@@ -24,7 +24,7 @@ def config_options(function: _F) -> _F:
 
 
 def socket_option(function: _F) -> _F:
-    """Add the option `--socket PATH`, passed as `socket`. Permissions are checked when connecting."""
+    """Add the option `--socket PATH` to a command, as the parameter `socket`. Permissions are checked when connecting."""
     return click.option(
         "--socket",
         type=click.Path(path_type=Path, readable=False),
@@ -35,7 +35,7 @@ def socket_option(function: _F) -> _F:
 
 
 def namespace_option(function: _F) -> _F:
-    """Add the option `-n NAMESPACE`, passed as `namespace`."""
+    """Add the option `-n NAMESPACE` to a command, as the parameter `namespace`."""
     return click.option("-n", "--namespace", metavar="NAMESPACE", help="The namespace of the pods.")(function)
 
 

@@ -27,5 +27,9 @@ def command(off: bool, socket: Path) -> int:
       pinfold pause --off
     """
     ControlClient(socket).call("pause", {"on": not off})
-    click.echo("resumed: new pods get exclusive CPUs" if off else "paused: no new exclusive CPUs; see `pinfold status`")
+    click.echo(
+        "resumed: new pods get exclusive CPUs"
+        if off
+        else "paused: no new exclusive CPUs are allocated; see `pinfold status`"
+    )
     return 0

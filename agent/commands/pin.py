@@ -29,12 +29,12 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient, PinR
 MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 _SYSTEMD_TIMEOUT_SECONDS = 90.0  # daemon-reload can be slow on a busy machine
-_MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum; less is usually a missing suffix
+_MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value usually lacks its unit suffix
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The host dependencies of `pinfold pin`: the agent client, the systemd client and the drop-in directory."""
+    """The agent client, systemd client and drop-in directory that `pinfold pin` uses."""
 
     agent: ControlClient
     systemd: SystemdBus
@@ -85,7 +85,7 @@ def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: boo
       pinfold pin --container shop --cpu 2 --memory 1Gi
     """
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
-    for line in pin_workload(_connect_to_host(socket), name, sizes, container=container):
+    for line in pin_workload(_create_host_clients(socket), name, sizes, container=container):
         click.echo(visible(line))
     return 0
 
@@ -102,12 +102,12 @@ def unpin(name: str, container: bool, socket: Path) -> int:
       pinfold unpin redis-server.service && systemctl restart redis-server
       pinfold unpin --container shop
     """
-    for line in unpin_workload(_connect_to_host(socket), name, container=container):
+    for line in unpin_workload(_create_host_clients(socket), name, container=container):
         click.echo(visible(line))
     return 0
 
 
-def _connect_to_host(socket: Path) -> Host:
+def _create_host_clients(socket: Path) -> Host:
     return Host(ControlClient(socket), SystemdBus(timeout_seconds=_SYSTEMD_TIMEOUT_SECONDS))
 
 
@@ -122,7 +122,7 @@ def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, contai
     unit = str(host.agent.call("pin-slice", {"uid": pod_uid(pod)})["slice"])
     if service:
         services.check_pinnable(host.systemd, service, unit)
-    path = _manifest_path(host, pod)
+    path = _resolve_manifest_path(host, pod)
     before = _read_pinned_pod(path, service)
     text = _build_pod_manifest(pod, service, {**(before.containers[0].resources.limits if before else {}), **sizes})
     if _fetch_pod_status(host, pod) is None:
@@ -131,9 +131,10 @@ def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, contai
         undo.callback(_request_reconcile, host)
         _replace_file_with_rollback(path, text, undo)
         host.agent.call("pin-confirm", {"manifest": text})
-        # only after the agent has confirmed the allocation, so that the service cannot start in a slice without CPUs
+        # Move the service only after the agent confirms the allocation, so that it cannot start in a slice without
+        # CPUs.
         if service:
-            _move_to_slice(host, service, unit, undo)
+            _set_service_slice(host, service, unit, undo)
             host.agent.call("pin-confirm", {"manifest": text})
         status = _fetch_pod_status(host, pod)
         if status is None:
@@ -148,10 +149,13 @@ def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
     if service and host.systemd.is_listening():
         service = services.resolve(host.systemd, service)
     pod, subject = pod_name(service or name), service or f"container {name}"
-    path, drop_in = _manifest_path(host, pod), host.units / services.drop_in_path(service)
+    path, drop_in = _resolve_manifest_path(host, pod), host.units / services.drop_in_path(service)
     has_drop_in = bool(service) and drop_in.exists()
     if _read_pinned_pod(path, service) is None and not has_drop_in:
-        raise BadInputError(f"{subject} is not pinned", hint="see `pinfold status`; for a container, add --container")
+        raise BadInputError(
+            f"{subject} is not pinned",
+            hint="run `pinfold status` to list the pinned workloads; for a container, add --container",
+        )
     if service:  # remove the drop-in first, because the service must not start in the slice once its CPUs are released
         _write_or_remove_file(drop_in, None)
         if host.systemd.is_listening():
@@ -161,11 +165,15 @@ def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
         host.agent.call("look", {})
         if _fetch_pod_status(host, pod) is None:
             return [f"{subject} is unpinned, and its CPUs are released"]
-    step = f"run `systemctl restart {shlex.quote(service)}`" if service else "recreate it without --cgroup-parent"
-    return [f"{subject} is unpinned, but keeps its CPUs while it runs", f"To release them, {step}"]
+    step = (
+        f"run `systemctl restart {shlex.quote(service)}`"
+        if service
+        else "recreate the container without --cgroup-parent"
+    )
+    return [f"{subject} is unpinned, but keeps its CPUs while it runs", f"To release the CPUs, {step}"]
 
 
-def _manifest_path(host: Host, pod: str) -> Path:
+def _resolve_manifest_path(host: Host, pod: str) -> Path:
     try:
         directory = host.agent.call("manifests", {})["directory"]
     except AgentNotRunningError:
@@ -184,7 +192,7 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
     """
     pods = decode_manifests(path.read_bytes(), str(path)).pods if path.exists() else ()
     if pods and (owner := systemd_service_of(pods[0].pod)) != service:
-        hint = "choose another name for the container, or check the use of --container"
+        hint = "pass --container for a container and omit it for a service; if both have the same name, rename the container"
         raise BadInputError(f"{path} belongs to {owner or 'a container'}", hint=hint)
     return pods[0].pod if pods else None
 
@@ -211,7 +219,9 @@ def _fetch_pod_status(host: Host, pod: str) -> Mapping[str, Any] | None:
     status = host.agent.call("status", {})
     for each in (*status["pods"], *status["refused"]):
         if (each["namespace"], each["name"]) == ("default", pod) and each["uid"] != pod_uid(pod):
-            raise BadInputError(f"another pod is named default/{pod}", hint="remove or rename its manifest first")
+            raise BadInputError(
+                f"another pod is named default/{pod}", hint="remove or rename the other pod's manifest first"
+            )
     return next((each for each in status["pods"] if each["uid"] == pod_uid(pod)), None)
 
 
@@ -221,7 +231,7 @@ def _check_admission(host: Host, pod: str, manifest: str) -> None:
         raise PinRejectedError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"] or None)
 
 
-def _move_to_slice(host: Host, service: str, unit: str, undo: ExitStack) -> None:
+def _set_service_slice(host: Host, service: str, unit: str, undo: ExitStack) -> None:
     """Configure the service to start in the slice `unit`. Raises ServiceError if another drop-in overrides the setting."""
     path, text = host.units / services.drop_in_path(service), f"{MARK}\n[Service]\nSlice={unit}\n"
     if services.slice_of(host.systemd, service) == unit and path.exists():
@@ -230,7 +240,7 @@ def _move_to_slice(host: Host, service: str, unit: str, undo: ExitStack) -> None
     _replace_file_with_rollback(path, text, undo)
     host.systemd.reload()
     if (actual := services.slice_of(host.systemd, service)) != unit:
-        hint = f"find it with `systemctl cat {shlex.quote(service)}`, and remove that line"
+        hint = f"find the drop-in with `systemctl cat {shlex.quote(service)}`, and remove its Slice= line"
         raise services.ServiceError(f"{service}: a drop-in after {path.name} sets Slice={actual}", hint=hint)
 
 
@@ -243,7 +253,7 @@ def _replace_file_with_rollback(path: Path, text: str, undo: ExitStack) -> None:
 def _write_or_remove_file(path: Path, text: str | None) -> None:
     """Durably write a file, or remove it if `text` is None.
 
-    Raises DropInError on failure, or if the existing file does not begin with MARK.
+    Raises DropInError on failure, or if the existing file lacks the header comment of `pinfold pin`.
     """
     name = PurePosixPath(path.name)
     changes = host_services.plan(path.parent, {} if text is None else {name: text}, [name], MARK)
@@ -262,10 +272,10 @@ def _format_pin_result(subject: str, service: str, unit: str, status: Mapping[st
     if status["notPinned"]:
         yield f"No exclusive CPUs: {status['notPinned']}"
     if container["enforcement"] == "applied":
-        yield "It is now running on these CPUs"
+        yield "The workload is now running on these CPUs"
     elif container["enforcement"]:
         yield f"Not applied yet: {container['enforcementReason']}"
     elif service:
-        yield f"It has no running process; to start it, run `systemctl restart {shlex.quote(service)}`"
+        yield f"The service has no running process; to start it, run `systemctl restart {shlex.quote(service)}`"
     else:
-        yield f"Start it with --cgroup-parent={unit}"
+        yield f"Start the container with --cgroup-parent={unit}"

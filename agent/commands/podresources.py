@@ -100,7 +100,7 @@ def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[
     if not seen.found:
         yield "no active pods"
         return
-    parts = [(pod, part) for pod in seen.found for part in _pod_and_container_entries(pod)]
+    parts = [(pod, part) for pod in seen.found for part in _list_pod_and_container_resources(pod)]
     yield from table_lines(
         ("POD", "CONTAINER", "CPUS", "MEMORY", "DEVICES"),
         [
@@ -117,7 +117,7 @@ def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[
     yield from _explain_empty_fields(seen)
 
 
-def _pod_and_container_entries(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
+def _list_pod_and_container_resources(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
     """Yield one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
     if pod.cpu_ids or pod.memory:
         yield v1.ContainerResources(cpu_ids=pod.cpu_ids, memory=pod.memory)
@@ -125,7 +125,7 @@ def _pod_and_container_entries(pod: v1.PodResources) -> Iterator[v1.ContainerRes
 
 
 def _explain_empty_fields(seen: PodResourcesResponses) -> Iterator[str]:
-    """Yield one line per reason for missing CPU or memory data, listing the affected containers."""
+    """Yield one line for each reason why containers have no CPUs or memory in the response, naming those containers."""
     reasons: dict[str, list[str]] = {}
     for pod in seen.found:
         for container in pod.containers:

@@ -18,7 +18,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def files_option(function: _F) -> _F:
-    """Add the option `-f FILE`, passed as `files`."""
+    """Add the option `-f FILE` to a command, as the parameter `files`."""
     return click.option(
         "-f",
         "--filename",

@@ -74,7 +74,10 @@ _RULES = (
         help="Read objects from the cluster in this kubeconfig.",
     ),
     click.option(
-        "--shard", default="", metavar="NAME", help="SchedulingShard to evaluate; the default shard if omitted."
+        "--shard",
+        default="",
+        metavar="NAME",
+        help="Name of the SchedulingShard to evaluate. If omitted, the default shard is used.",
     ),
     click.option(
         "--total", help="Total cluster capacity, such as cpu=64,memory=512Gi,gpu=8. Defaults to the sum of the nodes."
@@ -83,9 +86,14 @@ _RULES = (
         "--profile",
         type=click.Choice([each.value for each in Profile]),
         default="0.18",
-        help="KAI-Scheduler release whose rules to apply.",
+        help="The KAI-Scheduler version whose fair-share and reclaim rules apply.",
     ),
-    click.option("--k-value", type=float, default=1.0, help="Weight of past usage in fair shares; needs --usage."),
+    click.option(
+        "--k-value",
+        type=float,
+        default=1.0,
+        help="Weight of past usage in the fair share calculation. Requires --usage.",
+    ),
     click.option(
         "--usage",
         type=click.Path(path_type=Path),
@@ -95,7 +103,7 @@ _RULES = (
     click.option(
         "--quota-by-priority",
         is_flag=True,
-        help="Assign deserved quotas in priority order if they exceed the capacity.",
+        help="Satisfy queue quotas in priority order if their sum exceeds the cluster capacity.",
     ),
     output_option(),
 )
@@ -109,7 +117,8 @@ _RECLAIM = (
         "--saturation-multiplier",
         type=float,
         default=1.0,
-        help="Saturation factor of the reclaiming queue; higher values reclaim less (KAI's relcaimerSaturationMultiplier).",
+        help="Multiplier for the reclaiming queue's ratio of allocation to fair share. Higher values allow less reclaim "
+        "(KAI's relcaimerSaturationMultiplier).",
     ),
     click.option(
         "--forbid-take-back",
@@ -119,7 +128,7 @@ _RECLAIM = (
 )
 
 
-def server_options(function: _F) -> _F:
+def add_server_options(function: _F) -> _F:
     """Add `--server` and its credential options to a command. `parse_server_options` parses them."""
     file = click.Path(path_type=Path)
     decorated: Any = function
@@ -130,7 +139,11 @@ def server_options(function: _F) -> _F:
         click.option(
             "--server-ca", type=file, help="CA certificate of an https server (PEM). Defaults to the system CAs."
         ),
-        click.option("--server", metavar="URL|SOCKET", help="Query a running accountant instead of reading files."),
+        click.option(
+            "--server",
+            metavar="URL|SOCKET",
+            help="Query a running queue accountant (`pinfold queues serve`) instead of reading files.",
+        ),
     ):
         decorated = option(decorated)
     found: _F = decorated
@@ -138,13 +151,13 @@ def server_options(function: _F) -> _F:
 
 
 def parse_server_options(values: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
-    """Return the address given with `--server`, or None without it, and the remaining command parameters."""
+    """Return the `--server` address (None if the option is absent) and the command's remaining parameters."""
     left = dict(values)
     server, *files = (left.pop(name) for name in ("server", "server_ca", "client_cert", "client_key", "token_file"))
     return None if server is None else ServerAddress(server, *files), left
 
 
-def show_response(text: str, output: str) -> dict[str, Any]:
+def print_server_response(text: str, output: str) -> dict[str, Any]:
     """Print an accountant's response in the requested output format, and return its JSON document.
 
     text: the response to a request with `output=both`, which contains both a text and a JSON result.
@@ -155,13 +168,15 @@ def show_response(text: str, output: str) -> dict[str, Any]:
         document = json.loads(text)
         answer, shown = document["answer"], document["text"]
     except (ValueError, KeyError, TypeError) as error:
-        raise QueueServerError("unexpected response: the server is not an accountant of this version") from error
+        raise QueueServerError(
+            "unexpected response: the server is not a queue accountant of the same pinfold version"
+        ) from error
     click.echo(shown if output == "text" else serialize_json_or_yaml(output, answer), nl=output != "text")
     return answer if isinstance(answer, dict) else {}
 
 
 @dataclass(frozen=True, slots=True)
-class QueueContext:
+class QueueCommandContext:
     """The inputs, options and output format that all queue commands share."""
 
     files: tuple[str, ...]  # "-" is standard input
@@ -174,7 +189,7 @@ class QueueContext:
     kubeconfig: Path | None = None  # also read objects from this cluster
     usage: Path | None = None  # a QueueUsage file; its entries override those in `files`
 
-    def objects(self) -> QueueObjects:
+    def read_all_objects(self) -> QueueObjects:
         """Read all objects from the files and the cluster."""
         parts = [part for name in self.files for part in _read_queue_objects(name)]
         if self.kubeconfig is not None:
@@ -186,27 +201,29 @@ class QueueContext:
             return objects
         return replace(objects, usage={**objects.usage, **_read_usage_file(self.usage, objects)})
 
-    def read(self, job: str = "") -> QueueFiles:
+    def read_queue_snapshot(self, job: str = "") -> ParsedQueueInput:
         """Read the objects, and return their snapshot with the effective options.
 
         job: if no shard was requested, use this job's shard.
 
         Raises BadInputError if the input has no queue-related objects.
         """
-        objects = self.objects()
+        objects = self.read_all_objects()
         if not any((objects.queues, objects.pods, objects.pod_groups, objects.nodes, objects.problems)):
             hint = (
                 "pass the output of kubectl get queues.scheduling.run.ai,podgroups.scheduling.run.ai,priorityclasses,pods,nodes,"
                 "schedulingshards,configs.kai.scheduler,topologies.kai.scheduler -A -o json"
             )
             others = "".join(f"; {each}" for each in (*objects.others, *objects.gaps))
-            raise BadInputError(f"no Queue in {', '.join(self.files) or self.kubeconfig}{others}", hint=hint)
+            raise BadInputError(
+                f"no Queue objects found in {', '.join(self.files) or self.kubeconfig}{others}", hint=hint
+            )
         objects = completed(objects, part_of(objects), self.options.profile, time.time())
         part = part_of(objects, self.shard or (shard_of_job(objects, _add_default_namespace(job)) if job else ""))
         options = part.options(self.options, self.given)
-        return QueueFiles(objects, take_snapshot(narrowed(objects, part), options, self.total, part), options)
+        return ParsedQueueInput(objects, take_snapshot(narrowed(objects, part), options, self.total, part), options)
 
-    def flags(self) -> dict[str, object]:
+    def encode_request_options(self) -> dict[str, object]:
         """Return the command-line options that are sent to an accountant with a request."""
         flags = {
             "queuePriorityInQuotaReclaim": self.options.queue_priority_in_quota_reclaim,
@@ -215,7 +232,7 @@ class QueueContext:
         }
         return {name: given for name, given in flags.items() if given}
 
-    def show(self, part: Part, encoded: Callable[[], object], lines: Callable[[], Iterable[str]]) -> None:
+    def print_shard_result(self, part: Part, encoded: Callable[[], object], lines: Callable[[], Iterable[str]]) -> None:
         """Print a result in the requested output format.
 
         part: the shard that the result applies to.
@@ -226,21 +243,21 @@ class QueueContext:
         document = encoded()
         show(self.output, {**encode_part(part), **document} if isinstance(document, dict) else document, ())
 
-    def show_response(self, text: str) -> dict[str, Any]:
+    def print_server_response(self, text: str) -> dict[str, Any]:
         """Print an accountant's response in the requested output format, and return its JSON document."""
-        return show_response(text, self.output)
+        return print_server_response(text, self.output)
 
 
 @dataclass(frozen=True, slots=True)
-class QueueFiles:
+class ParsedQueueInput:
     """The parsed input of a queue command: the objects, their snapshot and the effective options."""
 
     objects: QueueObjects
     snapshot: Snapshot
     options: QueueOptions
 
-    def status(self, status: int) -> int:
-        """Return the exit status: `status`, or 2 if part of the input was ignored."""
+    def compute_exit_status(self, status: int) -> int:
+        """Return exit status 2 if part of the input was ignored, otherwise `status`."""
         return 2 if self.snapshot.problems or self.objects.unknown_keys or self.objects.gaps else status
 
 
@@ -252,7 +269,7 @@ def print_snapshot_warnings(snapshot: Snapshot) -> None:
         click.echo(visible(f"note: {remark}"), err=True)
 
 
-def shared_queue_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
+def add_common_queue_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
     """Add the options that all queue commands share, and pass them to the command as `context`.
 
     reclaim: also add the options of the reclaim rules.
@@ -265,7 +282,7 @@ def shared_queue_options(*, reclaim: bool = False, only_files: tuple[str, ...] =
 
     def decorate(function: _F) -> _F:
         @wraps(function)
-        def with_context(
+        def call_with_queue_context(
             *args: Any,
             files: tuple[str, ...],
             total: str | None,
@@ -297,12 +314,12 @@ def shared_queue_options(*, reclaim: bool = False, only_files: tuple[str, ...] =
             )
             client = None if address is None else QueueClient(address)
             given = frozenset(_SETTABLE[name] for name in _SETTABLE if _is_set_on_command_line(name))
-            context = QueueContext(
+            context = QueueCommandContext(
                 (*files, *more), _parse_total_capacity(total), options, output, client, given, shard, kubeconfig, usage
             )
             return function(*args, context=context, **values)
 
-        decorated: Any = server_options(with_context)
+        decorated: Any = add_server_options(call_with_queue_context)
         for option in reversed((*_RULES, *(_RECLAIM if reclaim else ()))):
             decorated = option(decorated)
         found: _F = decorated
@@ -393,22 +410,25 @@ def _add_error_locations(objects: QueueObjects | None, name: str, read: Callable
     names = {each.name for each in objects.problems if isinstance(each, QueueObjectError)}
     places = LineIndex(read(), names | {each.name for each in objects.unknown_keys})
 
-    def place(kind: str, owner: str, key: str) -> str:
+    def format_source_location(kind: str, owner: str, key: str) -> str:
         line = places.line(kind, owner, key)
         return name if line is None else f"{name}:{line}"
 
     problems = [
-        QueueObjectError(each.kind, each.name, each.error, place(each.kind, each.name, each.key))
+        QueueObjectError(each.kind, each.name, each.error, format_source_location(each.kind, each.name, each.key))
         if isinstance(each, QueueObjectError)
         else BadInputError(f"{name}: {each}", hint=each.hint)
         for each in objects.problems
     ]
-    keys = [replace(each, text=f"{place(each.kind, each.name, each.key)}: {each}") for each in objects.unknown_keys]
+    keys = [
+        replace(each, text=f"{format_source_location(each.kind, each.name, each.key)}: {each}")
+        for each in objects.unknown_keys
+    ]
     return replace(objects, problems=tuple(problems), unknown_keys=tuple(keys))
 
 
 class _LazyCommandGroup(click.Group):
-    """A command group that imports `serve` lazily, because it loads all the servers."""
+    """A command group that imports the `serve` command lazily, because that command loads all server modules."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return ["serve", *super().list_commands(ctx)]
@@ -436,11 +456,11 @@ def command() -> None:
 
 
 @command.command()
-@shared_queue_options(only_files=("files", "order", "in_quota_priority"))
+@add_common_queue_options(only_files=("files", "order", "in_quota_priority"))
 @click.option("--queue", "name", help="Show how the fair share of this queue is derived.")
 @click.option("--order", is_flag=True, help="Show the order in which queues are scheduled, and why.")
 @_RECLAIM[0]
-def status(context: QueueContext, name: str | None, order: bool) -> int:
+def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
     """Show each queue's allocation, quota, fair share and limit.
 
     \b
@@ -454,35 +474,37 @@ def status(context: QueueContext, name: str | None, order: bool) -> int:
         path, query = ("/v1/queues", {}) if name is None else ("/v1/queue", {"name": name})
         if context.shard:
             query["shard"] = context.shard
-        context.show_response(context.client.get(path, **query, output="both"))
+        context.print_server_response(context.client.get(path, **query, output="both"))
         return 0
-    reading = context.read()
+    reading = context.read_queue_snapshot()
     snapshot = reading.snapshot
     if name is not None or order:
         print_snapshot_warnings(snapshot)
     if name is not None:
         if name not in snapshot.tree.queues:
             raise BadInputError(
-                f"queue {name} is not in the files, or was rejected", hint="omit --queue to list all queues"
+                f"queue {name} was not found in the input files, or is invalid", hint="omit --queue to list all queues"
             )
         steps = snapshot.fair.derivation(snapshot.tree, name)
-        context.show(
+        context.print_shard_result(
             snapshot.part,
             lambda: [encode_step(step) for step in steps],
             lambda: fair_share_lines(snapshot.tree, snapshot.shares, snapshot.fair, name),
         )
-        return reading.status(0)
+        return reading.compute_exit_status(0)
     if order:
         turns = queue_order(snapshot.tree, snapshot.jobs, snapshot.shares, snapshot.total, reading.options)
-        context.show(snapshot.part, lambda: encode_order(turns), lambda: order_lines(turns))
-        return reading.status(0)
+        context.print_shard_result(snapshot.part, lambda: encode_order(turns), lambda: order_lines(turns))
+        return reading.compute_exit_status(0)
     found = list(violations(snapshot.shares, reading.options.profile))
-    context.show(snapshot.part, lambda: encode_snapshot(snapshot, found), lambda: status_lines(snapshot, found))
-    return reading.status(0)
+    context.print_shard_result(
+        snapshot.part, lambda: encode_snapshot(snapshot, found), lambda: status_lines(snapshot, found)
+    )
+    return reading.compute_exit_status(0)
 
 
 @command.command("check-resize")
-@shared_queue_options(only_files=("strict", "scheduler_name"))
+@add_common_queue_options(only_files=("strict", "scheduler_name"))
 @click.option("--pod", "name", required=True, metavar="[NAMESPACE/]NAME", help="Pod to resize.")
 @click.option(
     "--set",
@@ -492,14 +514,18 @@ def status(context: QueueContext, name: str | None, order: bool) -> int:
     help="New request for a container. Omit CONTAINER for a pod-level request.",
 )
 @click.option(
-    "--strict", is_flag=True, help="Reject every upsize in a bounded queue (KAI's blockUpsizeOnBoundedQueues)."
+    "--strict",
+    is_flag=True,
+    help="Reject every request increase in a queue with a finite limit or quota (KAI's blockUpsizeOnBoundedQueues).",
 )
 @click.option(
     "--scheduler-name",
     default=SCHEDULER_NAME,
     help="Name of the KAI scheduler. Pods of other schedulers are not checked.",
 )
-def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], strict: bool, scheduler_name: str) -> int:
+def check_resize(
+    context: QueueCommandContext, name: str, sizes: tuple[str, ...], strict: bool, scheduler_name: str
+) -> int:
     """Check whether a pod's queues allow an in-place resize.
 
     If they do not, show the queue that rejects it and exit with status 1. A queue's allocation is the sum of its pods
@@ -514,11 +540,11 @@ def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], stric
         wanted = _parse_resize_requests(sizes)
         question: dict[str, object] = {"pod": _add_default_namespace(name), "set": wanted}
         if context.files:
-            before = _find_pod(context.objects().pods, name)
+            before = _find_pod(context.read_all_objects().pods, name)
             question = {"oldPod": encode_pod(before), "newPod": encode_pod(resized(before, wanted))}
         text = context.client.post("/v1/check-resize", question, output="both")
-        return 0 if context.show_response(text)["allowed"] else 1
-    objects = context.objects()
+        return 0 if context.print_server_response(text)["allowed"] else 1
+    objects = context.read_all_objects()
     objects = completed(objects, part_of(objects), context.options.profile, time.time())
     old = _find_pod(objects.pods, name)
     alone = len(objects.pods) == 1
@@ -538,12 +564,12 @@ def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], stric
         old, resized(old, _parse_resize_requests(sizes)), snapshot.directory, resize, charges, preemptible=preemptible
     )
     print_snapshot_warnings(snapshot)
-    context.show(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer))
-    return QueueFiles(objects, snapshot, options).status(0 if answer.allowed else 1)
+    context.print_shard_result(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer))
+    return ParsedQueueInput(objects, snapshot, options).compute_exit_status(0 if answer.allowed else 1)
 
 
 @command.command(short_help="Show whether a job is scheduled, and which pods it evicts.")
-@shared_queue_options(reclaim=True)
+@add_common_queue_options(reclaim=True)
 @click.option(
     "--job",
     "name",
@@ -551,7 +577,7 @@ def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], stric
     metavar="[NAMESPACE/]PODGROUP",
     help="Name of the pod group, its workload or one of its pods.",
 )
-def reclaim(context: QueueContext, name: str) -> int:
+def reclaim(context: QueueCommandContext, name: str) -> int:
     """Show whether a job is scheduled in the next cycle, and which pods are evicted for it.
 
     If the job is not scheduled, show the reason and exit with status 1.
@@ -561,10 +587,10 @@ def reclaim(context: QueueContext, name: str) -> int:
       pinfold queues reclaim cluster.yaml --job research/train-7 --in-quota-priority
     """
     if context.client is not None:
-        asked = {"job": _add_default_namespace(name), **context.flags()}
+        asked = {"job": _add_default_namespace(name), **context.encode_request_options()}
         text = context.client.post("/v1/reclaim", asked, output="both")
-        return 0 if context.show_response(text)["possible"] else 1
-    reading = context.read(name)
+        return 0 if context.print_server_response(text)["possible"] else 1
+    reading = context.read_queue_snapshot(name)
     snapshot = reading.snapshot
     print_snapshot_warnings(snapshot)
     job = _find_job(reading, name)
@@ -578,14 +604,14 @@ def reclaim(context: QueueContext, name: str) -> int:
         reading.options,
         time.time(),
     )
-    context.show(snapshot.part, lambda: encode_answer(found), lambda: answer_lines(found))
-    return reading.status(0 if found.event is not None else 1)
+    context.print_shard_result(snapshot.part, lambda: encode_answer(found), lambda: answer_lines(found))
+    return reading.compute_exit_status(0 if found.event is not None else 1)
 
 
 @command.command("simulate")
-@shared_queue_options(reclaim=True)
+@add_common_queue_options(reclaim=True)
 @click.option("--rounds", type=click.IntRange(1, 10_000), default=100, help="Maximum number of scheduling cycles.")
-def simulate_command(context: QueueContext, rounds: int) -> int:
+def simulate_command(context: QueueCommandContext, rounds: int) -> int:
     """Simulate scheduling cycles until the allocations are stable.
 
     The exit status is 1 if jobs evict each other in an endless loop.
@@ -595,21 +621,23 @@ def simulate_command(context: QueueContext, rounds: int) -> int:
       pinfold queues simulate cluster.yaml --in-quota-priority
     """
     if context.client is not None:
-        text = context.client.post("/v1/simulate", {"rounds": rounds, **context.flags()}, output="both")
-        return 1 if context.show_response(text)["looped"] else 0
-    reading = context.read()
+        text = context.client.post(
+            "/v1/simulate", {"rounds": rounds, **context.encode_request_options()}, output="both"
+        )
+        return 1 if context.print_server_response(text)["looped"] else 0
+    reading = context.read_queue_snapshot()
     snapshot = reading.snapshot
     print_snapshot_warnings(snapshot)
     outcome = simulate(
         snapshot.tree, snapshot.jobs, snapshot.total, reading.options, rounds, snapshot.room, time.time()
     )
     counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
-    context.show(
+    context.print_shard_result(
         snapshot.part,
         lambda: encode_outcome(outcome, counts),
         lambda: simulation_lines(snapshot.tree, outcome, counts),
     )
-    return reading.status(1 if outcome.looped else 0)
+    return reading.compute_exit_status(1 if outcome.looped else 0)
 
 
 def _add_default_namespace(name: str) -> str:
@@ -621,12 +649,12 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
     found = next((pod for pod in pods if pod.namespaced_name == wanted), None)
     if found is None:
         raise BadInputError(
-            f"pod {wanted} is not in the files", hint="include the Pod object, with its status, in a file"
+            f"pod {wanted} was not found in the input files", hint="include the Pod object, with its status, in a file"
         )
     return found
 
 
-def _find_job(reading: QueueFiles, name: str) -> Job:
+def _find_job(reading: ParsedQueueInput, name: str) -> Job:
     wanted, part = _add_default_namespace(name), reading.snapshot.part
     found = job_named(reading.snapshot.jobs, wanted) or job_without_pods(reading.objects, wanted)
     if found is not None:
@@ -634,7 +662,8 @@ def _find_job(reading: QueueFiles, name: str) -> Job:
     if part.shard is not None and (shard := shard_of_job(reading.objects, wanted)) not in ("", part.name):
         raise BadInputError(f"{wanted} belongs to shard {shard}, not to {part.name}", hint=f"use --shard {shard}")
     raise BadInputError(
-        f"{wanted} has no pending or running pods", hint="name a pod group, its workload or one of its pods"
+        f"{wanted} has no pending or running pods",
+        hint="specify the name of a pod group, its workload or one of its pods",
     )
 
 

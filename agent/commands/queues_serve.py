@@ -71,7 +71,7 @@ def serve(config: Config) -> None:
     ticked = GarbageCollectionPolicy().collect
     reviews = AccessReviews(apiserver_access(config)) if section.accepts_tokens else None
     candidate = lease(config)
-    peers = None if candidate is None else _build_forwarder(section, candidate)
+    peers = None if candidate is None else _build_leader_forwarder(section, candidate)
     with (
         ServingLoop(reserve_descriptors(accountant_connection_limits(section))) as loop,
         QueueServer(
@@ -85,13 +85,14 @@ def serve(config: Config) -> None:
             webhook=None if server.webhook is None else f"{server.webhook.address}:{server.webhook.port}",
             api=None if server.api is None else f"{server.api.address}:{server.api.port}",
             socket=section.socket,
-            grpc=None if server.grpc is None else _grpc_address(section.grpc.socket, server.grpc),
+            grpc=None if server.grpc is None else _format_grpc_address(section.grpc.socket, server.grpc),
             ledger=section.ledger,
         )
         service.ready("queue accounting")
         wait = service.watchdog_seconds / 3 if service.watchdog_seconds is not None else None
         while not stopped.wait(wait):
-            loop.call(service.alive)  # ping from the review loop, so that systemd restarts the process if it hangs
+            # notify the systemd watchdog from the admission review loop, so that a hung loop causes a restart
+            loop.call(service.alive)
         service.stopping()
         server.drain()
     say(_log, logging.INFO, "queue accounting stopped")
@@ -102,7 +103,7 @@ def _log_sighup() -> None:
     say(_log, logging.WARNING, "SIGHUP changes nothing here: restart it to apply a new configuration")
 
 
-def _grpc_address(socket: str, service: QueueService) -> str:
+def _format_grpc_address(socket: str, service: QueueService) -> str:
     """Return the gRPC service's socket path and TCP address, for logging."""
     address = f"{service.address}:{service.port}" if service.port else ""
     return ", ".join(filter(None, (socket, address)))
@@ -114,23 +115,23 @@ def lease(config: Config) -> LeaseCandidate | None:
     if section is None:
         return None
     name = LeaseName(section.namespace or read_pod_namespace(), section.name)
-    # unique per process: a restarted container must wait like any other candidate
+    # the identity is unique per process, so that a restarted container waits for the Lease like any other candidate
     identity = f"{os.uname().nodename}_{uuid4()}"
     if section.forward is not None:
-        identity = identity_of(identity, _advertised_address(section.forward.address, config.queues.api.port))
+        identity = identity_of(identity, _resolve_advertised_address(section.forward.address, config.queues.api.port))
     options = ElectionOptions(identity, section.durationSeconds, section.renewDeadlineSeconds, section.retrySeconds)
     return LeaseCandidate(apiserver_access(config), name, options)
 
 
-def _advertised_address(configured: str, port: int) -> str:
+def _resolve_advertised_address(configured: str, port: int) -> str:
     """Return the HOST:PORT at which other replicas reach this one. Raises ConfigError."""
     if not (host := configured or os.environ.get("POD_IP", "")):
-        hint = "set it, or set the environment variable POD_IP from status.podIP"
+        hint = "set queues.lease.forward.address, or set the environment variable POD_IP from status.podIP"
         raise ConfigError("queues.lease.forward.address: this replica's address is unknown", hint=hint)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _build_forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwarder | None:
+def _build_leader_forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwarder | None:
     """Return the client that forwards requests to the leader, or None if `queues.lease.forward` is not set.
 
     Raises ConfigError if a configured file is missing.
@@ -140,6 +141,8 @@ def _build_forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwa
     values = forward.model_dump(exclude={"address", "drainSeconds"})
     for key, name in values.items():
         if key.endswith("File") and name and not Path(name).is_file():
-            raise ConfigError(f"queues.lease.forward.{key}: {name}: no such file", hint="mount it, or correct the path")
+            raise ConfigError(
+                f"queues.lease.forward.{key}: {name}: no such file", hint="mount the file, or correct the path"
+            )
     source = ServerSource(**{**values, "caFile": forward.caFile or section.api.certificate})
     return Forwarder(access(source, f"https://{address_of(candidate.identity)}"), candidate)

@@ -47,8 +47,8 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
 
 
 def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
-    """Release the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
-    # imported here because they are not needed if an agent is running
+    """Unpin the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
+    # import lazily, because these modules are needed only if no agent is running
     from agent.commands.hand_back import release_node
     from agent.commands.state_files import read_state
     from agent.config.load import load

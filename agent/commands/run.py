@@ -49,10 +49,11 @@ def command(
     values = parse_flags(flags)
     click.get_current_context().with_resource(no_interning())
     if directory is None:
-        # almost all objects created at startup are long-lived, and collecting them took a fifth of the startup time
+        # Disable garbage collection during startup: it took a fifth of the startup time, and almost all objects are
+        # long-lived.
         gc.disable()
         try:
-            _run(config, values, fallback)
+            _run_agent_with_fallback_config(config, values, fallback)
         finally:
             gc.enable()
     else:
@@ -63,7 +64,7 @@ def command(
     return 0
 
 
-def _run(config: Path | None, values: dict[str, Any], fallback: Path | None) -> None:
+def _run_agent_with_fallback_config(config: Path | None, values: dict[str, Any], fallback: Path | None) -> None:
     from agent.config.load import DEFAULT_PATH, load
     from agent.daemon.run import run
 

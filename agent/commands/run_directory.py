@@ -58,8 +58,8 @@ spec:
 """
 
 
-def directory_settings(directory: Path) -> dict[str, Any]:
-    """Return the settings, by dotted key, that place all files and sockets of an agent in this directory."""
+def build_directory_settings(directory: Path) -> dict[str, Any]:
+    """Return the settings (by dotted key) that put all of an agent's files and sockets in this directory."""
     return {
         "sources.manifests.path": str(directory / "manifests"),
         "state.directory": str(directory / "state"),
@@ -92,7 +92,7 @@ def prepare_directory(directory: Path, online: CPUSet) -> Path:
     return directory / CONFIG_NAME
 
 
-def free_port() -> int:
+def find_free_port() -> int:
     """Return the default port of the status page, or a free port if the default is in use."""
     usual = HTTPSection().port
     for port in (usual, 0):
@@ -174,12 +174,12 @@ def _has_dotted_key(document: object, key: str) -> bool:
 def run_agent_in_directory(directory: Path, config: Path | None, values: dict[str, Any]) -> None:
     """Run an agent in this directory. On exit, remove its cgroup unless processes are still running in it."""
     own = prepare_directory(directory, read_topology(Path("/")).lists.online)
-    # stable across restarts, because processes may still be running in it
+    # the cgroup name must be stable across restarts, because processes may still be running in that cgroup
     parent = f"pinfold-{crc32(os.fsencode(directory)):08x}"
     hierarchy = writable_hierarchy(f"{parent}-probe")
     settings = {
-        **directory_settings(directory),
-        "http.port": free_port(),
+        **build_directory_settings(directory),
+        "http.port": find_free_port(),
         "enforcement.backend": "none" if hierarchy is None else "cgroup",
         "enforcement.parent": parent,
     }

@@ -20,7 +20,10 @@ def read_file(path: Path) -> bytes:
     try:
         return read_up_to(FileOps(), path, MAX_BYTES + 1)
     except OSError as error:
-        raise BadInputError(f"{path}: {error.strerror}", hint="state files are readable by root only") from error
+        raise BadInputError(
+            f"{path}: {error.strerror}",
+            hint="check the path, and run the command as root: state files are readable by root only",
+        ) from error
 
 
 def read_state(path: Path) -> State:

@@ -105,7 +105,7 @@ def command(
 
 
 def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Reduce each interference reading to its level, because the percentages change with every sample."""
+    """Return the status with interference levels but without percentages, which change with every sample."""
     return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
 
 
@@ -120,9 +120,11 @@ def selected(
     """Return the status with only the pods that match the filters. Raises NoSuchPodError if a named pod is not found."""
     admitted, rejected = list(status["pods"]), list(status["refused"])
     if names:
-        known = {_namespaced_name(pod) for pod in (*admitted, *rejected)}
+        known = {_format_namespaced_name(pod) for pod in (*admitted, *rejected)}
         wanted = {_resolve_pod_name(name, namespace, known) for name in names}
-        admitted, rejected = ([pod for pod in pods if _namespaced_name(pod) in wanted] for pods in (admitted, rejected))
+        admitted, rejected = (
+            [pod for pod in pods if _format_namespaced_name(pod) in wanted] for pods in (admitted, rejected)
+        )
     elif namespace is not None:
         admitted, rejected = ([pod for pod in pods if pod["namespace"] == namespace] for pods in (admitted, rejected))
     if exclusive:
@@ -173,7 +175,10 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
     if status.get("notEnforced"):
         yield f"{toned('not enforced', Tone.WARNING)}: {visible(status['notEnforced'])}"
     elif status["paused"]:  # older agents do not send notEnforced
-        yield toned("paused", Tone.WARNING) + ": no new exclusive CPUs (pinfold pause --off)"
+        yield (
+            toned("paused", Tone.WARNING)
+            + ": no new exclusive CPUs are allocated (to resume, run `pinfold pause --off`)"
+        )
     if count := status.get("enforcement", {}).get("not applied"):
         containers = format_count(count, "running container")
         yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
@@ -183,9 +188,9 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
         yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
     yield ""
     yield from format_numa_table(status["numa"], wide=wide)
-    listed = set(map(_namespaced_name, status["pods"]))
+    listed = set(map(_format_namespaced_name, status["pods"]))
     for held in (held for node in status["numa"] for held in node["held"] if held["pod"] not in listed):
-        yield f"{visible(held['pod'])} is allocated {format_cpus(CPUSet.parse(held['cpus']))}; no source has listed this pod yet"
+        yield f"{visible(held['pod'])} is allocated {format_cpus(CPUSet.parse(held['cpus']))}; no pod source has reported this pod yet"
     if status["pods"] or status["refused"]:
         yield ""
         yield from format_pod_table(status, now, wide=wide)
@@ -193,7 +198,7 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
 
 def _format_status_lines(status: Mapping[str, Any], output: str, *, whole: bool) -> Iterator[str]:
     if output == "name":
-        yield from (_namespaced_name(pod) for pod in (*status["pods"], *status["refused"]))
+        yield from (_format_namespaced_name(pod) for pod in (*status["pods"], *status["refused"]))
     elif whole:
         yield from render(status, time.time(), wide=output == "wide")
     elif status["pods"] or status["refused"]:
@@ -266,7 +271,7 @@ def format_pod_table(
     ]
     rows += [
         {
-            "POD": _namespaced_name(pod),
+            "POD": _format_namespaced_name(pod),
             "QOS": pod.get("qos", ""),
             "STATUS": Cell("rejected", Tone.BAD),
             "UID": pod["uid"],
@@ -279,16 +284,16 @@ def format_pod_table(
     for pod in status["pods"]:
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
-                yield f"{_namespaced_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
+                yield f"{_format_namespaced_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
         if pod.get("resizeHint"):
             yield f"  hint: {visible(pod['resizeHint'])}"
-        for reason in _shared_pool_reasons(pod, every=wide or all_reasons):
-            yield f"{_namespaced_name(pod)} shares CPUs: {visible(reason)}"
+        for reason in _list_shared_pool_reasons(pod, every=wide or all_reasons):
+            yield f"{_format_namespaced_name(pod)} shares CPUs: {visible(reason)}"
         if is_disturbed(pod):
-            name = visible(_namespaced_name(pod))
+            name = visible(_format_namespaced_name(pod))
             yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        name = visible(_namespaced_name(pod))
+        name = visible(_format_namespaced_name(pod))
         yield f"{name} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
         if pod["hint"]:
             yield f"  hint: {visible(pod['hint'])}"
@@ -296,7 +301,7 @@ def format_pod_table(
         yield "rejected pods are retried automatically when resources are released"
 
 
-def _shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
+def _list_shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
     """Return the reasons why a pod uses the shared pool. Reasons already shown as pod warnings are omitted.
 
     every: return the reason of each container instead of the pod's.
@@ -305,7 +310,7 @@ def _shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
     return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]
 
 
-def _pod_and_container_entries(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+def _list_pod_and_container_allocations(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """Return one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
     whole = {"name": "", "cpus": pod["cpus"] or "", "isolation": "", "memory": pod["memory"]}
     return [*([whole] if pod["cpus"] or pod["memory"] else []), *pod["containers"]]
@@ -317,11 +322,11 @@ def _build_pod_table_rows(
     """Yield the table rows of a pod, each as a mapping from column name to cell."""
     marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark) and mark not in _KERNEL_MARKS), "")
     since = pod.get("admittedSeconds")
-    for part in _pod_and_container_entries(pod):
+    for part in _list_pod_and_container_allocations(pod):
         cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")
         kind = Isolation(part["isolation"]).words if part["isolation"] else "pod-level"
         yield {
-            "POD": _namespaced_name(pod),
+            "POD": _format_namespaced_name(pod),
             "CONTAINER": part["name"] or "(pod)",
             "QOS": pod["qos"],
             "CPUS": part["cpus"],
@@ -332,11 +337,11 @@ def _build_pod_table_rows(
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],
             "AGE": format_age(now - since) if since and now is not None else "",
             "UID": pod["uid"],
-            **_interference_cells(pod["readings"].get(part["name"])),
+            **_format_interference_columns(pod["readings"].get(part["name"])),
         }
 
 
-def _interference_cells(reading: Mapping[str, Any] | None) -> Mapping[str, str | Cell]:
+def _format_interference_columns(reading: Mapping[str, Any] | None) -> Mapping[str, str | Cell]:
     if reading is None:
         return {}
     level = Cell(summary(reading), _LEVEL_TONES.get(reading["level"], Tone.WARNING))
@@ -349,5 +354,5 @@ def format_memory_block(block: Mapping[str, Any]) -> str:
     return f"{kind}{format_bytes(block['size'])} on NUMA {','.join(map(str, block['numa']))}"
 
 
-def _namespaced_name(pod: Mapping[str, Any]) -> str:
+def _format_namespaced_name(pod: Mapping[str, Any]) -> str:
     return f"{pod['namespace']}/{pod['name']}"

@@ -42,7 +42,7 @@ Examples:
     type=click.Path(exists=True, path_type=Path),
     default=Path("/"),
     metavar="DIR|ARCHIVE",
-    help="Read the machine from a capture: a directory or tar archive that contains sys/ and proc/.  [default: this machine]",
+    help="Read the topology from a capture: a directory or tar archive that contains sys/ and proc/.  [default: this machine]",
 )
 @click.option(
     "-o",

@@ -78,9 +78,12 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
         Path(each) if isinstance(each := given.get(key), str) else None for key in ("kubeletConfig", "kubeletConfigDir")
     )
     if kubelet_file is not None or kubelet_directory is not None:
-        start = find_kubelet(*_kubelet_paths(values, flags or {}))
+        start = find_kubelet(*_resolve_host_and_kubelet_roots(values, flags or {}))
         below = read_kubelet_config(kubelet_file, kubelet_directory, start)
-        values, origins = {**below.values, **values}, {**_filter_origins(below.origins, below.values), **origins}
+        values, origins = (
+            {**below.values, **values},
+            {**_select_origins_of_set_keys(below.origins, below.values), **origins},
+        )
         warnings += below.warnings
     for key, value in (flags or {}).items():
         _set_dotted_key(values, key, value)
@@ -88,15 +91,15 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
     try:
         return LoadedConfig(Config.model_validate(values), origins, tuple(warnings), own)
     except ValidationError as error:
-        raise ConfigError(_format_errors(error, origins), hint=_spelling_hint(error)) from error
+        raise ConfigError(_format_errors(error, origins), hint=_suggest_key_spelling(error)) from error
 
 
-def _filter_origins(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
+def _select_origins_of_set_keys(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
     return {key: where for key, where in origins.items() if key.partition(".")[0] in values}
 
 
-def _kubelet_paths(values: Mapping[str, Any], flags: Mapping[str, Any]) -> tuple[Path, Path]:
-    """Return `node.root` and the kubelet's root directory under it, from values that are not yet validated."""
+def _resolve_host_and_kubelet_roots(values: Mapping[str, Any], flags: Mapping[str, Any]) -> tuple[Path, Path]:
+    """Return the host root (`node.root`) and the kubelet's root directory, read from the unvalidated configuration."""
     section = values.get("node")
     node = {name: section.get(name) if isinstance(section, Mapping) else None for name in ("root", "kubeletRoot")}
     root, own = (flags.get(f"node.{name}", text) or "" for name, text in node.items())
@@ -119,7 +122,7 @@ def _find_config_files(path: Path | None) -> Iterator[Path]:
 def _is_overridden(key: str, document: Mapping[str, Any]) -> bool:
     """Return whether the document overrides the key, either directly or by replacing its parent map or list."""
     found: Any = document
-    for step in _enclosing_value_path(key):
+    for step in _find_enclosing_collection_path(key):
         if not isinstance(found, Mapping):
             return True
         if step not in found:
@@ -135,7 +138,7 @@ def _set_dotted_key(values: dict[str, Any], key: str, value: Any) -> None:
             values[step] = {}
         if not isinstance(values[step], dict):
             raise ConfigError(
-                f"flag: {key}: {'.'.join(steps[:number])} is not a mapping (given: {_short_repr(values[step])})"
+                f"flag: {key}: {'.'.join(steps[:number])} is not a mapping (given: {_truncate_repr(values[step])})"
             )
         values[step] = values = dict(values[step])
     values[steps[-1]] = value
@@ -145,34 +148,36 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
     """Format the validation errors, one per line, each with its origin and key."""
     faults = []
     for fault in error.errors(include_url=False):
-        key = _dotted_key(fault)
+        key = _format_error_key(fault)
         what = _MESSAGES.get(fault["type"], fault["msg"].removeprefix("Input "))
         if isinstance(cause := (fault.get("ctx") or {}).get("error"), ValueError):
             what = str(cause)
         if not key:  # an error across sections has no location; its message starts with the key
             key, _, what = what.partition(": ")
         where = LoadedConfig(Config(), origins).origin(key)
-        # do not repeat a whole section whose keys conflict: it is too long
+        # omit the value if it is a whole section, which would be too long
         given = (
             ""
             if isinstance(fault["input"], Mapping) or fault["type"] in _ERRORS_WITHOUT_VALUE
-            else f" (given: {_original_spelling(fault['input'], where)})"
+            else f" (given: {_format_value_as_written(fault['input'], where)})"
         )
         faults.append(f"{where}: {key}: {what}{given}")
     return "\n".join(faults)
 
 
-def _spelling_hint(error: ValidationError) -> str | None:
+def _suggest_key_spelling(error: ValidationError) -> str | None:
     """Return a hint for unknown keys that resemble valid ones; None if there are none."""
-    unknown = [_dotted_key(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"]
-    if dotted := next((key for key in unknown if "." in key and _most_similar_key(key) == key), ""):
+    unknown = [
+        _format_error_key(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"
+    ]
+    if dotted := next((key for key in unknown if "." in key and _find_most_similar_key(key) == key), ""):
         section, _, name = dotted.rpartition(".")
         return f"use nested YAML keys: write `{section}:`, then `{name}:` indented on the next line"
-    meant = [found for key in unknown if (found := _most_similar_key(key))]
+    meant = [found for key in unknown if (found := _find_most_similar_key(key))]
     return f"did you mean {', '.join(meant)}? see `pinfold docs configuration` for all keys" if meant else None
 
 
-def _dotted_key(fault: ErrorDetails) -> str:
+def _format_error_key(fault: ErrorDetails) -> str:
     return ".".join(str(part) for part in fault["loc"])
 
 
@@ -189,17 +194,17 @@ _MESSAGES = {
 }
 
 
-def _original_spelling(value: object, where: str) -> str:
+def _format_value_as_written(value: object, where: str) -> str:
     """Return a value as it is spelled in its file, for example 0660 instead of the parsed 432."""
     file, _, line = where.rpartition(":")
     if isinstance(value, int) and not isinstance(value, bool) and file:
         with suppress(OSError, ValueError, IndexError):
             words = re.findall(r"\b0o?[0-7]+\b", Path(file).read_text(encoding="utf-8").splitlines()[int(line) - 1])
-            return next((word for word in words if int(word.removeprefix("0o"), 8) == value), _short_repr(value))
-    return _short_repr(value)
+            return next((word for word in words if int(word.removeprefix("0o"), 8) == value), _truncate_repr(value))
+    return _truncate_repr(value)
 
 
-def _short_repr(value: object) -> str:
+def _truncate_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
@@ -214,10 +219,10 @@ def locate(key: str) -> tuple[tuple[str, ...], bool]:
     schema: Any = Config
     while parts:
         if _is_section(schema) and parts[0] in schema.model_fields:
-            schema = _base_type(schema.model_fields[parts[0]].annotation)
+            schema = _unwrap_type_annotation(schema.model_fields[parts[0]].annotation)
             steps.append(parts.pop(0))
         elif get_origin(schema) is dict:
-            schema = _base_type(get_args(schema)[1])
+            schema = _unwrap_type_annotation(get_args(schema)[1])
             taken = 1 if _is_section(schema) else len(parts)
             steps.append(".".join(parts[:taken]))
             del parts[:taken]
@@ -226,7 +231,7 @@ def locate(key: str) -> tuple[tuple[str, ...], bool]:
     return tuple(steps), _is_string_type(schema)
 
 
-def _enclosing_value_path(key: str) -> tuple[str, ...]:
+def _find_enclosing_collection_path(key: str) -> tuple[str, ...]:
     """Return the path of the map or list that contains a key, such as `systemReserved` for `systemReserved.cpu`.
 
     A configuration file replaces such a value as a whole.
@@ -236,19 +241,19 @@ def _enclosing_value_path(key: str) -> tuple[str, ...]:
     for step in key.split("."):
         steps.append(step)
         field = schema.model_fields.get(step)
-        schema = _base_type(field.annotation) if field is not None else None
+        schema = _unwrap_type_annotation(field.annotation) if field is not None else None
         if not _is_section(schema):
             break
     return tuple(steps)
 
 
-def _most_similar_key(key: str) -> str:
+def _find_most_similar_key(key: str) -> str:
     """Return the most similar valid key in the same section; "" if none is similar."""
     *sections, name = key.split(".")
     schema: Any = Config
     for step in sections:
         field = schema.model_fields.get(step)
-        schema = _base_type(field.annotation) if field is not None else None
+        schema = _unwrap_type_annotation(field.annotation) if field is not None else None
         if not _is_section(schema):
             return ""
     known = {each.lower(): each for each in schema.model_fields}
@@ -257,11 +262,11 @@ def _most_similar_key(key: str) -> str:
 
 
 def _merge_sections(below: Mapping[str, Any], above: Mapping[str, Any], schema: Any = Config) -> dict[str, Any]:
-    """Merge `above` into `below`. Sections are merged by key; other values, including maps, are replaced."""
+    """Merge the configuration `above` into `below`. Sections are merged by key; other values, including maps, are replaced."""
     result = dict(below)
     for key, value in above.items():
         field = schema.model_fields.get(key)
-        inner = _base_type(field.annotation) if field is not None else None
+        inner = _unwrap_type_annotation(field.annotation) if field is not None else None
         here = result.get(key)
         if _is_section(inner) and isinstance(value, Mapping) and isinstance(here, Mapping):
             result[key] = _merge_sections(here, value, inner)
@@ -270,13 +275,13 @@ def _merge_sections(below: Mapping[str, Any], above: Mapping[str, Any], schema: 
     return result
 
 
-def _base_type(annotation: Any) -> Any:
+def _unwrap_type_annotation(annotation: Any) -> Any:
     """Return the underlying type of an annotation, without `| None` and constraints."""
     if get_origin(annotation) is Annotated:
-        return _base_type(get_args(annotation)[0])
+        return _unwrap_type_annotation(get_args(annotation)[0])
     if get_origin(annotation) in (Union, UnionType):
         kinds = [each for each in get_args(annotation) if each is not NoneType]
-        return _base_type(kinds[0]) if len(kinds) == 1 else annotation
+        return _unwrap_type_annotation(kinds[0]) if len(kinds) == 1 else annotation
     return annotation
 
 

@@ -1,8 +1,7 @@
 """The keys and types of the configuration file. The resource manager keys are named as in KubeletConfiguration.
 
-The docstring below each field is that key's description in docs/reference/configuration.md and in the JSON Schema. A key
-that holds a section is described by the section's docstring, unless it has its own. Only `release.reference` reads these
-docstrings, so they cost the agent nothing.
+`release.reference` generates docs/reference/configuration.md and the JSON Schema from the field docstrings; the agent
+never reads them. A section field without a docstring uses the docstring of its class.
 
 `agent.config.load` reads the files, and `agent.daemon.settings` applies the values to a machine.
 """
@@ -41,7 +40,7 @@ SocketMode = Annotated[str, AfterValidator(_check_socket_mode)]
 
 
 def check_certificates(certificate: str, key: str, client_ca: str) -> None:
-    """Raise ValueError unless certificate and key are set together, and clientCA only with both."""
+    """Raise ValueError if only one of certificate and key is set, or if clientCA is set without a certificate."""
     if bool(certificate) != bool(key) or (client_ca and not certificate):
         raise ValueError("certificate and key must be set together, and clientCA requires both")
 
@@ -52,7 +51,7 @@ def check_address(address: str, client_ca: str) -> None:
         raise ValueError(f"address {address}: a non-loopback address requires certificate, key and clientCA")
 
 
-def quantities(values: dict[str, str]) -> dict[str, str]:
+def validate_quantities(values: dict[str, str]) -> dict[str, str]:
     """Validate resource quantities and return them unchanged.
 
     Raises ValueError if a quantity is invalid or negative.
@@ -81,14 +80,14 @@ class QueuesWebhookSection(Section):
     clientCA: str = ""
     """A PEM file with CA certificates. If set, API servers must present a client certificate signed by one of them."""
     knownPodsOnly: bool = False
-    """Check an upsize only if the pod exists in the API server. A forged review then needs the UID of a real pod.
+    """Check a resize only if the pod exists in the API server, so that a forged admission review needs a real pod's UID.
     Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs security`."""
 
 
 class QueuesAPISection(Section):
     """The HTTP listener for the queue page, metrics and queries.
 
-    If it authenticates its clients, it also accepts node reports.
+    If client authentication is configured, the listener also accepts node reports.
     """
 
     address: str = "127.0.0.1"
@@ -108,7 +107,7 @@ class QueuesGRPCSection(Section):
     """The gRPC query API, `pinfold.queues.v1`, on a Unix socket, a TCP port or both."""
 
     socket: str = ""
-    """The path of the Unix socket. Empty disables it."""
+    """The path of the Unix socket. An empty string disables the socket."""
     socketMode: SocketMode = "0660"
     """The permissions of the socket, as octal digits in quotes."""
     socketGroup: str = ""
@@ -117,7 +116,7 @@ class QueuesGRPCSection(Section):
     """The address to listen on. A non-loopback address requires `certificate`, `key`, and either `clientCA` or
     `queues.auth.kubernetes`."""
     port: Annotated[int, Field(ge=0, le=65535)] = 0
-    """The TCP port to listen on. 0 disables it."""
+    """The TCP port to listen on. 0 disables the TCP listener."""
     certificate: str = ""
     """The server certificate, a PEM file. Setting it enables TLS."""
     key: str = ""
@@ -134,7 +133,7 @@ class QueuesGRPCSection(Section):
 class QueuesAuthSection(Section):
     """Authentication and authorization for `queues.api` and `queues.grpc`.
 
-    Without this section, a client certificate signed by `clientCA` has all permissions, unless it names a node.
+    If this section is omitted, every client certificate signed by `clientCA` has all permissions, except node certificates.
     """
 
     kubernetes: bool = False
@@ -149,7 +148,7 @@ class QueuesAuthSection(Section):
 
 
 class QueuesForwardSection(Section):
-    """Forwarding from standby replicas to the `queues.api` port of the Lease holder."""
+    """The settings with which standby replicas forward requests to the `queues.api` port of the Lease holder."""
 
     address: str = ""
     """The IP address of this replica. Empty means the environment variable `POD_IP`."""
@@ -158,14 +157,14 @@ class QueuesForwardSection(Section):
     caFile: str = ""
     """The CA that signed the Lease holder's certificate. If empty, only this replica's own certificate is accepted."""
     tokenFile: str = ""
-    """A file with the standby's bearer token. Either this or `clientCertificateFile` is required, and the standby needs
-    every permission."""
+    """A file with the bearer token of a standby replica, which must have all permissions. Required unless
+    `clientCertificateFile` is set."""
     clientCertificateFile: str = ""
-    """The standby's client certificate, a PEM file."""
+    """The client certificate of a standby replica, a PEM file."""
     clientKeyFile: str = ""
     """The private key of the client certificate, a PEM file."""
     drainSeconds: Annotated[float, Field(ge=0, le=3600)] = 5.0
-    """How long a replica keeps serving after SIGTERM, while it is removed from the Service. Keep it above
+    """How long a replica keeps serving after SIGTERM, while it is removed from the Service. Should be greater than
     `queues.lease.retrySeconds`."""
 
     @model_validator(mode="after")
@@ -183,13 +182,13 @@ class QueuesLeaseSection(Section):
     namespace: Annotated[str, Field(pattern=r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)?$")] = ""
     """The namespace of the Lease. Empty means the namespace of the accountant's pod."""
     durationSeconds: Annotated[int, Field(ge=1, le=3600)] = 15
-    """How long standbys wait after the last renewal before they take over the Lease."""
+    """How long standby replicas wait after the last renewal before they take over the Lease."""
     renewDeadlineSeconds: Annotated[float, Field(gt=0)] = 10.0
     """How long the Lease holder keeps serving after its last renewal. Must be less than `durationSeconds`."""
     retrySeconds: Annotated[float, Field(gt=0)] = 2.0
     """The interval between attempts to acquire or renew the Lease. Must be less than `renewDeadlineSeconds`."""
     forward: QueuesForwardSection | None = None
-    """If set, standbys are ready and forward requests to the Lease holder; otherwise they are not ready. Requires an
+    """If set, standby replicas forward requests to the Lease holder and report ready; otherwise they are not ready. Requires an
     authenticated `queues.api`, `queues.apiserver` and `queues.apiserverPods`."""
 
     @model_validator(mode="after")
@@ -205,7 +204,7 @@ class QueuesSection(Section):
     """The queue accountant, run by `pinfold queues serve` or inside the agent. See `pinfold docs accountant`."""
 
     enabled: bool = False
-    """Run an accountant inside the agent, for the agent's own node."""
+    """Run a queue accountant inside the agent, which tracks queue usage for this node only."""
     objects: list[str] = []
     """Files and directories that contain KAI-Scheduler objects."""
     objectsPeriodSeconds: Annotated[float, Field(gt=0, le=3600)] = 2.0
@@ -213,7 +212,7 @@ class QueuesSection(Section):
     apiserver: bool = False
     """Also read objects from the API server, with the settings of `sources.apiserver` or the in-cluster configuration."""
     apiserverPods: bool = True
-    """With `queues.apiserver`, also watch pods, and compute each queue's allocation from them."""
+    """Also watch pods in the API server, and compute each queue's allocation from them. Applies only with `queues.apiserver`."""
     total: str = ""
     """The total cluster capacity, such as `cpu=64,memory=512Gi,gpu=8`. Empty means the sum over all nodes."""
     stateDirectory: str = ""
@@ -244,18 +243,18 @@ class QueuesSection(Section):
     validateQuota: bool = True
     """Check resizes against queue limits and quotas, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
     blockUpsizeOnBoundedQueues: bool = False
-    """Reject all growth in a queue with a finite bound, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
+    """Reject every request increase in a queue with a finite limit or quota, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
     podLevelRequests: bool = True
-    """Also check the growth of pod-level requests."""
+    """Also check increases of pod-level requests (`spec.resources`) against the queues."""
     metricsNamespace: str = "kai"
     """The prefix of the KAI-Scheduler metrics, like its `--metrics-namespace` flag."""
     failOpen: bool = True
     """Admit a resize, with a warning, if it cannot be checked. If false, the resize is rejected."""
     ledger: bool = False
-    """Reserve quota for each admitted upsize until it is reported, so that concurrent resizes cannot claim the same quota.
-    Requires `queues.stateDirectory`."""
+    """Reserve quota for each admitted resize until the new size is reported, so that concurrent resizes cannot claim the
+    same quota. Requires `queues.stateDirectory`."""
     ledgerSeconds: Annotated[float, Field(gt=0, le=86400)] = 600.0
-    """The time after which a reservation expires."""
+    """The time after which the quota reservation for a resize expires."""
     silentSeconds: Annotated[float, Field(gt=0, le=86400)] = 120.0
     """How long a node may go without reporting before it is considered stale."""
     settleSeconds: Annotated[float, Field(ge=0, le=3600)] = 30.0
@@ -267,8 +266,8 @@ class QueuesSection(Section):
     grpc: QueuesGRPCSection = QueuesGRPCSection()
     auth: QueuesAuthSection | None = None
     lease: QueuesLeaseSection | None = None
-    """Leader election for several replicas with a ledger: only the Lease holder decides. The timing parameters are those
-    of client-go. Requires `queues.ledger`, and cannot be combined with `queues.enabled`."""
+    """Leader election among replicas, so that only the Lease holder admits resizes. The timing parameters are the same as
+    in client-go. Requires `queues.ledger`, and cannot be combined with `queues.enabled`."""
 
     @model_validator(mode="after")
     def _check_dependencies(self) -> QueuesSection:
@@ -280,9 +279,11 @@ class QueuesSection(Section):
         if self.ledger and not self.stateDirectory:
             raise ValueError("ledger: reservations must survive a restart: set stateDirectory")
         if self.lease is not None and not self.ledger:
-            raise ValueError("lease: without ledger, replicas need no leader election: remove lease, or set ledger")
+            raise ValueError("lease: leader election is needed only if ledger is enabled: remove lease, or set ledger")
         if self.lease is not None and self.enabled:
-            raise ValueError("lease: an agent accounts for its own node only: remove either lease or enabled")
+            raise ValueError(
+                "lease: an accountant inside the agent does not support leader election: remove either lease or enabled"
+            )
         return self
 
     @property
@@ -307,13 +308,17 @@ class QueuesSection(Section):
         if self.grpc.port and not self.accepts_tokens:
             check_address(self.grpc.address, self.grpc.clientCA)
         if self.enabled and self.accepts_tokens:
-            raise ValueError("auth.kubernetes: only `pinfold queues serve` supports it; inside the agent, use clientCA")
+            raise ValueError(
+                "auth.kubernetes: only `pinfold queues serve` supports this setting; inside the agent, use clientCA"
+            )
         forwards = self.lease is not None and self.lease.forward is not None
         if forwards and not self.accepts_remote_reports:
             raise ValueError("lease.forward: api needs certificate and key, and either clientCA or auth.kubernetes")
         if (forwards or self.webhook.knownPodsOnly) and not (self.apiserver and self.apiserverPods):
             key = "lease.forward" if forwards else "webhook.knownPodsOnly"
-            raise ValueError(f"{key}: requires the API server's pods: set apiserver and apiserverPods to true")
+            raise ValueError(
+                f"{key}: requires watching pods in the API server: set apiserver and apiserverPods to true"
+            )
         return self
 
 
@@ -327,7 +332,7 @@ class ClientGroup(Section):
     group: str = ""
     """The group that owns the socket. Empty means the agent's group."""
     qps: Annotated[float, Field(ge=0)] = 100.0
-    """The rate limit in calls per second. 0 disables it."""
+    """The rate limit in calls per second. 0 means unlimited."""
     burst: Annotated[int, Field(ge=1)] = 10
     """The burst size of the rate limit."""
 
@@ -352,13 +357,13 @@ class PodResourcesSection(Section):
     """The PodResources API for monitoring agents."""
 
     socket: PathText = "/run/pinfold/pod-resources/kubelet.sock"
-    """The path of the socket. It should be the only file in its directory, which clients mount."""
+    """The path of the socket. Clients mount its directory, so that directory should contain no other files."""
     mode: SocketMode = "0660"
     """The permissions of the socket, as octal digits in quotes."""
     group: str = ""
     """The group that owns the socket. Empty means the agent's group."""
     qps: Annotated[float, Field(ge=0)] = 100.0
-    """The rate limit in calls per second; the default is the kubelet's. 0 disables it."""
+    """The rate limit in calls per second; the default is the same as in the kubelet. 0 means unlimited."""
     burst: Annotated[int, Field(ge=1)] = 10
     """The burst size of the rate limit."""
     shape: Literal["1.36", "1.37"] | None = None
@@ -444,14 +449,14 @@ class MemoryReservation(Section):
     limits: dict[str, QuantityText]
     """The reserved quantities by memory type, such as `{memory: 1Gi}`."""
 
-    _check_limits = field_validator("limits")(quantities)
+    _check_limits = field_validator("limits")(validate_quantities)
 
 
 class NodeSection(Section):
     """The identity and capacity of this node."""
 
     root: PathText = "/"
-    """The directory that contains `sys/` and `proc/`. Change it to try out a captured machine."""
+    """The directory that contains `sys/` and `proc/`. To simulate another machine, set it to a copy of that machine's files."""
     name: str = ""
     """The name of the Node object. Empty means the environment variable `NODE_NAME`, or else the host name."""
     kubeletRoot: str = "/var/lib/kubelet"
@@ -553,19 +558,19 @@ class SourcesSection(Section):
 
 
 class EvictionSection(Section):
-    """Eviction of unplaced pods through the API server of `sources.apiserver`.
+    """Eviction of unplaced pods (pods that run without the exclusive CPUs or memory that they requested).
 
-    Only kubelet-managed pods can be evicted. See `pinfold docs kubelet`.
+    Pods are evicted through the API server of `sources.apiserver`. Only kubelet-managed pods can be evicted. See `pinfold docs kubelet`.
     """
 
     afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0
-    """How long a pod may stay unplaced before it is evicted."""
+    """How long a pod may run without its requested exclusive CPUs or memory before it is evicted."""
     intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0
     """The minimum interval between evictions on this node."""
 
 
 class NRISection(Section):
-    """The NRI plugin, which delays the start of a kubelet's container until its cpuset is applied.
+    """The NRI plugin, which delays the start of each Kubernetes container until its cpuset is applied.
 
     See `pinfold docs guarantees`.
     """
@@ -583,14 +588,14 @@ class NRISection(Section):
 
 
 class HostIsolationSection(Section):
-    """The kinds of host tasks that are kept off exclusive CPUs."""
+    """The kinds of host tasks that are prevented from running on exclusive CPUs."""
 
     services: bool = True
-    """Restrict every cgroup that contains no pods. Requires cgroup v2."""
+    """Keep host services (all cgroups that contain no pods) off exclusive CPUs. Requires cgroup v2."""
     interrupts: bool = True
-    """Restrict movable IRQs, the default affinity of new IRQs, and irqbalance."""
+    """Keep interrupts off exclusive CPUs. This covers movable IRQs, the default affinity of new IRQs, and irqbalance."""
     workqueues: bool = True
-    """Restrict the kernel's unbound workqueues."""
+    """Keep the kernel's unbound workqueues off exclusive CPUs."""
 
 
 class BackendTraits(NamedTuple):
@@ -645,16 +650,16 @@ class EnforcementSection(Section):
     """Whether a pod whose exclusive CPUs are not available starts in the shared pool (`share`) or does not start (`wait`).
     `wait` requires `enforcement.nri`. See `pinfold docs guarantees`."""
     restartUnpinned: bool = False
-    """Restart an exclusive container once if it started before its cpuset was applied. Requires `enforcement.nri` and
-    `enforcement.runtimeEndpoint`."""
+    """Restart a container with exclusive CPUs once if it started before its cpuset was applied. Requires `enforcement.nri`
+    and `enforcement.runtimeEndpoint`."""
     hostIsolation: HostIsolationSection | None = None
-    """Keep host services, interrupts and kernel workers off exclusive CPUs. `true` means `{}`, and `false` means unset. See
+    """Keep host services, interrupts and kernel workers off exclusive CPUs. `true` enables all three; `false` none. See
     `pinfold docs host-isolation`."""
 
     @field_validator("hostIsolation", mode="before")
     @classmethod
-    def _accept_boolean(cls, value: object) -> object:
-        """Accept true for {} and false for null."""
+    def _expand_boolean_shorthand(cls, value: object) -> object:
+        """Convert `hostIsolation: true` to an empty section (all defaults), and `false` to null."""
         if isinstance(value, bool):
             return {} if value else None
         return value
@@ -669,7 +674,7 @@ class EnforcementSection(Section):
 
     @property
     def traits(self) -> BackendTraits:
-        """The properties of the configured backend."""
+        """The capabilities of the configured enforcement backend."""
         return _BACKENDS[self.backend]
 
 
@@ -690,7 +695,7 @@ class StateSection(Section):
     @field_validator("memoryTolerance")
     @classmethod
     def _check_quantity(cls, text: str) -> str:
-        quantities({"memoryTolerance": text})
+        validate_quantities({"memoryTolerance": text})
         return text
 
 
@@ -724,7 +729,7 @@ class KubernetesReportsSection(Section):
     """Publish the node's health, a heartbeat and the state of each pod as annotations for `kubectl pinfold`. Requires
     `nodeResourceTopology`."""
     events: bool = True
-    """Create Events for pods that run with less than they requested or were allocated."""
+    """Create Events for pods that run without the CPUs or memory that they requested or were allocated."""
     podsFingerprint: bool = True
     """Publish the pod fingerprint in the NodeResourceTopology object, which the scheduler's cache requires."""
     informerMode: Literal["Dedicated", "Shared"] = "Dedicated"
@@ -789,8 +794,8 @@ class Config(Section):
     reservedSystemCPUs: str = ""
     """The CPUs that are never allocated exclusively, such as `0-1,64-65`."""
     systemReserved: dict[str, QuantityText] = {}
-    """Resources reserved for system daemons. Without `reservedSystemCPUs`, its `cpu` and that of `kubeReserved` determine
-    how many CPUs are reserved."""
+    """Resources reserved for system daemons. If `reservedSystemCPUs` is empty, the `cpu` values here and in `kubeReserved`
+    determine how many CPUs are reserved."""
     kubeReserved: dict[str, QuantityText] = {}
     """Resources reserved for Kubernetes components. They are added to `systemReserved`."""
     evictionHard: dict[str, str] = {"memory.available": "100Mi"}
@@ -858,17 +863,19 @@ class Config(Section):
     def _check_eviction(self) -> Config:
         if self.enforcement.eviction is not None and not self.sources.has_kubelet:
             raise ValueError(
-                "enforcement.eviction: only a kubelet's pods can be evicted: configure sources.apiserver, pods or kubelet"
+                "enforcement.eviction: only kubelet-managed pods can be evicted: configure sources.apiserver, pods or kubelet"
             )
         return self
 
     @model_validator(mode="after")
     def _check_ports(self) -> Config:
         if self.metrics.port and self.metrics.port == self.http.port:
-            raise ValueError(f"metrics.port: {self.metrics.port} is also http.port: choose another port, such as 9560")
+            raise ValueError(
+                f"metrics.port: {self.metrics.port} is already used by http.port: choose another port, such as 9560"
+            )
         return self
 
-    _check_reserved = field_validator("systemReserved", "kubeReserved")(quantities)
+    _check_reserved = field_validator("systemReserved", "kubeReserved")(validate_quantities)
 
     @field_validator("reservedSystemCPUs")
     @classmethod

@@ -10,7 +10,7 @@ from agent.errors import BadInputError
 from agent.formats.documents import DocumentError, Lines, read_document
 
 MAX_BYTES = 1024 * 1024
-MAX_VALUES = 10_000  # a complete KubeletConfiguration has a few hundred
+MAX_VALUES = 10_000  # a complete KubeletConfiguration has a few hundred values
 
 
 class ConfigError(BadInputError):
@@ -43,10 +43,10 @@ def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], 
         raise ConfigError(
             f"{path}: expected a mapping (KEY: VALUE), found {'a list' if isinstance(value, list) else 'a scalar'}"
         )
-    return value, dict(_key_line_numbers(document.lines, ""))
+    return value, dict(_list_key_line_numbers(document.lines, ""))
 
 
-def _key_line_numbers(places: Lines, prefix: str) -> Iterator[tuple[str, int]]:
+def _list_key_line_numbers(places: Lines, prefix: str) -> Iterator[tuple[str, int]]:
     for key, inner in places.members.items():
         yield f"{prefix}{key}", inner.line
-        yield from _key_line_numbers(inner, f"{prefix}{key}.")
+        yield from _list_key_line_numbers(inner, f"{prefix}{key}.")

@@ -16,7 +16,7 @@ _RANCHER_CONTAINERD = "/run/k3s/containerd/containerd.sock"
 class Launcher(Enum):
     """The mechanism that passes command-line flags to the kubelet."""
 
-    DIRECT = auto()  # its own command line
+    DIRECT = auto()  # the flags are on the kubelet's own command line
     RANCHER = auto()  # k3s or RKE2: `kubelet-arg` in their configuration and command line
     K0S = auto()  # k0s: `--kubelet-extra-args`, and a generated file
     KUBELITE = auto()  # MicroK8s: a file of arguments
@@ -31,8 +31,8 @@ class Distribution:
     launcher: Launcher = Launcher.DIRECT
     processes: tuple[str, ...] = ()  # process names (`comm`) of programs that embed a kubelet
     units: tuple[str, ...] = ("kubelet.service",)  # glob patterns
-    config: str = ""  # the kubelet's --config
-    # the config file is regenerated at each start, so it may not show the next start's settings
+    config: str = ""  # the path of the kubelet's --config file
+    # whether the config file is regenerated at each start, and may therefore be outdated while the kubelet is stopped
     generated: bool = False
     data: str = ""  # the distribution's data directory
     runtime: str = _CONTAINERD

@@ -85,7 +85,7 @@ def _parse_map(text: str, between: str = "=") -> dict[str, str]:
     return {name.strip(): value.strip() for name, _, value in pairs}
 
 
-def _parse_thresholds(text: str) -> dict[str, str]:
+def _parse_eviction_thresholds(text: str) -> dict[str, str]:
     return _parse_map(text, "<")
 
 
@@ -130,7 +130,7 @@ _KEYS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "reserved-cpus": ("reservedSystemCPUs", str),
     "system-reserved": ("systemReserved", _parse_map),
     "kube-reserved": ("kubeReserved", _parse_map),
-    "eviction-hard": ("evictionHard", _parse_thresholds),
+    "eviction-hard": ("evictionHard", _parse_eviction_thresholds),
     "memory-manager-policy": ("memoryManagerPolicy", str),
     "reserved-memory": ("reservedMemory", _parse_reserved_memory),
     "topology-manager-policy": ("topologyManagerPolicy", str),

@@ -28,9 +28,8 @@ NODE_KEYS = (
     "address",
 )
 
-# These keys affect neither the cgroup files that pinfold writes nor allocatable CPUs, memory or pods. There are two
-# exceptions, whose values are not needed: cgroupDriver is detected from the cgroup names, and
-# mergeDefaultEvictionSettings is applied to evictionHard.
+# Keys whose values pinfold does not need. Only two of them affect cgroups or allocatable resources: cgroupDriver, which
+# is detected from the cgroup names, and mergeDefaultEvictionSettings, which is applied to evictionHard.
 _OTHER_KEYS = """
 enableServer staticPodPath podLogsDir syncFrequency fileCheckFrequency httpCheckFrequency staticPodURL
 staticPodURLHeader port readOnlyPort tlsCertFile tlsPrivateKeyFile tlsCipherSuites tlsCurvePreferences tlsMinVersion

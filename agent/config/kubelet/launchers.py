@@ -44,15 +44,15 @@ def kubelet_launch_arguments(
             program = next((at for at, word in enumerate(command) if word.rpartition("/")[2] == "kubelet"), None)
             return None if program is None else LaunchArguments(tuple(command[program + 1 :]))
         case Launcher.RANCHER:
-            return _rancher_kubelet_args(distribution, root, command, environment)
+            return _read_rancher_kubelet_args(distribution, root, command, environment)
         case Launcher.K0S:
-            return _k0s_kubelet_args(distribution, root, command)
+            return _build_k0s_kubelet_args(distribution, root, command)
         case Launcher.KUBELITE:
-            return _microk8s_kubelet_args(distribution, root, command)
+            return _read_microk8s_kubelet_args(distribution, root, command)
     assert_never(distribution.launcher)
 
 
-def _flag_values(command: Sequence[str], *names: str) -> list[str]:
+def _get_flag_values(command: Sequence[str], *names: str) -> list[str]:
     """Return the values of a flag, written as `NAME=VALUE` or `NAME VALUE`."""
     found, words = [], iter(command)
     for word in words:
@@ -62,38 +62,42 @@ def _flag_values(command: Sequence[str], *names: str) -> list[str]:
     return found
 
 
-def _last_flag_value(command: Sequence[str], *names: str) -> str:
-    return next(reversed(_flag_values(command, *names)), "")
+def _get_last_flag_value(command: Sequence[str], *names: str) -> str:
+    return next(reversed(_get_flag_values(command, *names)), "")
 
 
-def _host_path(root: Path, path: str) -> Path:
+def _resolve_host_path(root: Path, path: str) -> Path:
     return root / path.lstrip("/")
 
 
-def _rancher_kubelet_args(
+def _read_rancher_kubelet_args(
     distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
 ) -> LaunchArguments:
     program = PurePosixPath(distribution.data).name
-    file = environment.get(f"{program.upper()}_CONFIG_FILE") or next(iter(_flag_values(command, "--config", "-c")), "")
+    file = environment.get(f"{program.upper()}_CONFIG_FILE") or next(
+        iter(_get_flag_values(command, "--config", "-c")), ""
+    )
     if "://" in file:
         raise ConfigError(f"{distribution.name} reads its configuration from a URL")
     settings = _read_rancher_config(
-        _host_path(root, file or f"/etc/rancher/{program}/config.yaml"), required=bool(file)
+        _resolve_host_path(root, file or f"/etc/rancher/{program}/config.yaml"), required=bool(file)
     )
-    data = _last_flag_value(command, "--data-dir", "-d") or next(
+    data = _get_last_flag_value(command, "--data-dir", "-d") or next(
         reversed(settings.get("data-dir", ())), distribution.data
     )
     given = [
         each.removeprefix("--")
-        for each in (*settings.get(_KUBELET_ARG, ()), *_flag_values(command, f"--{_KUBELET_ARG}"))
+        for each in (*settings.get(_KUBELET_ARG, ()), *_get_flag_values(command, f"--{_KUBELET_ARG}"))
     ]
     pairs = [
         (name.rstrip("+-"), text if found else "true") for name, found, text in (each.partition("=") for each in given)
     ]
     endpoint = "container-runtime-endpoint"
-    pairs[:0] = [(endpoint, each) for each in (*settings.get(endpoint, ()), *_flag_values(command, f"--{endpoint}"))]
+    pairs[:0] = [
+        (endpoint, each) for each in (*settings.get(endpoint, ()), *_get_flag_values(command, f"--{endpoint}"))
+    ]
     drop_ins = f"{data}/agent/etc/kubelet.conf.d"
-    if not path_exists(_host_path(root, drop_ins)):  # older releases pass everything as flags
+    if not path_exists(_resolve_host_path(root, drop_ins)):  # older releases pass everything as flags
         return LaunchArguments(tuple(f"--{name}={text}" for name, text in pairs))
     flags = (f"--{name}={text}" for name, text in pairs if name not in _RANCHER_COPIES)
     originals = {_RANCHER_COPIES[name]: text for name, text in pairs if name in _RANCHER_COPIES}
@@ -103,9 +107,9 @@ def _rancher_kubelet_args(
 
 
 def _read_rancher_config(file: Path, *, required: bool) -> Mapping[str, list[str]]:
-    """Merge a file and its drop-ins: `key` replaces the earlier values, and `key+` appends to them."""
+    """Read a k3s or RKE2 config file and merge its drop-ins: `key` replaces earlier values, and `key+` appends to them."""
     merged: dict[str, list[str]] = {}
-    for path in _rancher_config_files(file, required=required):
+    for path in _list_rancher_config_files(file, required=required):
         for key, value in read_yaml(path, as_kubelet=True)[0].items():
             values: Any = value if isinstance(value, list) else [] if value is None else [value]
             name = str(key).removesuffix("+")
@@ -113,7 +117,7 @@ def _read_rancher_config(file: Path, *, required: bool) -> Mapping[str, list[str
     return merged
 
 
-def _rancher_config_files(file: Path, *, required: bool) -> Iterator[Path]:
+def _list_rancher_config_files(file: Path, *, required: bool) -> Iterator[Path]:
     """Yield the configuration file and its drop-ins. Missing files are skipped; inaccessible files raise ConfigError."""
     try:
         names = {each.name for each in file.parent.iterdir()}
@@ -127,26 +131,29 @@ def _rancher_config_files(file: Path, *, required: bool) -> Iterator[Path]:
     yield from (each for each in drop_ins if each.suffix.lower() in (".yaml", ".yml"))
 
 
-def _k0s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments | None:
+def _build_k0s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments | None:
     has_worker = any(word.removesuffix("=true") in ("worker", "--enable-worker", "--single") for word in command)
     if not has_worker:
         return None
-    data = _last_flag_value(command, "--data-dir") or distribution.data
-    files = (distribution.config, f"{data}/kubelet-config.yaml")  # the second one before 1.32
-    config = next((each for each in files if path_exists(_host_path(root, each))), files[0])
-    own = (f"--root-dir={_last_flag_value(command, '--kubelet-root-dir') or f'{data}/kubelet'}", f"--config={config}")
-    return LaunchArguments((*own, *_last_flag_value(command, "--kubelet-extra-args").split()))
+    data = _get_last_flag_value(command, "--data-dir") or distribution.data
+    files = (distribution.config, f"{data}/kubelet-config.yaml")  # k0s used the second path before 1.32
+    config = next((each for each in files if path_exists(_resolve_host_path(root, each))), files[0])
+    own = (
+        f"--root-dir={_get_last_flag_value(command, '--kubelet-root-dir') or f'{data}/kubelet'}",
+        f"--config={config}",
+    )
+    return LaunchArguments((*own, *_get_last_flag_value(command, "--kubelet-extra-args").split()))
 
 
-def _microk8s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments:
-    """Parse the arguments file as kubelite does: remove quotes, split at spaces, then expand the snap's variables."""
+def _read_microk8s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments:
+    """Parse MicroK8s' kubelet arguments file as kubelite does: remove quotes, split at spaces, then expand snap variables."""
     variables = {
         "SNAP": "/snap/microk8s/current",
         "SNAP_DATA": f"{distribution.data}/current",
         "SNAP_COMMON": f"{distribution.data}/common",
     }
-    file = _host_path(
-        root, _last_flag_value(command, "--kubelet-args-file") or f"{variables['SNAP_DATA']}/args/kubelet"
+    file = _resolve_host_path(
+        root, _get_last_flag_value(command, "--kubelet-args-file") or f"{variables['SNAP_DATA']}/args/kubelet"
     )
     if not (text := read_text(file)):
         raise ConfigError(f"{file}: file is missing, empty or unreadable")

@@ -15,10 +15,10 @@ from agent.config.kubelet.units import path_exists
 from agent.config.schema import Config
 from agent.config.yaml_file import ConfigError
 
-_STATE_FILE = "cpu_manager_state"  # every kubelet writes it, whatever its policy
+_STATE_FILE = "cpu_manager_state"  # the kubelet writes this file under every CPU manager policy
 _CRI_O = ("/run/crio/crio.sock", "/var/run/crio/crio.sock")
 SETTINGS_HINT = (
-    "allow the account of sources.kubelet to get nodes/configz, or set kubeletConfig to the kubelet's config file "
+    "grant `get` on nodes/configz to the credentials in sources.kubelet, or set kubeletConfig to the kubelet's config file "
     "and node.kubeletRoot to its --root-dir; see `pinfold docs distributions`"
 )
 
@@ -27,12 +27,13 @@ SETTINGS_HINT = (
 class Kubelet:
     """The discovered process, paths and settings of this node's kubelet."""
 
-    directory: Path  # its root directory, as this process sees it
+    directory: Path  # the kubelet's root directory, as this process sees it
     start: KubeletCommandLine | None = None  # None if neither a process nor a unit was found
-    file: Path | None = None  # its configuration file, if any
-    on_disk: KubeletConfig | None = None  # from its files and flags; may lack flags, see `KubeletCommandLine.gap`
+    file: Path | None = None  # the kubelet's config file, if any
+    # settings from files and flags; see `KubeletCommandLine.gap` for missing flags
+    on_disk: KubeletConfig | None = None
     live: KubeletConfig | None = None  # from /configz
-    problem: str = ""  # why its settings cannot be found on disk
+    problem: str = ""  # why the settings cannot be found on disk
     socket: str = ""  # a container runtime socket found at a well-known path
 
     @property
@@ -85,7 +86,7 @@ def locate_kubelet(
         start = find_installed_kubelet(earlier.root, configured) or replace(earlier, runs=False)
     directory = _resolve_root_directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
     file, drop_ins = _resolve_config_paths(config, directory, start)
-    problem = _why_flags_are_incomplete(start) if start is not None and not config.has_kubelet_config else ""
+    problem = _explain_missing_flags(start) if start is not None and not config.has_kubelet_config else ""
     try:
         on_disk = read_kubelet_config(file, drop_ins, start)
     except ConfigError as error:
@@ -94,12 +95,12 @@ def locate_kubelet(
     return Kubelet(directory, start, file, on_disk, decode_configz(configz), problem, _find_runtime_socket(root, start))
 
 
-def _why_flags_are_incomplete(start: KubeletCommandLine) -> str:
+def _explain_missing_flags(start: KubeletCommandLine) -> str:
     """Return why the kubelet's flags or drop-ins may be incomplete, or "" if they are complete."""
     if start.gap or start.flags is None:
         return start.gap or f"the command line of {start.origin} cannot be read"
     if start.flags.config_dir and not path_exists(drop_ins := start.path(start.flags.config_dir)):
-        return f"its --config-dir {drop_ins} cannot be read"
+        return f"the kubelet's --config-dir {drop_ins} cannot be read"
     return ""
 
 

@@ -32,7 +32,7 @@ DEFAULT_EVICTION_HARD = {
 }
 FLAG = "the kubelet's "  # prefix of the origin of a value that comes from a flag
 CONFIGZ = f"{FLAG}/configz"
-_WRONG_FILE_HINTS = {  # a key that identifies another kind of file -> the hint for that file
+_WRONG_FILE_HINTS = {  # maps a key that identifies another kind of file to the hint for that file
     "kubeletconfig": "this is a /configz response: extract the settings with `jq .kubeletconfig`",
     "kubelet-arg": "this is a k3s or RKE2 configuration, which pinfold detects automatically: remove kubeletConfig",
 }
@@ -77,18 +77,18 @@ def read_kubelet_config(
     """
     if file is not None and directory is None and path_exists(file) and file.is_dir():
         file, directory = None, file
-    directory = directory or _existing_config_dir(start)
+    directory = directory or _find_config_dir(start)
     document, origins = _read_main_config(file)
-    for drop_in in _find_drop_ins(directory, _drop_in_source_paths(start)) if directory is not None else ():
+    for drop_in in _find_drop_ins(directory, _resolve_drop_in_sources(start)) if directory is not None else ():
         document, origins = _apply_drop_in(document, origins, drop_in)
-    warnings = list(_misspelled_key_warnings(document, origins, file or directory))
+    warnings = list(_warn_about_misspelled_keys(document, origins, file or directory))
     if start is not None and start.flags is not None:
         document, origins = _apply_flags(document, origins, start.flags, start.origin)
         warnings += [f"{start.origin}: {each}: the kubelet rejects this flag" for each in start.flags.malformed]
     return _select_used_keys(document, origins, warnings)
 
 
-def _existing_config_dir(start: KubeletCommandLine | None) -> Path | None:
+def _find_config_dir(start: KubeletCommandLine | None) -> Path | None:
     """Return the kubelet's --config-dir, if it exists."""
     if start is None or start.flags is None or not start.flags.config_dir:
         return None
@@ -96,7 +96,7 @@ def _existing_config_dir(start: KubeletCommandLine | None) -> Path | None:
     return named if path_exists(named) and named.is_dir() else None
 
 
-def _drop_in_source_paths(start: KubeletCommandLine | None) -> Mapping[str, Path]:
+def _resolve_drop_in_sources(start: KubeletCommandLine | None) -> Mapping[str, Path]:
     return {} if start is None else {name: start.path(text) for name, text in start.originals.items()}
 
 
@@ -115,11 +115,11 @@ def _read_main_config(file: Path | None) -> _Merged:
 
 def _apply_drop_in(document: Mapping[str, Any], origins: Mapping[str, str], drop_in: Path) -> _Merged:
     patch, lines = _read_config_file(drop_in)
-    kept = _drop_nested_origins(origins, [key for key, value in patch.items() if not isinstance(value, dict)])
+    kept = _remove_overridden_key_origins(origins, [key for key, value in patch.items() if not isinstance(value, dict)])
     return _apply_merge_patch(document, patch), kept | {key: f"{drop_in}:{line}" for key, line in lines.items()}
 
 
-def _misspelled_key_warnings(
+def _warn_about_misspelled_keys(
     document: Mapping[str, Any], origins: Mapping[str, str], source: Path | None
 ) -> Iterator[str]:
     read = {key.lower(): key for key in (*KUBELET_KEYS, *NODE_KEYS)}
@@ -131,23 +131,23 @@ def _misspelled_key_warnings(
 def _apply_flags(document: Mapping[str, Any], origins: Mapping[str, str], flags: KubeletFlags, source: str) -> _Merged:
     """Apply the command-line flags. A flag replaces a whole map, except for feature gates, which are merged."""
     gates = flags.values.get("featureGates", {})
-    merged = _drop_nested_origins(origins, [key for key in flags.values if key != "featureGates"])
+    merged = _remove_overridden_key_origins(origins, [key for key in flags.values if key != "featureGates"])
     merged |= {key: f"{FLAG}{flag} ({source})" for key, flag in flags.flags.items() if key != "featureGates"}
     merged |= {f"featureGates.{name}": f"{FLAG}--feature-gates ({source})" for name in gates}
     return {**document, **flags.values, "featureGates": {**(document.get("featureGates") or {}), **gates}}, merged
 
 
 def _select_used_keys(document: Mapping[str, Any], origins: Mapping[str, str], warnings: list[str]) -> KubeletConfig:
-    """Return the keys of a merged kubelet config that pinfold uses."""
+    """Return the subset of a merged kubelet config that pinfold uses."""
     below = {key: document[key] for key in KUBELET_KEYS if document.get(key) is not None}
     if "reservedMemory" in below:
-        below["reservedMemory"] = _stringify_amounts(below["reservedMemory"])
+        below["reservedMemory"] = _stringify_memory_quantities(below["reservedMemory"])
     node = {key: document[key] for key in NODE_KEYS if document.get(key) is not None}
     known = {key: where for key, where in origins.items() if key.split(".")[0] in (*below, *node)}
     return KubeletConfig(below, known, tuple(warnings), node)
 
 
-def _stringify_amounts(reservations: Any) -> Any:
+def _stringify_memory_quantities(reservations: Any) -> Any:
     """Convert the amounts in reservedMemory to strings. Only this kubelet key accepts plain numbers as amounts."""
     if not isinstance(reservations, list):
         return reservations
@@ -159,8 +159,8 @@ def _stringify_amounts(reservations: Any) -> Any:
     ]
 
 
-def _drop_nested_origins(origins: Mapping[str, str], replaced: list[str]) -> dict[str, str]:
-    """Return `origins` without the entries nested under the replaced keys."""
+def _remove_overridden_key_origins(origins: Mapping[str, str], replaced: list[str]) -> dict[str, str]:
+    """Return the value origins without the entries for subkeys of the replaced keys."""
     inside = tuple(f"{key}." for key in replaced)
     return {key: where for key, where in origins.items() if not key.startswith(inside)}
 

@@ -24,13 +24,13 @@ _NESTED_PID_NAMESPACE = re.compile(r"^NSpid:\s+\d+(\s+\d+)?", re.M)
 class KubeletCommandLine:
     """The command line of a kubelet, and where it was found."""
 
-    origin: str  # the process or the unit
-    root: Path  # base directory for its absolute paths
-    cwd: Path  # base directory for its relative paths
+    origin: str  # the process or systemd unit that it was read from
+    root: Path  # base directory for the kubelet's absolute paths
+    cwd: Path  # base directory for the kubelet's relative paths
     runs: bool
-    flags: KubeletFlags | None = None  # None if none are known
+    flags: KubeletFlags | None = None  # None if the flags are unknown
     gap: str = ""  # why some flags may be missing
-    distribution: Distribution | None = None  # None if the layout is not in the table
+    distribution: Distribution | None = None  # None if the distribution is not recognized
     originals: Mapping[str, str] = field(default_factory=dict)  # see `LaunchArguments`
 
     @property
@@ -58,13 +58,14 @@ def find_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
 
 
 def find_running_kubelet(proc: Path, directory: Path) -> KubeletCommandLine | None:
-    """Return the running kubelet whose root directory is `directory`. Fall back to the kubelet in the host's PID namespace.
+    """Return the command line of the running kubelet that uses `directory` as its root directory.
 
-    Kubelets of other nodes may run on the same machine in separate PID namespaces, as with kind.
+    If no kubelet does, use the kubelet in the host's PID namespace. Kubelets of other nodes may run on the same machine in
+    separate PID namespaces, as with kind.
     """
     of_host = None
-    for process, name in _kubelet_processes(proc):
-        start, is_nested = _kubelet_from_process(process, name), _is_in_nested_pid_namespace(process)
+    for process, name in _list_kubelet_processes(proc):
+        start, is_nested = _read_process_command_line(process, name), _is_in_nested_pid_namespace(process)
         uses_it = _is_same_file(process / "root" / start.root_dir.lstrip("/"), directory)
         if uses_it:
             return start
@@ -80,8 +81,8 @@ def find_installed_kubelet(root: Path, directory: Path) -> KubeletCommandLine | 
     """
     found = [
         start
-        for distribution in _distributions_with_distinct_units()
-        for start in _kubelets_from_units(distribution, root)
+        for distribution in _deduplicate_distributions_by_unit()
+        for start in _read_unit_command_lines(distribution, root)
     ]
     return min(
         found,
@@ -93,7 +94,7 @@ def find_installed_kubelet(root: Path, directory: Path) -> KubeletCommandLine | 
     )
 
 
-def _kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
+def _list_kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
     names: list[str] = []
     with suppress(OSError):
         names = sorted(filter(str.isdecimal, os.listdir(proc)), key=int)  # noqa: PTH208 - thousands of entries
@@ -119,10 +120,10 @@ def _is_same_file(one: Path, other: Path) -> bool | None:
         return None
 
 
-def _kubelet_from_process(process: Path, name: str) -> KubeletCommandLine:
+def _read_process_command_line(process: Path, name: str) -> KubeletCommandLine:
     proc, command = process.parent, read_text(process / "cmdline").split("\0")
-    # Following these links requires CAP_SYS_PTRACE, which pinfold's unit lacks. The fallback paths also stay valid
-    # after the process exits.
+    # Following /proc/PID/root and /proc/PID/cwd requires CAP_SYS_PTRACE, which pinfold's systemd unit lacks. The
+    # fallback paths also stay valid after the process exits.
     root, cwd = (each if path_exists(each) else proc.parent for each in (process / "root", process / "cwd"))
     root = next((each for each in (proc.parent, proc / "1/root") if _is_same_file(each, root)), root)
     start = KubeletCommandLine(f"process {process.name}", root, cwd, True)
@@ -131,19 +132,19 @@ def _kubelet_from_process(process: Path, name: str) -> KubeletCommandLine:
         return replace(start, flags=flags, distribution=_detect_distribution(flags) if flags is not None else None)
     distribution = _EMBEDDING_PROCESSES[name]
     if distribution.launcher is Launcher.RANCHER:  # k3s overwrites its command line, to hide the token
-        units = sorted(_kubelets_from_units(distribution, root), key=lambda each: not is_enabled(root, each.origin))
+        units = sorted(_read_unit_command_lines(distribution, root), key=lambda each: not is_enabled(root, each.origin))
         if units:
             return replace(units[0], origin=f"{start.origin}, {units[0].origin}", runs=True)
         start = replace(start, gap=f"{distribution.name} hides its command line, and no systemd unit was found")
     return _add_distribution_flags(start, distribution, command, {}) or start
 
 
-def _distributions_with_distinct_units() -> Iterator[Distribution]:
+def _deduplicate_distributions_by_unit() -> Iterator[Distribution]:
     """Yield the distributions, deduplicated by systemd unit names (many share kubelet.service)."""
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 
-def _kubelets_from_units(distribution: Distribution, root: Path) -> Iterator[KubeletCommandLine]:
+def _read_unit_command_lines(distribution: Distribution, root: Path) -> Iterator[KubeletCommandLine]:
     for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
         start = KubeletCommandLine(unit.name, root, root, False)
         if distribution.launcher is not Launcher.DIRECT:

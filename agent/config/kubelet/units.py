@@ -21,7 +21,7 @@ _UNIT_DIRECTORIES = (
 
 
 @dataclass(frozen=True, slots=True)
-class Unit:
+class SystemdUnit:
     """A systemd service: its ExecStart= command with variables expanded, and its environment."""
 
     name: str
@@ -34,7 +34,7 @@ def path_exists(path: Path) -> bool:
     return os.path.exists(path)  # noqa: PTH110
 
 
-def find_units(root: Path, pattern: str) -> Iterator[Unit]:
+def find_units(root: Path, pattern: str) -> Iterator[SystemdUnit]:
     """Yield the services whose names match a glob pattern, sorted by name."""
     names: set[str] = set()
     for unit_dir in _UNIT_DIRECTORIES:
@@ -50,12 +50,12 @@ def is_enabled(root: Path, unit: str) -> bool:
     return any(os.path.lexists(directory / unit) for directory in wanted)
 
 
-def read_unit(root: Path, unit: str) -> Unit | None:
+def read_unit(root: Path, unit: str) -> SystemdUnit | None:
     """Return a service's command and environment; None if it does not exist or is masked."""
     commands: list[str] = []
     plain: dict[str, str] = {}
     files: list[str] = []
-    for path in _unit_files(root, unit):
+    for path in _list_unit_files(root, unit):
         for key, value in _parse_service_section(read_text(path)):
             lists = {"ExecStart": commands, "EnvironmentFile": files}
             if key == "Environment":
@@ -70,10 +70,10 @@ def read_unit(root: Path, unit: str) -> Unit | None:
             _parse_environment_file(read_text(root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")))
         )
     words = [part for word in _split_words(commands[0]) for part in _expand_variables(word, variables)]
-    return Unit(unit, tuple(re.sub(r"\\+x20", " ", word) for word in words), variables)
+    return SystemdUnit(unit, tuple(re.sub(r"\\+x20", " ", word) for word in words), variables)
 
 
-def _unit_files(root: Path, unit: str) -> Iterator[Path]:
+def _list_unit_files(root: Path, unit: str) -> Iterator[Path]:
     """Yield the unit file and its drop-ins, in the order in which systemd applies them."""
     unit_dirs = [root / unit_dir for unit_dir in _UNIT_DIRECTORIES]
     main = next((path for unit_dir in unit_dirs if path_exists(path := unit_dir / unit)), None)
@@ -89,7 +89,7 @@ def _unit_files(root: Path, unit: str) -> Iterator[Path]:
 
 def _parse_service_section(text: str) -> Iterator[tuple[str, str]]:
     section = ""
-    for line in _logical_lines(text):
+    for line in _join_continuation_lines(text):
         if line.startswith("["):
             section = line
         elif section == "[Service]" and "=" in line:
@@ -97,7 +97,7 @@ def _parse_service_section(text: str) -> Iterator[tuple[str, str]]:
             yield key.strip(), value.strip()
 
 
-def _logical_lines(text: str) -> Iterator[str]:
+def _join_continuation_lines(text: str) -> Iterator[str]:
     """Yield the logical lines: skip comments, and join lines that end with a backslash."""
     kept = (line for line in text.splitlines() if not line.lstrip().startswith(("#", ";")))
     for line in re.sub(r"\\(\n|$)", " ", "\n".join(kept)).splitlines():
@@ -106,7 +106,7 @@ def _logical_lines(text: str) -> Iterator[str]:
 
 
 def _parse_environment_file(text: str) -> Iterator[str]:
-    for line in _logical_lines(text):
+    for line in _join_continuation_lines(text):
         name, _, value = line.partition("=")
         quoted = value[:1] in ("'", '"')
         yield f"{name.strip()}={' '.join(_split_words(value)) if quoted else value}"

@@ -222,7 +222,10 @@ def _check_kubelet_settings(running: Kubelet, stopped: Kubelet, *, force: bool) 
             )
         click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be imported")
     elif running.runs and (keys := find_unpersisted_kubelet_settings(running, stopped)):
-        found = f"the import reads the kubelet's config files and systemd unit, but the running kubelet has other values for {', '.join(keys)}"
+        found = (
+            "the import reads the kubelet's config files and systemd unit, "
+            f"but the running kubelet has other values for {', '.join(keys)}"
+        )
         click.echo(f"warning: {found}. To import the running values: {save}")
 
 

@@ -252,7 +252,8 @@ def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *
             persist_unlimited_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
     except AgentError as error:
         click.echo(
-            f"warning: the container runtime may reapply old CPU quotas to pinned containers; run this command again: {visible(str(error))}"
+            "warning: the container runtime may reapply old CPU quotas to pinned containers; "
+            f"run this command again: {visible(str(error))}"
         )
 
 

@@ -36,7 +36,10 @@ _NEXT_STEP_V2 = (
 _NEXT_STEP_V2_REMOVED = (
     "next, run the commands below, because systemd does not reset the cpuset of a unit that has running processes:"
 )
-_NEXT_STEP_V1 = "next, run the command below and restart the services or the node, because CPU affinity applies only to new processes:"
+_NEXT_STEP_V1 = (
+    "next, run the command below and restart the services or the node, "
+    "because CPU affinity applies only to new processes:"
+)
 
 
 @click.command()

@@ -229,7 +229,8 @@ def _check_import_preconditions(config: Config, kubelet: Kubelet, facts: NodeFac
     ):
         raise MigrationError(
             "the kubelet has settings that pinfold lacks",
-            hint=f"add these settings to `config` in the chart's values, or to this node's pool: {_format_settings_inline(missing)}",
+            hint="add these settings to `config` in the chart's values, or to this node's pool: "
+            f"{_format_settings_inline(missing)}",
         )
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.policy_change_from(None))
     if plan.waiting:

@@ -190,7 +190,10 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
     yield from format_numa_table(status["numa"], wide=wide)
     listed = set(map(_format_namespaced_name, status["pods"]))
     for held in (held for node in status["numa"] for held in node["held"] if held["pod"] not in listed):
-        yield f"{visible(held['pod'])} is allocated {format_cpus(CPUSet.parse(held['cpus']))}; no pod source has reported this pod yet"
+        yield (
+            f"{visible(held['pod'])} is allocated {format_cpus(CPUSet.parse(held['cpus']))}; "
+            "no pod source has reported this pod yet"
+        )
     if status["pods"] or status["refused"]:
         yield ""
         yield from format_pod_table(status, now, wide=wide)

@@ -243,7 +243,8 @@ class QueuesSection(Section):
     validateQuota: bool = True
     """Check resizes against queue limits and quotas, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
     blockUpsizeOnBoundedQueues: bool = False
-    """Reject every request increase in a queue with a finite limit or quota, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
+    """Reject every request increase in a queue with a finite limit or quota, as in KAI-Scheduler's
+    `spec.admission.inPlacePodResize`."""
     podLevelRequests: bool = True
     """Also check increases of pod-level requests (`spec.resources`) against the queues."""
     metricsNamespace: str = "kai"
@@ -560,7 +561,8 @@ class SourcesSection(Section):
 class EvictionSection(Section):
     """Eviction of unplaced pods (pods that run without the exclusive CPUs or memory that they requested).
 
-    Pods are evicted through the API server of `sources.apiserver`. Only kubelet-managed pods can be evicted. See `pinfold docs kubelet`.
+    Pods are evicted through the API server of `sources.apiserver`. Only kubelet-managed pods can be evicted. See
+    `pinfold docs kubelet`.
     """
 
     afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0
@@ -653,8 +655,8 @@ class EnforcementSection(Section):
     """Restart a container with exclusive CPUs once if it started before its cpuset was applied. Requires `enforcement.nri`
     and `enforcement.runtimeEndpoint`."""
     hostIsolation: HostIsolationSection | None = None
-    """Keep host services, interrupts and kernel workers off exclusive CPUs. `true` enables all three; `false` none. See
-    `pinfold docs host-isolation`."""
+    """Keep host services, interrupts and kernel workers off exclusive CPUs. `true` enables all three, and `false`
+    disables them. See `pinfold docs host-isolation`."""
 
     @field_validator("hostIsolation", mode="before")
     @classmethod

@@ -163,7 +163,7 @@ def repair_command(
     if plan_only and apply_:
         raise click.UsageError("--plan and --apply are mutually exclusive")
     steps = None
-    if root is None and not _overrides_config(flags):
+    if root is None and not _has_config_overrides(flags):
         steps = _repair_via_agent(config, flags, apply_=apply_)
     elif apply_ and root is None and _repair_via_agent(config, flags, apply_=False) is not None:
         raise BadInputError(
@@ -180,7 +180,7 @@ def repair_command(
     return 0 if apply_ or all(step["safe"] for step in steps) else 1
 
 
-def _overrides_config(flags: tuple[str, ...]) -> bool:
+def _has_config_overrides(flags: tuple[str, ...]) -> bool:
     """Return whether --set changes the configuration. Keys that only locate the agent are ignored."""
     return not parse_flags(flags).keys() <= _LOCATION_KEYS
 

@@ -59,14 +59,14 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
     client = ControlClient(socket)
     granted: list[ExecGrant] = []
 
-    def prepare(pid: int) -> Sequence[Path]:
+    def request_container_cgroups(pid: int) -> Sequence[Path]:
         request = ExecRequest(pod, container, pid, Process.of(pid).started)
         granted.append(ExecGrant.decode(client.call(PREPARE, request.encode())))
         if verbose:
             _print_allocation(request, granted[0])
         return granted[0].cgroups
 
-    ended = run_in_cgroups(prepare, argv)
+    ended = run_in_cgroups(request_container_cgroups, argv)
     _report_exit(client, granted[0], ended)
     return _propagate_exit_status(ended)
 

@@ -187,7 +187,7 @@ def import_command(
         named = format_count(len(records), "pod")
         click.echo(f"{'written' if known else 'unchanged'}: {values.state.directory}, {named} identified by name")
     if whole:
-        _finish_migration(values, drop_in, settings, directory, files, apply_=apply_)
+        _migrate_settings_and_checkpoints(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:
         click.echo(
             "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move or delete these files:"
@@ -289,7 +289,7 @@ def _report_nothing_to_import(directory: Path, own: Path) -> int:
     )
 
 
-def _finish_migration(
+def _migrate_settings_and_checkpoints(
     config: Config,
     drop_in: Path,
     settings: Mapping[str, Any],

@@ -129,7 +129,7 @@ def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> lis
     """Return the keys for which the running kubelet's value differs from the value on disk (config files and systemd unit)."""
     now, later = ((each.settings or _NO_SETTINGS).values for each in (running, stopped))
 
-    def value(settings: Mapping[str, Any], key: str) -> str:
+    def normalize_effective_value(settings: Mapping[str, Any], key: str) -> str:
         found = settings.get(key) or Config.model_fields[key].default
         if key == _GATES:
             found = {name: on for name, on in _get_dict_setting(settings, key).items() if name in known_gates()}
@@ -137,7 +137,11 @@ def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> lis
 
     # Skip keys that a running kubelet modifies: evictionHard, and the reservations if reservedSystemCPUs is set.
     keys = (*MANAGER_KEYS, _GATES, *(() if now.get("reservedSystemCPUs") else ("systemReserved", "kubeReserved")))
-    return [key for key in keys if running.settings is not None and value(now, key) != value(later, key)]
+    return [
+        key
+        for key in keys
+        if running.settings is not None and normalize_effective_value(now, key) != normalize_effective_value(later, key)
+    ]
 
 
 def migration_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:

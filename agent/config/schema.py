@@ -192,7 +192,7 @@ class QueuesLeaseSection(Section):
     authenticated `queues.api`, `queues.apiserver` and `queues.apiserverPods`."""
 
     @model_validator(mode="after")
-    def _check_timing(self) -> QueuesLeaseSection:
+    def _check_lease_durations(self) -> QueuesLeaseSection:
         if not self.retrySeconds < self.renewDeadlineSeconds < self.durationSeconds:
             raise ValueError(
                 "retrySeconds < renewDeadlineSeconds < durationSeconds is required, or two replicas could lead at once"
@@ -746,7 +746,7 @@ class KubernetesReportsSection(Section):
     not checked, and the object is checked every minute."""
 
     @model_validator(mode="after")
-    def _check_status(self) -> KubernetesReportsSection:
+    def _check_status_annotation_prerequisite(self) -> KubernetesReportsSection:
         if self.status and not self.nodeResourceTopology:
             raise ValueError("status is published in the NodeResourceTopology object: set nodeResourceTopology: true")
         return self
@@ -851,7 +851,7 @@ class Config(Section):
 
     @field_validator("kubeletVersion")
     @classmethod
-    def _check_version(cls, text: str) -> str:
+    def _check_kubelet_version(cls, text: str) -> str:
         if (minor := minor_of(text)) is None or minor < OLDEST_MINOR:
             raise ValueError(f'expected "1.{OLDEST_MINOR}" or a later version; for an older kubelet, omit this key')
         return f"1.{minor}"

@@ -6,14 +6,14 @@
 cpuManagerPolicy: static
 
 # CPUs for system services; they are never allocated exclusively. With SMT, reserve whole cores, such as "0,64".
-# `pinfold topology` shows the SMT siblings. If you reserve an allocated CPU, its pod keeps it until it terminates.
+# `pinfold topology` shows the SMT siblings. If you reserve an allocated CPU, the pod keeps that CPU until the pod terminates.
 reservedSystemCPUs: "0"
 
 # The kubelet's options for the static policy. For example, allocate only whole physical cores.
 #cpuManagerPolicyOptions:
 #  full-pcpus-only: "true"
 
-# Align a container's CPUs, and its memory with memoryManagerPolicy: Static, on one NUMA node if possible.
+# Align a container's CPUs on one NUMA node if possible. With memoryManagerPolicy: Static, its memory is aligned too.
 topologyManagerPolicy: best-effort
 
 # Allocate the CPUs of a Guaranteed pod's spec.resources to the pod as a whole; see `pinfold docs pod-level`.

@@ -25,22 +25,22 @@ paths:
 # The chart adds the paths above, and grants the permissions that these settings need.
 config:
   cpuManagerPolicy: static
-  # How many CPUs are never allocated exclusively. To choose them, set reservedSystemCPUs, such as "0,64", in a pool.
+  # How many CPUs are never allocated exclusively. To choose the CPUs, set reservedSystemCPUs, such as "0,64", in a pool.
   kubeReserved:
     cpu: "1"
   topologyManagerPolicy: best-effort
   sources:
-    kubelet: # static pods, and the kubelet's settings
+    kubelet: # provides static pods and the kubelet's settings
       url: https://127.0.0.1:10250
       insecureSkipTLSVerify: true # kubelets sign their own certificate; allowed on loopback only
       tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token
-    apiserver: {} # a watch, so that CPUs are allocated before the kubelet starts them
+    apiserver: {} # watches pods, so that CPUs are allocated before the kubelet starts a pod
   enforcement:
     nri: {} # containers start once their cpuset is applied
     unplaced: wait # a pod without free CPUs does not start; `share` runs it in the shared pool
     onKubeletPolicy: observe # change nothing while the kubelet's own managers are on
-    # true keeps host services, interrupts and workqueues off exclusive CPUs, and mounts the node's files for that.
-    # false restores the node, and keeps the mounts; see `pinfold docs host-isolation`.
+    # true keeps host services, interrupts and workqueues off exclusive CPUs, and mounts the required host paths.
+    # false restores the node's settings, and keeps the mounts; see `pinfold docs host-isolation`.
     # hostIsolation: true
   reports:
     kubernetes: # for schedulers and `kubectl pinfold`
@@ -55,7 +55,7 @@ config:
     address: 0.0.0.0
     port: 9560
 
-# The CPU request is the agent's weight in a busy shared pool, where every container start waits for it.
+# The CPU request sets the agent's CPU weight in a busy shared pool. Every container start waits for the agent.
 resources:
   requests:
     cpu: 500m
@@ -63,8 +63,8 @@ resources:
   limits:
     memory: 256Mi
 
-# Node pools. Each gets the DaemonSet pinfold-pool-NAME, on the selected nodes whose label `poolLabel` is NAME or one of
-# `labelValues`. A pool can override config, resources, distribution and paths. All other nodes use the values above.
+# Node pools. Each pool gets the DaemonSet pinfold-pool-NAME. It runs on the selected nodes whose label `poolLabel` is NAME or
+# one of `labelValues`. A pool can override config, resources, distribution and paths. All other nodes use the values above.
 poolLabel: pinfold/pool
 pools: {}
 #  large:
@@ -74,11 +74,11 @@ pools: {}
 #      topologyManagerPolicy: single-numa-node
 
 rollout:
-  maxUnavailable: 1 # also the number of nodes per pool that an invalid configuration reaches
+  maxUnavailable: 1 # an invalid configuration affects at most this many nodes per pool
   minReadySeconds: 5
 
 # The NodeResourceTopology CRD is created unless the cluster has it, and is never deleted. Tools that use `helm template`,
-# such as Argo CD, cannot detect that: set this to false if another program manages the CRD.
+# such as Argo CD, cannot detect an existing CRD. Set this to false if another program manages the CRD.
 crd:
   create: true
 
@@ -130,7 +130,7 @@ accountant:
   nodeSelector: {}
   tolerations: []
   # By default, Helm generates a certificate for ten years and keeps it across upgrades. Tools that use `helm template`,
-  # such as Argo CD, would replace it at every sync: use cert-manager there.
+  # such as Argo CD, would replace the certificate at every sync. Use cert-manager with those tools.
   certManager:
     enabled: false
     issuerRef: {} # an issuer that fills in ca.crt; by default the chart creates a CA
@@ -150,16 +150,17 @@ monitoring:
     labels: {} # to match the Prometheus's ruleSelector
   dashboard: # a ConfigMap for Grafana's dashboard sidecar
     enabled: false
-    namespace: "" # defaults to the release's
+    namespace: "" # defaults to the release's namespace
     labels:
       grafana_dashboard: "1"
 
 # `helm uninstall` unpins all containers, and removes pinfold's state and reports.
 cleanup:
   enabled: true
-  allNodes: false # ignore nodeSelector, to include nodes that were selected earlier; they need the image
+  allNodes: false # ignore nodeSelector, to include nodes that were selected earlier; those nodes need the image
   timeoutSeconds: 240 # keep it below Helm's --timeout
-  # The tolerations of the Job that waits for the nodes. It can run anywhere, and must avoid nodes that are down.
+  # The tolerations of the Job that waits for the cleanup of all nodes. The Job can run on any node, but must avoid
+  # nodes that are down.
   tolerations:
     - {key: node-role.kubernetes.io/control-plane, operator: Exists}
     - {key: node.kubernetes.io/unschedulable, operator: Exists}

@@ -1,7 +1,7 @@
 """Runs calls that may hang, such as a write to an unresponsive disk, in other threads and with a timeout.
 
 A timeout does not cancel the call, so the call may still take effect. Only one call per name runs at a time.
-After a write times out, either keep the `Call` and collect its result, or read back and retry in the `ended` callback.
+After a write times out, either keep the `BackgroundCall` and collect its result, or read back and retry in the `ended` callback.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FIRST_POLL_SECONDS, _POLL_SECONDS = 0.05, 0.002
 _MOST = 16
 
 
-class Call(Generic[_T]):
+class BackgroundCall(Generic[_T]):
     """A call that runs in a background thread."""
 
     def __init__(self, name: str, make: Callable[[], _T]) -> None:
@@ -36,7 +36,7 @@ class Call(Generic[_T]):
         self.late = False
 
     @property
-    def seconds(self) -> float:
+    def elapsed_seconds(self) -> float:
         """The seconds elapsed since the call started."""
         return time.monotonic() - self.began
 
@@ -52,15 +52,15 @@ class BoundedCalls:
         self._wait = wait_seconds
         self._lock = threading.Lock()
         self._idle: SimpleQueue[Callable[[], bool]] | None = None  # the work queue of the idle thread
-        self._calls: dict[str, Call[Any]] = {}  # in progress
+        self._calls: dict[str, BackgroundCall[Any]] = {}  # in progress
 
     @property
-    def late(self) -> int:
+    def timed_out_count(self) -> int:
         """The number of calls that have timed out and are still blocked."""
         with self._lock:
             return sum(call.late for call in self._calls.values())
 
-    def names(self) -> list[str]:
+    def running_call_names(self) -> list[str]:
         """Return the names of the calls in progress."""
         with self._lock:
             return list(self._calls)
@@ -70,14 +70,14 @@ class BoundedCalls:
 
         Raises TimeoutError (an OSError) if this call, or an earlier one with the same name, is blocked.
         """
-        return self.wait(self.begin(name, make))
+        return self.wait(self.start_call(name, make))
 
-    def begin(self, name: str, make: Callable[[], _T]) -> Call[_T]:
+    def start_call(self, name: str, make: Callable[[], _T]) -> BackgroundCall[_T]:
         """Start a call; collect its result with `wait`.
 
         Raises TimeoutError if a call with this name is still in progress, or if the limit of concurrent calls is reached.
         """
-        call = Call(name, make)
+        call = BackgroundCall(name, make)
         with self._lock:
             if name in self._calls:
                 raise _timeout_error()
@@ -95,11 +95,11 @@ class BoundedCalls:
         work.put(partial(self._execute, call, work))
         return call
 
-    def wait(self, call: Call[_T]) -> _T:
+    def wait(self, call: BackgroundCall[_T]) -> _T:
         """Return the result of a call, or raise TimeoutError. May be called again after a timeout."""
         try:
             # raises only if there is no result yet
-            call.result.exception(min(_SHORT_WAIT_SECONDS, self._wait) if self.late else self._wait)
+            call.result.exception(min(_SHORT_WAIT_SECONDS, self._wait) if self.timed_out_count else self._wait)
         except TimeoutError as error:
             with self._lock:
                 call.late = self._calls.get(call.name) is call
@@ -107,9 +107,9 @@ class BoundedCalls:
                 raise _timeout_error() from error
         return call.result.result()
 
-    def wait_for_effect(self, call: Call[None], has_effect: Callable[[], bool]) -> None:
+    def wait_for_effect(self, call: BackgroundCall[None], has_effect: Callable[[], bool]) -> None:
         """Wait until the call completes, or until `has_effect` returns true while the call is still running."""
-        end, step = time.monotonic() + self._wait, _POLL_SECONDS if self.late else _FIRST_POLL_SECONDS
+        end, step = time.monotonic() + self._wait, _POLL_SECONDS if self.timed_out_count else _FIRST_POLL_SECONDS
         while not futures.wait([call.result], min(step, self._wait)).done:
             effective = has_effect()
             if effective or time.monotonic() >= end:
@@ -126,7 +126,7 @@ class BoundedCalls:
         if self._idle is not None:
             self._idle.put(lambda: False)
 
-    def _execute(self, call: Call[Any], work: SimpleQueue[Callable[[], bool]] | None) -> bool:
+    def _execute(self, call: BackgroundCall[Any], work: SimpleQueue[Callable[[], bool]] | None) -> bool:
         """Run the call and return whether this thread should wait for more work.
 
         The thread is marked idle before the result is set, so that the caller's next call can reuse it.

@@ -25,7 +25,7 @@ _TONES = {logging.WARNING: Tone.WARNING, logging.ERROR: Tone.BAD, logging.CRITIC
 _PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 
-def say(logger: logging.Logger, level: int, event: str, **facts: object) -> None:
+def log_event(logger: logging.Logger, level: int, event: str, **facts: object) -> None:
     """Log an event with structured fields. Fields that are None or empty are omitted."""
     kept = {key: value for key, value in facts.items() if value not in (None, "")}
     logger.log(level, event, extra={"facts": kept})
@@ -180,7 +180,7 @@ class NonBlockingHandler(logging.Handler):
             self._written.wait_for(lambda: not self._waiting, self._last_seconds)
 
 
-def set_up(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
+def configure_logging(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
     """Configure logging to `stream`, in journal, terminal or JSON format depending on the type of the stream."""
     handler = NonBlockingHandler(stream.fileno())
     if is_journal_stream(stream):

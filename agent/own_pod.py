@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 
 
-def own_pod(environment: Mapping[str, str] = os.environ) -> tuple[str, str] | None:
+def own_pod_name(environment: Mapping[str, str] = os.environ) -> tuple[str, str] | None:
     """Return the namespace and name of this process's pod; None if it does not run in a pod of the Helm chart."""
     name = environment.get("PINFOLD_POD", "")
     return (environment.get("PINFOLD_NAMESPACE", ""), name) if name else None
@@ -14,7 +14,7 @@ def own_pod(environment: Mapping[str, str] = os.environ) -> tuple[str, str] | No
 
 def hint_for_deployment(*, on_host: str, in_pod: str) -> str:
     """Return `in_pod` if this process runs in one of the chart's pods, and `on_host` otherwise."""
-    return on_host if own_pod() is None else in_pod
+    return on_host if own_pod_name() is None else in_pod
 
 
 MIGRATE = (

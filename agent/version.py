@@ -10,7 +10,7 @@ from agent import __version__
 NOTE = "commit.txt"  # written by hatch_build.py into wheels and sdists
 
 
-def commit(package: Path = Path(__file__).parent) -> str:
+def build_commit(package: Path = Path(__file__).parent) -> str:
     """Return the abbreviated commit, with `-dirty` if files were modified; "unknown" outside builds and checkouts.
 
     package: the directory of the installed package.
@@ -34,4 +34,4 @@ def _read_commit_from_git(root: Path) -> str:
 
 def version_text() -> str:
     """Return the output of `pinfold --version`."""
-    return f"pinfold {__version__} (commit {commit()})"
+    return f"pinfold {__version__} (commit {build_commit()})"

@@ -13,7 +13,7 @@ STOP_SECONDS = 2.0
 FIRST_WAIT_SECONDS = 0.5
 LONGEST_WAIT_SECONDS = 60.0
 STEADY_SECONDS = 1.0  # a server that has responded for this long counts as healthy
-_EAGER_PAUSE_SECONDS = 0.2  # the minimum backoff, which `refresh` does not shorten
+_EAGER_PAUSE_SECONDS = 0.2  # the minimum backoff, which `run_now` does not shorten
 RECOVERY_SECONDS = 10.0  # a restarted worker that has run for this long counts as healthy
 
 _log = logging.getLogger("pinfold")
@@ -36,7 +36,7 @@ class Worker(threading.Thread):
         self._crash = ("", -inf)  # the last error, and when the worker counts as healthy again
 
     @property
-    def problem(self) -> str:
+    def crash_error(self) -> str:
         """The error message of the last crash; empty if the worker has recovered."""
         error, until = self._crash
         return error if time.monotonic() < until else ""
@@ -47,8 +47,8 @@ class Worker(threading.Thread):
             try:
                 self._work()
             except Exception as error:  # noqa: BLE001 - any bug; it is logged and fails a health check
-                crashes = crashes + 1 if self.problem else 0
-                wait = backoff(crashes)
+                crashes = crashes + 1 if self.crash_error else 0
+                wait = backoff_seconds(crashes)
                 self.record_crash(error, wait)
                 if not self.stopping.wait(wait):
                     continue
@@ -73,7 +73,7 @@ class Worker(threading.Thread):
 def failing_workers() -> list[str]:
     """Return a description of each worker in this process that has crashed and not yet recovered."""
     workers = (each for each in threading.enumerate() if isinstance(each, Worker))
-    return [f"{each.name} crashed: {problem}" for each in workers if (problem := each.problem)]
+    return [f"{each.name} crashed: {problem}" for each in workers if (problem := each.crash_error)]
 
 
 class RetryLoop:
@@ -81,7 +81,7 @@ class RetryLoop:
 
     work: returns the seconds until its next call.
     failed: called with every error.
-    eager: let `refresh` interrupt a backoff. Use this only for node-local servers, where there is no thundering herd.
+    eager: let `run_now` interrupt a backoff. Use this only for node-local servers, where there is no thundering herd.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class RetryLoop:
         """Record a successful response from the server, so that the backoff can be reset."""
         self._healthy_since = min(self._healthy_since, time.monotonic())
 
-    def refresh(self) -> None:
+    def run_now(self) -> None:
         """Schedule the next call of `work` immediately. This interrupts a backoff only if `eager` is set."""
         self._due.set()
 
@@ -132,7 +132,7 @@ class RetryLoop:
                 if self._should_reset_backoff():
                     failures = 0
                 retry_after = getattr(error, "retry_after", None)
-                wait = backoff(failures, self._rng, retry_after, self._longest)
+                wait = backoff_seconds(failures, self._rng, retry_after, self._longest)
                 pause = min(wait, _EAGER_PAUSE_SECONDS) if self._eager and not retry_after else wait
                 failures += 1
             if not stopping.wait(pause):
@@ -153,7 +153,7 @@ class RetryLoop:
         return False
 
 
-def backoff(
+def backoff_seconds(
     failures: int,
     rng: random.Random | None = None,
     retry_after: float | None = None,

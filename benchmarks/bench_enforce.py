@@ -21,7 +21,7 @@ from agent.model.state import CPUState, Grants
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.errors import CgroupBusyError
 from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.policy.cgroups.intents import CgroupOptions, Intents, intent
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.pins import pins, pins_of
@@ -56,12 +56,12 @@ def _containers(hierarchy: Hierarchy, parent: PurePosixPath, grants: Grants, cou
     groups = ExecCgroups(hierarchy, parent)
     pids = _sleepers(count)
     try:
-        groups.open()
+        groups.ensure_parent_cgroup()
         for number, pid in enumerate(pids):
             key = ContainerCgroup(f"pod-{number}", "main")
             pod, container = (intent(each, grants, {}, CgroupOptions()).settings for each in (PodCgroup(key.pod), key))
-            groups.prepare(key, pod, container)
-            for directory in hierarchy.directories(groups.group(key)):
+            groups.create_container_cgroup(key, pod, container)
+            for directory in hierarchy.directories(groups.container_cgroup_path(key)):
                 (directory / "cgroup.procs").write_text(str(pid))
         yield groups
     finally:
@@ -134,8 +134,8 @@ def measured(containers: int, rounds: int) -> Times:
     """Run the rounds and return their timings. Raises CannotRunError if cgroups cannot be written."""
     times, parent = Times(), PurePosixPath(f"pinfold-bench-{os.getpid()}")
     try:
-        hierarchy = detect(Path("/sys/fs/cgroup"), controllers=frozenset({"cpuset", "cpu"}))
-        cpus, _ = hierarchy.bounds(PurePosixPath())
+        hierarchy = detect_hierarchy(Path("/sys/fs/cgroup"), controllers=frozenset({"cpuset", "cpu"}))
+        cpus, _ = hierarchy.read_effective_cpuset(PurePosixPath())
         hierarchy.create(parent)
     except AgentError as error:
         raise CannotRunError(f"cannot write cgroups: {error}") from error

@@ -69,7 +69,7 @@ def _measure(request_millis: int, count: int) -> tuple[Figure, Figure]:
             hierarchy.create(parent / f"kubepods/besteffort/poduid-other-{number}")
         config = {
             "node": {"root": "/", "name": "n1", "kubeletRoot": f"{name}/kubelet"},
-            "reservedSystemCPUs": str(hierarchy.bounds(parent)[0] - EXCLUSIVE),
+            "reservedSystemCPUs": str(hierarchy.read_effective_cpuset(parent)[0] - EXCLUSIVE),
             "sources": {"manifests": None, "apiserver": {"url": f"http://127.0.0.1:{port}"}},
             "reports": {
                 "kubernetes": {

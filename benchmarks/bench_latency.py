@@ -159,7 +159,7 @@ class _Node:
 
     def _enter(self, pod: str, pid: int) -> None:
         """Move a process into the pod's container, as `pinfold exec` does."""
-        request = ExecRequest(pod, "main", pid, Process.of(pid).started)
+        request = ExecRequest(pod, "main", pid, Process.from_pid(pid).started)
         for directory in ExecGrant.decode(self.agent.control.call(PREPARE, request.encode())).cgroups:
             (directory / "cgroup.procs").write_text(str(pid))
 

@@ -61,7 +61,7 @@ def rebuilt(here: Cluster, reports: Sequence[NodeReport]) -> AccountantService:
     """Return a new accountant that has read the objects and every node's report."""
     found = accountants.service(AccountantOptions(), objects=here.objects)
     for report in reports:
-        found.take_report(report)
+        found.apply_node_report(report)
     return found
 
 
@@ -86,16 +86,16 @@ def measured(queues: int, scale: Scale) -> dict[str, float]:
     metrics, generations = QueueMetrics(service, Counters(QUEUE_SERIES)), count(2)
     group = here.leaves[0]
     old, new = (decode_pod(accountants.pod("u-0", cpu, group=group)) for cpu in ("2", "3"))
-    if not service.resize(old, new, reserve=False).answer.allowed:
+    if not service.review_resize(old, new, reserve=False).answer.allowed:
         raise WrongResultError("the resize was rejected")
 
     def change() -> None:
         generation = next(generations)
-        service.take_report(here.report(0, generation, 2 + generation % 2))
+        service.apply_node_report(here.report(0, generation, 2 + generation % 2))
 
     def scrape() -> None:
         change()  # otherwise the cached result would be served
-        metrics.text()
+        metrics.render_metrics()
 
     def rebuild() -> None:
         rebuilt(here, reports)
@@ -105,7 +105,7 @@ def measured(queues: int, scale: Scale) -> dict[str, float]:
         "fair share of one flat group": least_cpu(
             partial(divide_cluster, tree, shares, total, QueueOptions()), seconds
         ),
-        "resize admission": least_cpu(lambda: service.resize(old, new, reserve=False), seconds),
+        "resize admission": least_cpu(lambda: service.review_resize(old, new, reserve=False), seconds),
         "a node's full report (25 pods)": least_cpu(change, seconds),
         "scrape after a change": least_cpu(scrape, 0.0, least=2),
         "rebuild from all reports": least_cpu(rebuild, 0.0, least=2),

@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from agent.kube.access import client_context
+from agent.kube.access import create_tls_client_context
 from benchmarks.problems import WrongResultError
 
 _READ = 64 * 1024
@@ -63,7 +63,7 @@ def posts(port: int, ca: Path, path: str, bodies: Sequence[bytes], connections: 
 
     Each connection always has one request in flight.
     """
-    context = client_context(ca)
+    context = create_tls_client_context(ca)
     head = f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: "
     requests = iter([f"{head}{len(body)}\r\n\r\n".encode() + body for body in bodies])
     times = list[float]()

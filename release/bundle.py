@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from agent import __version__
-from agent.version import commit
+from agent.version import build_commit
 from release.lock import CHECKOUT, locked
 
 INSTALLER = Path(__file__).with_name("install.sh")
@@ -76,7 +76,7 @@ def make(output: Path, python: str, machine: str) -> Path:
 
 def _about(own: Path, python: str, machine: str) -> str:
     return (
-        f"{own.stem}, commit {commit()}\nneeds Python {python} and {machine}, glibc 2.34 or later, systemd 252 or later\n"
+        f"{own.stem}, commit {build_commit()}\nneeds Python {python} and {machine}, glibc 2.34 or later, systemd 252 or later\n"
         "as root: ./install.sh    (./install.sh --help describes the steps)\n"
     )
 

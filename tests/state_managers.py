@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.bounded_calls import BoundedCalls
-from agent.daemon.first_state import resume
+from agent.daemon.initial_state import load_saved_state
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
@@ -38,7 +38,7 @@ def started(
 ) -> Iterator[StateManager]:
     """Start a StateManager as the agent does, and close it after the block."""
     with StateStore(directory, files) as store:
-        yield resume(store, under or rules(), calls=calls)
+        yield load_saved_state(store, under or rules(), calls=calls)
 
 
 def reconcile(
@@ -65,7 +65,7 @@ def reconcile(
 def stored(directory: Path) -> State:
     """Return the state that a starting agent would load."""
     with StateStore(directory) as store:
-        return resume(store, rules()).state
+        return load_saved_state(store, rules()).state
 
 
 def content(state: State) -> State:

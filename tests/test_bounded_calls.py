@@ -19,24 +19,24 @@ def test_result_or_exception_is_propagated() -> None:
     timed_out = OSError(errno.ETIMEDOUT, "of the file system's own")
     with pytest.raises(TimeoutError, match="of the file system's own"):
         calls.run("read", lambda: (_ for _ in ()).throw(timed_out))
-    assert calls.late == 0
+    assert calls.timed_out_count == 0
 
 
 def test_timed_out_call_is_not_restarted_and_completes_in_the_background() -> None:
     free, ended = threading.Event(), threading.Event()
     calls = BoundedCalls(0.01, ended.set)
-    call = calls.begin("slow", lambda: free.wait(30))
+    call = calls.start_call("slow", lambda: free.wait(30))
     for _ in range(2):
         with pytest.raises(TimeoutError):
             calls.wait(call)
     with pytest.raises(TimeoutError):
         calls.run("slow", lambda: True)
     assert calls.run("other", lambda: "well") == "well"
-    assert calls.late == 1
+    assert calls.timed_out_count == 1
     free.set()
     assert ended.wait(30)
     assert calls.wait(call) is True
-    assert calls.late == 0
+    assert calls.timed_out_count == 0
     assert calls.run("slow", lambda: "again") == "again"
 
 
@@ -44,9 +44,9 @@ def test_number_of_blocked_calls_is_limited() -> None:
     free = threading.Event()
     calls = BoundedCalls(0.0)
     for number in range(16):
-        calls.begin(str(number), lambda: free.wait(30))
+        calls.start_call(str(number), lambda: free.wait(30))
     with pytest.raises(TimeoutError, match="16 other calls"):
-        calls.begin("one more", lambda: None)
+        calls.start_call("one more", lambda: None)
     free.set()
 
 

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from agent.config.load import load
-from agent.daemon.source_settings import sources
+from agent.daemon.source_settings import build_pod_sources
 from agent.formats.manifests import decode_manifests
 from agent.kube.sources import kubelet as kubelet_source
 from agent.model.pod import QOSClass
@@ -33,7 +33,7 @@ def test_daemonset_configuration_loads_and_uses_the_local_kubelet(tmp_path: Path
     path.write_text(documents("daemonset.yaml")["ConfigMap"]["data"]["config.yaml"])
     config = load(path).config
     with ServingLoop() as loop:
-        found = sources(config, loop, {"NODE_NAME": "n1", "KUBERNETES_SERVICE_HOST": "127.0.0.1"})
+        found = build_pod_sources(config, loop, {"NODE_NAME": "n1", "KUBERNETES_SERVICE_HOST": "127.0.0.1"})
     assert [source.name for source in found] == [kubelet_source.NAME, "apiserver"]
     assert config.enforcement.nri is not None
 

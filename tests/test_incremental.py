@@ -12,10 +12,10 @@ import pytest
 
 from agent.formats import state as state_format
 from agent.formats.decision_record import SnapshotEncoder, decision_record
-from agent.formats.node_resource_topology import Fingerprints, fingerprint
+from agent.formats.node_resource_topology import PodFingerprintCache, fingerprint
 from agent.formats.occupancy import OccupancyEncoder, encode_changes, encode_occupancy
 from agent.formats.podresources import AnswersEncoder
-from agent.kube.sources.listed_pods import ListedPods
+from agent.kube.sources.listed_pods import PodCache
 from agent.model.cpuset import CPUSet
 from agent.model.pod import add
 from agent.model.podresources import Passed, PassedDevices
@@ -24,14 +24,14 @@ from agent.model.state import PodRecord, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.tables import PodMemoryByNUMANode, pod_splits
+from agent.policy.memorymanager.tables import PodNUMAMemoryCache, pod_splits
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.podresources import PodResourcesViews, podresources_view
+from agent.policy.podresources import PodResourcesViewBuilder, podresources_view
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.desired import ending
 from agent.policy.reconcile.events import PodEvents
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
-from agent.policy.reconcile.steady import SteadyPods
+from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.resize.state import Actuation
 from agent.proto import podresources_v1_pb2 as v1
 from tests.policy.nodes import machine, managers, pod
@@ -98,11 +98,11 @@ def manifest(rng: random.Random, number: int) -> DesiredPod:
 
 def steps(rng: random.Random) -> Iterator[Step]:
     rules = rng.choice(CONFIGURATIONS)
-    last, listed, files = Plan(State(EPOCH, grants=fresh(rules))), ListedPods("apiserver"), dict[int, DesiredPod]()
+    last, listed, files = Plan(State(EPOCH, grants=fresh(rules))), PodCache("apiserver"), dict[int, DesiredPod]()
     for now in range(80):
         for number in rng.sample(range(12), rng.choice([0, 1, 1, 1, 3])):
             if rng.random() < 0.3:
-                listed.drop(str(number))
+                listed.mark_deleted(str(number))
                 files.pop(number, None)
             elif number < 8:
                 listed.put(api_pod(rng, number))
@@ -117,7 +117,7 @@ def steps(rng: random.Random) -> Iterator[Step]:
         if rng.random() < 0.03:  # a restart
             last = Plan(state_format.decode(state_format.encode(last.state)))
         seen = Observation(
-            [*listed.view(0).wanted, *files.values()],
+            [*listed.build_source_view(0).wanted, *files.values()],
             silent_sources=frozenset(each for each in ("apiserver", "manifests") if rng.random() < 0.05),
             alive=frozenset((uid, "app") for uid in last.state.pods if rng.random() < 0.3),
             fresh_uids=[f"fresh-{now}-{number}" for number in files],
@@ -143,12 +143,12 @@ def some_steps(history: list[Step]) -> list[Step]:
 
 
 def test_skipping_unchanged_pods_gives_the_same_plan(history: list[Step]) -> None:
-    steady, skipped = SteadyPods(), 0
+    steady, skipped = UnchangedPodTracker(), 0
     for step in history:
         state, seen = step.last.state, step.seen
-        scope = steady.scope(step.managers, state, seen.wanted)
+        scope = steady.select_pods_to_reconcile(step.managers, state, seen.wanted)
         plan = decide(step.managers, ROOM, state, replace(seen, scope=scope), step.last.refused, retry=step.retry)
-        assert scope == SteadyPods().scope(step.managers, state, seen.wanted)
+        assert scope == UnchangedPodTracker().select_pods_to_reconcile(step.managers, state, seen.wanted)
         assert plan == step.plan
         assert list(plan.state.pods) == list(step.plan.state.pods)
         assert ending(state, scope.wanted, uids=scope.uids) == ending(state, seen.wanted)
@@ -159,7 +159,9 @@ def test_skipping_unchanged_pods_gives_the_same_plan(history: list[Step]) -> Non
 def test_pods_with_the_same_name_are_not_skipped() -> None:
     twins = [replace(pod(uid, cpu="100m"), name="db") for uid in "ab"]
     state = State(EPOCH, pods={each.uid: PodRecord(each, source="kubelet") for each in twins})
-    assert SteadyPods().scope(CONFIGURATIONS[0], state, [DesiredPod(each, "kubelet") for each in twins]).uids == [
+    assert UnchangedPodTracker().select_pods_to_reconcile(
+        CONFIGURATIONS[0], state, [DesiredPod(each, "kubelet") for each in twins]
+    ).uids == [
         "a",
         "b",
     ]
@@ -167,7 +169,10 @@ def test_pods_with_the_same_name_are_not_skipped() -> None:
 
 def test_reconcile_scope_computed_for_another_state_is_ignored(history: list[Step]) -> None:
     for step in history[::4]:
-        seen = replace(step.seen, scope=SteadyPods().scope(step.managers, step.plan.state, step.seen.wanted))
+        seen = replace(
+            step.seen,
+            scope=UnchangedPodTracker().select_pods_to_reconcile(step.managers, step.plan.state, step.seen.wanted),
+        )
         assert decide(step.managers, ROOM, step.last.state, seen, step.last.refused, retry=step.retry) == step.plan
 
 
@@ -192,7 +197,7 @@ def test_incremental_snapshot_encoding_equals_full_encoding(some_steps: list[Ste
 
 
 def test_incremental_podresources_equal_full_computation(some_steps: list[Step]) -> None:
-    views, encoder, devices, rng = PodResourcesViews(), AnswersEncoder(), PassedDevices(), random.Random(0)
+    views, encoder, devices, rng = PodResourcesViewBuilder(), AnswersEncoder(), PassedDevices(), random.Random(0)
     gpu = Passed(v1.ContainerResources(devices=[v1.ContainerDevices(resource_name="gpu")]).SerializeToString())
     for state in (step.plan.state for step in some_steps):
         if rng.random() < 0.3:
@@ -201,7 +206,7 @@ def test_incremental_podresources_equal_full_computation(some_steps: list[Step])
         pods = [record.pod for record in state.pods.values()]
         passed = {each.uid: devices.of(each.uid, each.namespace, each.name) for each in pods}
         full = podresources_view(pods, state.grants, CPUSet(6), passed=passed)
-        assert encoder.encode(views.of(state, CPUSet(6), devices)) == AnswersEncoder().encode(full)
+        assert encoder.encode(views.build_view(state, CPUSet(6), devices)) == AnswersEncoder().encode(full)
 
 
 def test_incremental_reports_equal_full_computation(some_steps: list[Step]) -> None:
@@ -209,8 +214,8 @@ def test_incremental_reports_equal_full_computation(some_steps: list[Step]) -> N
     maker, encoder, splits, fingerprints = (
         OccupancyMaker(node),
         OccupancyEncoder(),
-        PodMemoryByNUMANode(),
-        Fingerprints(),
+        PodNUMAMemoryCache(),
+        PodFingerprintCache(),
     )
     base, received = maker.report(State(EPOCH), CONFIGURATIONS[0], ROOM, 0), dict[str, Any]()
     for step in some_steps:
@@ -219,12 +224,12 @@ def test_incremental_reports_equal_full_computation(some_steps: list[Step]) -> N
         full = OccupancyMaker(node).report(state, step.managers, ROOM, 0)
         text = encode_occupancy(replace(full, totals=add(*(each.terms.effective for each in full.pods.values()))))
         assert encoder.encode(report) == text
-        assert splits.of(state.grants.memory, state.pods) == pod_splits(state.grants.memory, state.pods)
+        assert splits.bytes_by_pod(state.grants.memory, state.pods) == pod_splits(state.grants.memory, state.pods)
         changes, base = json.loads(encode_changes(base, report)), report
         received = {uid: each for uid, each in (received | changes["pods"]).items() if uid not in changes["gone"]}
         assert received == json.loads(text)["pods"]
         names = [(each.namespace, each.name) for each in report.pods.values()]
-        assert fingerprints.of(names) == fingerprint(names)
+        assert fingerprints.compute(names) == fingerprint(names)
 
 
 def test_incremental_events_equal_full_computation(some_steps: list[Step]) -> None:
@@ -236,7 +241,7 @@ def test_incremental_events_equal_full_computation(some_steps: list[Step]) -> No
 
 @pytest.mark.parametrize("seed", SEEDS[:20])
 def test_incrementally_updated_pod_list_equals_a_fresh_list(seed: int) -> None:
-    rng, listed, objects = random.Random(seed), ListedPods("apiserver"), dict[int, Any]()
+    rng, listed, objects = random.Random(seed), PodCache("apiserver"), dict[int, Any]()
     versions = {number: [api_pod(rng, number) for _ in range(2)] for number in range(4)}
     for _ in range(60):
         number, watched = rng.randrange(4), rng.random() < 0.6
@@ -249,7 +254,7 @@ def test_incrementally_updated_pod_list_equals_a_fresh_list(seed: int) -> None:
         elif number in objects:
             listed.put(objects[number])
         else:
-            listed.drop(str(number))
-        first = ListedPods("apiserver")
+            listed.mark_deleted(str(number))
+        first = PodCache("apiserver")
         first.replace(list(objects.values()))
-        assert replace(listed.view(0), deleted=frozenset()) == first.view(0)
+        assert replace(listed.build_source_view(0), deleted=frozenset()) == first.build_source_view(0)

@@ -51,7 +51,10 @@ def test_stream_without_a_descriptor_is_not_the_journal() -> None:
     assert not is_journal_stream(io.StringIO())
 
 
-LOG = "import logging; from agent.log import say, set_up; set_up(); say(logging.getLogger(), {}, 'event', cpus='1-2')"
+LOG = (
+    "import logging; from agent.log import log_event, configure_logging; configure_logging(); "
+    "log_event(logging.getLogger(), {}, 'event', cpus='1-2')"
+)
 
 
 @pytest.mark.parametrize(("level", "priority"), [("logging.INFO", 6), ("logging.WARNING", 4), ("logging.ERROR", 3)])
@@ -72,14 +75,14 @@ def test_logs_are_json_if_stream_is_neither_journal_nor_terminal(tmp_path: Path)
 
 UNREAD = """
 import logging, time
-from agent.log import say, set_up
-set_up()
+from agent.log import log_event, configure_logging
+configure_logging()
 began = time.monotonic()
 for number in range(30_000):
-    say(logging.getLogger(), logging.INFO, "event", number=number)
+    log_event(logging.getLogger(), logging.INFO, "event", number=number)
 print(time.monotonic() - began < 30, flush=True)
 input()
-say(logging.getLogger(), logging.INFO, "last")
+log_event(logging.getLogger(), logging.INFO, "last")
 """
 
 
@@ -118,9 +121,9 @@ def test_process_exits_although_its_log_is_not_read() -> None:
 def test_lines_lost_on_a_full_disk_are_counted_and_leave_no_partial_line(tmp_path: Path) -> None:
     script = """
 import logging, resource, signal, sys
-from agent.log import set_up
+from agent.log import configure_logging
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-set_up()
+configure_logging()
 log = logging.getLogger()
 def write(first, last, most):
     resource.setrlimit(resource.RLIMIT_FSIZE, (most, resource.RLIM_INFINITY))

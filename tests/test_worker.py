@@ -12,9 +12,9 @@ import pytest
 from agent import worker
 from agent.errors import AgentError
 from agent.kube.client import StatusError
-from agent.kube.sources.source import Feed
+from agent.kube.sources.source import PodSourceRunner
 from agent.serve.health import check_workers
-from agent.worker import RetryLoop, Worker, backoff
+from agent.worker import RetryLoop, Worker, backoff_seconds
 from tests.faults import crash_once
 from tests.waiting import wait_until
 
@@ -62,7 +62,7 @@ def test_backoff_increases_with_failures_and_resets_after_a_healthy_period(monke
         failures.append(count)
         return 0.0
 
-    monkeypatch.setattr(worker, "backoff", at_once)
+    monkeypatch.setattr(worker, "backoff_seconds", at_once)
 
     def work() -> float:
         if len(failures) == 3:
@@ -70,7 +70,7 @@ def test_backoff_increases_with_failures_and_resets_after_a_healthy_period(monke
             time.sleep(0.1)  # healthy for a while before it fails
         raise AgentError("gone")
 
-    feed = Feed("some", work, lambda: None)
+    feed = PodSourceRunner("some", work, lambda: None)
     feed.start(lambda: None)
     wait_until(lambda: len(failures) > 4)
     feed.stop()
@@ -89,7 +89,7 @@ def test_unexpected_exception_is_reported_as_a_source_error_and_retried(
         feed.record_contact()
         return 60.0
 
-    feed = Feed("some", work, lambda: None)
+    feed = PodSourceRunner("some", work, lambda: None)
     feed.start(lambda: None)
     wait_until(lambda: feed.view().fault.startswith("internal error: KeyError: 'metadata'"))
     well.set()
@@ -103,10 +103,10 @@ def test_retry_after_is_honored(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
 
     def noted(*arguments: Any) -> float:
-        waits.append(backoff(*arguments))
+        waits.append(backoff_seconds(*arguments))
         return 0.0
 
-    monkeypatch.setattr(worker, "backoff", noted)
+    monkeypatch.setattr(worker, "backoff_seconds", noted)
 
     def work() -> float:
         raise StatusError("here", 503, "busy", 30.0) if len(waits) < 2 else StatusError("here", 500, "broken")
@@ -138,7 +138,7 @@ def test_crashed_worker_is_logged_restarted_and_unhealthy_until_it_recovers(monk
 
 def test_repeated_crashes_back_off(monkeypatch) -> None:
     counts = []
-    monkeypatch.setattr(worker, "backoff", lambda crashes: counts.append(crashes) or 0.0)
+    monkeypatch.setattr(worker, "backoff_seconds", lambda crashes: counts.append(crashes) or 0.0)
     one = Worker("fragile", crash_once(crash_once(crash_once(lambda: None))))
     one.start()
     one.join(30)
@@ -151,6 +151,6 @@ def test_refresh_interrupts_backoff_in_eager_mode(monkeypatch):
     follower = RetryLoop("test", lambda: 1 / 0, errors.append, lambda: None, longest_seconds=3600.0, eager=True)
     follower.worker.start()
     wait_until(lambda: errors)
-    follower.refresh()
+    follower.run_now()
     wait_until(lambda: len(errors) == 2)
     follower.worker.stop()

@@ -13,7 +13,7 @@ from http import HTTPStatus
 
 from agent.accountant.forwarding import WAIT_SECONDS, Forward
 from agent.accountant.metrics import REFUSED, REPORTS
-from agent.accountant.questions import (
+from agent.accountant.queries import (
     BusyError,
     NotInSyncError,
     QueryResult,
@@ -56,9 +56,9 @@ class QueueAPI:
     """
 
     def __init__(
-        self, questions: QueueQueries, service: AccountantService, counters: Counters, forward: Forward | None = None
+        self, queries: QueueQueries, service: AccountantService, counters: Counters, forward: Forward | None = None
     ) -> None:
-        self._questions = questions
+        self._queries = queries
         self._service = service
         self._counters = counters
         self._forward = forward
@@ -70,18 +70,18 @@ class QueueAPI:
         for threads in (self.reads, self._reports):
             threads.shutdown(cancel_futures=True)
 
-    def routes(self) -> Mapping[str, Route]:
+    def read_routes(self) -> Mapping[str, Route]:
         """Return the GET routes."""
-        queries = self._questions
+        queries = self._queries
         routes = {
             "/": self._handle_queue_page,
-            "/v1/queues": _build_query_route(lambda request: queries.queues(_requested_shard(request))),
+            "/v1/queues": _build_query_route(lambda request: queries.list_queues(_requested_shard(request))),
             "/v1/queue": _build_query_route(
-                lambda request: queries.queue(request.query.get("name", ""), _requested_shard(request))
+                lambda request: queries.get_queue(request.query.get("name", ""), _requested_shard(request))
             ),
-            "/v1/fair-shares": _build_query_route(lambda request: queries.fair_shares(_requested_shard(request))),
-            "/v1/reservations": _build_query_route(lambda _: queries.reservations()),
-            "/v1/nodes": _build_query_route(lambda _: queries.nodes()),
+            "/v1/fair-shares": _build_query_route(lambda request: queries.get_fair_shares(_requested_shard(request))),
+            "/v1/reservations": _build_query_route(lambda _: queries.list_resize_reservations()),
+            "/v1/nodes": _build_query_route(lambda _: queries.list_nodes()),
         }
         return {
             path: PooledRoute(self._wrap_with_leader_forwarding(route), self.reads) for path, route in routes.items()
@@ -96,11 +96,11 @@ class QueueAPI:
             )
             return PostRoute(route, MAX_QUESTION_BYTES, threads)
 
-        queries = self._questions
+        queries = self._queries
         return {
             "/v1/check-resize": build_post_route(queries.check_resize, self.reads),
-            "/v1/reclaim": build_post_route(queries.reclaim),
-            "/v1/simulate": build_post_route(queries.simulate),
+            "/v1/reclaim": build_post_route(queries.find_reclaim_victims),
+            "/v1/simulate": build_post_route(queries.simulate_scheduling),
         }
 
     def write_routes(self) -> Mapping[str, PostRoute | AsyncPostRoute]:
@@ -111,7 +111,7 @@ class QueueAPI:
         }
 
     def _wrap_with_leader_forwarding(self, route: Route) -> Route:
-        return with_error_responses(
+        return convert_errors_to_responses(
             lambda request: self._forward_to_leader(request, WAIT_SECONDS, QUERY_SECONDS) or route(request)
         )
 
@@ -125,8 +125,8 @@ class QueueAPI:
         return self._forward(request, time.monotonic() + wait_seconds, timeout_seconds)
 
     def _handle_queue_page(self, request: Request) -> Response:
-        self._questions.require_leader()
-        return Response(render_page(self._service.view(_requested_shard(request))), HTML, headers=HEADERS)
+        self._queries.require_leader()
+        return Response(render_page(self._service.get_shard_view(_requested_shard(request))), HTML, headers=HEADERS)
 
     async def _handle_report(self, request: Request) -> Response:
         """Handle a node report, and respond with {"taken": "applied" | "old" | "gap"}.
@@ -135,11 +135,11 @@ class QueueAPI:
         """
         if len(request.body) <= _MAX_HEARTBEAT_BYTES:
             with suppress(ReportError, StandbyError):
-                self._questions.require_leader()
+                self._queries.require_leader()
                 report = decode_report(request.body)
                 if _can_report_for_node(request.peer, report.node) and self._service.record_heartbeat(report):
                     return self._acknowledge_report(report, Taken.OLD)
-        take = with_error_responses(self._apply_report)
+        take = convert_errors_to_responses(self._apply_report)
         return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
 
     def _apply_report(self, request: Request) -> Response:
@@ -148,7 +148,7 @@ class QueueAPI:
         A standby forwards the report, or rejects it so that the node reconnects and may reach the Lease holder.
         """
         if self._forward is None:
-            self._questions.require_leader()
+            self._queries.require_leader()
         try:
             report = decode_report(request.body)
         except ReportError:
@@ -160,8 +160,8 @@ class QueueAPI:
             return error_response(text, HTTPStatus.FORBIDDEN)
         if (forwarded := self._forward_to_leader(request, 0, _REPORT_SECONDS)) is not None:
             return forwarded
-        self._questions.require_leader()
-        return self._acknowledge_report(report, self._service.take_report(report))
+        self._queries.require_leader()
+        return self._acknowledge_report(report, self._service.apply_node_report(report))
 
     def _acknowledge_report(self, report: NodeReport, taken: Taken) -> Response:
         self._counters.add(REPORTS, taken=taken.value)
@@ -173,13 +173,13 @@ class QueueAPI:
         return _json_response(document)
 
     def _handle_node_removal(self, request: Request) -> Response:
-        self._questions.require_leader()
+        self._queries.require_leader()
         try:
             field = Field(json.loads(request.body)).get("node")
             name = field.text(253)
         except (ValueError, RecursionError, FieldError) as error:
             raise QuestionError(f'expected {{"node": NAME}}: {error}') from error
-        if not self._service.release(name):
+        if not self._service.remove_node(name):
             raise UnknownNameError(f"no such node: {name}")
         return _json_response({"released": name})
 
@@ -191,12 +191,12 @@ def _requested_shard(request: Request) -> str:
 def _can_report_for_node(peer: str, node: str) -> bool:
     """Return whether a client may report for a node.
 
-    peer: the client's name as set by `Authorizer.guard`; empty on the Unix socket.
+    peer: the client's name as set by `Authorizer.authorize_request`; empty on the Unix socket.
     """
     return not peer.startswith(NODE_PREFIX) or peer == f"{NODE_PREFIX}{node}"
 
 
-def with_error_responses(route: Route) -> Route:
+def convert_errors_to_responses(route: Route) -> Route:
     """Wrap a route to convert an AgentError to an HTTP error response."""
 
     def handle(request: Request) -> Response:

@@ -13,8 +13,8 @@ from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH
 from agent.config.schema import QueuesAuthSection
 from agent.errors import AgentError
 from agent.formats.access_review import User
-from agent.kube.access_reviews import AccessReviews
-from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission, is_granted, node_name_of_user
+from agent.kube.access_reviews import AccessReviewClient
+from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission, has_permission, node_name_of_user
 from agent.serve.routes import Request, Response
 
 PROBES = ("/livez", "/readyz", "/healthz")
@@ -27,7 +27,7 @@ _REQUIRED_PERMISSIONS = {  # by path; all other paths require READ
 }
 
 
-class CallerError(AgentError):
+class AuthError(AgentError):
     """The caller failed authentication or authorization.
 
     status: 401, 403, or 503 if the API server is unreachable.
@@ -45,11 +45,11 @@ class Authorizer:
     reviews: the TokenReview and SubjectAccessReview client, or None unless `auth.kubernetes` is set.
     """
 
-    def __init__(self, section: QueuesAuthSection | None, reviews: AccessReviews | None) -> None:
+    def __init__(self, section: QueuesAuthSection | None, reviews: AccessReviewClient | None) -> None:
         self._section = section
         self._reviews = reviews
 
-    async def guard(self, request: Request) -> Request | Response:
+    async def authorize_request(self, request: Request) -> Request | Response:
         """Authorize an HTTP request, and return either the request or an error response.
 
         If the caller is restricted to one node, the returned request's `peer` names that node.
@@ -58,14 +58,14 @@ class Authorizer:
         if request.path in PROBES or (request.path == "/metrics" and not protected):
             return request
         try:
-            node = await self.check(request, _REQUIRED_PERMISSIONS.get(request.path, Permission.READ))
-        except CallerError as error:
+            node = await self.check_permission(request, _REQUIRED_PERMISSIONS.get(request.path, Permission.READ))
+        except AuthError as error:
             challenge = {"WWW-Authenticate": "Bearer"} if error.status is HTTPStatus.UNAUTHORIZED else {}
             return replace(error_response(str(error), error.status, error.hint), headers=challenge)
         return replace(request, peer=node and f"{NODE_PREFIX}{node}")
 
-    async def check(self, request: Request, permission: Permission) -> str:
-        """Check that the caller has a permission. Raises CallerError if not.
+    async def check_permission(self, request: Request, permission: Permission) -> str:
+        """Check that the caller has a permission. Raises AuthError if not.
 
         Returns the node that the caller is restricted to, or "" if the caller is unrestricted.
         """
@@ -77,37 +77,37 @@ class Authorizer:
                 permission = Permission.REPORT_OWN_NODE
                 if await self._has_permission(user, permission):
                     return node
-        except CallerError:
+        except AuthError:
             raise
         except AgentError as error:
             text = "the accountant cannot verify credentials with the API server"
-            raise CallerError(
+            raise AuthError(
                 HTTPStatus.SERVICE_UNAVAILABLE, text, "try again; see the accountant's log for the cause"
             ) from error
         rbac = f", or allow `{ACTIONS[permission]}` in a ClusterRole" if self._reviews is not None else ""
         text = f"user {user.name!r} does not have the permission {permission}"
-        raise CallerError(HTTPStatus.FORBIDDEN, text, f"grant the permission in queues.auth.users{rbac}")
+        raise AuthError(HTTPStatus.FORBIDDEN, text, f"grant the permission in queues.auth.users{rbac}")
 
     async def _authenticate(self, request: Request, permission: Permission) -> User:
         if request.peer:
             return User(request.peer, request.groups)
         if self._section is None or self._reviews is None:
             hint = "use a certificate that is signed by the accountant's clientCA"
-            raise CallerError(HTTPStatus.FORBIDDEN, "this path requires a client certificate", hint)
+            raise AuthError(HTTPStatus.FORBIDDEN, "this path requires a client certificate", hint)
         audience = self._section.audience
         # Prometheus sends its pod's default token.
         for accepted in ("", audience) if permission is Permission.METRICS else (audience,):
-            if request.token and (user := await self._reviews.user_of(request.token, accepted)) is not None:
+            if request.token and (user := await self._reviews.authenticate_token(request.token, accepted)) is not None:
                 return user
         text = (
             f"the token is invalid, expired, or not for the audience {audience}" if request.token else "no credentials"
         )
         hint = f"send a token from `kubectl create token SERVICEACCOUNT --audience={audience}`"
-        raise CallerError(HTTPStatus.UNAUTHORIZED, text, hint)
+        raise AuthError(HTTPStatus.UNAUTHORIZED, text, hint)
 
     async def _has_permission(self, user: User, permission: Permission) -> bool:
-        if is_granted(user, permission, None if self._section is None else self._section.users):
+        if has_permission(user, permission, None if self._section is None else self._section.users):
             return True
         if user.name.startswith(NODE_PREFIX) and permission is Permission.REPORT_ANY_NODE:
             return False  # avoid one SubjectAccessReview per node
-        return self._reviews is not None and await self._reviews.allows(user, ACTIONS[permission])
+        return self._reviews is not None and await self._reviews.is_allowed(user, ACTIONS[permission])

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 from agent.errors import AgentError, BadInputError
-from agent.kube.access import Access, client_context
+from agent.kube.access import ConnectionSettings, create_tls_client_context
 from agent.kube.credentials import Credentials
 
 _TIMEOUT_SECONDS = 30.0
@@ -82,7 +82,7 @@ class QueueClient:
             return {}
         if not address.target.startswith("https://"):
             raise BadInputError(f"{address.target}: cannot send a token without https", hint="omit --token-file")
-        return dict(Credentials(Access(address.target, token_file=address.token_file)).headers())
+        return dict(Credentials(ConnectionSettings(address.target, token_file=address.token_file)).auth_headers())
 
     def _connect(self) -> http.client.HTTPConnection:
         address = self._address
@@ -90,7 +90,7 @@ class QueueClient:
         if url.scheme == "http" and url.hostname:
             return http.client.HTTPConnection(url.hostname, url.port or 80, timeout=_TIMEOUT_SECONDS)
         if url.scheme == "https" and url.hostname:
-            context = client_context(address.ca)
+            context = create_tls_client_context(address.ca)
             if address.certificate is not None:
                 context.load_cert_chain(address.certificate, address.key)
             return http.client.HTTPSConnection(url.hostname, url.port or 443, timeout=_TIMEOUT_SECONDS, context=context)

@@ -8,13 +8,13 @@ from pathlib import Path
 
 from agent.accountant.kind_watch import KINDS, LIST_BOUNDS, WatchedKind
 from agent.formats.queue_objects import QueueObjects, decode_objects, joined
-from agent.kube.access import Access
-from agent.kube.client import Server, StatusError
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
 from agent.kube.objects import decode_json, get_metadata_string
 
 
-def read_cluster(kubeconfig: Path) -> QueueObjects:
+def list_cluster_objects(kubeconfig: Path) -> QueueObjects:
     """List every kind of object that queue accounting needs.
 
     Queue owners often lack permission to list some kinds; those kinds are reported in the result.
@@ -24,7 +24,7 @@ def read_cluster(kubeconfig: Path) -> QueueObjects:
     return joined([_list_objects_of_kind(access, kind) for kind in KINDS])
 
 
-def _list_objects_of_kind(access: Access, kind: WatchedKind) -> QueueObjects:
+def _list_objects_of_kind(access: ConnectionSettings, kind: WatchedKind) -> QueueObjects:
     try:
         return decode_objects(list(_list_pages(access, kind)))
     except StatusError as error:
@@ -36,9 +36,9 @@ def _list_objects_of_kind(access: Access, kind: WatchedKind) -> QueueObjects:
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))
 
 
-def _list_pages(access: Access, kind: WatchedKind) -> Iterator[object]:
+def _list_pages(access: ConnectionSettings, kind: WatchedKind) -> Iterator[object]:
     """Yield all objects of a kind, as one List document per page."""
-    server, more = Server(access), ""
+    server, more = HTTPClient(access), ""
     while True:
         query = {"limit": str(LIST_BOUNDS.page), **({"continue": more} if more else {})}
         page = decode_json(server.get(kind.path, query, limit=LIST_BOUNDS.page_bytes), kind.path)

@@ -14,13 +14,13 @@ from dataclasses import replace
 from http import HTTPStatus
 
 from agent.accountant.lease import LeaseCandidate
-from agent.accountant.questions import Standby, StandbyError
+from agent.accountant.queries import Standby, StandbyError
 from agent.errors import AgentError
-from agent.kube.access import Access, AccessError
-from agent.kube.client import Reply, Server
-from agent.log import say
-from agent.queues.accounting.election import address_of
-from agent.queues.accounting.ledger_file import Handover, decode_handover
+from agent.kube.access import AccessError, ConnectionSettings
+from agent.kube.client import HTTPClient, Reply
+from agent.log import log_event
+from agent.queues.accounting.election import address_from_identity
+from agent.queues.accounting.ledger_file import LedgerHandover, decode_handover
 from agent.queues.output.page import HEADERS as PAGE_HEADERS
 from agent.serve.routes import VIA, Request, Response
 
@@ -43,7 +43,7 @@ class Forwarder:
     access: the credentials and the CA; the URL is replaced with the leader's.
     """
 
-    def __init__(self, access: Access, lease: LeaseCandidate) -> None:
+    def __init__(self, access: ConnectionSettings, lease: LeaseCandidate) -> None:
         self._access = replace(access, proxy="", headers=(("Via", VIA),))
         self._lease = lease
         self._local = threading.local()
@@ -57,7 +57,7 @@ class Forwarder:
         Raises StandbyError if no leader is available by the deadline.
         """
         while why := standby():
-            if holder := self._lease.holder():
+            if holder := self._lease.observed_holder():
                 try:
                     reply = self._send_to_replica(holder, request, timeout_seconds)
                 except AgentError as error:
@@ -67,14 +67,14 @@ class Forwarder:
                     self._record_forwarding_error("")
                     headers = {name: reply.headers[name] for name in PAGE_HEADERS if name in reply.headers}
                     return Response(reply.body, reply.headers.get("Content-Type", ""), reply.status, headers)
-            self._lease.refresh()
+            self._lease.poll_now()
             if time.monotonic() >= deadline:
                 raise StandbyError(why, hint="try again: another replica is taking over")
             time.sleep(_RETRY_SECONDS)
         self.problem = ""
         return None
 
-    def fetch_ledger(self, identity: str) -> Handover:
+    def fetch_ledger(self, identity: str) -> LedgerHandover:
         """Fetch the ledger from a previous leader. Raises AgentError on failure."""
         reply = self._send_to_replica(identity, Request(LEDGER_PATH), WAIT_SECONDS)
         if reply.status != HTTPStatus.OK:
@@ -82,23 +82,23 @@ class Forwarder:
         return decode_handover(reply.body)
 
     def _send_to_replica(self, identity: str, request: Request, timeout_seconds: float) -> Reply:
-        if not (address := address_of(identity)):
+        if not (address := address_from_identity(identity)):
             raise AccessError(f"the address of replica {identity or '(unknown)'} is not known")
         if getattr(self._local, "key", None) != (key := (address, timeout_seconds)):
-            self._local.server = Server(
+            self._local.server = HTTPClient(
                 replace(self._access, url=f"https://{address}", timeout_seconds=timeout_seconds)
             )
             self._local.key = key
-        server: Server = self._local.server
+        server: HTTPClient = self._local.server
         method = "POST" if request.method == "POST" else "GET"
-        reply = server.exchange(method, request.path, request.query, request.body, limit=_MAX_BYTES)
+        reply = server.request_json(method, request.path, request.query, request.body, limit=_MAX_BYTES)
         if reply.status in _FORWARDING_FAILURES:
             raise _unexpected_reply_error(identity, reply)
         return reply
 
     def _record_forwarding_error(self, problem: str) -> None:
         if problem and not self.problem:
-            say(log, logging.WARNING, "forwarding to the lease holder failed", error=problem)
+            log_event(log, logging.WARNING, "forwarding to the lease holder failed", error=problem)
         self.problem = problem
 
 

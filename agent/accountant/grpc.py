@@ -27,9 +27,9 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from agent.accountant.api import JSON, QUERY_SECONDS
-from agent.accountant.auth import Authorizer, CallerError
+from agent.accountant.auth import AuthError, Authorizer
 from agent.accountant.forwarding import WAIT_SECONDS, Forward
-from agent.accountant.questions import (
+from agent.accountant.queries import (
     BusyError,
     NotInSyncError,
     QueryResult,
@@ -145,7 +145,7 @@ def _build_message(value: Any, descriptor: Descriptor) -> Message:
     return kind(**_json_to_constructor_kwargs(value, descriptor))
 
 
-class QueueService:
+class QueueGRPCServer:
     """The gRPC server, which listens on a unix socket, a TCP port or both between `start` and `stop`.
 
     access: the path and permissions of the unix socket, or None for no socket.
@@ -158,7 +158,7 @@ class QueueService:
     def __init__(
         self,
         loop: ServingLoop,
-        questions: QueueQueries,
+        queries: QueueQueries,
         access: SocketAccess | None = None,
         address: str = "127.0.0.1",
         port: int = 0,
@@ -171,14 +171,14 @@ class QueueService:
         self.address = address
         self.port = port
         self._loop = loop
-        self._questions = questions
+        self._queries = queries
         self._file = None if access is None else SocketFile(access)
         self._tls = tls
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
         self._in_flight = 0
         self._unread = UnreadResponseLimiter(UNREAD_BYTES)
-        self._threads = ThreadPoolExecutor(_THREADS, "questions")
+        self._threads = ThreadPoolExecutor(_THREADS, "queries")
 
     @property
     def is_lost(self) -> bool:
@@ -187,7 +187,7 @@ class QueueService:
 
     def start(self) -> None:
         """Start the server. Raises SocketInUseError, SocketPathError, HTTPAddressError or CertificateError."""
-        self._threads = ThreadPoolExecutor(_THREADS, "questions")
+        self._threads = ThreadPoolExecutor(_THREADS, "queries")
         self._loop.run(self._start())
 
     def stop(self) -> None:
@@ -212,7 +212,7 @@ class QueueService:
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
         if self._file is not None:
-            path = self._file.claim()
+            path = self._file.prepare_bind_path()
             try:
                 server.add_insecure_port(f"unix:{quote(str(path))}")
             except RuntimeError as error:
@@ -222,7 +222,7 @@ class QueueService:
         self._server = server
         await server.start()
         if self._file is not None:
-            self._file.expose()
+            self._file.move_to_final_path()
 
     def _listen_on_tcp(self, server: grpc.aio.Server) -> None:
         if not is_loopback(self.address) and (
@@ -243,39 +243,39 @@ class QueueService:
 
     async def _stop(self) -> None:
         if self._file is not None:
-            self._file.release()
+            self._file.remove_if_owned()
         if self._server is not None:
             await self._server.stop(_STOP_SECONDS)
             self._server = None
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _build_rpc_handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
-        queries = self._questions
+        queries = self._queries
         methods: dict[str, tuple[type[Message], type[Message], Handler]] = {
             "ListQueues": (
                 v1.ListQueuesRequest,
                 v1.ListQueuesResponse,
-                lambda question: queries.queues(_requested_shard(question)),
+                lambda question: queries.list_queues(_requested_shard(question)),
             ),
             "GetQueue": (
                 v1.GetQueueRequest,
                 v1.GetQueueResponse,
-                lambda question: queries.queue(question.get("name", ""), _requested_shard(question)),
+                lambda question: queries.get_queue(question.get("name", ""), _requested_shard(question)),
             ),
             "GetFairShares": (
                 v1.GetFairSharesRequest,
                 v1.GetFairSharesResponse,
-                lambda question: queries.fair_shares(_requested_shard(question)),
+                lambda question: queries.get_fair_shares(_requested_shard(question)),
             ),
             "ListReservations": (
                 v1.ListReservationsRequest,
                 v1.ListReservationsResponse,
-                lambda _: queries.reservations(),
+                lambda _: queries.list_resize_reservations(),
             ),
-            "ListNodes": (v1.ListNodesRequest, v1.ListNodesResponse, lambda _: queries.nodes()),
+            "ListNodes": (v1.ListNodesRequest, v1.ListNodesResponse, lambda _: queries.list_nodes()),
             "CheckResize": (v1.CheckResizeRequest, v1.CheckResizeResponse, queries.check_resize),
-            "Reclaim": (v1.ReclaimRequest, v1.ReclaimResponse, queries.reclaim),
-            "Simulate": (v1.SimulateRequest, v1.SimulateResponse, queries.simulate),
+            "Reclaim": (v1.ReclaimRequest, v1.ReclaimResponse, queries.find_reclaim_victims),
+            "Simulate": (v1.SimulateRequest, v1.SimulateResponse, queries.simulate_scheduling),
         }
         handlers = {
             name: grpc.unary_unary_rpc_method_handler(
@@ -307,8 +307,10 @@ class QueueService:
         names = dict(context.auth_context()).get("x509_common_name", ())
         token = bearer_token(str(dict(context.invocation_metadata() or ()).get("authorization", "")))
         try:
-            await self._authorizer.check(Request("", peer=b"".join(names).decode(), token=token), Permission.READ)
-        except CallerError as error:
+            await self._authorizer.check_permission(
+                Request("", peer=b"".join(names).decode(), token=token), Permission.READ
+            )
+        except AuthError as error:
             await context.abort(_CALLER_CODES[error.status], f"{error} ({error.hint})")
 
     def _build_rpc_method(
@@ -331,7 +333,7 @@ class QueueService:
                 await context.abort(code or grpc.StatusCode.INVALID_ARGUMENT, text)
             finally:
                 self._in_flight -= 1
-            if not self._unread.take(len(answer), context):
+            if not self._unread.try_reserve(len(answer), context):
                 del answer  # otherwise the traceback references it until the client disconnects
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
             return answer

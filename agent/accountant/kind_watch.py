@@ -22,14 +22,14 @@ from agent.formats.queue_objects import (
     decode_objects,
     joined,
 )
-from agent.kube.access import Access, AccessError
-from agent.kube.client import Server, StatusError
+from agent.kube.access import AccessError, ConnectionSettings
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.list_watch import ListLimits, ListWatch
 from agent.kube.objects import get_metadata_string, uid_of
-from agent.log import say
+from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL, PodGroup
-from agent.queues.accounting.watched_pods import WatchedPods
+from agent.queues.accounting.watched_pods import WatchedPodDecoder
 from agent.queues.rules.workloads import kept_once
 from agent.worker import RetryLoop
 
@@ -81,7 +81,7 @@ class KindWatch:
 
     def __init__(
         self,
-        access: Access,
+        access: ConnectionSettings,
         kind: WatchedKind,
         labels: Collection[str] = LABELS,
         notify: Callable[[], None] = lambda: None,
@@ -89,11 +89,11 @@ class KindWatch:
         self.kind = kind
         self._labels = labels
         self._notify = notify
-        self._pods = WatchedPods(labels)
-        self._joined = (-1, QueueObjects())  # cached result of `objects`, with its change count
+        self._pods = WatchedPodDecoder(labels)
+        self._joined = (-1, QueueObjects())  # cached result of `cached_objects`, with its change count
         self.last_event = 0  # the resourceVersion of the last event; 0 if there was none or it is not a number
         self.problem = _NOT_LISTED
-        server = Server(access)
+        server = HTTPClient(access)
         self._where = f"{access.url.rstrip('/')}{kind.path}"
         self._source = ListWatch(
             server,
@@ -107,34 +107,34 @@ class KindWatch:
         )
         self._lock = threading.Lock()
         self._objects: dict[str, _Decoded] = {}
-        self._dirty: set[str] = set()  # UIDs added, changed or deleted since the last `drain`
+        self._dirty: set[str] = set()  # UIDs added, changed or deleted since the last `pop_pod_changes`
         self._invalid: set[str] = set()  # UIDs of invalid objects
         self._changes = 0
         self._listed = False
         self._follower = RetryLoop(
             f"watch {kind.name}",
-            self._source.follow,
+            self._source.list_and_watch,
             self._on_failure,
             server.abort,
             longest_seconds=_MAX_BACKOFF_SECONDS,
         )
         self.worker = self._follower.worker
 
-    def progress(self) -> tuple[bool, int]:
+    def sync_progress(self) -> tuple[bool, int]:
         """Return whether the initial list is complete, and the number of changes so far."""
         with self._lock:
             return self._listed, self._changes
 
-    def silent_seconds(self) -> float:
+    def seconds_since_sync(self) -> float:
         """Return the seconds since the cache was last known to be in sync with the API server."""
-        return self._source.silent_seconds()
+        return self._source.seconds_since_contact()
 
-    def version(self) -> int:
+    def resource_version(self) -> int:
         """Return the resourceVersion that the cache is synced to; 0 if it is missing or not a number."""
-        return max(self.last_event, _parse_resource_version(self._source.version))
+        return max(self.last_event, _parse_resource_version(self._source.resource_version))
 
-    def objects(self) -> QueueObjects:
-        """Return the cached objects. For pods, return only the decoding errors; `drain` returns the pods themselves.
+    def cached_objects(self) -> QueueObjects:
+        """Return the cached objects. For pods, return only the decoding errors; `pop_pod_changes` returns the pods themselves.
 
         The same instance is returned until the cache changes.
         """
@@ -146,19 +146,19 @@ class KindWatch:
         self._joined = changes, joined([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
         return self._joined[1]
 
-    def uids(self) -> Sequence[str]:
-        """Return the UIDs of cached objects and of objects deleted since the last `drain`."""
+    def known_uids(self) -> Sequence[str]:
+        """Return the UIDs of cached objects and of objects deleted since the last `pop_pod_changes`."""
         with self._lock:
             return (*self._objects, *self._dirty)
 
-    def drain(self) -> dict[str, Pod | None]:
+    def pop_pod_changes(self) -> dict[str, Pod | None]:
         """Return the pods that were added, changed or deleted (None) since the last call, by UID."""
         with self._lock:
             dirty, self._dirty = self._dirty, set()
             return {uid: pod if isinstance(pod := self._objects.get(uid), Pod) else None for uid in dirty}
 
     def requeue(self, uids: Iterable[str]) -> None:
-        """Mark the pods with the given UIDs as changed, so that the next `drain` returns them again."""
+        """Mark the pods with the given UIDs as changed, so that the next `pop_pod_changes` returns them again."""
         with self._lock:
             self._dirty.update(uids)
 
@@ -177,7 +177,7 @@ class KindWatch:
     def _on_success(self) -> None:
         self._follower.record_response()
         if self.problem not in ("", _NOT_LISTED):
-            say(log, logging.INFO, "watch recovered", kind=self.kind.name)
+            log_event(log, logging.INFO, "watch recovered", kind=self.kind.name)
         self.problem = ""
 
     def _replace_cache(self, items: Iterator[object]) -> None:
@@ -221,7 +221,7 @@ class KindWatch:
         document = {**item, "apiVersion": self.kind.api_version, "kind": self.kind.name}
         if self.kind is POD:
             try:
-                return self._pods.read(document)
+                return self._pods.decode_watched_pod(document)
             except AgentError as error:
                 return QueueObjects(problems=(error,))
         decoded = decode_objects([document])

@@ -15,15 +15,15 @@ from math import inf
 
 from agent.errors import AgentError
 from agent.formats.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encode_lease
-from agent.kube.access import Access
-from agent.kube.client import Server, StatusError
-from agent.log import say
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient, StatusError
+from agent.log import log_event
 from agent.queues.accounting.election import (
     ElectionOptions,
     Standing,
     claim,
+    find_previous_leader,
     next_standing,
-    predecessor,
     release,
     remaining,
     written,
@@ -37,7 +37,7 @@ _REFRESH_SECONDS = 0.1  # the minimum interval between two reads
 _RELEASE_TIMEOUT_SECONDS = 1.0  # at shutdown; a Lease that is not released expires
 
 
-def boot_seconds() -> float:
+def seconds_since_boot() -> float:
     """Return the seconds since boot, including suspended time, so that leadership expires during a suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
@@ -66,14 +66,14 @@ class LeaseCandidate:
 
     def __init__(
         self,
-        access: Access,
+        access: ConnectionSettings,
         name: LeaseName,
         options: ElectionOptions,
-        clock: Callable[[], float] = boot_seconds,
+        clock: Callable[[], float] = seconds_since_boot,
     ) -> None:
         # One read and one write must fit into the renew deadline, or a slow API server would make every renewal fail.
         self._access = replace(access, timeout_seconds=min(access.timeout_seconds, options.renew_seconds / 3))
-        self._server = Server(self._access)
+        self._server = HTTPClient(self._access)
         self.name = name
         self.identity = options.identity
         self._options = options
@@ -85,7 +85,7 @@ class LeaseCandidate:
         self._on_term_start: Callable[[], None] = lambda: None
         self._eligible: Callable[[], bool] = lambda: True
         self._last_held: LeaseRecord | None = None
-        self.predecessor: str | None = None  # of the current term; see `election.predecessor`
+        self.predecessor: str | None = None  # of the current term; see `election.find_previous_leader`
         self._due = threading.Event()
         self._worker = Worker("lease", self._run, self._interrupt_worker)
 
@@ -103,7 +103,7 @@ class LeaseCandidate:
         self._on_term_start, self._eligible = began, eligible
         self._worker.start()
 
-    def refresh(self) -> None:
+    def poll_now(self) -> None:
         """Read the Lease now instead of at the next interval."""
         self._due.set()
 
@@ -111,7 +111,7 @@ class LeaseCandidate:
         self._due.set()
         self._server.abort()
 
-    def holder(self) -> str:
+    def observed_holder(self) -> str:
         """Return the last observed Lease holder; empty if the Lease is unheld or held by this replica."""
         found = self._standing.seen
         return "" if found is None or found.holder == self.identity else found.holder
@@ -124,23 +124,23 @@ class LeaseCandidate:
         self._standing = replace(self._standing, held_until=-inf)
         try:
             access = replace(self._access, timeout_seconds=min(self._access.timeout_seconds, _RELEASE_TIMEOUT_SECONDS))
-            self._release(server := Server(access), self._read_lease(server))
+            self._release(server := HTTPClient(access), self._read_lease(server))
         except AgentError as error:
-            say(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
+            log_event(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
 
-    def _release(self, server: Server, document: dict[str, object] | None) -> None:
+    def _release(self, server: HTTPClient, document: dict[str, object] | None) -> None:
         """Step down as leader, then release the Lease if this candidate holds it. Raises AgentError on failure."""
         self._standing, self._held = replace(self._standing, held_until=-inf), False
         if (record := release(self._standing, self._options, time.time())) is not None:
             self._observe_lease(self._write_lease(server, record, document))
-            say(log, logging.INFO, "lease released", lease=self.name)
+            log_event(log, logging.INFO, "lease released", lease=self.name)
 
-    def term(self) -> int:
+    def leadership_term(self) -> int:
         """Return the number of the current leadership term, or 0 if this process does not hold the Lease."""
         standing = self._standing
         return standing.term if standing.holds(self._clock()) else 0
 
-    def reason(self) -> str:
+    def standby_reason(self) -> str:
         """Return why this process does not hold the Lease, or "" if it does."""
         standing, now = self._standing, self._clock()
         if standing.holds(now):
@@ -170,7 +170,7 @@ class LeaseCandidate:
                 if stopping.is_set():
                     return
                 if str(error) != self._problem:
-                    say(log, logging.WARNING, "lease update failed", lease=self.name, error=error)
+                    log_event(log, logging.WARNING, "lease update failed", lease=self.name, error=error)
                 self._problem = str(error)
                 retry_after = getattr(error, "retry_after", None) or 0.0
             self._log_leadership_loss()
@@ -203,16 +203,16 @@ class LeaseCandidate:
                 return  # the next read shows which candidate won
             raise
         if claimed is None or claimed.holder != self.identity:
-            self.predecessor = None if claimed is None else predecessor(self._last_held, claimed)
+            self.predecessor = None if claimed is None else find_previous_leader(self._last_held, claimed)
         self._standing = written(self._standing, made, self._options, sent, self._clock())
         if self._standing.term != self._announced_term:
-            say(log, logging.INFO, "lease acquired", lease=self.name, holder=self.identity)
+            log_event(log, logging.INFO, "lease acquired", lease=self.name, holder=self.identity)
             self._held = True
             self._on_term_start()
             self.predecessor = None
             self._announced_term = self._standing.term  # set last, so that a restarted worker calls the callback again
 
-    def _read_lease(self, server: Server) -> dict[str, object] | None:
+    def _read_lease(self, server: HTTPClient) -> dict[str, object] | None:
         """Read the Lease and return the full object, or None if it does not exist."""
         try:
             record, document = decode_lease(server.get(self.name.path, limit=MAX_BYTES))
@@ -229,7 +229,7 @@ class LeaseCandidate:
         if record is not None and record.holder:
             self._last_held = record
 
-    def _write_lease(self, server: Server, record: LeaseRecord, document: dict[str, object] | None) -> LeaseRecord:
+    def _write_lease(self, server: HTTPClient, record: LeaseRecord, document: dict[str, object] | None) -> LeaseRecord:
         """Create or update the Lease, and return the stored record with its version. Raises AgentError on failure."""
         body = encode_lease(record, self.name.namespace, self.name.name, document)
         method, path = ("POST", self.name.collection_path) if document is None else ("PUT", self.name.path)
@@ -239,4 +239,4 @@ class LeaseCandidate:
         """Log the loss of leadership once."""
         if self._held and not self._standing.holds(self._clock()):
             self._held = False
-            say(log, logging.WARNING, "lease lost", reason=self.reason())
+            log_event(log, logging.WARNING, "lease lost", reason=self.standby_reason())

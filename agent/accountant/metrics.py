@@ -24,11 +24,11 @@ from agent.serve.metrics import (
     format_family_header,
     format_label_set,
     format_metric_family,
+    format_metrics,
     format_sample_line,
-    write_metrics,
 )
 from agent.serve.routes import Request, Response
-from agent.serve.series import Counters, Series
+from agent.serve.series import Counters, MetricDefinition
 
 _UNIT = "cores, bytes or GPUs"
 _GAUGE = "gauge"
@@ -44,7 +44,7 @@ LEDGER_WRITE = "LEDGER_WRITE"
 REFUSED = "refused"  # a report that is malformed, or was not sent by the node that it names
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1)
 QUEUE_SERIES = (
-    Series(
+    MetricDefinition(
         REVIEWS,
         "Resize admission reviews, by result and reason. UNREADY, STANDBY, LEDGER_WRITE and UNREADABLE "
         "mean that the resize could not be checked or recorded.",
@@ -53,8 +53,8 @@ QUEUE_SERIES = (
             "reason": (*(each.name for each in ResizeReason), UNREADABLE, NOT_A_RESIZE, UNREADY, STANDBY, LEDGER_WRITE),
         },
     ),
-    Series(REVIEW_SECONDS, "Time from receiving an admission review to responding.", buckets=_SECONDS),
-    Series(
+    MetricDefinition(REVIEW_SECONDS, "Time from receiving an admission review to responding.", buckets=_SECONDS),
+    MetricDefinition(
         REPORTS,
         "Node reports received, by result: applied, old (already known), gap (a full report is needed) or refused (rejected).",
         {"taken": (*(each.value for each in Taken), REFUSED)},
@@ -119,7 +119,7 @@ class QueueGauges:
         self._stale: Mapping[str, QueueTotals] = {}
         self._labels: dict[str, tuple[str, _QueueLabels]] = {}  # by queue name: the display name and its labels
 
-    def text(self, view: AccountantView) -> list[bytes]:
+    def render_gauges(self, view: AccountantView) -> list[bytes]:
         """Return the formatted gauge families of a view. Only queues that changed since the last call are formatted."""
         if list(self._shares) != list(view.shares):
             self._clear_cache()
@@ -258,17 +258,17 @@ class QueueMetrics:
         self._gauges = QueueGauges(namespace)
         self._written: tuple[tuple[AccountantView, ...], Sequence[bytes]] | None = None
 
-    def handle(self, _: Request) -> Response:
+    def handle_scrape(self, _: Request) -> Response:
         """Handle a request for /metrics."""
-        return Response(self.text(), CONTENT_TYPE)
+        return Response(self.render_metrics(), CONTENT_TYPE)
 
-    def text(self) -> bytes:
+    def render_metrics(self) -> bytes:
         """Return all metrics. They can be megabytes of text, so they are encoded in the worker thread."""
         is_leader = not self._standby()
         help_text = "1 if this replica is the leader or runs without a Lease, 0 if it is a standby."
         head = format_metric_family("pinfold_queue_answers", _GAUGE, help_text, [("", float(is_leader))])
-        amounts = self._format_gauges_cached(self._service.views()) if is_leader else ()
-        return b"".join([head.encode(), *amounts, write_metrics(counter_families(self._counters)).encode()])
+        amounts = self._format_gauges_cached(self._service.list_shard_views()) if is_leader else ()
+        return b"".join([head.encode(), *amounts, format_metrics(counter_families(self._counters)).encode()])
 
     def _format_gauges_cached(self, views: tuple[AccountantView, ...]) -> Sequence[bytes]:
         with self._writing:  # one thread formats; the others wait and share the result
@@ -278,7 +278,7 @@ class QueueMetrics:
                 namespace = str(view.part.settings.get("metricsNamespace", self._namespace))
                 if namespace != self._gauges.namespace:
                     self._gauges = QueueGauges(namespace)
-                parts = [*self._gauges.text(view), "".join(_format_status_gauges(view)).encode()]
+                parts = [*self._gauges.render_gauges(view), "".join(_format_status_gauges(view)).encode()]
                 written = self._written = (views, parts)
             return written[1]
 

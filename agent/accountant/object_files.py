@@ -17,7 +17,7 @@ from agent.formats.documents import (
     InvisibleCharacterError,
     check_json_keys,
     decode_text,
-    invisible_json_error,
+    detect_invisible_character_error,
     read_yaml_objects,
     split_documents,
 )
@@ -54,7 +54,10 @@ def read_objects(text: str, name: str) -> Iterator[object]:
         except InvisibleCharacterError as error:
             raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
         except (ValueError, RecursionError) as error:
-            if isinstance(error, json.JSONDecodeError) and (cause := invisible_json_error(error)) is not None:
+            if (
+                isinstance(error, json.JSONDecodeError)
+                and (cause := detect_invisible_character_error(error)) is not None
+            ):
                 raise ObjectFileError(f"{name}:{cause.line}: {cause.why}") from error
             broken = str(error)  # YAML may begin with a brace too
             if known:
@@ -165,7 +168,7 @@ class LineIndex:
         blocks = (text.count("\n", begin, begin + _BLOCK) for begin in range(0, len(text), _BLOCK))
         self._lines_before = list(accumulate(blocks, initial=0))
 
-    def line(self, kind: str, name: str, key: str = "") -> int | None:
+    def find_object_line(self, kind: str, name: str, key: str = "") -> int | None:
         """Return the line number of an object, or of `key` within it, or None if it is not found."""
         first: int | None = None
         for position in self._named.get(name, ()):
@@ -225,7 +228,7 @@ class ObjectFiles:
     _non_empty: set[Path] = field(default_factory=set)  # files that had documents at the last read
     _failed: bool = False  # whether the last read failed
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether the files changed since the last `read`.
 
         A file that is written in place may be incomplete, so it counts as changed only once two consecutive polls find
@@ -255,9 +258,9 @@ class ObjectFiles:
         Raises ObjectFileError if a file is unreadable or has become empty; no file is then marked as read. An empty file
         may mean that its writer has just truncated it or run out of disk space.
         """
-        return [document for _, documents in self.read_each(list) for document in documents]
+        return [document for _, documents in self.decode_each_file(list) for document in documents]
 
-    def read_each(self, take: Callable[[Iterable[object]], _Taken]) -> Sequence[tuple[Path, _Taken]]:
+    def decode_each_file(self, take: Callable[[Iterable[object]], _Taken]) -> Sequence[tuple[Path, _Taken]]:
         """Read all files, and return a (path, `take(objects)`) pair for each. Raises the same errors as `read`."""
         self._failed = True
         signatures = self._stat_files()

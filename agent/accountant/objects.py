@@ -14,28 +14,28 @@ from agent.accountant.service import AccountantService
 from agent.errors import AgentError
 from agent.formats.queue_objects import (
     QueueObjects,
+    add_file_name_to_errors,
     decode_objects,
-    from_file,
     joined,
 )
-from agent.kube.access import Access
-from agent.log import say
+from agent.kube.access import ConnectionSettings
+from agent.log import log_event
 from agent.model.queue import QUEUE_LABEL
 from agent.queues.accounting.known_objects import PodChanges
 from agent.queues.scheduler.completion import completed
 from agent.queues.scheduler.shards import part_of
-from agent.serve.health import Check, HealthChecks
+from agent.serve.health import HealthCheckResult, HealthChecks
 
 _log = logging.getLogger("pinfold")
 
 
-class ClusterObjects:
+class ClusterObjectCache:
     """The watches of all object kinds at the API server.
 
     pods: whether to watch pods as well.
     """
 
-    def __init__(self, access: Access, *, pods: bool = True, queue_label: str = QUEUE_LABEL) -> None:
+    def __init__(self, access: ConnectionSettings, *, pods: bool = True, queue_label: str = QUEUE_LABEL) -> None:
         self._access = access
         self._labels = LABELS | {queue_label}
         self._watches = [self._create_watch(kind) for kind in KINDS if kind is not POD]
@@ -62,21 +62,21 @@ class ClusterObjects:
         for watch in self._all_watches:
             watch.worker.stop()
 
-    def problems(self) -> Mapping[str, str]:
+    def watch_errors(self) -> Mapping[str, str]:
         """Return the error of each kind whose watch is currently failing."""
         return {watch.kind.name: watch.problem for watch in self._all_watches if watch.problem}
 
-    def silent_seconds(self) -> float:
+    def seconds_since_sync(self) -> float:
         """Return the seconds since the stalest required watch was last in sync with the API server."""
-        return max(watch.silent_seconds() for watch in self._all_watches if not watch.kind.optional)
+        return max(watch.seconds_since_sync() for watch in self._all_watches if not watch.kind.optional)
 
     def has_synced(self) -> bool:
         """Return whether the initial list of every object kind is complete."""
-        return all(watch.progress()[0] for watch in self._all_watches)
+        return all(watch.sync_progress()[0] for watch in self._all_watches)
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether any object changed since the last `read`."""
-        found = [watch.progress() for watch in self._all_watches]
+        found = [watch.sync_progress() for watch in self._all_watches]
         return all(listed for listed, _ in found) and [changes for _, changes in found] != self._seen
 
     def read(self) -> QueueObjects | None:
@@ -84,12 +84,12 @@ class ClusterObjects:
 
         The result includes the decoding errors of invalid pods.
         """
-        found = [watch.progress() for watch in self._all_watches]
+        found = [watch.sync_progress() for watch in self._all_watches]
         if not all(listed for listed, _ in found):
             return None
         self._seen = [changes for _, changes in found]
-        parts = [watch.objects() for watch in self._watches]
-        if self._pods is not None and (of_pods := self._pods.objects()).problems:
+        parts = [watch.cached_objects() for watch in self._watches]
+        if self._pods is not None and (of_pods := self._pods.cached_objects()).problems:
             parts.append(of_pods)
         if [*map(id, parts)] != [*map(id, self._read[0])]:
             self._read = parts, joined(parts)
@@ -112,24 +112,24 @@ class ClusterObjects:
     def _restart_watch(self, watch: KindWatch) -> KindWatch:
         watch.worker.stop()
         found = self._create_watch(watch.kind)
-        found.requeue(watch.uids())
+        found.requeue(watch.known_uids())
         found.worker.start()
         return found
 
-    def pods(self) -> PodChanges | None:
+    def pop_pod_changes(self) -> PodChanges | None:
         """Return the pods added, changed or deleted since the last call, or None if pods are not watched."""
-        return None if self._pods is None else self._pods.drain()
+        return None if self._pods is None else self._pods.pop_pod_changes()
 
-    def last_pod_event(self) -> int:
+    def last_pod_event_version(self) -> int:
         """Return the resourceVersion of the last pod event; 0 if there was none."""
         return 0 if self._pods is None else self._pods.last_event
 
-    def pods_version(self) -> int:
+    def pods_resource_version(self) -> int:
         """Return the resourceVersion that the pod cache is synced to."""
-        return 0 if self._pods is None else self._pods.version()
+        return 0 if self._pods is None else self._pods.resource_version()
 
-    def requeue(self, changes: PodChanges) -> None:
-        """Requeue pod changes that could not be applied, for the next call of `pods`."""
+    def requeue_pod_changes(self, changes: PodChanges) -> None:
+        """Requeue pod changes that could not be applied, for the next call of `pop_pod_changes`."""
         if self._pods is not None:
             self._pods.requeue(changes)
         self._seen = []
@@ -141,7 +141,7 @@ def _configured_label_keys(objects: QueueObjects) -> set[str]:
     return {str(each[key]) for each in settings for key in ("queueLabelKey", "nodePoolLabelKey") if key in each}
 
 
-class QueueIntake:
+class QueueObjectPoller:
     """The poller that applies object changes from files and the API server to the accountant.
 
     files: the files and directories that contain objects.
@@ -151,7 +151,7 @@ class QueueIntake:
     def __init__(
         self,
         files: Sequence[Path],
-        cluster: ClusterObjects | None,
+        cluster: ClusterObjectCache | None,
         service: AccountantService,
         health_checks: HealthChecks,
     ) -> None:
@@ -160,16 +160,16 @@ class QueueIntake:
         self._service = service
         self._health_checks = health_checks
         # None means that there are files, but they have not been read successfully yet.
-        self._from_files = None if self._files.changed() else QueueObjects()
+        self._from_files = None if self._files.has_changed() else QueueObjects()
         self._file_error = ""
         self._logged_problems: frozenset[str] = frozenset()  # the rejections already logged
         self.pods_version = 0  # the resourceVersion up to which pod events were applied
         self._polling = threading.Lock()
         # the objects last applied from the files and from the cluster
         self._applied: tuple[QueueObjects, QueueObjects] | None = None
-        health_checks.set("objects", Check(False, "not read yet"))
+        health_checks.set("objects", HealthCheckResult(False, "not read yet"))
         if cluster is not None:
-            health_checks.watch("apiserver", lambda: _check_api_server(cluster, service))
+            health_checks.register_probe("apiserver", lambda: _check_api_server(cluster, service))
 
     def poll(self) -> None:
         """Apply changes from the files and the cluster.
@@ -177,32 +177,32 @@ class QueueIntake:
         Does nothing until the first successful read of the files, because the queues defined there would be missing.
         """
         with self._polling:
-            silent = None if self._cluster is None else self._cluster.silent_seconds()
-            version = 0 if self._cluster is None else self._cluster.pods_version()
+            silent = None if self._cluster is None else self._cluster.seconds_since_sync()
+            version = 0 if self._cluster is None else self._cluster.pods_resource_version()
             self._apply_changes()
             if self._cluster is not None and self._cluster.has_synced():
                 self.pods_version = version
-            if silent is not None and self._service.has_objects:
+            if silent is not None and self._service.has_loaded_objects:
                 self._service.record_objects_synced(silent)
 
     def poll_pods(self) -> None:
         """Apply pod changes immediately. Changes to other objects are more expensive and wait for `poll`."""
         with self._polling:
             if self._cluster is not None and self._applied is not None and self._cluster.has_synced():
-                version = self._cluster.pods_version()
+                version = self._cluster.pods_resource_version()
                 self._apply_objects_and_pods(None)
                 self.pods_version = version
 
-    def last_pod_event(self) -> int:
+    def last_pod_event_version(self) -> int:
         """Return the resourceVersion of the last pod event that was received; 0 if there was none."""
-        return 0 if self._cluster is None else self._cluster.last_pod_event()
+        return 0 if self._cluster is None else self._cluster.last_pod_event_version()
 
     def _apply_changes(self) -> None:
         changed = self._read_files()
         if (objects := self._from_files) is None:
             return
         if self._cluster is not None:
-            changed = changed or self._cluster.changed()
+            changed = changed or self._cluster.has_changed()
             if (of_cluster := self._cluster.read() if changed else None) is None:
                 return
             if self._applied is not None and self._applied[0] is objects and self._applied[1] is of_cluster:
@@ -216,13 +216,13 @@ class QueueIntake:
         else:
             return
         problems = "; ".join([*filter(None, [self._file_error]), *map(str, objects.problems[:5])])
-        self._health_checks.set("objects", Check(True, problems))
+        self._health_checks.set("objects", HealthCheckResult(True, problems))
         level = logging.INFO if self._cluster is None else logging.DEBUG
-        say(_log, level, "queue objects read", queues=len(objects.queues), pod_groups=len(objects.pod_groups))
+        log_event(_log, level, "queue objects read", queues=len(objects.queues), pod_groups=len(objects.pod_groups))
         rejected = frozenset(map(str, objects.problems))
         new_problems = rejected - self._logged_problems  # all objects are reread on every change
         for problem in sorted(new_problems):
-            say(_log, logging.WARNING, "queue object refused", problem=problem)
+            log_event(_log, logging.WARNING, "queue object refused", problem=problem)
         self._logged_problems = rejected
 
     def _read_files(self) -> bool:
@@ -230,10 +230,15 @@ class QueueIntake:
 
         If a file is invalid, the error is reported and the previously read objects stay in effect.
         """
-        if not self._files.changed():
+        if not self._files.has_changed():
             return False
         try:
-            objects = joined([from_file(each, str(path)) for path, each in self._files.read_each(decode_objects)])
+            objects = joined(
+                [
+                    add_file_name_to_errors(each, str(path))
+                    for path, each in self._files.decode_each_file(decode_objects)
+                ]
+            )
             self._from_files = (
                 objects
                 if self._cluster is not None
@@ -242,9 +247,9 @@ class QueueIntake:
         except AgentError as error:
             read_before = self._from_files is not None
             message = f"{error}; the previously read objects stay in effect" if read_before else str(error)
-            self._health_checks.set("objects", Check(read_before, message))
+            self._health_checks.set("objects", HealthCheckResult(read_before, message))
             if message != self._file_error:
-                say(_log, logging.ERROR, "queue objects not read", error=error, hint=error.hint)
+                log_event(_log, logging.ERROR, "queue objects not read", error=error, hint=error.hint)
             self._file_error = message
             return False
         self._file_error = ""
@@ -252,18 +257,20 @@ class QueueIntake:
 
     def _apply_objects_and_pods(self, objects: QueueObjects | None) -> None:
         """Pass pod changes and the other objects to the accountant. `objects` is None if only pods changed."""
-        pods = None if self._cluster is None else self._cluster.pods()
+        pods = None if self._cluster is None else self._cluster.pop_pod_changes()
         try:
-            self._service.take_objects(objects, pods)
+            self._service.apply_object_changes(objects, pods)
         except BaseException:
             if self._cluster is not None and pods is not None:
-                self._cluster.requeue(pods)
+                self._cluster.requeue_pod_changes(pods)
             raise
 
 
-def _check_api_server(cluster: ClusterObjects, service: AccountantService) -> Check:
+def _check_api_server(cluster: ClusterObjectCache, service: AccountantService) -> HealthCheckResult:
     """Return the health check for the API server connection, which fails once the cached objects are stale."""
-    problems = "; ".join(f"{kind}: {problem}" for kind, problem in cluster.problems().items())
-    if service.has_objects and cluster.silent_seconds() > service.options.silent_seconds:
-        return Check(False, f"not in sync for {cluster.silent_seconds():.0f} s: {problems or 'no response'}")
-    return Check(True, problems)
+    problems = "; ".join(f"{kind}: {problem}" for kind, problem in cluster.watch_errors().items())
+    if service.has_loaded_objects and cluster.seconds_since_sync() > service.options.silent_seconds:
+        return HealthCheckResult(
+            False, f"not in sync for {cluster.seconds_since_sync():.0f} s: {problems or 'no response'}"
+        )
+    return HealthCheckResult(True, problems)

@@ -16,14 +16,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from agent.accountant.lease import LeaseCandidate
-from agent.accountant.objects import QueueIntake
-from agent.accountant.questions import StandbyError
+from agent.accountant.objects import QueueObjectPoller
+from agent.accountant.queries import StandbyError
 from agent.accountant.service import AccountantService
 from agent.errors import AgentError
-from agent.log import say
+from agent.log import log_event
 from agent.queues.accounting.ledger import STORE_SECONDS
-from agent.queues.accounting.ledger_file import Handover
-from agent.serve.health import Check
+from agent.queues.accounting.ledger_file import LedgerHandover
+from agent.serve.health import HealthCheckResult
 
 log = logging.getLogger("pinfold")
 
@@ -37,8 +37,8 @@ class ForwardingDependencies:
     fetch: returns the ledger of the replica with the given identity, or raises AgentError.
     """
 
-    intake: QueueIntake
-    fetch: Callable[[str], Handover]
+    intake: QueueObjectPoller
+    fetch: Callable[[str], LedgerHandover]
 
 
 class Replica:
@@ -69,29 +69,29 @@ class Replica:
         if self._lease is not None:
             self._lease.start(self._start_leadership_term, self._is_eligible_to_lead)
 
-    def drain(self) -> None:
+    def step_down(self) -> None:
         """Release the Lease and report not ready, but continue to forward requests to the new leader."""
         self._draining = True
         if self._lease is not None:
-            self._lease.refresh()
+            self._lease.poll_now()
 
     def stop(self) -> None:
         """Release the Lease. Stop the servers first."""
         if self._lease is not None:
-            if self._lease.term():
+            if self._lease.leadership_term():
                 time.sleep(self._linger_seconds)
             self._lease.stop()
 
-    def standby(self) -> str:
+    def standby_reason(self) -> str:
         """Return why this replica is a standby, or "" if it is the leader.
 
         Call it again after a decision, because leadership can expire in the meantime.
         """
         if self._lease is None:
             return ""
-        if self._lease.term() not in (0, self._term):
+        if self._lease.leadership_term() not in (0, self._term):
             return "the new lease holder is rebuilding the reservation ledger"
-        if why := self._lease.reason():
+        if why := self._lease.standby_reason():
             return why
         return (
             "the new lease holder is waiting for resizes that the previous holder admitted"
@@ -99,26 +99,26 @@ class Replica:
             else ""
         )
 
-    def check(self) -> Check:
+    def check_readiness(self) -> HealthCheckResult:
         """Return the readiness check for the Lease."""
         if self._draining:
-            return Check(False, "terminating")
-        if why := self.standby():
-            return Check(self._forwarding is not None, why)
-        return Check(True, "" if self._lease is None else f"lease {self._lease.name} is held")
+            return HealthCheckResult(False, "terminating")
+        if why := self.standby_reason():
+            return HealthCheckResult(self._forwarding is not None, why)
+        return HealthCheckResult(True, "" if self._lease is None else f"lease {self._lease.name} is held")
 
-    def handover(self) -> Handover:
+    def export_ledger(self) -> LedgerHandover:
         """Return the reservations and the last pod resourceVersion for the next leader.
 
         Raises StandbyError if this replica still holds the Lease or its ledger may be incomplete.
         """
-        if self._lease is None or self._forwarding is None or self._lease.term():
+        if self._lease is None or self._forwarding is None or self._lease.leadership_term():
             raise StandbyError("this replica has not released the lease")
         reservations = self._service.reservations_if_complete()
         if not self._term or self._taking_over or self._is_catching_up() or reservations is None:
             raise StandbyError("the ledger of this replica may be incomplete")
         # Read the last pod event after the reservations: it may have released some of them.
-        return Handover(reservations, self._forwarding.intake.last_pod_event())
+        return LedgerHandover(reservations, self._forwarding.intake.last_pod_event_version())
 
     def _is_eligible_to_lead(self) -> bool:
         """Return whether this replica may lead. With forwarding, a leader that cannot check resizes steps down."""
@@ -131,14 +131,14 @@ class Replica:
 
     def _start_leadership_term(self) -> None:
         """Start a leadership term by restoring the reservations of earlier leaders, before serving any request."""
-        if self._lease is None or not (term := self._lease.term()):
+        if self._lease is None or not (term := self._lease.leadership_term()):
             return
         self._taking_over = True
         if self._forwarding is not None:
             if self._lease.predecessor is not None:
                 self._import_previous_ledger(self._lease, self._forwarding, self._lease.predecessor)
             self._forwarding.intake.poll()
-        self._service.take_over()
+        self._service.rebuild_ledger_as_leader()
         self._term, self._taking_over = term, False
 
     def _import_previous_ledger(
@@ -148,9 +148,9 @@ class Replica:
             found = forwarding.fetch(predecessor)
         except AgentError as error:
             seconds = lease.options.lease_seconds - lease.options.renew_seconds
-            say(log, logging.WARNING, "ledger not handed over", error=error, wait_seconds=seconds)
+            log_event(log, logging.WARNING, "ledger not handed over", error=error, wait_seconds=seconds)
             self._wait = time.monotonic() + seconds, 0
         else:
-            self._service.inherit(found.reservations)
+            self._service.import_reservations(found.reservations)
             self._wait = time.monotonic() + STORE_SECONDS if found.pod_event else 0.0, found.pod_event
-            say(log, logging.INFO, "ledger handed over", source=predecessor, reservations=len(found.reservations))
+            log_event(log, logging.INFO, "ledger handed over", source=predecessor, reservations=len(found.reservations))

@@ -16,22 +16,22 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from agent.accountant.api import QueueAPI, with_error_responses
+from agent.accountant.api import QueueAPI, convert_errors_to_responses
 from agent.accountant.auth import PROBES, Authorizer
 from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH, Forward, Forwarder
-from agent.accountant.grpc import QueueService
+from agent.accountant.grpc import QueueGRPCServer
 from agent.accountant.lease import LeaseCandidate
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.accountant.objects import ClusterObjects, QueueIntake
-from agent.accountant.questions import QueueQueries
+from agent.accountant.objects import ClusterObjectCache, QueueObjectPoller
+from agent.accountant.queries import QueueQueries
 from agent.accountant.replica import ForwardingDependencies, Replica
-from agent.accountant.service import AccountantService, Clock, steady_clock
+from agent.accountant.service import AccountantService, Clock, monotonic_unix_clock
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH as WEBHOOK_PATH
 from agent.accountant.webhook import WEBHOOK_LIMITS, ResizeWebhook, ReviewForwarder
 from agent.config.load import ConfigError
 from agent.config.schema import QueuesAPISection, QueuesGRPCSection, QueuesSection, QueuesWebhookSection
-from agent.kube.access_reviews import AccessReviews
+from agent.kube.access_reviews import AccessReviewClient
 from agent.model.occupancy import Occupancy
 from agent.model.quantity import QuantityError
 from agent.model.queue import ResourceQuantities
@@ -43,12 +43,12 @@ from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import ResizeOptions
 from agent.serve.connections import QUEUE_API, QUEUE_REPORTS
-from agent.serve.health import Check, HealthChecks, check_workers
-from agent.serve.http import HTTPServer, Limits
+from agent.serve.health import HealthCheckResult, HealthChecks, check_workers
+from agent.serve.http import HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.routes import AsyncPostRoute, InlineRoute, PooledRoute, PostRoute, Response, Route, health_routes
 from agent.serve.series import Counters
-from agent.serve.sockets import LocalServers, SocketAccess
+from agent.serve.sockets import SocketAccess, SocketRecreator
 from agent.serve.tls import GRPCCertificates, ServerTLS
 from agent.worker import Worker
 
@@ -56,10 +56,10 @@ _log = logging.getLogger("pinfold")
 TICK_SECONDS = 5.0
 _BATCH_SECONDS = 0.02  # pod events are applied at most this often
 # Agents keep their connection between reports. Some bearer tokens have several kilobytes.
-API_LIMITS = Limits(head_bytes=16384, connections=QUEUE_API, idle_seconds=300.0)
+API_LIMITS = HTTPLimits(head_bytes=16384, connections=QUEUE_API, idle_seconds=300.0)
 
 
-def accountant_options(section: QueuesSection) -> AccountantOptions:
+def options_from_config(section: QueuesSection) -> AccountantOptions:
     """Convert the `queues` configuration section to accountant options."""
     return AccountantOptions(
         QueueOptions(
@@ -87,7 +87,7 @@ def accountant_options(section: QueuesSection) -> AccountantOptions:
     )
 
 
-def configured_total(section: QueuesSection) -> ResourceQuantities | None:
+def configured_total_capacity(section: QueuesSection) -> ResourceQuantities | None:
     """Return the configured total capacity, or None to sum the nodes. Raises ConfigError if it is invalid."""
     try:
         return parse_total(section.total) if section.total else None
@@ -114,20 +114,20 @@ class QueueServer:
         loop: ServingLoop,
         clock: Clock | None = None,
         *,
-        cluster: ClusterObjects | None = None,
+        cluster: ClusterObjectCache | None = None,
         lease: LeaseCandidate | None = None,
         ticked: Callable[[int], None] | None = None,
-        reviews: AccessReviews | None = None,
+        reviews: AccessReviewClient | None = None,
         forwarder: Forwarder | None = None,
     ) -> None:
         self.health_checks = HealthChecks()
         self.counters = Counters(QUEUE_SERIES)
         self.webhook: HTTPServer | None = None
         self.api: HTTPServer | None = None
-        self.grpc: QueueService | None = None
+        self.grpc: QueueGRPCServer | None = None
         self._section = section
         self._loop = loop
-        self._clock = clock or steady_clock()
+        self._clock = clock or monotonic_unix_clock()
         self._cluster = cluster
         self._lease = lease
         self._ticked = ticked
@@ -135,7 +135,7 @@ class QueueServer:
         self._forwarder = forwarder
         self._authorizer = Authorizer(section.auth, reviews)
         self._stack = ExitStack()
-        self._servers: list[HTTPServer | QueueService] = []
+        self._servers: list[HTTPServer | QueueGRPCServer] = []
         self._local_node = ""  # the node name, if the accountant is embedded in an agent
 
     def __enter__(self) -> Self:
@@ -156,19 +156,25 @@ class QueueServer:
         store = None
         if section.stateDirectory:
             store = self._stack.enter_context(AccountantStore(Path(section.stateDirectory)))
-        self.service = AccountantService(accountant_options(section), self._clock, store, configured_total(section))
+        self.service = AccountantService(
+            options_from_config(section), self._clock, store, configured_total_capacity(section)
+        )
         self._stack.callback(self.service.close)
-        intake = QueueIntake([Path(each) for each in section.objects], self._cluster, self.service, self.health_checks)
+        intake = QueueObjectPoller(
+            [Path(each) for each in section.objects], self._cluster, self.service, self.health_checks
+        )
         if self._cluster is not None:
             self._cluster.start()
             self._stack.callback(self._cluster.stop)
         intake.poll()
         self._update_node_check()
-        self.health_checks.watch("workers", check_workers)
-        self.health_checks.watch("store", lambda: Check(not self.service.store_problem, self.service.store_problem))
+        self.health_checks.register_probe("workers", check_workers)
+        self.health_checks.register_probe(
+            "store", lambda: HealthCheckResult(not self.service.storage_error, self.service.storage_error)
+        )
         if (reviews := self._reviews) is not None:
             self._stack.callback(reviews.close)
-            self.health_checks.watch("access-reviews", lambda: Check(True, reviews.problem))
+            self.health_checks.register_probe("access-reviews", lambda: HealthCheckResult(True, reviews.problem))
         forward = self._start_replica(intake)
         self._start_servers(forward)
         self._due = threading.Event() if self._cluster is None else self._cluster.pod_events
@@ -176,39 +182,39 @@ class QueueServer:
         self._worker.start()
         self._stack.callback(self._worker.stop, math.inf)
 
-    def drain(self) -> None:
+    def prepare_shutdown(self) -> None:
         """Prepare for shutdown: release the Lease, and forward requests until the Service removes this replica.
 
         Does nothing unless `lease.forward` is set.
         """
         if (lease := self._section.lease) is not None and lease.forward is not None:
-            self._replica.drain()
+            self._replica.step_down()
             for server in filter(None, (self.webhook, self.api)):
                 server.drain()
             time.sleep(lease.forward.drainSeconds)
 
-    def _start_replica(self, intake: QueueIntake) -> Forward | None:
+    def _start_replica(self, intake: QueueObjectPoller) -> Forward | None:
         forwarder = self._forwarder
         forwarding = None if forwarder is None else ForwardingDependencies(intake, forwarder.fetch_ledger)
         self._replica = replica = Replica(self.service, self._lease, forwarding=forwarding)
         replica.start()
         self._stack.callback(replica.stop)  # runs after all listeners have stopped
         if self._lease is not None:
-            self.health_checks.watch("lease", replica.check)
+            self.health_checks.register_probe("lease", replica.check_readiness)
         if forwarder is None:
             return None
-        self.health_checks.watch("forwarding", lambda: Check(True, forwarder.problem))
-        return lambda request, deadline, timeout: forwarder.forward(request, replica.standby, deadline, timeout)
+        self.health_checks.register_probe("forwarding", lambda: HealthCheckResult(True, forwarder.problem))
+        return lambda request, deadline, timeout: forwarder.forward(request, replica.standby_reason, deadline, timeout)
 
     def _start_servers(self, forward: Forward | None) -> None:
-        section, standby = self._section, self._replica.standby
-        questions = QueueQueries(self.service, standby)
-        api = QueueAPI(questions, self.service, self.counters, forward)
+        section, standby = self._section, self._replica.standby_reason
+        queries = QueueQueries(self.service, standby)
+        api = QueueAPI(queries, self.service, self.counters, forward)
         self._stack.callback(api.close)
         health = health_routes(self.health_checks)
         self._serve_webhook(section.webhook, health, forward)
-        metrics = QueueMetrics(self.service, self.counters, standby, section.metricsNamespace).handle
-        routes: dict[str, Route] = {**api.routes(), **health, "/metrics": PooledRoute(metrics, api.reads)}
+        metrics = QueueMetrics(self.service, self.counters, standby, section.metricsNamespace).handle_scrape
+        routes: dict[str, Route] = {**api.read_routes(), **health, "/metrics": PooledRoute(metrics, api.reads)}
         # A separate event loop, so that reports from thousands of nodes do not delay the webhook.
         loop = self._stack.enter_context(ServingLoop(self._loop.budget))
         self._serve_api(loop, section.api, routes, api)
@@ -216,7 +222,7 @@ class QueueServer:
             access = SocketAccess(Path(section.socket), int(section.socketMode, 8), section.socketGroup or None)
             posts = {**api.query_routes(), **api.write_routes()}
             self._start_server(HTTPServer(loop, "", 0, routes, API_LIMITS, posts=posts, socket=access))
-        self._serve_grpc(section.grpc, questions, forward)
+        self._serve_grpc(section.grpc, queries, forward)
 
     def _create_review_route(self, holder: ReviewForwarder | None = None) -> AsyncPostRoute:
         """Return an admission review handler for use on a single event loop."""
@@ -224,10 +230,10 @@ class QueueServer:
             self.service,
             self.counters,
             fail_open=self._section.failOpen,
-            standby=self._replica.standby,
-            forward_review=None if holder is None else holder.review,
+            standby=self._replica.standby_reason,
+            forward_review=None if holder is None else holder.send_to_leader,
             known_pods_only=self._section.webhook.knownPodsOnly,
-        ).post_route()
+        ).build_post_route()
 
     def _serve_webhook(
         self, section: QueuesWebhookSection, health: Mapping[str, Route], forward: Forward | None
@@ -238,7 +244,7 @@ class QueueServer:
         if holder is not None:
             self._stack.callback(holder.threads.shutdown, cancel_futures=True)
         tls = ServerTLS(Path(section.certificate), Path(section.key), _optional_path(section.clientCA))
-        self.health_checks.watch("webhook-certificate", lambda: Check(True, tls.problem))
+        self.health_checks.register_probe("webhook-certificate", lambda: HealthCheckResult(True, tls.reload_error))
         posts = {WEBHOOK_PATH: self._create_review_route(holder)}
         self.webhook = HTTPServer(
             self._loop, section.address, section.port, health, WEBHOOK_LIMITS, posts=posts, tls=tls, open_paths=PROBES
@@ -255,22 +261,22 @@ class QueueServer:
         limits, guard = API_LIMITS, None
         if section.certificate:
             tls = files = ServerTLS(Path(section.certificate), Path(section.key), _optional_path(section.clientCA))
-            self.health_checks.watch("api-certificate", lambda: Check(True, files.problem))
+            self.health_checks.register_probe("api-certificate", lambda: HealthCheckResult(True, files.reload_error))
             if self._section.accepts_remote_reports:
                 posts |= api.write_routes()
-                limits, guard = replace(limits, connections=QUEUE_REPORTS), self._authorizer.guard
+                limits, guard = replace(limits, connections=QUEUE_REPORTS), self._authorizer.authorize_request
             elif section.address not in ("127.0.0.1", "::1"):
                 raise ConfigError(
                     "queues.api: a non-loopback address requires client authentication: set clientCA or auth.kubernetes"
                 )
         if self._forwarder is not None:
             posts[REVIEW_PATH] = self._create_review_route()
-            ledger = with_error_responses(lambda _: Response(encode_handover(self._replica.handover())))
+            ledger = convert_errors_to_responses(lambda _: Response(encode_handover(self._replica.export_ledger())))
             routes = {**routes, LEDGER_PATH: InlineRoute(ledger)}
         self.api = HTTPServer(loop, section.address, section.port, routes, limits, posts=posts, tls=tls, guard=guard)
         self._start_server(self.api)
 
-    def _serve_grpc(self, section: QueuesGRPCSection, questions: QueueQueries, forward: Forward | None) -> None:
+    def _serve_grpc(self, section: QueuesGRPCSection, queries: QueueQueries, forward: Forward | None) -> None:
         if not section.socket and not section.port:
             return
         access = tls = None
@@ -280,13 +286,15 @@ class QueueServer:
             tls = files = GRPCCertificates(
                 Path(section.certificate), Path(section.key), _optional_path(section.clientCA)
             )
-            self.health_checks.watch("grpc-certificate", lambda: Check(True, files.problem))
+            self.health_checks.register_probe("grpc-certificate", lambda: HealthCheckResult(True, files.reload_error))
         authorizer = None if self._section.auth is None else self._authorizer
-        self.grpc = QueueService(self._loop, questions, access, section.address, section.port, tls, authorizer, forward)
+        self.grpc = QueueGRPCServer(
+            self._loop, queries, access, section.address, section.port, tls, authorizer, forward
+        )
         self._start_server(self.grpc)
         self._update_grpc_health()
 
-    def _start_server(self, server: HTTPServer | QueueService) -> None:
+    def _start_server(self, server: HTTPServer | QueueGRPCServer) -> None:
         server.start()
         self._stack.callback(server.stop)
         self._servers.append(server)
@@ -294,10 +302,10 @@ class QueueServer:
     def apply_local_report(self, report: NodeReport) -> None:
         """Apply a full report from the agent that hosts this accountant. That node is never marked stale."""
         self._local_node = report.node
-        self.service.take_report(report)
+        self.service.apply_node_report(report)
 
-    def _run_poll_loop(self, intake: QueueIntake) -> None:
-        sockets = LocalServers(self._servers)
+    def _run_poll_loop(self, intake: QueueObjectPoller) -> None:
+        sockets = SocketRecreator(self._servers)
         due = time.monotonic() + TICK_SECONDS
         period, polled = min(self._section.objectsPeriodSeconds, TICK_SECONDS), time.monotonic()
         while not self._worker.stopping.wait(min(_BATCH_SECONDS, period) if self._due.is_set() else 0):
@@ -315,7 +323,7 @@ class QueueServer:
                 due = time.monotonic() + TICK_SECONDS
 
     def _update_socket_check(self, problem: str) -> None:
-        self.health_checks.set("sockets", Check(not problem, problem))
+        self.health_checks.set("sockets", HealthCheckResult(not problem, problem))
 
     def _update_grpc_health(self) -> None:
         """Update the status of the gRPC health service from the current readiness checks."""
@@ -324,8 +332,8 @@ class QueueServer:
 
     def _run_periodic_tasks(self) -> None:
         if self._local_node:
-            self.service.mark_alive(self._local_node)
-        pods = self.service.tick()
+            self.service.mark_node_alive(self._local_node)
+        pods = self.service.run_periodic_tasks()
         if self._ticked is not None:
             self._ticked(pods)
 
@@ -339,7 +347,9 @@ class QueueServer:
     def _update_node_check(self) -> None:
         """Update the `nodes` health check. Missing nodes do not affect readiness, because the webhook handles that case."""
         counted, stale, missing = self.service.node_counts()
-        self.health_checks.set("nodes", Check(True, f"{counted} counted, {stale} of them stale, {missing} missing"))
+        self.health_checks.set(
+            "nodes", HealthCheckResult(True, f"{counted} counted, {stale} of them stale, {missing} missing")
+        )
 
 
 def _optional_path(text: str) -> Path | None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from agent.accountant.store import SLOW_SECONDS, AccountantStore, JournalStatus, LedgerJournal, StoreError
 from agent.bounded_calls import BoundedCalls
 from agent.formats.queue_objects import QueueObjects
-from agent.log import say
+from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
@@ -86,12 +86,12 @@ class AccountantService:
         return self._accountant.options
 
     @property
-    def store_problem(self) -> str:
+    def storage_error(self) -> str:
         """The current storage error, or "" if there is none."""
-        return (self._journal.problem if self._journal is not None else "") or self._report_problem
+        return (self._journal.write_error if self._journal is not None else "") or self._report_problem
 
     @property
-    def has_objects(self) -> bool:
+    def has_loaded_objects(self) -> bool:
         """Whether queues and pod groups have been loaded at least once."""
         return self._accountant.has_objects
 
@@ -114,7 +114,7 @@ class AccountantService:
         for report in store.load_reports():  # a report may release a reservation
             self._accountant.resume(report, now)
 
-    def take_over(self) -> bool:
+    def rebuild_ledger_as_leader(self) -> bool:
         """Rebuild the ledger after this replica becomes the leader.
 
         Pod requests that exceed the reported allocations are reserved again.
@@ -127,10 +127,10 @@ class AccountantService:
             self._mark_changed()
         return done
 
-    def inherit(self, reservations: Mapping[str, Reservation]) -> None:
+    def import_reservations(self, reservations: Mapping[str, Reservation]) -> None:
         """Add the reservations of the previous Lease holder."""
         with self._lock:
-            self._accountant.ledger_watch.inherit(reservations, self._clock())
+            self._accountant.ledger_watch.import_reservations(reservations, self._clock())
             self._mark_changed()
 
     def reservations_if_complete(self) -> Mapping[str, Reservation] | None:
@@ -142,14 +142,14 @@ class AccountantService:
     def can_lead(self) -> bool:
         """Return whether the objects are current and reservations can be stored. Never blocks."""
         in_sync = self._accountant.objects_seen is not None and not self._accountant.is_outdated(self._clock())
-        return in_sync and not self.store_problem
+        return in_sync and not self.storage_error
 
     def is_pod_known(self, pod: Pod) -> bool:
         """Return whether the API server has this pod."""
         with self._lock:
             return is_pod_known(self._accountant, pod)
 
-    def take_objects(self, objects: QueueObjects | None, pods: PodChanges | None = None) -> None:
+    def apply_object_changes(self, objects: QueueObjects | None, pods: PodChanges | None = None) -> None:
         """Apply changes to objects and pods.
 
         objects: all current objects, or None if they are unchanged.
@@ -159,7 +159,9 @@ class AccountantService:
             known = self._accountant.known  # only this method modifies it
             changes = compare(known, known.objects if objects is None else objects)
             # Apply the initial list in one step, or a part of it would be mistaken for the whole cluster.
-            for step, some in split_into_batches(changes, pods, _BATCH_SIZE) if self.has_objects else [(changes, pods)]:
+            for step, some in (
+                split_into_batches(changes, pods, _BATCH_SIZE) if self.has_loaded_objects else [(changes, pods)]
+            ):
                 with self._lock:
                     gone = self._accountant.take_objects(step, self._clock(), some)
                     self._mark_changed()
@@ -172,7 +174,7 @@ class AccountantService:
         with self._lock:
             self._accountant.objects_seen = self._clock() - silent_seconds
 
-    def take_report(self, report: NodeReport) -> Taken:
+    def apply_node_report(self, report: NodeReport) -> Taken:
         """Apply a node report. An accepted report is saved to disk before this returns."""
         with self._lock:
             was_stale = self._accountant.accounting.is_stale(report.node)
@@ -190,7 +192,7 @@ class AccountantService:
     def record_heartbeat(self, report: NodeReport) -> bool:
         """Handle a repeated report from a live node as a heartbeat, without blocking.
 
-        Returns False if this fast path does not apply; call `take_report` in that case.
+        Returns False if this fast path does not apply; call `apply_node_report` in that case.
         """
         if not self._lock.acquire(blocking=False):
             return False
@@ -203,12 +205,12 @@ class AccountantService:
         finally:
             self._lock.release()
 
-    def mark_alive(self, node: str) -> None:
+    def mark_node_alive(self, node: str) -> None:
         """Record a heartbeat from the node."""
         with self._lock:
             self._accountant.mark_alive(node, self._clock())
 
-    def release(self, node: str) -> bool:
+    def remove_node(self, node: str) -> bool:
         """Stop accounting for a permanently removed node. Return False if the node is unknown."""
         with self._lock:
             known = self._accountant.release(node, self._clock())
@@ -217,11 +219,13 @@ class AccountantService:
         return known
 
     def _save_node_report(self, node: str) -> bool:
-        """Save the node's current report, or remove it. Return whether that succeeded; `tick` retries if not."""
+        """Save the node's current report, or remove it. Return whether that succeeded; `run_periodic_tasks` retries if not."""
         with self._save_lock:  # serialized, or an older report could overwrite a newer one
             with self._lock:
                 whole = self._accountant.report_of(node)
-            self._write_node_file(lambda store: store.forget(node) if whole is None else store.save_report(whole))
+            self._write_node_file(
+                lambda store: store.delete_node_report(node) if whole is None else store.save_report(whole)
+            )
             self._unsaved.pop(node, None)
             if self._report_problem:
                 self._unsaved[node] = None
@@ -233,12 +237,12 @@ class AccountantService:
             accounting = self._accountant.accounting
             return len(accounting.nodes()), len(accounting.stale()), len(self._accountant.missing_nodes())
 
-    def tick(self) -> int:
+    def run_periodic_tasks(self) -> int:
         """Run periodic expiry and persistence, and return the number of tracked pods. Call it every few seconds."""
         with self._lock:
             gone = self._accountant.tick(self._clock())
             self._mark_changed()
-            done = self._journal.write_differences(self._accountant.ledger.reservations) if self._journal else None
+            done = self._journal.sync_reservations(self._accountant.ledger.reservations) if self._journal else None
             pods = len(self._accountant.groups)
         if done is not None:
             with suppress(StoreError, TimeoutError):  # the journal reports these errors
@@ -250,10 +254,13 @@ class AccountantService:
                 break
         return pods
 
-    def begin_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> tuple[ReviewResult, Future[None] | None]:
+    def begin_resize_review(
+        self, old: Pod, new: Pod, *, reserve: bool = True
+    ) -> tuple[ReviewResult, Future[None] | None]:
         """Decide a resize, and return the result with a future for the ledger write, if any.
 
-        The additional quota is reserved in memory immediately and written after `commit`. Wait for the future before responding.
+        The additional quota is reserved in memory immediately and written after `start_ledger_write`.
+        Wait for the future before responding.
         If the future raises StoreError, the reservation is rolled back and the resize must be rejected. Batched resizes
         share one future.
         """
@@ -269,16 +276,16 @@ class AccountantService:
             uid = uid_of(old)
             reservation = ledger.reservations.get(uid)
             if self._journal is None or reservation is None or reservation is before.reservations.get(uid):
-                return verdict, None  # only expired reservations changed; `tick` writes those
+                return verdict, None  # only expired reservations changed; `run_periodic_tasks` writes those
             done = self._journal.write({uid: reservation}, wake=False)
         kept, written = before.reservations.get(uid), reservation
         done.add_done_callback(lambda future: self._on_write_done(future, uid, written, kept))
         return verdict, done
 
-    def commit(self) -> None:
+    def start_ledger_write(self) -> None:
         """Start writing the pending reservations to disk."""
         if self._journal is not None:
-            self._journal.wake()
+            self._journal.wake_writer()
 
     def _on_write_done(
         self, done: Future[None], uid: str, reservation: Reservation, before: Reservation | None
@@ -295,20 +302,20 @@ class AccountantService:
                 self._accountant.ledger = ledger.changed({uid: before})
                 self._mark_changed()
 
-    def resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> ReviewResult:
+    def review_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> ReviewResult:
         """Decide a resize and wait until its reservation is on disk. Raises StoreError if the write fails."""
-        verdict, done = self.begin_resize(old, new, reserve=reserve)
+        verdict, done = self.begin_resize_review(old, new, reserve=reserve)
         if done is not None:
-            self.commit()
+            self.start_ledger_write()
             done.result()
         return verdict
 
-    def refuse_growth(self, resizes: Iterable[tuple[Pod, Pod]]) -> Mapping[str, str]:
+    def find_upsize_rejections(self, resizes: Iterable[tuple[Pod, Pod]]) -> Mapping[str, str]:
         """Check upsizes of the agent's manifest pods, and return the rejection messages by "namespace/name"."""
         with self._lock:
             return refuse_growth(self._accountant, resizes, self._clock())
 
-    def view(self, shard: str | None = "") -> AccountantView:
+    def get_shard_view(self, shard: str | None = "") -> AccountantView:
         """Return a snapshot of the cluster as one shard's scheduler sees it.
 
         shard: the shard name, or None for the whole cluster.
@@ -325,20 +332,20 @@ class AccountantService:
             self._views[shard] = (number, view)
         return view
 
-    def views(self) -> tuple[AccountantView, ...]:
+    def list_shard_views(self) -> tuple[AccountantView, ...]:
         """Return the view of the whole cluster, followed by one per shard if there are several."""
-        first = self.view()
+        first = self.get_shard_view()
         if first.part.shard is None or (not first.part.others and len(first.shares) == len(first.part.whole.queues)):
             return (first,)
-        return (self.view(None), first, *(self.view(name) for name in first.part.others))
+        return (self.get_shard_view(None), first, *(self.get_shard_view(name) for name in first.part.others))
 
-    def jobs(self, part: Part | None = None, queue: str | None = None) -> list[Job]:
+    def list_jobs(self, part: Part | None = None, queue: str | None = None) -> list[Job]:
         """Return the jobs with their running and pending pods, optionally limited to one shard or queue."""
         with self._lock:
             taken = captured_jobs(self._accountant, queue)
         return jobs_of_capture(taken, part)
 
-    def pod(self, namespace: str, name: str) -> Pod | None:
+    def find_pod(self, namespace: str, name: str) -> Pod | None:
         """Return a pod from the files or the API server, or None if it is unknown or appears only in node reports."""
         with self._lock:
             return self._accountant.observed.named(namespace, name)
@@ -358,13 +365,13 @@ class AccountantService:
         except TimeoutError:
             problem = f"{store.directory}: timed out waiting for the disk"
         if problem and problem != self._report_problem:
-            say(log, logging.ERROR, "node report not saved", error=problem)
+            log_event(log, logging.ERROR, "node report not saved", error=problem)
         elif self._report_problem and not problem:
             log.info("reports of nodes are kept again")
         self._report_problem = problem
 
 
-def steady_clock(
+def monotonic_unix_clock(
     wall: Callable[[], float] = time.time,
     elapsed: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
 ) -> Callable[[], float]:

@@ -25,7 +25,7 @@ from types import TracebackType
 from typing import Self
 
 from agent.errors import AgentError
-from agent.log import say
+from agent.log import log_event
 from agent.queues.accounting.ledger import Ledger, Reservation
 from agent.queues.accounting.ledger_file import SCHEMA, encode_head, encode_line, read_journal
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report, encode_report
@@ -124,16 +124,18 @@ class AccountantStore:
                     else JournalStatus.WHOLE
                 )
                 if content.torn and not damage:  # a write truncated by a crash was never acknowledged
-                    say(log, logging.WARNING, "truncated last ledger line ignored", file=self._journal)
+                    log_event(log, logging.WARNING, "truncated last ledger line ignored", file=self._journal)
             if kept is JournalStatus.NEWER:
                 aside = self._journal.rename(self._backup_path(kept))
                 facts = {"schema": content.newer_schema, "supported": SCHEMA, "kept_as": aside}
                 hint = "its reservations are unknown, so upsizes are not checked until they have expired; see failOpen"
-                say(log, logging.ERROR, "ledger written by a newer version", file=self._journal, **facts, hint=hint)
+                log_event(
+                    log, logging.ERROR, "ledger written by a newer version", file=self._journal, **facts, hint=hint
+                )
             elif damage:
                 aside = self._journal.rename(self._backup_path(kept))
                 more = f", and {len(damage) - _MAX_LOGGED_DAMAGE} more" if len(damage) > _MAX_LOGGED_DAMAGE else ""
-                say(
+                log_event(
                     log,
                     logging.ERROR,
                     "ledger damaged",
@@ -162,15 +164,15 @@ class AccountantStore:
         return self._journal.with_name(f"ledger.jsonl.{kept}")
 
     @property
-    def reservations(self) -> Mapping[str, Reservation]:
+    def saved_reservations(self) -> Mapping[str, Reservation]:
         """The reservations that are on disk."""
         return self._written
 
-    def save(self, changed: Mapping[str, Reservation | None]) -> None:
+    def save_reservations(self, changed: Mapping[str, Reservation | None]) -> None:
         """Append and sync a batch of reservation changes. Raises StoreError, in which case none of them is saved."""
         if not changed:
             return
-        self.repair()
+        self.restore_journal_if_missing()
         try:
             text = b"".join(encode_line(uid, each) for uid, each in changed.items())
             before = os.fstat(self._descriptor).st_size
@@ -193,16 +195,16 @@ class AccountantStore:
         if self._lines > self._compact_threshold:
             self._compact_journal()
 
-    def repair(self) -> None:
+    def restore_journal_if_missing(self) -> None:
         """Rewrite the journal if its file was removed or replaced. Raises StoreError if the directory is unusable."""
         if not _is_same_file(self._lock_path, self._lock):
             self._acquire_lock()
         if _is_same_file(self._journal, self._descriptor):
             return
-        self.rewrite()
-        say(log, logging.ERROR, "ledger removed or replaced while in use, and rewritten", file=self._journal)
+        self.rewrite_journal()
+        log_event(log, logging.ERROR, "ledger removed or replaced while in use, and rewritten", file=self._journal)
 
-    def rewrite(self) -> None:
+    def rewrite_journal(self) -> None:
         """Rewrite the journal. Raises StoreError, in which case the previous file stays in use."""
         try:
             self._replace_journal_file()
@@ -215,7 +217,7 @@ class AccountantStore:
             self._replace_journal_file()
         except OSError as error:
             self._compact_threshold = self._lines + _MIN_LINES
-            say(log, logging.WARNING, "ledger not compacted", file=self._journal, error=error.strerror)
+            log_event(log, logging.WARNING, "ledger not compacted", file=self._journal, error=error.strerror)
 
     def _replace_journal_file(self) -> None:
         new = self._journal.with_name("ledger.jsonl.new")
@@ -247,7 +249,7 @@ class AccountantStore:
             _remove_partial_file(new)
             raise StoreError(path, error) from error
 
-    def forget(self, node: str) -> None:
+    def delete_node_report(self, node: str) -> None:
         """Delete a node's saved report. Raises StoreError on failure."""
         try:
             self._report_path(node).unlink(missing_ok=True)
@@ -260,7 +262,7 @@ class AccountantStore:
             try:
                 yield decode_report(path.read_bytes())
             except (OSError, ReportError) as error:
-                say(log, logging.WARNING, "saved node report ignored", file=path, error=error)
+                log_event(log, logging.WARNING, "saved node report ignored", file=path, error=error)
 
     def _report_path(self, node: str) -> Path:
         """Return the path of a node's report. The name is hashed so that it is never interpreted as a path."""
@@ -306,18 +308,18 @@ class LedgerJournal:
 
     def __init__(self, store: AccountantStore) -> None:
         self._store = store
-        self._guard = threading.RLock()  # reentrant because `write_differences` calls `write`
+        self._guard = threading.RLock()  # reentrant because `sync_reservations` calls `write`
         self._batch: _WriteBatch | None = None  # the next batch to write
         self._wakeup = threading.Event()
         # the contents of the journal once all queued entries are written
-        self._expected: dict[str, Reservation] = dict(store.reservations)
+        self._expected: dict[str, Reservation] = dict(store.saved_reservations)
         self._stopping = False
         self._problem = ""
         self._writing_since: float | None = None
         self._worker = Worker("ledger", self._run, self._wakeup.set)
 
     @property
-    def problem(self) -> str:
+    def write_error(self) -> str:
         """The current write error or timeout, or "" if there is none."""
         since = self._writing_since
         slow = since is not None and time.monotonic() - since > SLOW_SECONDS
@@ -338,7 +340,7 @@ class LedgerJournal:
 
         A later entry for a pod replaces an earlier one. All entries of a batch share one future.
 
-        wake: False defers the write until `wake` is called, so that more entries can join the batch.
+        wake: False defers the write until `wake_writer` is called, so that more entries can join the batch.
         """
         with self._guard:
             if self._stopping:
@@ -355,14 +357,14 @@ class LedgerJournal:
                 batch.done.set_running_or_notify_cancel()  # a caller that disconnects must not cancel the write
             batch.entries.update(entries)
         if wake:
-            self.wake()
+            self.wake_writer()
         return batch.done
 
-    def wake(self) -> None:
+    def wake_writer(self) -> None:
         """Start writing all queued entries."""
         self._wakeup.set()
 
-    def write_differences(self, reservations: Mapping[str, Reservation]) -> Future[None] | None:
+    def sync_reservations(self, reservations: Mapping[str, Reservation]) -> Future[None] | None:
         """Queue the entries needed to sync the journal with these reservations. Return None if it is already in sync."""
         with self._guard:
             changed: dict[str, Reservation | None] = {
@@ -375,12 +377,12 @@ class LedgerJournal:
         while (batch := self._wait_for_next_batch()) is not None:
             self._writing_since = time.monotonic()
             try:
-                self._store.save(batch.entries)
+                self._store.save_reservations(batch.entries)
             except Exception as error:  # noqa: BLE001 - waiting reviews must be notified of any failure
                 with self._guard:
                     self._expected = dict(
-                        self._store.reservations
-                    )  # the next `write_differences` adds the lost entries
+                        self._store.saved_reservations
+                    )  # the next `sync_reservations` adds the lost entries
                 self._record_write_error(str(error))
                 batch.done.set_exception(error)
             else:
@@ -390,7 +392,7 @@ class LedgerJournal:
 
     def _record_write_error(self, problem: str) -> None:
         if problem and not self._problem:
-            say(log, logging.ERROR, "reservations cannot be stored, so no pod may grow", error=problem)
+            log_event(log, logging.ERROR, "reservations cannot be stored, so no pod may grow", error=problem)
         elif self._problem and not problem:
             log.info("reservations are stored again")
         self._problem = problem
@@ -398,8 +400,8 @@ class LedgerJournal:
     def _retry_after_write_error(self) -> None:
         """Try to recover from a write error by rewriting the journal."""
         with contextlib.suppress(StoreError):
-            self._store.repair()
-            self._store.rewrite()
+            self._store.restore_journal_if_missing()
+            self._store.rewrite_journal()
             self._record_write_error("")
 
     def _wait_for_next_batch(self) -> _WriteBatch | None:

@@ -16,7 +16,7 @@ from http import HTTPStatus
 
 from agent.accountant.forwarding import REVIEW_PATH, WAIT_SECONDS, Forward
 from agent.accountant.metrics import LEDGER_WRITE, NOT_A_RESIZE, REVIEW_SECONDS, REVIEWS, STANDBY, UNREADABLE, UNREADY
-from agent.accountant.questions import StandbyError
+from agent.accountant.queries import StandbyError
 from agent.accountant.service import AccountantService, ReviewResult
 from agent.accountant.store import SLOW_SECONDS, StoreError
 from agent.formats.admission_review import (
@@ -29,11 +29,11 @@ from agent.formats.admission_review import (
     encode_answer,
     reviewed_pods,
 )
-from agent.log import say
+from agent.log import log_event
 from agent.queues.accounting.resize_check import Unready
 from agent.queues.rules.resize_admission import ResizeReason
 from agent.serve.connections import WEBHOOK
-from agent.serve.http import Limits
+from agent.serve.http import HTTPLimits
 from agent.serve.routes import AsyncPostRoute, Request, Response
 from agent.serve.series import Counters
 
@@ -49,7 +49,7 @@ LEADER_ONLY_REASONS = frozenset({ResizeReason.FITS, ResizeReason.REJECTED, Resiz
 
 # The API server opens one connection per concurrent review and closes idle ones after 90 seconds (Go's transport), so
 # the idle timeout here is longer. The body timeout is short enough to respond before the API server gives up.
-WEBHOOK_LIMITS = Limits(connections=WEBHOOK, idle_seconds=120.0, body_seconds=3.0, large_bodies=16)
+WEBHOOK_LIMITS = HTTPLimits(connections=WEBHOOK, idle_seconds=120.0, body_seconds=3.0, large_bodies=16)
 
 
 class ResizeWebhook:
@@ -77,13 +77,13 @@ class ResizeWebhook:
         self._counters = counters
         self._fail_open = fail_open
         self._standby = standby
-        self._commits = _LedgerWriteWaiter(service.commit)
+        self._commits = _LedgerWriteWaiter(service.start_ledger_write)
 
-    def post_route(self) -> AsyncPostRoute:
+    def build_post_route(self) -> AsyncPostRoute:
         """Return the POST handler to register under PATH."""
-        return AsyncPostRoute(self.answer, MAX_BYTES)
+        return AsyncPostRoute(self.handle_review, MAX_BYTES)
 
-    async def answer(self, request: Request) -> Response:
+    async def handle_review(self, request: Request) -> Response:
         """Handle one AdmissionReview. An undecodable body gets HTTP 400, because a response needs the review's UID."""
         begin = time.perf_counter()
         try:
@@ -125,7 +125,9 @@ class ResizeWebhook:
         why = self._standby()
         unknown = self._known_pods_only and not self._service.is_pod_known(old)
         try:
-            verdict, durable = self._service.begin_resize(old, new, reserve=not (review.dry_run or why or unknown))
+            verdict, durable = self._service.begin_resize_review(
+                old, new, reserve=not (review.dry_run or why or unknown)
+            )
             if durable is not None:
                 async with asyncio.timeout(SLOW_SECONDS):
                     await self._commits.wait(durable)
@@ -162,7 +164,7 @@ class ResizeWebhook:
     def _log_rejection(self, review: AdmissionRequest, answer: AdmissionAnswer, reason: str) -> None:
         """Log a rejected resize. Ledger write errors are skipped, because the journal already logs them."""
         if not answer.allowed and reason != LEDGER_WRITE:
-            say(
+            log_event(
                 log,
                 logging.INFO,
                 "resize rejected",
@@ -206,7 +208,7 @@ class ReviewForwarder:
         self._forward = forward
         self.threads = ThreadPoolExecutor(_FORWARDING_THREADS, "forward-reviews")
 
-    async def review(self, request: Request) -> Response | None:
+    async def send_to_leader(self, request: Request) -> Response | None:
         """Forward a review, and return the leader's response or None if this replica has become the leader."""
         arguments = replace(request, path=REVIEW_PATH), time.monotonic() + WAIT_SECONDS, WAIT_SECONDS
         try:

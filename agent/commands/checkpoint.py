@@ -10,12 +10,12 @@ from typing import Any
 
 import click
 
-from agent.commands.found_agent import find_config
+from agent.commands.agent_discovery import find_config
 from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
 from agent.commands.migrate import migrate_command
-from agent.commands.options import config_options, parse_flags
-from agent.commands.state_files import read_file, read_state
+from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.state_files import read_state, read_state_file
 from agent.config.load import load
 from agent.daemon.rules import build_local_rules
 from agent.errors import BadInputError
@@ -122,12 +122,14 @@ def _expand_directories(paths: tuple[Path, ...]) -> Iterator[Path]:
 
 
 def _read_checkpoint(path: Path, manager: str | None) -> CheckpointView:
-    data = read_file(path)
+    data = read_state_file(path)
     return view(manager or guess_manager(path.name, data), data)
 
 
 def _check_checkpoint_consistency(directory: Path) -> tuple[str, ...]:
-    files = {name: read_file(directory / name) for name in (CPU_FILE, MEMORY_FILE) if (directory / name).is_file()}
+    files = {
+        name: read_state_file(directory / name) for name in (CPU_FILE, MEMORY_FILE) if (directory / name).is_file()
+    }
     try:
         return read_files(files, accept_unverified=True).notes
     except CheckpointError:
@@ -144,7 +146,7 @@ def _check_checkpoint_consistency(directory: Path) -> tuple[str, ...]:
     help="Read the machine topology from a sysfs capture (directory or archive).",
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
-@config_options
+@add_config_options
 def repair_command(
     plan_only: bool, apply_: bool, root: Path | None, output: str, config: Path | None, flags: tuple[str, ...]
 ) -> int:
@@ -182,7 +184,7 @@ def repair_command(
 
 def _has_config_overrides(flags: tuple[str, ...]) -> bool:
     """Return whether --set changes the configuration. Keys that only locate the agent are ignored."""
-    return not parse_flags(flags).keys() <= _LOCATION_KEYS
+    return not parse_config_overrides(flags).keys() <= _LOCATION_KEYS
 
 
 def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bool) -> Steps | None:
@@ -190,7 +192,7 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
 
     Return None if no running agent uses this state directory.
     """
-    values = load(find_config(config), parse_flags(flags)).config
+    values = load(find_config(config), parse_config_overrides(flags)).config
     directory = Path(values.state.directory).resolve()
     try:
         response = ControlClient(Path(values.control.socket)).call(
@@ -203,7 +205,7 @@ def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bo
 
 
 def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | None, *, apply_: bool) -> Steps:
-    values = load(find_config(config), parse_flags(flags)).config
+    values = load(find_config(config), parse_config_overrides(flags)).config
     rules = build_local_rules(values, root)
     directory = Path(values.state.directory)
     # check for the state file first, because opening a StateStore creates the directory

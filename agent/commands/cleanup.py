@@ -8,18 +8,25 @@ from pathlib import Path
 
 import click
 
-from agent.commands.hand_back import release_node
+from agent.commands.hand_back import unpin_node
 from agent.commands.handover import HANDED_BACK
-from agent.commands.options import config_options, parse_flags
-from agent.commands.release import render_changes
+from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.release import format_release_changes
 from agent.commands.state_files import lock_state, read_state
 from agent.config.load import load
-from agent.daemon.source_settings import apiserver_access, node_name
+from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.errors import AgentError, BadInputError
 from agent.formats.safe_text import visible
 from agent.kube.access import AccessError
-from agent.kube.cleanup import AGENTS, CLEANUP, daemonsets, is_rolled_out, remove_reports, unready_nodes
-from agent.kube.client import Server
+from agent.kube.cleanup import (
+    AGENTS,
+    CLEANUP,
+    find_unready_cleanup_pods,
+    is_rolled_out,
+    list_daemonsets,
+    remove_node_reports,
+)
+from agent.kube.client import HTTPClient
 from agent.model.plurals import format_count
 from agent.model.state import Epoch, State
 from agent.node.state.store import NAME
@@ -57,7 +64,7 @@ def command() -> None:
 
 
 @command.command("node")
-@config_options
+@add_config_options
 def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
     """Unpin all containers on this node, then delete pinfold's state and the reports it published to Kubernetes.
 
@@ -68,36 +75,38 @@ def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
     Example:
       pinfold cleanup node
     """
-    values = load(config, parse_flags(flags)).config
-    server, directory = Server(apiserver_access(values)), Path(values.state.directory)
+    values = load(config, parse_config_overrides(flags)).config
+    server, directory = HTTPClient(resolve_apiserver_connection(values)), Path(values.state.directory)
     _require_uninstalled(server)
     with lock_state(directory, _AGENT_EXIT_SECONDS):
         _require_uninstalled(server)  # pinfold may have been reinstalled during the wait
         state = State(Epoch(0, "0" * 16))
         with suppress(BadInputError):  # without a state, containers are found by their cgroup names
             state = read_state(directory)
-        result = release_node(values, state, apply=True)
-        for line in render_changes(result):
+        result = unpin_node(values, state, apply=True)
+        for line in format_release_changes(result):
             click.echo(line)
         if result["failed"]:
             return 1
         for name in _STATE_FILES:
             (directory / name).unlink(missing_ok=True)
-        for report in remove_reports(server, node_name(values)):
+        for report in remove_node_reports(server, node_name(values)):
             click.echo(f"removed: {visible(report)}")
     click.echo(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
 
 
-def _require_uninstalled(server: Server) -> None:
-    if names := [f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in daemonsets(server, AGENTS)]:
+def _require_uninstalled(server: HTTPClient) -> None:
+    if names := [
+        f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in list_daemonsets(server, AGENTS)
+    ]:
         raise StillInstalledError(f"pinfold is still installed: DaemonSet {', '.join(names)}")
 
 
 @command.command("wait")
 @click.option("-n", "--namespace", required=True, help="The namespace of the cleanup DaemonSets.")
 @click.option("--timeout", type=click.FloatRange(min=0), default=240, show_default=True, help="Timeout in seconds.")
-@config_options
+@add_config_options
 def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
     """Wait until the cleanup DaemonSets have unpinned the containers on all nodes. The exit status is 1 on timeout.
 
@@ -105,11 +114,11 @@ def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, 
     Example:
       pinfold cleanup wait --namespace kube-system
     """
-    server = Server(apiserver_access(load(config, parse_flags(flags)).config))
+    server = HTTPClient(resolve_apiserver_connection(load(config, parse_config_overrides(flags)).config))
     deadline = time.monotonic() + timeout
     while True:
         try:
-            found = [each for each in daemonsets(server, CLEANUP) if each["metadata"]["namespace"] == namespace]
+            found = [each for each in list_daemonsets(server, CLEANUP) if each["metadata"]["namespace"] == namespace]
         except AccessError:  # the new RBAC permissions may not have propagated yet
             if time.monotonic() >= deadline:
                 raise
@@ -127,8 +136,8 @@ def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, 
         time.sleep(_POLL_SECONDS)
 
 
-def _describe_pending_nodes(server: Server, namespace: str) -> str:
-    nodes = [f"{node} ({why})" for node, why in sorted(unready_nodes(server, namespace).items())]
+def _describe_pending_nodes(server: HTTPClient, namespace: str) -> str:
+    nodes = [f"{node} ({why})" for node, why in sorted(find_unready_cleanup_pods(server, namespace).items())]
     if not nodes:
         return f"some nodes have no ready cleanup pod; see `kubectl -n {namespace} events`"
     more = f", and {len(nodes) - _LISTED_NODES} more" if len(nodes) > _LISTED_NODES else ""

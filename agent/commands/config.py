@@ -10,16 +10,16 @@ from typing import Any
 import click
 import yaml
 
-from agent.commands.found_agent import find_config
-from agent.commands.options import config_options, parse_flags, socket_option
-from agent.commands.output import output_option, show
+from agent.commands.agent_discovery import find_config
+from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
+from agent.commands.output import add_output_option, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
-from agent.daemon.node_kubelet import load_with_kubelet_defaults, node_kubelet
+from agent.daemon.node_kubelet import discover_kubelet, load_with_kubelet_defaults
 from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
-from agent.daemon.settings import POD_LEVEL_MANAGERS, manager_config, node_capacity, reserved
+from agent.daemon.settings import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
 from agent.formats.topology_text import format_bytes
@@ -45,9 +45,9 @@ def command() -> None:
 
 
 @command.command("show")
-@config_options
+@add_config_options
 @click.option("--changed", is_flag=True, help="Show only values that differ from the defaults.")
-@output_option()
+@add_output_option()
 def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, output: str) -> int:
     """Show the effective configuration, with the origin of every value.
 
@@ -56,7 +56,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
       pinfold config show --config ./config.yaml
       pinfold config show --changed
     """
-    loaded = load_with_kubelet_defaults(find_config(config), parse_flags(flags))
+    loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
     values = {
         key: (value, _find_value_origin(loaded, key, default=default))
         for key, value, default in flatten_config(loaded.config)
@@ -65,16 +65,19 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
         values = {key: found for key, found in values.items() if found[1] != "default"}
         for key in _list_enabled_sections(loaded.config):
             if not any(other.startswith(f"{key}.") for other in values):
-                values[key] = {}, loaded.origin(key)  # the section is enabled, although all its values are defaults
+                values[key] = (
+                    {},
+                    loaded.find_key_origin(key),
+                )  # the section is enabled, although all its values are defaults
     origins = {key: origin for key, (_, origin) in values.items()}
     whole = {key: value for key, (value, _) in values.items()} if changed else loaded.config.model_dump()
     lines = (f"{key}: {json.dumps(value)}  # {origin}" for key, (value, origin) in values.items())
-    show(output, {"values": whole, "origins": origins}, lines)
+    print_result(output, {"values": whole, "origins": origins}, lines)
     return 0
 
 
 @command.command()
-@config_options
+@add_config_options
 @click.option(
     "--sysroot",
     "root",
@@ -91,7 +94,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     Example:
       pinfold config check --config ./config.yaml
     """
-    loaded = load_with_kubelet_defaults(find_config(config), parse_flags(flags))
+    loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
     found = list(config_errors(loaded.config)) if root is None else []
     for warning in config_warnings(loaded):
         click.echo(f"warning: {warning}", err=True)
@@ -100,7 +103,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     lines: list[str] = []
     with open_sysroot(root if root is not None else Path(loaded.config.node.root)) as directory:
         try:
-            lines += summary_lines(loaded, directory)
+            lines += describe_config_effects(loaded, directory)
         except AgentError as error:
             found.insert(0, error)
     for fault in found[1:]:
@@ -113,7 +116,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
 
 
 @command.command("kubelet")
-@config_options
+@add_config_options
 def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
     """Show the effective settings of this node's kubelet that pinfold uses, and where they were found.
 
@@ -123,10 +126,10 @@ def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
     Example:
       pinfold config kubelet
     """
-    kubelet = node_kubelet(load(find_config(config), parse_flags(flags)).config)
+    kubelet = discover_kubelet(load(find_config(config), parse_config_overrides(flags)).config)
     if (settings := kubelet.settings) is None:
         raise ConfigError(f"the kubelet's settings were not found: {kubelet.problem}", hint=SETTINGS_HINT)
-    runtime = {"containerRuntimeEndpoint": kubelet.runtime} if kubelet.runtime else {}
+    runtime = {"containerRuntimeEndpoint": kubelet.runtime_endpoint} if kubelet.runtime_endpoint else {}
     head = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
     click.echo(f"# {visible(str(kubelet))}")
     click.echo(yaml.safe_dump({**head, **settings.values, **settings.node, **runtime}, sort_keys=False), nl=False)
@@ -134,7 +137,7 @@ def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
 
 
 @command.command()
-@socket_option
+@add_socket_option
 def reload(socket: Path) -> int:
     """Make the running agent reload its configuration files.
 
@@ -153,7 +156,7 @@ def reload(socket: Path) -> int:
     return 0
 
 
-def summary_lines(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
+def describe_config_effects(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
     """Yield lines that describe the effect of the configuration on a machine.
 
     directory: the machine's root directory.
@@ -171,18 +174,18 @@ def summary_lines(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
     if managers.cpu is not None:
         exclusive = managers.cpu.allocatable or "none"
         yield f"CPUs: online {machine.topology.all}, reserved {managers.cpu.reserved}, exclusive {exclusive}"
-        if managers.isolated:
-            yield f"isolated CPUs, only for exclusive use: {managers.isolated}; shared pool: {managers.cpu.managed}"
+        if managers.online_isolated_cpus:
+            yield f"isolated CPUs, only for exclusive use: {managers.online_isolated_cpus}; shared pool: {managers.cpu.managed}"
         if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
             yield from _warn_if_smt_siblings_adjacent(machine.topology)
         if managers.gates.pod_level_resource_managers:
-            origin = loaded.origin(f"featureGates.{POD_LEVEL_MANAGERS}")
+            origin = loaded.find_key_origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
             yield f"pod-level resource managers (KEP-5526): on ({where})"
             yield _describe_pod_level_scope(managers)
         else:
             yield "pod-level resource managers: off, pods with .spec.resources get no exclusive CPUs or memory"
-    for resource, amount in sorted(reserved(machine, loaded.config).items()):
+    for resource, amount in sorted(compute_reserved_resources(machine, loaded.config).items()):
         whole = capacity.capacity.get(resource)
         memory = resource == MEMORY or is_hugepages(resource)
         shown = (format_bytes(each.value()) if memory else str(each) for each in (amount, whole or ZERO))
@@ -233,4 +236,4 @@ def _list_enabled_sections(section: Section, prefix: str = "") -> Iterator[str]:
 
 def _find_value_origin(loaded: LoadedConfig, key: str, *, default: bool) -> str:
     """Return where a configuration value was set, or "default" if no file or flag sets it."""
-    return "default" if default and key not in loaded.origins else loaded.origin(key)
+    return "default" if default and key not in loaded.origins else loaded.find_key_origin(key)

@@ -18,7 +18,7 @@ from typing import Any
 import click
 import yaml
 
-from agent.commands.run_directory import writable_hierarchy
+from agent.commands.run_directory import find_writable_cgroup_hierarchy
 from agent.commands.status import format_numa_table, format_pod_table
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
@@ -27,7 +27,7 @@ from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from agent.serve.control_client import ControlClient
-from agent.serve.podresources_client import cpu_set, query
+from agent.serve.podresources_client import parse_cpu_ids, query
 
 WAIT_SECONDS = 120.0  # timeout of one step; on an idle machine the whole demo takes a few seconds
 PROGRESS_SECONDS = 5.0  # interval of progress messages during a slow step
@@ -105,7 +105,7 @@ def _run_demo_on_local_machine(directory: Path) -> None:
     machine = policy_machine(read_topology(Path("/")))
     cpus = machine.topology.all
     reserved = CPUSet.of([next(iter(cpus))])
-    hierarchy = writable_hierarchy(f"pinfold-demo-probe-{os.getpid()}")
+    hierarchy = find_writable_cgroup_hierarchy(f"pinfold-demo-probe-{os.getpid()}")
     parent = PurePosixPath(f"pinfold-demo-{os.getpid()}")
     click.echo(f"This machine: {format_count(len(cpus), 'CPU')}, with {format_cpus(reserved)} reserved for the system")
     if hierarchy is None:
@@ -311,6 +311,8 @@ def _wait_for_status(
 def _format_podresources_list(directory: Path) -> Iterator[str]:
     """Call List on the PodResources API, and yield a line with the exclusive CPUs of each pod."""
     for pod in query(directory / "pod-resources" / "kubelet.sock", None, WAIT_SECONDS).found:
-        parts = [f"pod-level {format_cpus(cpu_set(pod.cpu_ids))}"] if pod.cpu_ids else []
-        parts += [f"{each.name} on {format_cpus(cpu_set(each.cpu_ids))}" for each in pod.containers if each.cpu_ids]
+        parts = [f"pod-level {format_cpus(parse_cpu_ids(pod.cpu_ids))}"] if pod.cpu_ids else []
+        parts += [
+            f"{each.name} on {format_cpus(parse_cpu_ids(each.cpu_ids))}" for each in pod.containers if each.cpu_ids
+        ]
         yield f"{pod.namespace}/{pod.name}: {'; '.join(parts) or 'no exclusive CPUs'}"

@@ -16,7 +16,7 @@ _SECTION_ORDER = ("", "guides", "concepts", "reference")  # other directories fo
 _DATA_FORMATS = {".json": "JSON", ".yaml": "YAML"}
 
 
-def manual_directory() -> Path:
+def find_manual_directory() -> Path:
     """Return the directory of the manual: agent/docs in a wheel (see hatch_build.py), docs/ in a checkout.
 
     Raises AgentError if the manual is missing.
@@ -35,7 +35,7 @@ def find_pages(directory: Path) -> dict[str, Path]:
 
 
 def _complete_page_name(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
-    return [name for name in find_pages(manual_directory()) if name.startswith(prefix)]
+    return [name for name in find_pages(find_manual_directory()) if name.startswith(prefix)]
 
 
 @click.command()
@@ -54,7 +54,7 @@ def command(page: str | None, path_only: bool) -> int:
       pinfold docs config.schema.json > config.schema.json
       pinfold docs --path
     """
-    directory = manual_directory()
+    directory = find_manual_directory()
     pages = find_pages(directory)
     if page is None:
         click.echo(directory if path_only else "\n".join(_format_page_index(directory, pages)))

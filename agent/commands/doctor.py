@@ -10,16 +10,21 @@ from pathlib import Path
 
 import click
 
-from agent.commands.found_agent import find_config
-from agent.commands.options import config_options, parse_flags
-from agent.commands.output import output_option, show
+from agent.commands.agent_discovery import find_config
+from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.output import add_output_option, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
-from agent.daemon.backends import group_path, systemd
-from agent.daemon.kubelet_policy import KubeletConflictError, kubelet_policy
+from agent.daemon.backends import parse_parent_cgroup_path, probe_systemd
+from agent.daemon.kubelet_policy import KubeletConflictError, detect_kubelet_policy
 from agent.daemon.kubelet_reservation import check_kubelet_reservation
-from agent.daemon.node_kubelet import inherits_kubelet_settings, kubelet_defaults, kubelet_warnings, node_kubelet
+from agent.daemon.node_kubelet import (
+    apply_kubelet_defaults,
+    discover_kubelet,
+    inherits_kubelet_settings,
+    kubelet_warnings,
+)
 from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
 from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
@@ -31,7 +36,7 @@ from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.node import doctor as doctor_checks
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
@@ -46,8 +51,8 @@ _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILU
 
 
 @click.command()
-@config_options
-@output_option()
+@add_config_options
+@add_output_option()
 def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
     """Check whether pinfold can run on this node, and diagnose problems.
 
@@ -59,9 +64,9 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
       pinfold doctor
       pinfold doctor --config ./config.yaml -o json
     """
-    findings = list(run_checks(load(find_config(config), parse_flags(flags)).config))
+    findings = list(run_checks(load(find_config(config), parse_config_overrides(flags)).config))
     shown = [{"check": each.check, "level": str(each.level), "text": each.text, "hint": each.hint} for each in findings]
-    show(output, {"ok": has_no_failures(findings), "findings": shown}, format_check_results(findings))
+    print_result(output, {"ok": has_no_failures(findings), "findings": shown}, format_check_results(findings))
     return 0 if has_no_failures(findings) else 1
 
 
@@ -84,24 +89,30 @@ def format_check_results(findings: Sequence[CheckResult]) -> Iterator[str]:
 
 def run_checks(config: Config) -> Iterator[CheckResult]:
     """Run all checks, in the order in which their problems should be fixed."""
-    root, kubelet = Path(config.node.root), node_kubelet(config)
-    yield from doctor_checks.kernel(root)
+    root, kubelet = Path(config.node.root), discover_kubelet(config)
+    yield from doctor_checks.check_kernel_version(root)
     yield from _check_machine_topology(config, root, kubelet)
     section = config.enforcement
-    if section.traits.enforces:
-        yield from doctor_checks.cgroups(Path(section.cgroupRoot), group_path(section.parent))
+    if section.backend_traits.enforces_allocations:
+        yield from doctor_checks.check_cgroup_hierarchy(
+            Path(section.cgroupRoot), parse_parent_cgroup_path(section.parent)
+        )
         yield from _check_systemd_units(section)
-        yield from doctor_checks.runtime(section.runtimeEndpoint, kubelet.runtime or kubelet.socket)
+        yield from doctor_checks.check_container_runtime(
+            section.runtimeEndpoint, kubelet.runtime_endpoint or kubelet.socket
+        )
         yield from _check_nri(config)
         yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
         yield _diagnose_pod_source(name, fault, kubelet)
-    yield from doctor_checks.services(root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else [])
+    yield from doctor_checks.check_conflicting_services(
+        root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else []
+    )
     yield from doctor_checks.check_unit_enabled(root)
     yield from _check_running_agent(config)
     state = Path(config.state.directory)
-    yield from doctor_checks.clock(root, time.time(), [state / NAME])
-    yield from doctor_checks.directories(
+    yield from doctor_checks.check_system_clock(root, time.time(), [state / NAME])
+    yield from doctor_checks.check_writable_directories(
         {
             "state.directory": state,
             "podResources.socket": Path(config.podResources.socket).parent,
@@ -115,7 +126,7 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     if not kubelet.is_present and not inherits_kubelet_settings(config):
         yield CheckResult("kubelet", Severity.OK, "no kubelet found, and no pod source requires one")
         return
-    policy, observes = kubelet_policy(kubelet), config.enforcement.onKubeletPolicy == "observe"
+    policy, observes = detect_kubelet_policy(kubelet), config.enforcement.onKubeletPolicy == "observe"
     found = list(policy.conflicts())
     for conflict in found:
         if observes:
@@ -137,7 +148,7 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
         return
     if not found:
         yield CheckResult("kubelet", Severity.OK, f"the kubelet's CPU and memory managers do not pin pods ({kubelet})")
-    for warning in kubelet_warnings(kubelet_defaults(config, kubelet), kubelet):
+    for warning in kubelet_warnings(apply_kubelet_defaults(config, kubelet), kubelet):
         yield CheckResult("kubelet", Severity.WARNING, warning)
 
 
@@ -155,10 +166,10 @@ def _check_nri(config: Config) -> Iterator[CheckResult]:
 
 def _check_systemd_units(section: EnforcementSection) -> Iterator[CheckResult]:
     try:
-        hierarchy = detect(Path(section.cgroupRoot))
+        hierarchy = detect_hierarchy(Path(section.cgroupRoot))
     except AgentError:
         return  # already reported by the cgroup check
-    yield from doctor_checks.units(systemd(section, hierarchy))
+    yield from doctor_checks.check_systemd_integration(probe_systemd(section, hierarchy))
 
 
 def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
@@ -185,9 +196,9 @@ def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Ite
         text = "cpuManagerPolicy is none: nothing is pinned"
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")
         return
-    yield from doctor_checks.reserved_cpus(machine.topology, managers.cpu.reserved)
+    yield from doctor_checks.check_reserved_cpus(machine.topology, managers.cpu.reserved)
     if (
-        config.enforcement.traits.enforces
+        config.enforcement.backend_traits.enforces_allocations
         and (problem := check_kubelet_reservation(config, managers, kubelet)) is not None
     ):
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
@@ -202,25 +213,27 @@ def _check_running_agent(config: Config) -> Iterator[CheckResult]:
         # if there is neither a socket nor a state file, no agent has ever run here
         if os.path.lexists(config.control.socket) or os.path.lexists(Path(config.state.directory, NAME)):
             yield CheckResult("containers", Severity.WARNING, f"not checked: {error}", error.hint)
-        elif not section.traits.enforces:
+        elif not section.backend_traits.enforces_allocations:
             yield CheckResult("containers", Severity.WARNING, "enforcement.backend is none: no container is pinned")
         return
-    yield from doctor_checks.containers(status)
+    yield from doctor_checks.check_container_enforcement(status)
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
-    if section.traits.enforces and (non_exclusive := shared | reserved):
-        plain = group_path(section.parent)
+    if section.backend_traits.enforces_allocations and (non_exclusive := shared | reserved):
+        plain = parse_parent_cgroup_path(section.parent)
         owners = [plain, exec_slice(plain)]
         with suppress(AgentError):  # already reported by the cgroup check
             uids = [pod["uid"] for pod in status["pods"]]
-            top = locate_kubepods(detect(Path(section.cgroupRoot)), section.kubeletCgroupRoot, uids)
+            top = locate_kubepods(detect_hierarchy(Path(section.cgroupRoot)), section.kubeletCgroupRoot, uids)
             owners += [top.path] if top is not None else []
-        yield from doctor_checks.host_processes(Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive)
+        yield from doctor_checks.check_host_processes(
+            Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive
+        )
 
 
 def _diagnose_pod_source(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if fault is None:
         return CheckResult("source", Severity.OK, f"sources.{name} is reachable")
-    if name in ("kubelet", "pods") and not kubelet.runs and not isinstance(fault, StatusError):
+    if name in ("kubelet", "pods") and not kubelet.is_running and not isinstance(fault, StatusError):
         text = f"{name}: the kubelet is not running; pinfold will wait for it ({fault})"
         return CheckResult("source", Severity.WARNING, text, fault.hint)
     address = kubelet.settings.node.get("address", "") if kubelet.settings is not None else ""

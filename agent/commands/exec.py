@@ -11,11 +11,11 @@ from pathlib import Path
 
 import click
 
-from agent.commands.options import socket_option
+from agent.commands.options import add_socket_option
 from agent.errors import AgentError
 from agent.node.exec_process import ExitStatus, run_in_cgroups
 from agent.node.machine.processes import Process
-from agent.policy.pods.host_workloads import container_engine
+from agent.policy.pods.host_workloads import detect_container_engine
 from agent.serve.control_client import (
     FINISHED,
     PREPARE,
@@ -35,7 +35,7 @@ RETRY_SECONDS = 0.5
 @click.argument("pod")
 @click.argument("container")
 @click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED)
-@socket_option
+@add_socket_option
 @click.option("-v", "--verbose", is_flag=True, help="Print the command's CPUs and memory nodes to standard error.")
 def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbose: bool) -> int:
     """Run CMD as a container of a manifest pod, with that container's CPUs, memory nodes and limits.
@@ -53,14 +53,14 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
     argv = cmd[1:] if cmd[0] == "--" else cmd  # click keeps "--" because option parsing stops at POD
     if not argv:
         raise click.UsageError("no command given after --")
-    if engine := container_engine(argv):
+    if engine := detect_container_engine(argv):
         click.echo(f"pinfold: warning: only the {engine} client is pinned, not its container", err=True)
         click.echo("         hint:  run `pinfold pin --container NAME` and use the option that it prints", err=True)
     client = ControlClient(socket)
     granted: list[ExecGrant] = []
 
     def request_container_cgroups(pid: int) -> Sequence[Path]:
-        request = ExecRequest(pod, container, pid, Process.of(pid).started)
+        request = ExecRequest(pod, container, pid, Process.from_pid(pid).started)
         granted.append(ExecGrant.decode(client.call(PREPARE, request.encode())))
         if verbose:
             _print_allocation(request, granted[0])

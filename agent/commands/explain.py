@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
+from agent.commands.agent_discovery import find_config
 from agent.commands.explain_interference import add_interference_findings
-from agent.commands.found_agent import find_config
-from agent.commands.options import config_options, namespace_option, parse_flags, socket_option
-from agent.commands.output import output_option, show
-from agent.commands.pods import MAX_FILE_BYTES, files_option, is_file_argument, read_files
+from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
+from agent.commands.output import add_output_option, print_result
+from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
 from agent.commands.state_files import read_state
 from agent.config.load import load
 from agent.config.schema import Config
@@ -23,7 +23,13 @@ from agent.errors import AgentError
 from agent.formats.documents import MAX_BYTES
 from agent.formats.explanation import explain_each
 from agent.formats.pod_names import full_names
-from agent.formats.pod_templates import NoPodError, PodTemplate, Templates, decode_templates, describe_skipped
+from agent.formats.pod_templates import (
+    DecodedTemplateFile,
+    NoPodError,
+    PodTemplate,
+    decode_templates,
+    describe_skipped_objects,
+)
 from agent.formats.table import Tone, toned
 from agent.model.plurals import format_count
 from agent.model.state import Epoch, State
@@ -53,8 +59,8 @@ class _OfflineNodeSnapshot:
 
 @click.command()
 @click.argument("pods", nargs=-1, metavar="[POD]...")
-@namespace_option
-@files_option
+@add_namespace_option
+@add_filename_option
 @click.option(
     "--lint", is_flag=True, help="Only check the manifests for mistakes. This does not require an agent or a node."
 )
@@ -67,15 +73,15 @@ class _OfflineNodeSnapshot:
     type=click.Path(path_type=Path),
     help="Read the machine topology from a sysfs capture (directory or archive).",
 )
-@config_options
+@add_config_options
 @click.option(
     "--state",
     "state_path",
     type=click.Path(path_type=Path),
     help="State file with the existing allocations.  [default: an empty node]",
 )
-@output_option()
-@socket_option
+@add_output_option()
+@add_socket_option
 def command(
     pods: tuple[str, ...],
     namespace: str | None,
@@ -118,7 +124,7 @@ def command(
     else:
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
         results = list(_explain_via_agent(socket, subjects, namespace))
-    show(
+    print_result(
         output,
         [result["json"] for result in results],
         ("\n\n".join(_colour_verdict(result["text"]) for result in results),),
@@ -135,10 +141,12 @@ def _colour_verdict(text: str) -> str:
 
 def _read_manifest_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
     """Read all POD arguments and -f options as manifest files."""
-    return read_files([*map(Path, pods), *files])
+    return read_manifest_files([*map(Path, pods), *files])
 
 
-def _decode_manifest_files(files: Mapping[str, bytes], gates: FeatureGates | None = None) -> dict[str, Templates]:
+def _decode_manifest_files(
+    files: Mapping[str, bytes], gates: FeatureGates | None = None
+) -> dict[str, DecodedTemplateFile]:
     """Decode the manifests, print a note about skipped objects, and return the files that contain pods.
 
     Raises BadInputError if a file is invalid or none contains a pod.
@@ -146,9 +154,9 @@ def _decode_manifest_files(files: Mapping[str, bytes], gates: FeatureGates | Non
     found = {name: decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES) for name, data in files.items()}
     skipped = [each for file in found.values() for each in file.skipped]
     if files and not any(each.templates for each in found.values()):
-        raise NoPodError(", ".join(files), describe_skipped(skipped) if skipped else "")
+        raise NoPodError(", ".join(files), describe_skipped_objects(skipped) if skipped else "")
     if skipped:
-        click.echo(f"note: {describe_skipped(skipped)}", err=True)
+        click.echo(f"note: {describe_skipped_objects(skipped)}", err=True)
     return {name: each for name, each in found.items() if each.templates}
 
 
@@ -157,7 +165,7 @@ def _explain_via_agent(
 ) -> Iterator[Mapping[str, Any]]:
     """Yield the agent's results for the files and pod names, in argument order."""
     client = ControlClient(socket)
-    files = {each: dict(read_files([each])) for each in dict.fromkeys(subjects) if isinstance(each, Path)}
+    files = {each: dict(read_manifest_files([each])) for each in dict.fromkeys(subjects) if isinstance(each, Path)}
     found = _decode_manifest_files({name: data for each in files.values() for name, data in each.items()})
     for subject in subjects:
         if isinstance(subject, Path):
@@ -171,7 +179,7 @@ def _explain_via_agent(
 
 
 def _explain_manifest_file(
-    client: ControlClient, socket: Path, name: str, found: Templates
+    client: ControlClient, socket: Path, name: str, found: DecodedTemplateFile
 ) -> Sequence[Mapping[str, Any]]:
     """Return the agent's explanation of each pod in a manifest file.
 
@@ -206,13 +214,13 @@ def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
 
     This node's configuration is ignored, because the manifest may be meant for another node.
     """
-    return load(path, parse_flags(flags)).config if path is not None or flags else Config()
+    return load(path, parse_config_overrides(flags)).config if path is not None or flags else Config()
 
 
 def _load_offline_node_snapshot(
     root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None
 ) -> _OfflineNodeSnapshot:
-    config = load_with_kubelet_defaults(config_path, parse_flags(flags)).config
+    config = load_with_kubelet_defaults(config_path, parse_config_overrides(flags)).config
     with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
         hugepages = read_free_hugepages(config, directory)
@@ -242,7 +250,7 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
         for file, found in _decode_manifest_files(files, gates).items()
         for each in found.templates
     ]
-    show(
+    print_result(
         output,
         [_encode_lint_result(*pod) for pod in pods],
         ("\n\n".join("\n".join(_format_lint_result(*pod)) for pod in pods),),
@@ -254,7 +262,7 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
 def _collect_lint_findings(
     template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None
 ) -> tuple[LintFinding, ...]:
-    return (*template.desired.findings, *template.locate(lint_pod(template.desired.pod, gates, scope)))
+    return (*template.desired.findings, *template.prefix_finding_paths(lint_pod(template.desired.pod, gates, scope)))
 
 
 def _format_lint_result(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:

@@ -14,13 +14,31 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from agent.errors import AgentError, BadInputError
-from agent.formats.interference import finding_lines
+from agent.formats.interference import render_finding
 from agent.model.cpuset import CPUSet, union
-from agent.node.cgroups.hierarchy import Hierarchy, detect
-from agent.node.cgroups.usage import read_memory_by_node, read_times
-from agent.node.machine.activity import is_virtual, read_cgroup, read_cpu_times, read_interrupts, read_threads
-from agent.policy.cgroups.causes import Activity, MachineSamples, Victim, busy_threads, find_causes
-from agent.policy.cgroups.interference import MeasurementHistory, MeasurementTarget, Sample, advance, sum_cpu_times
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.cgroups.usage import read_cpu_counters, read_memory_by_node
+from agent.node.machine.activity import (
+    is_virtual_machine,
+    read_cpu_times,
+    read_interrupts,
+    read_process_cgroup,
+    read_threads,
+)
+from agent.policy.cgroups.causes import (
+    ActivitySnapshot,
+    DiagnosedWorkload,
+    MachineSamples,
+    find_busy_threads,
+    find_interference_sources,
+)
+from agent.policy.cgroups.interference import (
+    CounterSample,
+    MeasurementHistory,
+    MeasurementTarget,
+    add_sample,
+    sum_cpu_times,
+)
 from agent.serve.control_client import ControlClient
 
 _SAMPLE_SECONDS = 1.0
@@ -34,12 +52,12 @@ def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded
         site = client.call("interference", {"pod": result["json"]["pod"]})
     except BadInputError:  # an older agent does not support this request
         return result
-    findings = investigate(site)
-    lines = [result["text"], *(line for each in findings for line in finding_lines(each))]
+    findings = diagnose_interference(site)
+    lines = [result["text"], *(line for each in findings for line in render_finding(each))]
     return {**result, "text": "\n".join(lines), "json": {**result["json"], "interference": findings}}
 
 
-def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
+def diagnose_interference(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
     """Return the measured interference and its causes for each container or pod that has exclusive CPUs.
 
     In each result, `causes` is None if the search for causes was skipped.
@@ -65,43 +83,45 @@ def _find_interference_causes(
     site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float], None]
 ) -> Mapping[str, Encoded]:
     """Sample CPU activity twice, and return the causes of interference by container name. Raises CgroupError."""
-    root, hierarchy = Path(site["root"]), detect(Path(site["cgroupRoot"]))
+    root, hierarchy = Path(site["root"]), detect_hierarchy(Path(site["cgroupRoot"]))
     subjects = {
         name: MeasurementTarget(CPUSet.parse(each["reading"]["cpus"]), PurePosixPath(each["cgroup"]))
         for name, each in owners.items()
     }
     tracks = {name: MeasurementHistory(subject) for name, subject in subjects.items()}
-    pids = {name: set(hierarchy.processes(subject.group)) for name, subject in subjects.items()}
-    virtual = is_virtual(root)
+    pids = {name: set(hierarchy.list_pids(subject.group)) for name, subject in subjects.items()}
+    virtual = is_virtual_machine(root)
 
-    def sample_cpu_activity() -> Activity:
+    def sample_cpu_activity() -> ActivitySnapshot:
         now, times = time.monotonic(), read_cpu_times(root, virtual=virtual)
         for name, subject in subjects.items():
-            if (own := read_times(hierarchy, subject.group)) is not None:
-                tracks[name] = advance(tracks[name], Sample(now, own, sum_cpu_times(times, subject.cpus)))
+            if (own := read_cpu_counters(hierarchy, subject.group)) is not None:
+                tracks[name] = add_sample(tracks[name], CounterSample(now, own, sum_cpu_times(times, subject.cpus)))
         threads = {tid: each for tid, each in read_threads(root).items() if each.pid != os.getpid()}
-        return Activity(now, times, threads, read_interrupts(root))
+        return ActivitySnapshot(now, times, threads, read_interrupts(root))
 
     siblings = {name: CPUSet.parse(each["siblings"]) for name, each in owners.items()}
     with _avoid_measured_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
         before = sample_cpu_activity()
         wait(_SAMPLE_SECONDS)
         after = sample_cpu_activity()
-    cgroups = {pid: read_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in busy_threads(before, after)}}
+    cgroups = {
+        pid: read_process_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in find_busy_threads(before, after)}
+    }
     containers = dict(_list_container_pids(hierarchy, site["containers"]))
     scene = MachineSamples(before, after, containers, cgroups, hierarchy.version, site["isolated"])
     found = {}
     for name, subject in subjects.items():
         memory = read_memory_by_node(hierarchy, subject.group)
-        victim = Victim(
+        victim = DiagnosedWorkload(
             subject.cpus,
-            pids[name].union(hierarchy.processes(subject.group)),
+            pids[name].union(hierarchy.list_pids(subject.group)),
             siblings[name],
             list(CPUSet.parse(owners[name]["nodes"])),
             memory or {},
-            tracks[name].reading().shares.others,
+            tracks[name].summarize().shares.others,
         )
-        causes = [asdict(each) for each in find_causes(scene, victim)]
+        causes = [asdict(each) for each in find_interference_sources(scene, victim)]
         found[name] = {"causes": causes, "notChecked": _list_skipped_checks(root, after, has_memory=memory is not None)}
     return found
 
@@ -124,10 +144,10 @@ def _list_container_pids(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iter
     """
     for group, name in names.items():
         with suppress(AgentError):  # the container has exited
-            yield from ((pid, name) for pid in hierarchy.processes(PurePosixPath(group)))
+            yield from ((pid, name) for pid in hierarchy.list_pids(PurePosixPath(group)))
 
 
-def _list_skipped_checks(root: Path, activity: Activity, *, has_memory: bool) -> Sequence[str]:
+def _list_skipped_checks(root: Path, activity: ActivitySnapshot, *, has_memory: bool) -> Sequence[str]:
     """Return the interference checks that had to be skipped, each with the reason."""
     gaps = []
     if not any(each.is_kernel for each in activity.threads.values()):

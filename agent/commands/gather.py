@@ -20,8 +20,8 @@ import click
 from click.core import ParameterSource
 
 from agent import __version__
-from agent.commands.found_agent import find_config
-from agent.commands.options import config_options, parse_flags, socket_option
+from agent.commands.agent_discovery import find_config
+from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.errors import AgentError
@@ -29,12 +29,12 @@ from agent.formats.redaction import Redaction
 from agent.formats.state import MAX_BYTES as MAX_STATE_BYTES
 from agent.formats.state import decode, encode
 from agent.formats.topology_json import render_json
-from agent.node.machine.capture import capture
+from agent.node.machine.capture import capture_topology_files
 from agent.node.machine.topology import read_topology
 from agent.node.state.decision_log import CURRENT, PREVIOUS
 from agent.node.state.store import NAME
 from agent.node.state.support_archive import DECISIONS, SupportArchive
-from agent.own_pod import own_pod
+from agent.own_pod import own_pod_name
 from agent.serve.control_client import ControlClient
 
 _PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psutil", "pydantic", "pyudev", "PyYAML")
@@ -47,8 +47,8 @@ _PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psu
     type=click.Path(path_type=Path),
     help="The archive to create.  [default: pinfold-gather-TIME.tar.gz]",
 )
-@config_options
-@socket_option
+@add_config_options
+@add_socket_option
 @click.option(
     "--max-bytes",
     type=click.IntRange(min=1 << 16),
@@ -73,7 +73,7 @@ def command(
     """
     now = datetime.now(UTC)
     path = output or Path(f"pinfold-gather-{now:%Y%m%d-%H%M%S}.tar.gz")
-    loaded = load(find_config(config), parse_flags(flags))
+    loaded = load(find_config(config), parse_config_overrides(flags))
     if click.get_current_context().get_parameter_source("socket") is not ParameterSource.COMMANDLINE:
         socket = Path(loaded.config.control.socket)
     archive = SupportArchive(max_bytes)
@@ -86,7 +86,7 @@ def command(
     click.echo(f"{path}: {len(files)} files{'' if no_redact else ', names redacted'}")
     for name, why in archive.left_out.items():
         click.echo(f"skipped {name}: {why}")
-    if (pod := own_pod()) is not None:
+    if (pod := own_pod_name()) is not None:
         namespace, pod_name = pod
         source, target = shlex.quote(str(path.resolve())), shlex.quote(path.name)
         click.echo(f"to download it: kubectl -n {namespace} exec {pod_name} -c pinfold -- cat {source} > {target}")
@@ -107,7 +107,7 @@ class _BundleCollector:
         self._add_file(NAME, self._read_state_file)
         self._add_file("status.json", lambda: _encode_json(self._fetch_agent_status(socket)))
         self._add_file("topology.json", lambda: render_json(read_topology(Path(self.config.node.root))).encode())
-        for name, content in capture(Path(self.config.node.root)):
+        for name, content in capture_topology_files(Path(self.config.node.root)):
             self.archive.add(name, content)
         self._add_file(DECISIONS, self._read_decision_logs)  # last, because the decision log fills the remaining space
 

@@ -17,38 +17,40 @@ from typing import Any
 
 from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
-from agent.daemon.backends import build_backend, systemd
+from agent.daemon.backends import build_backend, probe_systemd
 from agent.daemon.control import encode_cgroup_write
-from agent.daemon.enforcement import Target
+from agent.daemon.enforcement import EnforcementTarget
 from agent.daemon.host_isolation import restore_host
-from agent.daemon.kubelet_policy import kubelet_policy
-from agent.daemon.node_kubelet import kubelet_cgroup_root, kubelet_defaults, node_kubelet
+from agent.daemon.kubelet_policy import detect_kubelet_policy
+from agent.daemon.node_kubelet import apply_kubelet_defaults, discover_kubelet, kubelet_cgroup_root
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupOperations
 from agent.node.cgroups.errors import CgroupGoneError
-from agent.node.cgroups.hierarchy import Hierarchy, detect
-from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
 from agent.node.cgroups.units import UnitWriter
-from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Kubepods, PodCgroup, QOSCgroup, parse_cgroup
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, KubepodsCgroup, PodCgroup, QOSCgroup, parse_cgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
-def _locate_kubepods_cgroup(hierarchy: Hierarchy, config: Config, state: State) -> Kubepods | None:
+def _locate_kubepods_cgroup(hierarchy: Hierarchy, config: Config, state: State) -> KubepodsCgroup | None:
     """Locate the kubepods cgroup from the cgroups of known pods, or else from the kubelet's settings."""
     found = locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
     return found or locate_kubepods(hierarchy, kubelet_cgroup_root(config))
 
 
-def _list_qos_and_pod_cgroups(hierarchy: Hierarchy, top: Kubepods | None) -> Sequence[PurePosixPath]:
+def _list_qos_and_pod_cgroups(hierarchy: Hierarchy, top: KubepodsCgroup | None) -> Sequence[PurePosixPath]:
     """Return the QoS class cgroups, followed by the pod cgroups."""
-    found = {} if top is None else find_kubepods(hierarchy, top, {})
+    found = {} if top is None else scan_kubepods_cgroups(hierarchy, top, {})
     return [found[key] for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup))]
 
 
-def find_restricted_cgroups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | None) -> Sequence[PurePosixPath]:
+def find_cpu_restricted_cgroups(
+    hierarchy: Hierarchy, online: CPUSet, top: KubepodsCgroup | None
+) -> Sequence[PurePosixPath]:
     """Return the QoS class and pod cgroups whose cpusets lack some online CPUs, parents first."""
     narrow = []
     for group in _list_qos_and_pod_cgroups(hierarchy, top):
@@ -58,7 +60,7 @@ def find_restricted_cgroups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods 
     return narrow
 
 
-def widen_cpusets(writer: CgroupOperations, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
+def reset_cpusets_to_all_cpus(writer: CgroupOperations, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
     """Set the cpusets of these cgroups to all online CPUs. Raises CgroupError."""
     for group in groups:
         try:
@@ -67,13 +69,13 @@ def widen_cpusets(writer: CgroupOperations, groups: Iterable[PurePosixPath], onl
             continue
 
 
-def release_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
+def unpin_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
     """Undo host isolation, unpin all cgroups, and return the changes and failures for `pinfold release`.
 
     The result has the same format as the agent's `release` response. Raises CgroupError.
     """
     host = restore_host(config, apply=apply)
-    return host.added_to(unpin_cgroups(config, state, apply=apply))
+    return host.merge_into_response(unpin_cgroups(config, state, apply=apply))
 
 
 def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
@@ -86,10 +88,10 @@ def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, 
 
     Raises CgroupError.
     """
-    kubelet = node_kubelet(config)
-    if config.enforcement.traits.enforces and any(kubelet_policy(kubelet).conflicts()):
+    kubelet = discover_kubelet(config)
+    if config.enforcement.backend_traits.enforces_allocations and any(detect_kubelet_policy(kubelet).conflicts()):
         online = read_machine(config).topology.all
-        groups = hand_back_cgroups(config, state, online, apply=apply)
+        groups = reset_parent_cpusets(config, state, online, apply=apply)
         widened = [{"cgroup": str(group), "pod": "", "settings": {"cpus": str(online)}} for group in groups]
         return {"applied": apply, "changes": widened, "failed": {}}
     with ExitStack() as stack:
@@ -102,14 +104,16 @@ def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, 
         if enforcement.kubelet is not None:
             enforcement.kubelet.top = top
         containers = _find_container_cgroups(hierarchy, state, top)
-        enforcement.list_instances(containers)
+        enforcement.set_kubelet_containers(containers)
         memory = {uid: {**entries, "": ()} for uid, entries in state.grants.memory.entries.items()}
         everything = replace(state, grants=replace(state.grants, memory=replace(state.grants.memory, entries=memory)))
-        target = Target(everything, machine, released=True, cfs_quota=kubelet_defaults(config, kubelet).cpuCFSQuota)
-        changes = [encode_cgroup_write(pin, state.pods) for pin in enforcement.plan(target)]
+        target = EnforcementTarget(
+            everything, machine, released=True, cfs_quota=apply_kubelet_defaults(config, kubelet).cpuCFSQuota
+        )
+        changes = [encode_cgroup_write(pin, state.pods) for pin in enforcement.plan_writes(target)]
         failed = enforcement.apply(target).faults if apply else {}
         if apply and enforcement.units is not None:
-            enforcement.units.forget(machine.topology.all)
+            enforcement.units.clear_cpuset_properties(machine.topology.all)
         if apply and config.enforcement.runtimeEndpoint:
             failed = {
                 **failed,
@@ -122,15 +126,15 @@ def _update_runtime_cpusets(
     endpoint: str, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
 ) -> Mapping[CgroupKey, AgentError]:
     """Overwrite the cpusets stored in the container runtime, so that a later resize does not restore stale values."""
-    from agent.node.cgroups.runtime import CRIClient, StoredCpusets
+    from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer
 
     failed: dict[CgroupKey, AgentError] = {}
     # a long timeout is safe, because the call blocks this command and not the agent
     with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-        sets = StoredCpusets(client)
+        sets = RuntimeCpusetSyncer(client)
         for container_id, key in containers.items():
             try:
-                sets.replace(container_id, cpus)
+                sets.replace_stored_cpuset(container_id, cpus)
             except CgroupGoneError:
                 continue
             except AgentError as error:
@@ -138,14 +142,16 @@ def _update_runtime_cpusets(
     return failed
 
 
-def _find_container_cgroups(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Mapping[str, ContainerCgroup]:
+def _find_container_cgroups(
+    hierarchy: Hierarchy, state: State, top: KubepodsCgroup | None
+) -> Mapping[str, ContainerCgroup]:
     """Return the containers of kubelet-managed pods, keyed by container ID.
 
     The name of a container with exclusive CPUs is found by looking up its cpuset in the state. Shared containers all
     receive the same settings, so their names are left empty.
     """
     found: dict[str, ContainerCgroup] = {}
-    for key, group in (find_kubepods(hierarchy, top, {}) if top is not None else {}).items():
+    for key, group in (scan_kubepods_cgroups(hierarchy, top, {}) if top is not None else {}).items():
         if not isinstance(key, PodCgroup):
             continue
         own = {cpus: name for name, cpus in state.grants.cpu.entries.get(key.pod, {}).items()}
@@ -157,7 +163,7 @@ def _find_container_cgroups(hierarchy: Hierarchy, state: State, top: Kubepods | 
     return found
 
 
-def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
+def reset_parent_cpusets(config: Config, state: State, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
     """Return the QoS class and pod cgroups with restricted cpusets, and optionally reset them to all CPUs.
 
     apply: reset these cgroups and their systemd slices.
@@ -165,21 +171,21 @@ def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bo
     Raises CgroupError.
     """
     section = config.enforcement
-    if not section.traits.enforces:
+    if not section.backend_traits.enforces_allocations:
         return ()
-    hierarchy = detect(Path(section.cgroupRoot))
+    hierarchy = detect_hierarchy(Path(section.cgroupRoot))
     top = _locate_kubepods_cgroup(hierarchy, config, state)
-    narrow = find_restricted_cgroups(hierarchy, online, top)
+    narrow = find_cpu_restricted_cgroups(hierarchy, online, top)
     if apply:
-        bus = systemd(section, hierarchy).bus
+        bus = probe_systemd(section, hierarchy).bus
         units = None if bus is None else UnitWriter(hierarchy, bus)
-        widen_cpusets(units or hierarchy, narrow, online)
+        reset_cpusets_to_all_cpus(units or hierarchy, narrow, online)
         if units is not None:
-            units.forget(online, _list_qos_and_pod_cgroups(hierarchy, top))
+            units.clear_cpuset_properties(online, _list_qos_and_pod_cgroups(hierarchy, top))
     return narrow
 
 
-def persist_unlimited_quotas(config: Config, state: State, endpoint: str) -> None:
+def clear_runtime_cpu_quotas(config: Config, state: State, endpoint: str) -> None:
     """Remove the CPU quota of pinned containers from the container runtime's stored settings.
 
     The runtime still stores the quota that was set under the kubelet's none policy, and would reapply it on the
@@ -190,14 +196,14 @@ def persist_unlimited_quotas(config: Config, state: State, endpoint: str) -> Non
     from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
 
     section = config.enforcement
-    if not section.traits.writes_directly or not endpoint:
+    if not section.backend_traits.writes_directly or not endpoint:
         return
-    hierarchy = detect(Path(section.cgroupRoot))
+    hierarchy = detect_hierarchy(Path(section.cgroupRoot))
     if (top := _locate_kubepods_cgroup(hierarchy, config, state)) is None:
         return
     containers = _find_container_cgroups(hierarchy, state, top)
     with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-        for key, group in find_kubepods(hierarchy, top, containers).items():
+        for key, group in scan_kubepods_cgroups(hierarchy, top, containers).items():
             with suppress(CgroupGoneError):
                 if isinstance(key, ContainerCgroup) and key.container and hierarchy.observe(group).quota_us == NO_LIMIT:
                     RuntimeWriter(hierarchy, client).write(group, Settings(quota_us=NO_LIMIT))

@@ -17,17 +17,17 @@ import click
 from agent.commands.handover_settings import (
     find_unpersisted_kubelet_settings,
     format_settings_yaml,
-    migration_warnings,
+    list_migration_warnings,
     select_settings_to_import,
 )
-from agent.commands.options import config_options, parse_flags
-from agent.commands.state_files import read_file, read_state
+from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.state_files import read_state, read_state_file
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
-from agent.daemon.node_kubelet import node_kubelet
+from agent.daemon.node_kubelet import discover_kubelet
 from agent.daemon.rules import build_local_rules
 from agent.daemon.state import NodeRules
 from agent.errors import AgentError, BadInputError
@@ -111,7 +111,7 @@ class KubeletCheckpointState:
     type=click.Path(path_type=Path),
     help="Read the machine topology from a sysfs capture (directory or archive).",
 )
-@config_options
+@add_config_options
 def import_command(
     directory: Path | None,
     pods_path: Path | None,
@@ -143,12 +143,12 @@ def import_command(
     """
     if plan_only and apply_:
         raise click.UsageError("--plan and --apply are mutually exclusive")
-    options = parse_flags(flags)
+    options = parse_config_overrides(flags)
     loaded, drop_in = load(config, options), (config or DEFAULT_PATH).parent / "config.d" / "kubelet.yaml"
     values, settings, whole = loaded.config, {}, directory is None
-    running = node_kubelet(values) if whole else None
+    running = discover_kubelet(values) if whole else None
     kubelet = _locate_kubelet_from_files(values, saved_settings)
-    if running is not None and running.runs and running.directory.resolve() != kubelet.directory.resolve():
+    if running is not None and running.is_running and running.directory.resolve() != kubelet.directory.resolve():
         raise BadInputError(
             f"the kubelet's root directory {running.directory} cannot be found once the kubelet is stopped",
             hint="set node.kubeletRoot to that directory",
@@ -170,10 +170,10 @@ def import_command(
         _check_kubelet_settings(running, kubelet, force=force)
         settings = select_settings_to_import(loaded, kubelet, imported, drop_in)
         values = load(config, {**settings, **options}).config
-        for warning in migration_warnings(loaded, kubelet, settings):
+        for warning in list_migration_warnings(loaded, kubelet, settings):
             click.echo(f"warning: {visible(warning)}")
     rules = build_local_rules(values, root)
-    records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet)
+    records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet_source)
     for note in imported.notes:
         click.echo(f"note: {note}")
     plan = plan_repair(rules.managers, imported.grants, records, rules.policy_change_from(None))
@@ -214,14 +214,14 @@ def _check_kubelet_settings(running: Kubelet, stopped: Kubelet, *, force: bool) 
         "then add --kubelet-config kubelet.yaml"
     )
     if stopped.settings is None:
-        later = " once it is stopped" if running.runs and running.settings is not None else ""
+        later = " once it is stopped" if running.is_running and running.settings is not None else ""
         problem = f"the kubelet's settings cannot be found{later}: {stopped.problem}"
         if not force:
             raise BadInputError(
                 problem, hint=f"{save}; or copy the settings to pinfold's configuration and add --force"
             )
         click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be imported")
-    elif running.runs and (keys := find_unpersisted_kubelet_settings(running, stopped)):
+    elif running.is_running and (keys := find_unpersisted_kubelet_settings(running, stopped)):
         found = (
             "the import reads the kubelet's config files and systemd unit, "
             f"but the running kubelet has other values for {', '.join(keys)}"
@@ -241,7 +241,7 @@ def read_kubelet_state(config: Config, directory: Path) -> KubeletCheckpointStat
 
 def _read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
     names = (*_MANAGER_FILES, ALLOCATED_FILE)
-    return {name: read_file(directory / name) for name in names if (directory / name).is_file()}
+    return {name: read_state_file(directory / name) for name in names if (directory / name).is_file()}
 
 
 def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
@@ -258,13 +258,13 @@ def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -
     off = {name for name, data in files.items() if name in _MANAGER_FILES and has_none_policy(name, data)}
     if not off or not files.keys() & set(_MANAGER_FILES) - off:
         return {}
-    return {name: read_file(kept / name) for name in off if (kept / name).is_file()}
+    return {name: read_state_file(kept / name) for name in off if (kept / name).is_file()}
 
 
 def _was_exported_to_kubelet(own: Path, state: State) -> bool:
     """Return whether the allocations in `state` were exported to the kubelet, according to the export marker file."""
     with suppress(BadInputError):
-        return read_file(own / HANDED_BACK) == encode_export_marker(state)
+        return read_state_file(own / HANDED_BACK) == encode_export_marker(state)
     return False
 
 
@@ -306,7 +306,7 @@ def _migrate_settings_and_checkpoints(
         if apply_:
             drop_in.parent.mkdir(parents=True, exist_ok=True)
             earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
-            write_file(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
+            write_file_atomically(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
         click.echo(
             f"{'written' if apply_ else 'to write'}: {drop_in}, with these kubelet settings: {', '.join(settings)}"
         )
@@ -330,9 +330,9 @@ def replace_kubelet_checkpoints(own: Path, directory: Path, files: Mapping[str, 
     off = switched_off(files)
     for name in off:
         (own / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
-        write_file(own / BACKUP_DIRECTORY / name, files[name])
+        write_file_atomically(own / BACKUP_DIRECTORY / name, files[name])
     for name, data in off.items():
-        write_file(directory / name, data)
+        write_file_atomically(directory / name, data)
 
 
 def _create_state_epoch(before: Epoch | None) -> Epoch:
@@ -373,7 +373,7 @@ def save_imported_state(
         store.save(state)
     mode = ModeFile(directory / "mode")
     if whole and mode.mode is Mode.RELEASED:
-        mode.set(Mode.RUNNING)
+        mode.save_from_cli(Mode.RUNNING)
     return is_new
 
 
@@ -400,7 +400,7 @@ def _read_containers(path: Path | None) -> dict[str, ContainerKey]:
 
 def _read_json(path: Path) -> Any:
     try:
-        return json.loads(read_file(path))
+        return json.loads(read_state_file(path))
     except (ValueError, RecursionError) as error:
         raise BadInputError(f"{path}: not JSON: {error}") from error
 
@@ -421,14 +421,14 @@ def require_agent_and_kubelet_stopped(config: Config, kubelet: Kubelet) -> None:
             "the agent is running and would pin the pods again",
             hint=hint_for_deployment(on_host="stop the agent first: systemctl stop pinfold", in_pod=MIGRATE),
         )
-    if kubelet.runs:
+    if kubelet.is_running:
         raise BadInputError(
             "the kubelet is running and would overwrite the checkpoint files",
             hint=hint_for_deployment(on_host="stop the kubelet first; its pods keep running", in_pod=MIGRATE),
         )
 
 
-def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
+def write_file_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Replace a file atomically. Raises AgentError."""
     try:
         replace_file(FileOps(), path, data, mode)

@@ -13,33 +13,33 @@ from agent.commands.handover import (
     encode_export_marker,
     has_none_policy,
     require_agent_and_kubelet_stopped,
-    write_file,
+    write_file_atomically,
 )
 from agent.commands.handover_settings import (
-    KubeletSettings,
+    RequiredKubeletSettings,
+    adopt_kubelet_cpu_reservation,
+    build_kubelet_settings,
     format_settings_yaml,
-    kubelet_settings,
-    needs_pod_level_managers,
-    with_kubelet_cpu_reservation,
+    needs_pod_level_feature_gate,
 )
-from agent.commands.options import config_options, parse_flags
-from agent.commands.state_files import read_file, read_state
+from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.state_files import read_state, read_state_file
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.node_kubelet import node_kubelet
+from agent.daemon.node_kubelet import discover_kubelet
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
+    add_isolated_cpus_to_shared_pool,
     ended_by_whole_cores,
     export,
     forms_for,
-    with_isolated_cpus_shared,
 )
 from agent.formats.safe_text import visible
 from agent.model.state import State
-from agent.model.versions import minor_of
+from agent.model.versions import parse_minor_version
 from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
 from agent.policy.feature_gates import kubelet_has_pod_level_managers
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -77,7 +77,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 @click.option(
     "--force", is_flag=True, help="Overwrite existing files, and write files even if the kubelet would reject them."
 )
-@config_options
+@add_config_options
 def export_command(
     kubelet_version: str,
     pod_level_managers: bool,
@@ -100,26 +100,26 @@ def export_command(
       pinfold checkpoint export --kubelet-version 1.36 --apply
       pinfold checkpoint export --kubelet-version 1.37 --to /tmp/files
     """
-    values = load(config, parse_flags(flags)).config if mode is not None else Config()
+    values = load(config, parse_config_overrides(flags)).config if mode is not None else Config()
     state = read_state(state_path or Path(values.state.directory))
-    minor = minor_of(kubelet_version) or 0
+    minor = parse_minor_version(kubelet_version) or 0
     kubelet, theirs = Kubelet(Path()), dict[str, Any]()
     if mode is not None:
-        kubelet, stopped = node_kubelet(values), locate_kubelet(values, stopped=True).settings
+        kubelet, stopped = discover_kubelet(values), locate_kubelet(values, stopped=True).settings
         theirs.update(stopped.values if stopped is not None else {})
         target = target or kubelet.directory
-        pod_level_managers = pod_level_managers or needs_pod_level_managers(values, theirs, minor)
+        pod_level_managers = pod_level_managers or needs_pod_level_feature_gate(values, theirs, minor)
     if mode == "apply":
         require_agent_and_kubelet_stopped(values, kubelet)
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
-    made = export(with_isolated_cpus_shared(state), forms)
+    made = export(add_isolated_cpus_to_shared_pool(state), forms)
     for text in made.lost:
         click.echo(f"lost: {text}")
     if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
         pod_level_managers = True
         click.echo("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
     values = _drop_full_pcpus_only_if_unsafe(values, state) if mode is not None else values
-    settings = kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
+    settings = build_kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
     for text in made.refused:
         click.echo(f"kubelet {kubelet_version} would fail to start: {text}")
     files = _select_files_to_export(made.files, state, target)
@@ -138,7 +138,7 @@ def export_command(
         _write_checkpoints(target, files, force=force, hands_back=True)
         _reset_cgroups_for_kubelet(values, state, kubelet, apply_=True)
         if state_path is None:
-            write_file(Path(values.state.directory) / HANDED_BACK, encode_export_marker(state))
+            write_file_atomically(Path(values.state.directory) / HANDED_BACK, encode_export_marker(state))
         _print_kubelet_settings(
             "next: set the kubelet's cpuManagerPolicy and the other keys below, then start the kubelet:", settings
         )
@@ -147,7 +147,7 @@ def export_command(
     return 1 if made.refused else 0
 
 
-def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
+def export_state_to_kubelet(config: Config, kubelet: Kubelet, version: str) -> None:
     """Export pinfold's allocations to a stopped kubelet whose config already enables its static policies.
 
     This is idempotent. Raises AgentError.
@@ -155,7 +155,7 @@ def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
     own = Path(config.state.directory)
     state, theirs = read_state(own), kubelet.settings.values if kubelet.settings is not None else {}
     has_gate = kubelet_has_pod_level_managers(theirs.get("featureGates") or {}, version)
-    made = export(with_isolated_cpus_shared(state), forms_for(version, pod_level_managers=has_gate))
+    made = export(add_isolated_cpus_to_shared_pool(state), forms_for(version, pod_level_managers=has_gate))
     if made.refused:
         raise BadInputError(
             f"kubelet {version} would not start: {'; '.join(made.refused)}",
@@ -165,18 +165,20 @@ def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
         click.echo(f"lost: {text}")
     # Write the files last, because the kubelet may start as soon as they exist.
     _reset_cgroups_for_kubelet(config, state, kubelet, apply_=True)
-    write_file(own / HANDED_BACK, encode_export_marker(state))
+    write_file_atomically(own / HANDED_BACK, encode_export_marker(state))
     _write_checkpoints(
         kubelet.directory, _select_files_to_export(made.files, state, kubelet.directory), force=False, hands_back=True
     )
 
 
-def settings_for_kubelet(config: Config, kubelet: Kubelet, version: str) -> KubeletSettings:
+def compute_rollback_kubelet_settings(config: Config, kubelet: Kubelet, version: str) -> RequiredKubeletSettings:
     """Return the settings that the kubelet needs to take over pinfold's allocations. Raises BadInputError."""
-    theirs, minor = kubelet.settings.values if kubelet.settings is not None else {}, minor_of(version) or 0
+    theirs, minor = kubelet.settings.values if kubelet.settings is not None else {}, parse_minor_version(version) or 0
     config = _drop_full_pcpus_only_if_unsafe(config, read_state(Path(config.state.directory)))
-    config = with_kubelet_cpu_reservation(config, theirs)
-    return kubelet_settings(config, theirs, minor, pod_level_managers=needs_pod_level_managers(config, theirs, minor))
+    config = adopt_kubelet_cpu_reservation(config, theirs)
+    return build_kubelet_settings(
+        config, theirs, minor, pod_level_managers=needs_pod_level_feature_gate(config, theirs, minor)
+    )
 
 
 def _select_files_to_export(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:
@@ -195,7 +197,9 @@ def _print_file_sizes(prefix: str, files: Mapping[str, bytes]) -> None:
 
 def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
     """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
-    if not (ended := list(ended_by_whole_cores(with_isolated_cpus_shared(state), read_machine(config).topology))):
+    if not (
+        ended := list(ended_by_whole_cores(add_isolated_cpus_to_shared_pool(state), read_machine(config).topology))
+    ):
         return config
     click.echo(
         f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} readmits running pods, and would terminate "
@@ -221,22 +225,22 @@ def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool,
             raise BadInputError(f"{target / name} already exists", hint=hint)
     for name, data in files.items():
         if name in to_write:
-            write_file(target / name, data)
+            write_file_atomically(target / name, data)
         click.echo(f"{'written' if name in to_write else 'unchanged'}: {target / name}, {len(data)} bytes")
 
 
 def _file_content_equals(path: Path, data: bytes) -> bool:
-    return path.is_file() and read_file(path) == data
+    return path.is_file() and read_state_file(path) == data
 
 
 def _is_safe_to_overwrite(path: Path) -> bool:
     """Return whether a checkpoint file contains no allocations, because it is missing or has the none policy."""
-    return not path.exists() or has_none_policy(path.name, read_file(path))
+    return not path.exists() or has_none_policy(path.name, read_state_file(path))
 
 
 def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
     # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
-    from agent.commands.hand_back import hand_back_cgroups, persist_unlimited_quotas
+    from agent.commands.hand_back import clear_runtime_cpu_quotas, reset_parent_cpusets
     from agent.daemon.host_isolation import restore_host
 
     host = restore_host(config, apply=apply_)
@@ -244,12 +248,12 @@ def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *
         click.echo(f"{'restored' if apply_ else 'to restore'}: {visible(change['setting'])}: cpus {change['cpus']}")
     for setting, why in host.failed.items():
         click.echo(f"warning: not restored: {visible(setting)}: {visible(why)}")
-    groups = hand_back_cgroups(config, state, read_machine(config).topology.all, apply=apply_)
+    groups = reset_parent_cpusets(config, state, read_machine(config).topology.all, apply=apply_)
     for group in groups:
         click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")
     try:
         if apply_:
-            persist_unlimited_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
+            clear_runtime_cpu_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime_endpoint)
     except AgentError as error:
         click.echo(
             "warning: the container runtime may reapply old CPU quotas to pinned containers; "
@@ -257,7 +261,7 @@ def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *
         )
 
 
-def _print_kubelet_settings(heading: str, settings: KubeletSettings) -> None:
+def _print_kubelet_settings(heading: str, settings: RequiredKubeletSettings) -> None:
     for warning in settings.warnings:
         click.echo(f"warning: {visible(warning)}")
     click.echo(heading)

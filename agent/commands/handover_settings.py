@@ -13,7 +13,7 @@ import yaml
 
 from agent.config.kubelet.keys import MANAGER_KEYS, RESERVATION_KEYS
 from agent.config.kubelet.locate import Kubelet
-from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig, reserved_by_kubelet
+from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig, count_reserved_cpus
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.settings import POD_LEVEL_MANAGERS, feature_gates
@@ -66,14 +66,18 @@ def select_settings_to_import(
     # If `kubeletConfig` is set, pinfold keeps reading reservations from the kubelet config. The resource manager keys
     # are always copied, because the administrator may remove them from that file.
     keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *RESERVATION_KEYS)
-    own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
+    own = {key for key in loaded.own if not loaded.find_key_origin(key).startswith(f"{drop_in}:")}
     adopted = {key: kubelet_values[key] for key in keys if kubelet_values.get(key) and key not in own}
     ours = config.featureGates if _GATES in own else {}
     if (gates := {**_select_feature_gates_to_import(kubelet_values, imported, config), **ours}) != ours:
         adopted[_GATES] = gates  # write all feature gates, because a drop-in replaces the whole map
-    if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.traits.enforces:
+    if (
+        kubelet.runtime_endpoint
+        and not config.enforcement.runtimeEndpoint
+        and config.enforcement.backend_traits.enforces_allocations
+    ):
         # the runtime must be notified when pinfold changes a cpuset that the kubelet set
-        adopted[RUNTIME] = kubelet.runtime
+        adopted[RUNTIME] = kubelet.runtime_endpoint
     return adopted
 
 
@@ -94,7 +98,7 @@ def find_missing_kubelet_settings(
         and kubelet_values[key] != Config.model_fields[key].default
         and _normalize_setting(key, kubelet_values[key]) != _normalize_setting(key, ours[key])
     }
-    reserves_more = not kubelet_values.get("reservedSystemCPUs") and (reserved_by_kubelet(kubelet_values) or 0) > len(
+    reserves_more = not kubelet_values.get("reservedSystemCPUs") and (count_reserved_cpus(kubelet_values) or 0) > len(
         reserved
     )
     if reserves_more or missing.keys() & {"memoryManagerPolicy", "reservedMemory"}:
@@ -144,7 +148,7 @@ def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> lis
     ]
 
 
-def migration_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:
+def list_migration_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each setting that would make pinfold behave differently from the kubelet after the migration."""
     config = loaded.config
     ours, kubelet_values = config.model_dump(), (kubelet.on_disk or _NO_SETTINGS).values
@@ -158,10 +162,10 @@ def migration_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[
             and _normalize_setting(key, ours[key]) != _normalize_setting(key, kubelet_values[key])
         ):
             yield (
-                f"{loaded.origin(key)}: {key} is {ours[key]}, but the kubelet has {kubelet_values[key]}; "
+                f"{loaded.find_key_origin(key)}: {key} is {ours[key]}, but the kubelet has {kubelet_values[key]}; "
                 "pinfold's value applies, so change it in that file to keep the kubelet's behavior"
             )
-    if not config.sources.has_kubelet:
+    if not config.sources.has_kubelet_source:
         yield (
             "no pod source is configured for this kubelet, so pinfold will not see its pods start or terminate: "
             "set sources.pods, sources.kubelet or sources.apiserver (see `pinfold docs kubelet`)"
@@ -190,14 +194,14 @@ def _derive_reserved_memory(imported: Imported) -> list[dict[str, Any]]:
 
 
 @dataclass(frozen=True, slots=True)
-class KubeletSettings:
+class RequiredKubeletSettings:
     """The kubelet settings required to load the exported checkpoints and match pinfold's behavior."""
 
     values: Mapping[str, Any]  # the complete new value of each kubelet config key
     warnings: tuple[str, ...] = ()
 
 
-def needs_pod_level_managers(config: Config, kubelet_values: Mapping[str, Any], minor: int) -> bool:
+def needs_pod_level_feature_gate(config: Config, kubelet_values: Mapping[str, Any], minor: int) -> bool:
     """Return whether the kubelet needs the feature gate PodLevelResourceManagers.
 
     The gate is alpha in 1.36, so for that version it is enabled only if it was set explicitly.
@@ -210,9 +214,9 @@ def needs_pod_level_managers(config: Config, kubelet_values: Mapping[str, Any], 
     return bool(named or (minor >= 37 and feature_gates(config).get(POD_LEVEL_MANAGERS)))
 
 
-def kubelet_settings(
+def build_kubelet_settings(
     config: Config, kubelet_values: Mapping[str, Any], minor: int, *, pod_level_managers: bool
-) -> KubeletSettings:
+) -> RequiredKubeletSettings:
     """Return the settings that a kubelet of version 1.`minor` needs in order to behave like pinfold.
 
     kubelet_values: the kubelet's current settings, as far as they are known.
@@ -235,16 +239,16 @@ def kubelet_settings(
     values |= _compute_reservation_changes(config, kubelet_values) | (
         {_GATES: gates} if gates != _get_dict_setting(kubelet_values, _GATES) else {}
     )
-    return KubeletSettings(values, tuple(warnings))
+    return RequiredKubeletSettings(values, tuple(warnings))
 
 
-def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
+def adopt_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
     """Return a copy of the configuration that uses the kubelet's CPU reservation, if both reserve the same number of CPUs.
 
     For example, 500m and 1 both reserve one CPU. Raising the kubelet's value to 1 would lower the node's allocatable
     CPU, and the restarted kubelet would reject running pods that no longer fit.
     """
-    if kubelet_values.get("reservedSystemCPUs") or reserved_by_kubelet(kubelet_values) != reserved_by_kubelet(
+    if kubelet_values.get("reservedSystemCPUs") or count_reserved_cpus(kubelet_values) != count_reserved_cpus(
         config.model_dump()
     ):
         return config

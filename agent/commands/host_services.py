@@ -9,10 +9,10 @@ from pathlib import Path, PurePosixPath
 
 import click
 
-from agent.commands.options import config_options, parse_flags
+from agent.commands.options import add_config_options, parse_config_overrides
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config
-from agent.daemon.backends import group_path
+from agent.daemon.backends import parse_parent_cgroup_path
 from agent.daemon.node_kubelet import kubelet_cgroup_root
 from agent.daemon.settings import manager_config
 from agent.errors import BadInputError
@@ -20,10 +20,10 @@ from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.node import host_services as drop_in_files
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, drop_ins, every_path, host_unit_of
 from agent.node.machine.topology import read_topology
-from agent.own_pod import hint_for_deployment, own_pod
+from agent.own_pod import hint_for_deployment, own_pod_name
 from agent.policy.discovery import policy_machine
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
@@ -43,7 +43,7 @@ _NEXT_STEP_V1 = (
 
 
 @click.command()
-@config_options
+@add_config_options
 @click.option(
     "--plan", "mode", flag_value="plan", default="plan", help="Show the drop-in files without writing them (default)."
 )
@@ -73,22 +73,22 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
       pinfold host-services --apply && systemctl daemon-reload
       pinfold host-services --remove
     """
-    if mode != "plan" and own_pod() is not None and not os.access(directory, os.W_OK):
+    if mode != "plan" and own_pod_name() is not None and not os.access(directory, os.W_OK):
         raise BadInputError(
             f"{directory}: this pod cannot change the node's systemd configuration",
             hint=f"`pinfold host-services` prints the files; {_IN_POD_HINT}",
         )
-    loaded = load(config, parse_flags(flags)).config
+    loaded = load(config, parse_config_overrides(flags)).config
     notes: list[str] = []
     wanted: Mapping[PurePosixPath, str] = {}
     if mode != "remove":
         _reject_pod_cgroups_in_host_slices(loaded)
         cpus, notes = select_host_service_cpus(loaded, shared=shared)
-        wanted = drop_ins(cpus, detect(Path(loaded.enforcement.cgroupRoot)).version)
-    changes = drop_in_files.plan(directory, wanted, every_path(), MARK)
+        wanted = drop_ins(cpus, detect_hierarchy(Path(loaded.enforcement.cgroupRoot)).version)
+    changes = drop_in_files.plan_drop_in_changes(directory, wanted, every_path(), MARK)
     done = mode != "plan"
     if done:
-        drop_in_files.apply(changes)
+        drop_in_files.apply_drop_in_changes(changes)
     after = list_systemd_reload_commands(changes, loaded) if done else []
     if output == "json":
         files = [{"path": str(each.path), "change": str(each.verb), "content": each.content} for each in changes]
@@ -177,7 +177,7 @@ def _reject_pod_cgroups_in_host_slices(config: Config) -> None:
 
     Such containers would be restricted to the reserved CPUs along with the host services.
     """
-    parent, root = group_path(config.enforcement.parent), kubelet_cgroup_root(config)
+    parent, root = parse_parent_cgroup_path(config.enforcement.parent), kubelet_cgroup_root(config)
     for key, group, workloads in (
         ("enforcement.parent", parent, workload_cgroups(parent)),
         ("enforcement.kubeletCgroupRoot", root.lstrip("/"), workload_cgroups(parent, [root])),

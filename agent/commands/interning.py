@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def no_interning() -> Iterator[None]:
+def disable_string_interning() -> Iterator[None]:
     """Temporarily make `sys.intern` a no-op. The interpreter still interns identifiers."""
     intern = sys.intern
     sys.intern = str

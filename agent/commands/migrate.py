@@ -22,30 +22,30 @@ from urllib.parse import quote
 import click
 
 from agent.commands.handover import read_kubelet_state, replace_kubelet_checkpoints, save_imported_state
-from agent.commands.handover_export import hand_back, settings_for_kubelet
+from agent.commands.handover_export import compute_rollback_kubelet_settings, export_state_to_kubelet
 from agent.commands.handover_settings import (
     find_missing_kubelet_settings,
     format_settings_yaml,
 )
-from agent.commands.options import config_options, parse_flags
+from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.state_files import lock_state
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.kubelet_policy import kubelet_policy
+from agent.daemon.kubelet_policy import detect_kubelet_policy
 from agent.daemon.rules import build_local_rules
-from agent.daemon.source_settings import apiserver_access, node_name
+from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.errors import AgentError
 from agent.kube.access import AccessError
-from agent.kube.client import Server
+from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json
 from agent.kube.paged_list import Object, list_items
 from agent.kube.report_parts import MAX_LIST
-from agent.log import say, set_up
+from agent.log import configure_logging, log_event
 from agent.model.cpuset import CPUSet
 from agent.node.state.store import StateStore
-from agent.policy.migration import Policies, Step, decide_migration
+from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
 from agent.policy.repair.apply import plan_repair
 from agent.serve.control_client import AgentNotRunningError, ControlClient, ControlSocketError
 
@@ -54,7 +54,7 @@ _POLL_SECONDS = 0.5
 # seconds between readiness checks of a running kubelet: after a success, and after a failure
 _CHECK_SECONDS, _RETRY_SECONDS = 300.0, 10.0
 _AGENT_EXIT_SECONDS = 30.0
-_OFF = Policies(cpu=False, memory=False)
+_OFF = StaticPolicyFlags(cpu=False, memory=False)
 
 
 class MigrationError(AgentError):
@@ -67,7 +67,7 @@ class MigrationError(AgentError):
     type=click.Path(path_type=Path),
     help="Create this file while the node is ready to be migrated, for a readiness probe.",
 )
-@config_options
+@add_config_options
 def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[str, ...]) -> int:
     """Wait for the kubelet to restart with different policies, and migrate the allocations so that containers keep their CPUs.
 
@@ -79,9 +79,9 @@ def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[s
     Example:
       pinfold checkpoint migrate --ready-file /tmp/ready
     """
-    set_up(verbose=False)
-    values = load(config, parse_flags(flags)).config
-    migration, stopping = Migration(values, lambda: _fetch_node_info(values)), threading.Event()
+    configure_logging(verbose=False)
+    values = load(config, parse_config_overrides(flags)).config
+    migration, stopping = MigrationController(values, lambda: _fetch_node_info(values)), threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     while not stopping.is_set():
         is_ready = migration.poll()
@@ -92,14 +92,14 @@ def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[s
 
 
 @dataclass(frozen=True, slots=True)
-class NodeFacts:
+class NodeInfo:
     """Information about the node from the API server."""
 
     kubelet_version: str
     pod_level_pods: bool  # whether any pod on the node has pod-level resources
 
 
-class Migration:
+class MigrationController:
     """Watches the node's kubelet, and migrates the allocations when its policies change.
 
     read_facts: queries the API server; may raise AgentError.
@@ -107,12 +107,12 @@ class Migration:
     """
 
     def __init__(
-        self, config: Config, read_facts: Callable[[], NodeFacts], clock: Callable[[], float] = time.monotonic
+        self, config: Config, read_facts: Callable[[], NodeInfo], clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._config = config
         self._read_facts = read_facts
         self._clock = clock
-        self._facts: NodeFacts | None = None
+        self._facts: NodeInfo | None = None
         self._start: KubeletCommandLine | None = None  # from the last poll that found the kubelet running
         self._next_check = -inf
         self._is_ready = False
@@ -125,7 +125,7 @@ class Migration:
         """
         try:
             kubelet = locate_kubelet(self._config, earlier=self._start)
-            if not kubelet.runs:
+            if not kubelet.is_running:
                 self._import_or_export_state(kubelet, *_read_kubelet_policies(kubelet))
             elif kubelet.start != self._start or self._clock() >= self._next_check:
                 self._start, self._next_check = kubelet.start, self._clock() + _RETRY_SECONDS
@@ -135,7 +135,9 @@ class Migration:
             self._log_if_changed(logging.ERROR, f"cannot migrate: {error}", getattr(error, "hint", ""))
         return self._is_ready
 
-    def _check_migration_readiness(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
+    def _check_migration_readiness(
+        self, kubelet: Kubelet, written: StaticPolicyFlags, configured: StaticPolicyFlags
+    ) -> None:
         """Check that the node can be migrated, and log the administrator's next step.
 
         Raises AgentError if a migration would change how the node behaves.
@@ -145,7 +147,7 @@ class Migration:
             _check_import_preconditions(config, kubelet, facts)
             text = f"ready to import: restart the kubelet with {_OFF}, and without cpuManagerPolicyOptions"
         else:
-            needed = settings_for_kubelet(config, kubelet, facts.kubelet_version)
+            needed = compute_rollback_kubelet_settings(config, kubelet, facts.kubelet_version)
             text = f"pinfold manages this node; to roll back, restart the kubelet with {_format_settings_inline(needed.values)}"
             text = "; ".join((text, *needed.warnings))
         self._log_if_changed(
@@ -153,25 +155,27 @@ class Migration:
         )
         self._is_ready, self._next_check = True, self._clock() + _CHECK_SECONDS
 
-    def _import_or_export_state(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
+    def _import_or_export_state(
+        self, kubelet: Kubelet, written: StaticPolicyFlags, configured: StaticPolicyFlags
+    ) -> None:
         config = self._config
         own = _detect_static_policies(config.model_dump())
         step = decide_migration(written, configured, own)
-        if step is Step.UNSUPPORTED:
+        if step is MigrationStep.UNSUPPORTED:
             raise MigrationError(
                 f"the kubelet is configured with {configured}, but its state files have {written}",
                 hint=f"to import, set {_OFF}; to roll back, set {own}; or undo the change",
             )
-        if step is Step.IMPORT:
+        if step is MigrationStep.IMPORT:
             rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
             with self._stop_agent_and_lock_state() as store:
                 save_imported_state(store, rules, theirs, replace_any=True)
                 replace_kubelet_checkpoints(Path(config.state.directory), kubelet.directory, theirs.files)
             self._log_if_changed(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
-        elif step is Step.EXPORT:
+        elif step is MigrationStep.EXPORT:
             version = self._get_node_info().kubelet_version
             with self._stop_agent_and_lock_state():
-                hand_back(config, kubelet, version)
+                export_state_to_kubelet(config, kubelet, version)
             self._log_if_changed(logging.INFO, "exported pinfold's allocations; the kubelet can start")
 
     def _stop_agent_and_lock_state(self) -> StateStore:
@@ -180,7 +184,7 @@ class Migration:
             ControlClient(Path(self._config.control.socket)).call("stop", {})
         return lock_state(Path(self._config.state.directory), _AGENT_EXIT_SECONDS)
 
-    def _get_node_info(self) -> NodeFacts:
+    def _get_node_info(self) -> NodeInfo:
         try:
             self._facts = self._read_facts()
         except AgentError:
@@ -192,10 +196,10 @@ class Migration:
     def _log_if_changed(self, level: int, text: str, hint: str = "") -> None:
         if text != self._logged:
             self._logged = text
-            say(_log, level, text, hint=hint or None)
+            log_event(_log, level, text, hint=hint or None)
 
 
-def _read_kubelet_policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
+def _read_kubelet_policies(kubelet: Kubelet) -> tuple[StaticPolicyFlags, StaticPolicyFlags]:
     """Return the policies in the kubelet's checkpoints, and the policies configured for its next start.
 
     Raises MigrationError if either is unknown.
@@ -205,8 +209,8 @@ def _read_kubelet_policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
             f"the kubelet's settings were not found: {kubelet.problem or 'no kubelet process or systemd unit exists'}",
             hint="drain the node and change the kubelet's policies instead (see `pinfold docs migration`)",
         )
-    active, configured = kubelet_policy(kubelet).active, kubelet.settings.values
-    if kubelet.runs and not any(active.values()):
+    active, configured = detect_kubelet_policy(kubelet).active, kubelet.settings.values
+    if kubelet.is_running and not any(active.values()):
         raise MigrationError(
             f"{kubelet.directory} has no state files",
             hint="set the chart's paths.kubeletRoot to the kubelet's --root-dir",
@@ -217,11 +221,13 @@ def _read_kubelet_policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
     ), _detect_static_policies(configured)
 
 
-def _detect_static_policies(settings: Mapping[str, Any]) -> Policies:
-    return Policies(settings.get("cpuManagerPolicy") == "static", settings.get("memoryManagerPolicy") == "Static")
+def _detect_static_policies(settings: Mapping[str, Any]) -> StaticPolicyFlags:
+    return StaticPolicyFlags(
+        settings.get("cpuManagerPolicy") == "static", settings.get("memoryManagerPolicy") == "Static"
+    )
 
 
-def _check_import_preconditions(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
+def _check_import_preconditions(config: Config, kubelet: Kubelet, facts: NodeInfo) -> None:
     rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
     reserved = rules.managers.cpu.reserved if rules.managers.cpu is not None else CPUSet()
     if missing := find_missing_kubelet_settings(
@@ -245,13 +251,13 @@ def _format_settings_inline(settings: Mapping[str, Any]) -> str:
     return format_settings_yaml(settings, header="", flow=True).strip()
 
 
-def _fetch_node_info(config: Config) -> NodeFacts:
+def _fetch_node_info(config: Config) -> NodeInfo:
     """Read the kubelet version and the node's pods from the API server. Raises AccessError."""
-    server, name = Server(apiserver_access(config)), node_name(config)
+    server, name = HTTPClient(resolve_apiserver_connection(config)), node_name(config)
     path = f"/api/v1/nodes/{quote(name)}"
     node: Object = decode_json(server.get(path, limit=MAX_LIST), path)
     version = str(node.get("status", {}).get("nodeInfo", {}).get("kubeletVersion", ""))
     if (release := re.match(r"v(1\.\d+)\.", version)) is None:
         raise AccessError(f"{path}: {version!r} is not a kubelet version", hint="wait until the node is registered")
     pods = list_items(server, "/api/v1/pods", {"fieldSelector": f"spec.nodeName={name}"})
-    return NodeFacts(release[1], any(pod["spec"].get("resources") for pod in pods))
+    return NodeInfo(release[1], any(pod["spec"].get("resources") for pod in pods))

@@ -8,12 +8,12 @@ from typing import Any, TypeVar
 
 import click
 
-from agent.commands.found_agent import SOCKET_VARIABLE, find_socket
+from agent.commands.agent_discovery import SOCKET_VARIABLE, find_control_socket
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
-def config_options(function: _F) -> _F:
+def add_config_options(function: _F) -> _F:
     """Add the options `--config FILE` and `--set KEY=VALUE` to a command, as the parameters `config` and `flags`."""
     function = click.option(
         "--set", "flags", multiple=True, metavar="KEY=VALUE", help="Override a configuration value. May be repeated."
@@ -23,23 +23,23 @@ def config_options(function: _F) -> _F:
     )(function)
 
 
-def socket_option(function: _F) -> _F:
+def add_socket_option(function: _F) -> _F:
     """Add the option `--socket PATH` to a command, as the parameter `socket`. Permissions are checked when connecting."""
     return click.option(
         "--socket",
         type=click.Path(path_type=Path, readable=False),
         envvar=SOCKET_VARIABLE,
-        default=find_socket,
+        default=find_control_socket,
         help=f"The agent's control socket.  [default: ${SOCKET_VARIABLE}, or auto-detected]",
     )(function)
 
 
-def namespace_option(function: _F) -> _F:
+def add_namespace_option(function: _F) -> _F:
     """Add the option `-n NAMESPACE` to a command, as the parameter `namespace`."""
     return click.option("-n", "--namespace", metavar="NAMESPACE", help="The namespace of the pods.")(function)
 
 
-def parse_flags(flags: tuple[str, ...]) -> dict[str, Any]:
+def parse_config_overrides(flags: tuple[str, ...]) -> dict[str, Any]:
     """Parse `--set KEY=VALUE` options into values by dotted key.
 
     Values are parsed as YAML, so they can be numbers, lists or maps. String-typed keys take the value literally:
@@ -52,14 +52,14 @@ def parse_flags(flags: tuple[str, ...]) -> dict[str, Any]:
     import yaml
 
     # imported here because loading the configuration schema dominates a command's startup time
-    from agent.config.load import locate
+    from agent.config.load import resolve_dotted_key
 
     values: dict[str, Any] = {}
     for flag in flags:
         key, equals, text = flag.partition("=")
         if not equals or not all(key.split(".")):
             raise click.BadParameter(f"{flag!r} is not KEY=VALUE", param_hint="--set")
-        if locate(key)[1]:
+        if resolve_dotted_key(key)[1]:
             values[key] = text
             continue
         try:

@@ -11,7 +11,7 @@ import click
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
-def output_option(*more: str) -> Callable[[_F], _F]:
+def add_output_option(*more: str) -> Callable[[_F], _F]:
     """Return a decorator that adds the option `-o`, passed as `output`.
 
     more: the formats that the command supports in addition to text, json and yaml.
@@ -20,7 +20,7 @@ def output_option(*more: str) -> Callable[[_F], _F]:
     return click.option("-o", "--output", type=click.Choice(forms), default="text", help="Output format.")
 
 
-def show(output: str, value: object, lines: Iterable[str]) -> None:
+def print_result(output: str, value: object, lines: Iterable[str]) -> None:
     """Print a result in the selected output format.
 
     value: the result for the JSON and YAML formats.

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from agent.commands.options import socket_option
+from agent.commands.options import add_socket_option
 from agent.serve.control_client import ControlClient
 
 
@@ -14,7 +14,7 @@ from agent.serve.control_client import ControlClient
 @click.option(
     "--off", is_flag=True, help="Resume allocation. After `pinfold release --apply`, this also pins all pods again."
 )
-@socket_option
+@add_socket_option
 def command(off: bool, socket: Path) -> int:
     """Pause the allocation of exclusive CPUs and memory. Existing allocations are not affected.
 

@@ -12,8 +12,8 @@ from typing import Any
 import click
 import yaml
 
-from agent.commands.found_agent import find_config
-from agent.commands.options import socket_option
+from agent.commands.agent_discovery import find_config
+from agent.commands.options import add_socket_option
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
 from agent.formats.safe_text import visible
@@ -33,7 +33,7 @@ _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value us
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class HostClients:
     """The agent client, systemd client and drop-in directory that `pinfold pin` uses."""
 
     agent: ControlClient
@@ -70,7 +70,7 @@ _container_option = click.option(
 )
 @click.option("--memory", metavar="SIZE", callback=_parse_quantity, help="Memory limit, such as 512Mi or 4Gi.")
 @_container_option
-@socket_option
+@add_socket_option
 def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: bool, socket: Path) -> int:
     """Pin the systemd service NAME to exclusive CPUs. The pinning applies from its next start and persists across reboots.
 
@@ -93,7 +93,7 @@ def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: boo
 @click.command()
 @click.argument("name")
 @_container_option
-@socket_option
+@add_socket_option
 def unpin(name: str, container: bool, socket: Path) -> int:
     """Undo `pinfold pin`. A running workload keeps its CPUs until you stop or restart it.
 
@@ -107,17 +107,17 @@ def unpin(name: str, container: bool, socket: Path) -> int:
     return 0
 
 
-def _create_host_clients(socket: Path) -> Host:
-    return Host(ControlClient(socket), SystemdBus(timeout_seconds=_SYSTEMD_TIMEOUT_SECONDS))
+def _create_host_clients(socket: Path) -> HostClients:
+    return HostClients(ControlClient(socket), SystemdBus(timeout_seconds=_SYSTEMD_TIMEOUT_SECONDS))
 
 
-def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, container: bool) -> list[str]:
+def pin_workload(host: HostClients, name: str, sizes: Mapping[str, Quantity], *, container: bool) -> list[str]:
     """Pin or resize a workload, and return the lines to print.
 
     Raises AgentError on failure, after rolling back the changed files.
     """
     host.agent.call("pin-slice", {})  # fail early if the node does not support pinning
-    service = "" if container else services.resolve(host.systemd, services.service_name(name))
+    service = "" if container else services.resolve_service_alias(host.systemd, services.normalize_service_name(name))
     pod = pod_name(service or name)
     unit = str(host.agent.call("pin-slice", {"uid": pod_uid(pod)})["slice"])
     if service:
@@ -143,11 +143,11 @@ def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, contai
     return list(_format_pin_result(service or f"container {name}", service, unit, status))
 
 
-def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
+def unpin_workload(host: HostClients, name: str, *, container: bool) -> list[str]:
     """Unpin a workload, with or without a running agent, and return the lines to print. Raises AgentError."""
-    service = "" if container else services.service_name(name)
+    service = "" if container else services.normalize_service_name(name)
     if service and host.systemd.is_listening():
-        service = services.resolve(host.systemd, service)
+        service = services.resolve_service_alias(host.systemd, service)
     pod, subject = pod_name(service or name), service or f"container {name}"
     path, drop_in = _resolve_manifest_path(host, pod), host.units / services.drop_in_path(service)
     has_drop_in = bool(service) and drop_in.exists()
@@ -173,7 +173,7 @@ def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
     return [f"{subject} is unpinned, but keeps its CPUs while it runs", f"To release the CPUs, {step}"]
 
 
-def _resolve_manifest_path(host: Host, pod: str) -> Path:
+def _resolve_manifest_path(host: HostClients, pod: str) -> Path:
     try:
         directory = host.agent.call("manifests", {})["directory"]
     except AgentNotRunningError:
@@ -214,7 +214,7 @@ def _build_pod_manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -
     return f"{MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
 
 
-def _fetch_pod_status(host: Host, pod: str) -> Mapping[str, Any] | None:
+def _fetch_pod_status(host: HostClients, pod: str) -> Mapping[str, Any] | None:
     """Return the pod's status, or None if it is not admitted. Raises BadInputError if another pod has the same name."""
     status = host.agent.call("status", {})
     for each in (*status["pods"], *status["refused"]):
@@ -225,21 +225,21 @@ def _fetch_pod_status(host: Host, pod: str) -> Mapping[str, Any] | None:
     return next((each for each in status["pods"] if each["uid"] == pod_uid(pod)), None)
 
 
-def _check_admission(host: Host, pod: str, manifest: str) -> None:
+def _check_admission(host: HostClients, pod: str, manifest: str) -> None:
     result = host.agent.call("explain", {"manifest": manifest})["pods"][0]["json"]
     if not result["admitted"]:
         raise PinRejectedError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"] or None)
 
 
-def _set_service_slice(host: Host, service: str, unit: str, undo: ExitStack) -> None:
+def _set_service_slice(host: HostClients, service: str, unit: str, undo: ExitStack) -> None:
     """Configure the service to start in the slice `unit`. Raises ServiceError if another drop-in overrides the setting."""
     path, text = host.units / services.drop_in_path(service), f"{MARK}\n[Service]\nSlice={unit}\n"
-    if services.slice_of(host.systemd, service) == unit and path.exists():
+    if services.get_service_slice(host.systemd, service) == unit and path.exists():
         return
     undo.callback(host.systemd.reload)
     _replace_file_with_rollback(path, text, undo)
     host.systemd.reload()
-    if (actual := services.slice_of(host.systemd, service)) != unit:
+    if (actual := services.get_service_slice(host.systemd, service)) != unit:
         hint = f"find the drop-in with `systemctl cat {shlex.quote(service)}`, and remove its Slice= line"
         raise services.ServiceError(f"{service}: a drop-in after {path.name} sets Slice={actual}", hint=hint)
 
@@ -256,11 +256,11 @@ def _write_or_remove_file(path: Path, text: str | None) -> None:
     Raises DropInError on failure, or if the existing file lacks the header comment of `pinfold pin`.
     """
     name = PurePosixPath(path.name)
-    changes = host_services.plan(path.parent, {} if text is None else {name: text}, [name], MARK)
-    host_services.apply(changes, prune=path.suffix == ".conf")  # never remove the manifest directory
+    changes = host_services.plan_drop_in_changes(path.parent, {} if text is None else {name: text}, [name], MARK)
+    host_services.apply_drop_in_changes(changes, prune=path.suffix == ".conf")  # never remove the manifest directory
 
 
-def _request_reconcile(host: Host) -> None:
+def _request_reconcile(host: HostClients) -> None:
     with suppress(AgentError):  # do not mask the error that caused the rollback
         host.agent.call("look", {})
 

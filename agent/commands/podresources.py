@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
-from agent.commands.found_agent import find_podresources_socket
-from agent.commands.options import namespace_option
-from agent.commands.output import output_option, show
+from agent.commands.agent_discovery import find_podresources_socket
+from agent.commands.options import add_namespace_option
+from agent.commands.output import add_output_option, print_result
 from agent.formats.pod_names import full_names
 from agent.formats.safe_text import visible
 from agent.formats.table import table_lines
@@ -20,11 +20,11 @@ from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_client import (
     PodNotFoundError,
     PodResourcesResponses,
-    cpu_set,
+    explain_missing_cpus,
+    explain_missing_memory,
     memory_numa_nodes,
+    parse_cpu_ids,
     query,
-    why_no_cpus,
-    why_no_memory,
 )
 
 _MAX_LISTED = 5  # maximum number of containers listed per reason; -o json includes all
@@ -42,7 +42,7 @@ def command() -> None:
 
 @command.command()
 @click.argument("pod", required=False)
-@namespace_option
+@add_namespace_option
 @click.option(
     "--socket",
     "path",
@@ -50,7 +50,7 @@ def command() -> None:
     default=find_podresources_socket,
     help="The PodResources socket of pinfold or of a kubelet.  [default: auto-detected]",
 )
-@output_option()
+@add_output_option()
 @click.option(
     "--timeout",
     type=click.FloatRange(min=0.1),
@@ -71,7 +71,7 @@ def check(pod: str | None, namespace: str | None, path: Path, output: str, timeo
       pinfold podresources check --socket /var/lib/kubelet/pod-resources/kubelet.sock -o json
     """
     seen = _query_pods(path, pod, namespace, timeout)
-    show(output, {"socket": str(path), **_encode_responses(seen)}, _format_resources_text(path, seen))
+    print_result(output, {"socket": str(path), **_encode_responses(seen)}, _format_resources_text(path, seen))
 
 
 def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: float) -> PodResourcesResponses:
@@ -90,7 +90,7 @@ def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: flo
 def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[str]:
     allocatable = seen.allocatable
     yield f"{path}: connected"
-    rows = [("CPUs", str(cpu_set(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
+    rows = [("CPUs", str(parse_cpu_ids(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
     rows += [(each.memory_type, _format_size(each.size), str(memory_numa_nodes(each))) for each in allocatable.memory]
     rows += [
         (each.resource_name, " ".join(each.device_ids), _format_device_numa_nodes(each)) for each in allocatable.devices
@@ -107,7 +107,7 @@ def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[
             (
                 f"{pod.namespace}/{pod.name}",
                 part.name or "(pod)",
-                str(cpu_set(part.cpu_ids)),
+                str(parse_cpu_ids(part.cpu_ids)),
                 ", ".join(map(_format_memory_block, part.memory)),
                 ", ".join(map(_format_device, part.devices)),
             )
@@ -130,8 +130,8 @@ def _explain_empty_fields(seen: PodResourcesResponses) -> Iterator[str]:
     for pod in seen.found:
         for container in pod.containers:
             for reason in (
-                why_no_cpus(pod, container, seen.allocatable),
-                why_no_memory(pod, container, seen.allocatable),
+                explain_missing_cpus(pod, container, seen.allocatable),
+                explain_missing_memory(pod, container, seen.allocatable),
             ):
                 if reason:
                     reasons.setdefault(reason, []).append(f"{pod.namespace}/{pod.name} {container.name}")
@@ -164,7 +164,7 @@ def _format_size(size: int) -> str:
 def _encode_responses(seen: PodResourcesResponses) -> Mapping[str, Any]:
     return {
         "allocatable": {
-            "cpus": str(cpu_set(seen.allocatable.cpu_ids)),
+            "cpus": str(parse_cpu_ids(seen.allocatable.cpu_ids)),
             "memory": list(map(_encode_memory_block, seen.allocatable.memory)),
             "devices": list(map(_encode_device, seen.allocatable.devices)),
         },
@@ -172,7 +172,7 @@ def _encode_responses(seen: PodResourcesResponses) -> Mapping[str, Any]:
             {
                 "namespace": pod.namespace,
                 "name": pod.name,
-                "cpus": str(cpu_set(pod.cpu_ids)),
+                "cpus": str(parse_cpu_ids(pod.cpu_ids)),
                 "memory": list(map(_encode_memory_block, pod.memory)),
                 "containers": [_encode_container(pod, container, seen) for container in pod.containers],
             }
@@ -186,10 +186,10 @@ def _encode_container(
 ) -> Mapping[str, Any]:
     return {
         "name": container.name,
-        "cpus": str(cpu_set(container.cpu_ids)),
-        "why_no_cpus": why_no_cpus(pod, container, seen.allocatable),
+        "cpus": str(parse_cpu_ids(container.cpu_ids)),
+        "why_no_cpus": explain_missing_cpus(pod, container, seen.allocatable),
         "memory": list(map(_encode_memory_block, container.memory)),
-        "why_no_memory": why_no_memory(pod, container, seen.allocatable),
+        "why_no_memory": explain_missing_memory(pod, container, seen.allocatable),
         "devices": list(map(_encode_device, container.devices)),
     }
 

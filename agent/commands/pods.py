@@ -17,7 +17,7 @@ SUFFIXES = (".yaml", ".yml", ".json")
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
-def files_option(function: _F) -> _F:
+def add_filename_option(function: _F) -> _F:
     """Add the option `-f FILE` to a command, as the parameter `files`."""
     return click.option(
         "-f",
@@ -38,7 +38,7 @@ def is_file_argument(text: str) -> bool:
     return text.count("/") >= 2 and text.partition("/")[0] not in KINDS
 
 
-def read_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
+def read_manifest_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
     """Yield the name and contents of each manifest.
 
     paths: files, directories of manifests, or "-" for standard input.
@@ -65,9 +65,9 @@ def read_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
             raise BadInputError(f"{place}: {error.strerror}", hint="check the path and its permissions") from error
 
 
-def pod_names_in_files(paths: Iterable[Path]) -> Iterator[str]:
+def read_pod_names(paths: Iterable[Path]) -> Iterator[str]:
     """Yield NAMESPACE/NAME for each pod in these manifests. Raises BadInputError."""
-    for name, data in read_files(paths):
+    for name, data in read_manifest_files(paths):
         from agent.formats.manifests import decode_manifests
         from agent.formats.pod_templates import NoPodError
 

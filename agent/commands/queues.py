@@ -19,7 +19,7 @@ from click.core import ParameterSource
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
 from agent.accountant.object_files import LineIndex, ObjectFileError, ObjectFiles, read_objects, read_text
-from agent.commands.output import output_option, serialize_json_or_yaml, show
+from agent.commands.output import add_output_option, print_result, serialize_json_or_yaml
 from agent.errors import BadInputError
 from agent.formats.fields import FieldError
 from agent.formats.pods import encode_pod
@@ -53,7 +53,7 @@ from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import QueueCharge, ResizeOptions, decide_resize
 from agent.queues.rules.workloads import SCHEDULER_NAME
-from agent.queues.scheduler.completion import completed, job_without_pods
+from agent.queues.scheduler.completion import completed, find_job_without_pods
 from agent.queues.scheduler.cycle import ask
 from agent.queues.scheduler.jobs import Job, job_named
 from agent.queues.scheduler.reasons import queue_order
@@ -105,7 +105,7 @@ _RULES = (
         is_flag=True,
         help="Satisfy queue quotas in priority order if their sum exceeds the cluster capacity.",
     ),
-    output_option(),
+    add_output_option(),
 )
 _RECLAIM = (
     click.option(
@@ -193,7 +193,7 @@ class QueueCommandContext:
         """Read all objects from the files and the cluster."""
         parts = [part for name in self.files for part in _read_queue_objects(name)]
         if self.kubeconfig is not None:
-            parts.append(importlib.import_module("agent.accountant.cluster").read_cluster(self.kubeconfig))
+            parts.append(importlib.import_module("agent.accountant.cluster").list_cluster_objects(self.kubeconfig))
         elif not self.files:
             raise click.UsageError("specify object files, --kubeconfig or --server")
         objects = joined(parts)
@@ -220,7 +220,7 @@ class QueueCommandContext:
             )
         objects = completed(objects, part_of(objects), self.options.profile, time.time())
         part = part_of(objects, self.shard or (shard_of_job(objects, _add_default_namespace(job)) if job else ""))
-        options = part.options(self.options, self.given)
+        options = part.build_queue_options(self.options, self.given)
         return ParsedQueueInput(objects, take_snapshot(narrowed(objects, part), options, self.total, part), options)
 
     def encode_request_options(self) -> dict[str, object]:
@@ -238,10 +238,10 @@ class QueueCommandContext:
         part: the shard that the result applies to.
         """
         if self.output == "text":
-            show(self.output, None, map(visible, (*part_lines(part), *lines())))
+            print_result(self.output, None, map(visible, (*part_lines(part), *lines())))
             return
         document = encoded()
-        show(self.output, {**encode_part(part), **document} if isinstance(document, dict) else document, ())
+        print_result(self.output, {**encode_part(part), **document} if isinstance(document, dict) else document, ())
 
     def print_server_response(self, text: str) -> dict[str, Any]:
         """Print an accountant's response in the requested output format, and return its JSON document."""
@@ -365,7 +365,7 @@ def _read_queue_objects(name: str) -> Iterator[QueueObjects]:
             _decode_documents(read_objects(text, "standard input")), "standard input", lambda: text
         )
         return
-    for path, objects in ObjectFiles([Path(name)], deep=True).read_each(_decode_documents):
+    for path, objects in ObjectFiles([Path(name)], deep=True).decode_each_file(_decode_documents):
         yield _add_error_locations(objects, str(path), partial(_read_file_text, path))
 
 
@@ -411,7 +411,7 @@ def _add_error_locations(objects: QueueObjects | None, name: str, read: Callable
     places = LineIndex(read(), names | {each.name for each in objects.unknown_keys})
 
     def format_source_location(kind: str, owner: str, key: str) -> str:
-        line = places.line(kind, owner, key)
+        line = places.find_object_line(kind, owner, key)
         return name if line is None else f"{name}:{line}"
 
     problems = [
@@ -656,7 +656,7 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
 
 def _find_job(reading: ParsedQueueInput, name: str) -> Job:
     wanted, part = _add_default_namespace(name), reading.snapshot.part
-    found = job_named(reading.snapshot.jobs, wanted) or job_without_pods(reading.objects, wanted)
+    found = job_named(reading.snapshot.jobs, wanted) or find_job_without_pods(reading.objects, wanted)
     if found is not None:
         return found
     if part.shard is not None and (shard := shard_of_job(reading.objects, wanted)) not in ("", part.name):

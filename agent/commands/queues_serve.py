@@ -14,21 +14,21 @@ from uuid import uuid4
 import click
 
 from agent.accountant.forwarding import Forwarder
-from agent.accountant.grpc import QueueService
+from agent.accountant.grpc import QueueGRPCServer
 from agent.accountant.lease import LeaseCandidate, LeaseName
-from agent.accountant.objects import ClusterObjects
+from agent.accountant.objects import ClusterObjectCache
 from agent.accountant.server import QueueServer
-from agent.commands.long_lived import GarbageCollectionPolicy
-from agent.commands.options import config_options, parse_flags
+from agent.commands.gc_freeze import GarbageCollectionPolicy
+from agent.commands.options import add_config_options, parse_config_overrides
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config, QueuesSection, ServerSource
 from agent.daemon.descriptors import accountant_connection_limits, reserve_descriptors
-from agent.daemon.source_settings import access, apiserver_access, read_pod_namespace
-from agent.kube.access_reviews import AccessReviews
-from agent.log import say, set_up
+from agent.daemon.source_settings import build_connection_settings, read_pod_namespace, resolve_apiserver_connection
+from agent.kube.access_reviews import AccessReviewClient
+from agent.log import configure_logging, log_event
 from agent.node.service_manager import from_environment
 from agent.node.signals import handle_signals
-from agent.queues.accounting.election import ElectionOptions, address_of, identity_of
+from agent.queues.accounting.election import ElectionOptions, address_from_identity, format_identity
 from agent.serve.loop import ServingLoop
 
 _log = logging.getLogger("pinfold")
@@ -39,7 +39,7 @@ SWITCH_SECONDS = 0.0002
 
 
 @click.command()
-@config_options
+@add_config_options
 @click.option("-v", "--verbose", is_flag=True, help="Enable debug logging.")
 def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
     """Run the queue accountant.
@@ -53,8 +53,8 @@ def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
       pinfold queues serve --set queues.objects='[/etc/pinfold/queues]'
       pinfold queues serve --config queues.yaml
     """
-    set_up(verbose=verbose)
-    serve(load(config, parse_flags(flags)).config)
+    configure_logging(verbose=verbose)
+    serve(load(config, parse_config_overrides(flags)).config)
     gc.freeze()  # skip the interpreter's final garbage collection at exit
     return 0
 
@@ -64,13 +64,15 @@ def serve(config: Config) -> None:
     section = config.queues
     cluster = None
     if section.apiserver:
-        cluster = ClusterObjects(apiserver_access(config), pods=section.apiserverPods, queue_label=section.queueLabel)
+        cluster = ClusterObjectCache(
+            resolve_apiserver_connection(config), pods=section.apiserverPods, queue_label=section.queueLabel
+        )
     sys.setswitchinterval(SWITCH_SECONDS)
     stopped, service = threading.Event(), from_environment()
     handle_signals({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _log_sighup})
     ticked = GarbageCollectionPolicy().collect
-    reviews = AccessReviews(apiserver_access(config)) if section.accepts_tokens else None
-    candidate = lease(config)
+    reviews = AccessReviewClient(resolve_apiserver_connection(config)) if section.accepts_tokens else None
+    candidate = build_lease_candidate(config)
     peers = None if candidate is None else _build_leader_forwarder(section, candidate)
     with (
         ServingLoop(reserve_descriptors(accountant_connection_limits(section))) as loop,
@@ -78,7 +80,7 @@ def serve(config: Config) -> None:
             section, loop, cluster=cluster, lease=candidate, ticked=ticked, reviews=reviews, forwarder=peers
         ) as server,
     ):
-        say(
+        log_event(
             _log,
             logging.INFO,
             "queue accounting started",
@@ -88,28 +90,28 @@ def serve(config: Config) -> None:
             grpc=None if server.grpc is None else _format_grpc_address(section.grpc.socket, server.grpc),
             ledger=section.ledger,
         )
-        service.ready("queue accounting")
+        service.notify_ready("queue accounting")
         wait = service.watchdog_seconds / 3 if service.watchdog_seconds is not None else None
         while not stopped.wait(wait):
             # notify the systemd watchdog from the admission review loop, so that a hung loop causes a restart
-            loop.call(service.alive)
-        service.stopping()
-        server.drain()
-    say(_log, logging.INFO, "queue accounting stopped")
+            loop.call_soon(service.notify_watchdog)
+        service.notify_stopping()
+        server.prepare_shutdown()
+    log_event(_log, logging.INFO, "queue accounting stopped")
 
 
 def _log_sighup() -> None:
     """Log that SIGHUP is ignored. By default it would terminate the process, which systemd treats as a clean exit."""
-    say(_log, logging.WARNING, "SIGHUP changes nothing here: restart it to apply a new configuration")
+    log_event(_log, logging.WARNING, "SIGHUP changes nothing here: restart it to apply a new configuration")
 
 
-def _format_grpc_address(socket: str, service: QueueService) -> str:
+def _format_grpc_address(socket: str, service: QueueGRPCServer) -> str:
     """Return the gRPC service's socket path and TCP address, for logging."""
     address = f"{service.address}:{service.port}" if service.port else ""
     return ", ".join(filter(None, (socket, address)))
 
 
-def lease(config: Config) -> LeaseCandidate | None:
+def build_lease_candidate(config: Config) -> LeaseCandidate | None:
     """Return the leader election candidate, or None if `queues.lease` is not set. Raises ConfigError."""
     section = config.queues.lease
     if section is None:
@@ -118,9 +120,11 @@ def lease(config: Config) -> LeaseCandidate | None:
     # the identity is unique per process, so that a restarted container waits for the Lease like any other candidate
     identity = f"{os.uname().nodename}_{uuid4()}"
     if section.forward is not None:
-        identity = identity_of(identity, _resolve_advertised_address(section.forward.address, config.queues.api.port))
+        identity = format_identity(
+            identity, _resolve_advertised_address(section.forward.address, config.queues.api.port)
+        )
     options = ElectionOptions(identity, section.durationSeconds, section.renewDeadlineSeconds, section.retrySeconds)
-    return LeaseCandidate(apiserver_access(config), name, options)
+    return LeaseCandidate(resolve_apiserver_connection(config), name, options)
 
 
 def _resolve_advertised_address(configured: str, port: int) -> str:
@@ -145,4 +149,6 @@ def _build_leader_forwarder(section: QueuesSection, candidate: LeaseCandidate) -
                 f"queues.lease.forward.{key}: {name}: no such file", hint="mount the file, or correct the path"
             )
     source = ServerSource(**{**values, "caFile": forward.caFile or section.api.certificate})
-    return Forwarder(access(source, f"https://{address_of(candidate.identity)}"), candidate)
+    return Forwarder(
+        build_connection_settings(source, f"https://{address_from_identity(candidate.identity)}"), candidate
+    )

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from agent.commands.found_agent import find_config
-from agent.commands.options import config_options, parse_flags, socket_option
+from agent.commands.agent_discovery import find_config
+from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
 from agent.errors import BadInputError
 from agent.formats.safe_text import visible
 from agent.model.plurals import format_count
@@ -24,8 +24,8 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient
 )
 @click.option("--apply", "mode", flag_value="apply", help="Apply the changes, and stop allocating exclusive CPUs.")
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
-@socket_option
-@config_options
+@add_socket_option
+@add_config_options
 def command(mode: str, output: str, socket: Path, config: Path | None, flags: tuple[str, ...]) -> int:
     """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota of its limits.
 
@@ -42,35 +42,35 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
         result = ControlClient(socket).call("release", {"apply": mode == "apply"})
     except AgentNotRunningError:
         result = _release_without_agent(config, flags, apply=mode == "apply")
-    click.echo(json.dumps(result, indent=2) if output == "json" else "\n".join(render(result)))
+    click.echo(json.dumps(result, indent=2) if output == "json" else "\n".join(format_release_result(result)))
     return 1 if result["failed"] else 0
 
 
 def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
     """Unpin the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
     # import lazily, because these modules are needed only if no agent is running
-    from agent.commands.hand_back import release_node
+    from agent.commands.hand_back import unpin_node
     from agent.commands.state_files import read_state
     from agent.config.load import load
     from agent.model.state import Epoch, State
     from agent.node.state.mode import Mode, ModeFile
     from agent.node.state.store import StateStore
 
-    values = load(find_config(config), parse_flags(flags)).config
+    values = load(find_config(config), parse_config_overrides(flags)).config
     directory = Path(values.state.directory)
     state = State(Epoch(0, "0" * 16))
     with suppress(BadInputError):
         state = read_state(directory)
     if not apply or not directory.is_dir():
-        return release_node(values, state, apply=apply)
+        return unpin_node(values, state, apply=apply)
     with StateStore(directory):  # lock the state, so that no agent starts in the meantime
-        ModeFile(directory / "mode").set(Mode.RELEASED)
-        return release_node(values, state, apply=True)
+        ModeFile(directory / "mode").save_from_cli(Mode.RELEASED)
+        return unpin_node(values, state, apply=True)
 
 
-def render(result: Mapping[str, Any]) -> Iterator[str]:
+def format_release_result(result: Mapping[str, Any]) -> Iterator[str]:
     """Format the result of a release as lines of text."""
-    yield from render_changes(result)
+    yield from format_release_changes(result)
     count = len(result["changes"]) + len(result.get("host", ()))
     if result["applied"]:
         yield f"released: {format_count(count, 'change')}; no exclusive CPUs are allocated until you run `pinfold pause --off`"
@@ -78,7 +78,7 @@ def render(result: Mapping[str, Any]) -> Iterator[str]:
         yield f"{format_count(count, 'change')} planned; nothing was changed (add --apply to release the node)"
 
 
-def render_changes(result: Mapping[str, Any]) -> Iterator[str]:
+def format_release_changes(result: Mapping[str, Any]) -> Iterator[str]:
     """Yield a line for each changed cgroup or host setting, and for each failure."""
     for change in result["changes"]:
         settings = "  ".join(f"{name} {value}" for name, value in change["settings"].items())

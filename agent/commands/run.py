@@ -9,14 +9,14 @@ from typing import Any
 
 import click
 
-from agent.commands.interning import no_interning
-from agent.commands.options import config_options, parse_flags
+from agent.commands.interning import disable_string_interning
+from agent.commands.options import add_config_options, parse_config_overrides
 from agent.errors import AgentError
-from agent.log import say, set_up
+from agent.log import configure_logging, log_event
 
 
 @click.command()
-@config_options
+@add_config_options
 @click.option(
     "--directory",
     type=click.Path(path_type=Path, file_okay=False),
@@ -45,9 +45,9 @@ def command(
       pinfold run --config ./config.yaml --set state.directory=/tmp/pinfold
       pinfold run --directory ./try
     """
-    set_up(verbose=verbose)
-    values = parse_flags(flags)
-    click.get_current_context().with_resource(no_interning())
+    configure_logging(verbose=verbose)
+    values = parse_config_overrides(flags)
+    click.get_current_context().with_resource(disable_string_interning())
     if directory is None:
         # Disable garbage collection during startup: it took a fifth of the startup time, and almost all objects are
         # long-lived.
@@ -78,7 +78,7 @@ def _run_agent_with_fallback_config(config: Path | None, values: dict[str, Any],
             or _read_file_or_empty(fallback) in (b"", _read_file_or_empty(config or DEFAULT_PATH))
         ):
             raise
-        say(
+        log_event(
             logging.getLogger("pinfold"),
             logging.ERROR,
             "starting with the fallback configuration",

@@ -14,12 +14,12 @@ from zlib import crc32
 import click
 import yaml
 
-from agent.commands.found_agent import (
+from agent.commands.agent_discovery import (
     CONFIG_NAME,
     CONTROL_NAME,
     PODRESOURCES_NAME,
     SOCKET_VARIABLE,
-    find_socket,
+    find_control_socket,
     register_agent_directory,
 )
 from agent.config.load import load
@@ -28,7 +28,7 @@ from agent.daemon.run import run
 from agent.daemon.server_settings import status_page_url
 from agent.errors import AgentError, BadInputError
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.machine.topology import read_topology
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -103,16 +103,16 @@ def find_free_port() -> int:
     return usual
 
 
-def writable_hierarchy(probe: str) -> Hierarchy | None:
+def find_writable_cgroup_hierarchy(probe: str) -> Hierarchy | None:
     """Return the cgroup hierarchy if this user can create cgroups in it, otherwise None.
 
     probe: the name of a temporary cgroup that is created as a test.
     """
     group = PurePosixPath(probe)
     try:
-        hierarchy = detect(CGROUP_ROOT)
+        hierarchy = detect_hierarchy(CGROUP_ROOT)
         hierarchy.create(group)
-        hierarchy.inherit(group)
+        hierarchy.inherit_parent_cpuset(group)
         hierarchy.remove(group)
     except AgentError:
         return None
@@ -125,7 +125,7 @@ def format_startup_message(directory: Path, page: str, *, enforces: bool) -> Ite
     yield ""
     yield f"The agent is running in {directory}. Press Ctrl-C to stop it. In another terminal, try:"
     yield ""
-    if find_socket() != directory / CONTROL_NAME:  # commands would otherwise connect to another agent
+    if find_control_socket() != directory / CONTROL_NAME:  # commands would otherwise connect to another agent
         yield f"  export {SOCKET_VARIABLE}={shlex.quote(str(directory / CONTROL_NAME))}"
     yield "  pinfold status"
     yield f"  pinfold explain {example}"
@@ -176,7 +176,7 @@ def run_agent_in_directory(directory: Path, config: Path | None, values: dict[st
     own = prepare_directory(directory, read_topology(Path("/")).lists.online)
     # the cgroup name must be stable across restarts, because processes may still be running in that cgroup
     parent = f"pinfold-{crc32(os.fsencode(directory)):08x}"
-    hierarchy = writable_hierarchy(f"{parent}-probe")
+    hierarchy = find_writable_cgroup_hierarchy(f"{parent}-probe")
     settings = {
         **build_directory_settings(directory),
         "http.port": find_free_port(),
@@ -189,7 +189,7 @@ def run_agent_in_directory(directory: Path, config: Path | None, values: dict[st
     else:
         values = {**settings, **values}
     loaded = load(path, values)
-    enforces = loaded.config.enforcement.traits.enforces
+    enforces = loaded.config.enforcement.backend_traits.enforces_allocations
 
     def show_next_steps() -> None:
         click.echo("\n".join(format_startup_message(directory, status_page_url(loaded.config), enforces=enforces)))

@@ -8,17 +8,17 @@ from pathlib import Path
 from agent.errors import BadInputError
 from agent.formats.state import MAX_BYTES, DamagedStateError, NewerStateError, UnreadableStateError, decode
 from agent.model.state import State
-from agent.node.state.files import FileOps, read_up_to
+from agent.node.state.files import FileOps, read_first_bytes
 from agent.node.state.store import NAME, StateLockedError, StateStore
 
 
-def read_file(path: Path) -> bytes:
+def read_state_file(path: Path) -> bytes:
     """Read a state file. Raises BadInputError if it is unreadable.
 
     At most the size limit plus one byte is read, so that the caller can detect an oversized file.
     """
     try:
-        return read_up_to(FileOps(), path, MAX_BYTES + 1)
+        return read_first_bytes(FileOps(), path, MAX_BYTES + 1)
     except OSError as error:
         raise BadInputError(
             f"{path}: {error.strerror}",
@@ -33,7 +33,7 @@ def read_state(path: Path) -> State:
     """
     file = path / NAME if path.is_dir() else path
     try:
-        return decode(read_file(file))
+        return decode(read_state_file(file))
     except (DamagedStateError, UnreadableStateError, NewerStateError) as error:
         raise BadInputError(f"{file}: {error}", hint=error.hint) from error
 

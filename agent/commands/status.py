@@ -9,11 +9,17 @@ from typing import Any
 
 import click
 
-from agent.commands.options import namespace_option, socket_option
-from agent.commands.output import output_option, show
-from agent.commands.pods import files_option, pod_names_in_files
+from agent.commands.options import add_namespace_option, add_socket_option
+from agent.commands.output import add_output_option, print_result
+from agent.commands.pods import add_filename_option, read_pod_names
 from agent.errors import BadInputError
-from agent.formats.interference import MEASURES, is_disturbed, percent, summary, with_readings
+from agent.formats.interference import (
+    MEASURES,
+    attach_measurements_to_pods,
+    format_percent,
+    has_interference,
+    summarize_measurement,
+)
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.safe_text import visible
 from agent.formats.table import POD_MARKS, Cell, Tone, format_age, table_lines, toned
@@ -54,13 +60,13 @@ class NoSuchPodError(BadInputError):
 
 @click.command()
 @click.argument("pods", nargs=-1, metavar="[POD]...")
-@namespace_option
-@files_option
+@add_namespace_option
+@add_filename_option
 @click.option("--exclusive", is_flag=True, help="Show only pods with exclusive CPUs.")
 @click.option("--refused", is_flag=True, help="Show only rejected pods.")
-@output_option("wide", "name")
+@add_output_option("wide", "name")
 @click.option("-w", "--watch", is_flag=True, help="Print the status again after every change, until interrupted.")
-@socket_option
+@add_socket_option
 def command(
     pods: tuple[str, ...],
     namespace: str | None,
@@ -88,16 +94,16 @@ def command(
       pinfold status --watch
     """
     client = ControlClient(socket)
-    names = [*pods, *pod_names_in_files(files)]
+    names = [*pods, *read_pod_names(files)]
     shown: Mapping[str, Any] | None = None
     while True:
         status = client.call("status", {})
         if (current := _strip_interference_percentages(status)) != shown:
-            chosen = selected(status, names, namespace, exclusive=exclusive, refused=refused)
+            chosen = filter_status(status, names, namespace, exclusive=exclusive, refused=refused)
             if shown is not None:
                 click.echo()
             whole = not (names or namespace or exclusive or refused)
-            show(output, chosen, _format_status_lines(chosen, output, whole=whole))
+            print_result(output, chosen, _format_status_lines(chosen, output, whole=whole))
             shown = current
         if not watch:
             return 0 if status["ready"] else 1
@@ -109,7 +115,7 @@ def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, A
     return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
 
 
-def selected(
+def filter_status(
     status: Mapping[str, Any],
     names: Sequence[str] = (),
     namespace: str | None = None,
@@ -151,7 +157,7 @@ def _resolve_pod_name(name: str, namespace: str | None, known: set[str]) -> str:
     )
 
 
-def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = False) -> Iterator[str]:
+def format_node_status(status: Mapping[str, Any], now: float | None = None, *, wide: bool = False) -> Iterator[str]:
     """Format the full status as lines of text.
 
     now: the current Unix time, used to compute ages; None omits them.
@@ -203,7 +209,7 @@ def _format_status_lines(status: Mapping[str, Any], output: str, *, whole: bool)
     if output == "name":
         yield from (_format_namespaced_name(pod) for pod in (*status["pods"], *status["refused"]))
     elif whole:
-        yield from render(status, time.time(), wide=output == "wide")
+        yield from format_node_status(status, time.time(), wide=output == "wide")
     elif status["pods"] or status["refused"]:
         yield from format_pod_table(status, time.time(), wide=output == "wide", all_reasons=True)
     else:
@@ -267,7 +273,7 @@ def format_pod_table(
 
     all_reasons: explain for every shared container why it has no exclusive CPUs, as `wide` does.
     """
-    status = with_readings(status)
+    status = attach_measurements_to_pods(status)
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
     rows: list[dict[str, str | Cell]] = [
         row for pod in status["pods"] for row in _build_pod_table_rows(pod, nodes, now)
@@ -292,7 +298,7 @@ def format_pod_table(
             yield f"  hint: {visible(pod['resizeHint'])}"
         for reason in _list_shared_pool_reasons(pod, every=wide or all_reasons):
             yield f"{_format_namespaced_name(pod)} shares CPUs: {visible(reason)}"
-        if is_disturbed(pod):
+        if has_interference(pod):
             name = visible(_format_namespaced_name(pod))
             yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
@@ -347,8 +353,8 @@ def _build_pod_table_rows(
 def _format_interference_columns(reading: Mapping[str, Any] | None) -> Mapping[str, str | Cell]:
     if reading is None:
         return {}
-    level = Cell(summary(reading), _LEVEL_TONES.get(reading["level"], Tone.WARNING))
-    return {"INTERFERENCE": level, **{name.upper(): percent(reading[name]) for name in MEASURES}}
+    level = Cell(summarize_measurement(reading), _LEVEL_TONES.get(reading["level"], Tone.WARNING))
+    return {"INTERFERENCE": level, **{name.upper(): format_percent(reading[name]) for name in MEASURES}}
 
 
 def format_memory_block(block: Mapping[str, Any]) -> str:

@@ -24,7 +24,7 @@ from agent.config.kubelet.start import find_kubelet
 from agent.config.schema import Config, Section
 from agent.config.yaml_file import ConfigError, read_yaml
 
-__all__ = ["ConfigError", "LoadedConfig", "load", "locate"]
+__all__ = ["ConfigError", "LoadedConfig", "load", "resolve_dotted_key"]
 DEFAULT_PATH = Path("/etc/pinfold/config.yaml")
 
 
@@ -41,7 +41,7 @@ class LoadedConfig:
     warnings: tuple[str, ...] = ()  # files and keys that have no effect, probably by mistake
     own: frozenset[str] = frozenset()
 
-    def origin(self, key: str) -> str:
+    def find_key_origin(self, key: str) -> str:
         """Return where a key was set, falling back to its nearest parent key and then to "default"."""
         while key:
             if key in self.origins:
@@ -132,7 +132,7 @@ def _is_overridden(key: str, document: Mapping[str, Any]) -> bool:
 
 
 def _set_dotted_key(values: dict[str, Any], key: str, value: Any) -> None:
-    steps, _ = locate(key)
+    steps, _ = resolve_dotted_key(key)
     for number, step in enumerate(steps[:-1], 1):
         if values.get(step) is None:
             values[step] = {}
@@ -154,7 +154,7 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
             what = str(cause)
         if not key:  # an error across sections has no location; its message starts with the key
             key, _, what = what.partition(": ")
-        where = LoadedConfig(Config(), origins).origin(key)
+        where = LoadedConfig(Config(), origins).find_key_origin(key)
         # omit the value if it is a whole section, which would be too long
         given = (
             ""
@@ -209,7 +209,7 @@ def _truncate_repr(value: object) -> str:
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-def locate(key: str) -> tuple[tuple[str, ...], bool]:
+def resolve_dotted_key(key: str) -> tuple[tuple[str, ...], bool]:
     """Split a dotted key into its path, and return the path and whether the value is a string.
 
     Map keys may contain dots: `evictionHard.memory.available` has two components. An unknown key is split at every dot.

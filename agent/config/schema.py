@@ -16,7 +16,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInf
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
-from agent.model.versions import OLDEST_MINOR, minor_of
+from agent.model.versions import OLDEST_MINOR, parse_minor_version
 
 
 class Section(BaseModel):
@@ -45,7 +45,7 @@ def check_certificates(certificate: str, key: str, client_ca: str) -> None:
         raise ValueError("certificate and key must be set together, and clientCA requires both")
 
 
-def check_address(address: str, client_ca: str) -> None:
+def require_loopback_or_client_ca(address: str, client_ca: str) -> None:
     """Raise ValueError for a non-loopback address without a client CA."""
     if address not in ("127.0.0.1", "::1") and not client_ca:
         raise ValueError(f"address {address}: a non-loopback address requires certificate, key and clientCA")
@@ -307,7 +307,7 @@ class QueuesSection(Section):
             ):
                 raise ValueError(f"auth: {name} needs certificate and key, and either clientCA or auth.kubernetes")
         if self.grpc.port and not self.accepts_tokens:
-            check_address(self.grpc.address, self.grpc.clientCA)
+            require_loopback_or_client_ca(self.grpc.address, self.grpc.clientCA)
         if self.enabled and self.accepts_tokens:
             raise ValueError(
                 "auth.kubernetes: only `pinfold queues serve` supports this setting; inside the agent, use clientCA"
@@ -420,7 +420,7 @@ class HTTPSection(Section):
     @model_validator(mode="after")
     def _check_tls(self) -> HTTPSection:
         check_certificates(self.certificate, self.key, self.clientCA)
-        check_address(self.address, self.clientCA)
+        require_loopback_or_client_ca(self.address, self.clientCA)
         return self
 
 
@@ -553,7 +553,7 @@ class SourcesSection(Section):
     apiserver: APIServerSourceSection | None = None
 
     @property
-    def has_kubelet(self) -> bool:
+    def has_kubelet_source(self) -> bool:
         """Whether a source of kubelet-managed pods is configured."""
         return any(each is not None for each in (self.kubelet, self.pods, self.apiserver))
 
@@ -607,7 +607,7 @@ class BackendTraits(NamedTuple):
     through_runtime: bool = False  # the container runtime writes the containers' cgroups
 
     @property
-    def enforces(self) -> bool:
+    def enforces_allocations(self) -> bool:
         """Whether the backend reads and writes cgroups."""
         return self.writes_directly or self.through_runtime
 
@@ -668,14 +668,14 @@ class EnforcementSection(Section):
 
     @model_validator(mode="after")
     def _check_dependencies(self) -> EnforcementSection:
-        if self.unplaced == "wait" and (self.nri is None or not self.traits.enforces):
+        if self.unplaced == "wait" and (self.nri is None or not self.backend_traits.enforces_allocations):
             raise ValueError("unplaced: wait requires NRI: set nri: {} and a backend other than none")
         if self.restartUnpinned and (self.nri is None or not self.runtimeEndpoint):
             raise ValueError("restartUnpinned stops containers through the runtime: set runtimeEndpoint and nri: {}")
         return self
 
     @property
-    def traits(self) -> BackendTraits:
+    def backend_traits(self) -> BackendTraits:
         """The capabilities of the configured enforcement backend."""
         return _BACKENDS[self.backend]
 
@@ -852,7 +852,7 @@ class Config(Section):
     @field_validator("kubeletVersion")
     @classmethod
     def _check_kubelet_version(cls, text: str) -> str:
-        if (minor := minor_of(text)) is None or minor < OLDEST_MINOR:
+        if (minor := parse_minor_version(text)) is None or minor < OLDEST_MINOR:
             raise ValueError(f'expected "1.{OLDEST_MINOR}" or a later version; for an older kubelet, omit this key')
         return f"1.{minor}"
 
@@ -863,7 +863,7 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _check_eviction(self) -> Config:
-        if self.enforcement.eviction is not None and not self.sources.has_kubelet:
+        if self.enforcement.eviction is not None and not self.sources.has_kubelet_source:
             raise ValueError(
                 "enforcement.eviction: only kubelet-managed pods can be evicted: configure sources.apiserver, pods or kubelet"
             )

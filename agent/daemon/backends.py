@@ -20,17 +20,17 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, PolicyConflict, kubelet_policy
-from agent.daemon.node_kubelet import node_kubelet
-from agent.log import say
-from agent.node.cgroups.enforcer import CgroupEnforcer, ObserveOnly
+from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, PolicyConflict, detect_kubelet_policy
+from agent.daemon.node_kubelet import discover_kubelet
+from agent.log import log_event
+from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
-from agent.node.cgroups.files import BoundedFiles, KernelFiles
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.files import KernelCgroupFiles, TimeLimitedCgroupFiles
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
-from agent.node.cgroups.units import Manager, UnitWriter, detect_systemd
+from agent.node.cgroups.units import SystemdDetection, UnitWriter, detect_systemd
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.systemd_units import exec_slice
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
 _log = logging.getLogger("pinfold")
 
 
-def conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyConflict, ...]:
+def check_kubelet_conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyConflict, ...]:
     """Return the enabled kubelet policies that conflict with pinfold.
 
     Raises KubeletConflictError if there are any and `enforcement.onKubeletPolicy` is `refuse`.
     """
-    found = tuple(kubelet_policy(kubelet).conflicts())
+    found = tuple(detect_kubelet_policy(kubelet).conflicts())
     if found and config.enforcement.onKubeletPolicy == "refuse":
         raise KubeletConflictError("; ".join(map(str, found)))
     return found
@@ -62,13 +62,13 @@ class Backend:
 
     enforcement: Enforcement
     conflicts: tuple[PolicyConflict, ...] = ()
-    manager: Manager | None = None
+    manager: SystemdDetection | None = None
 
     def open(self) -> Enforcement:
         """Log the cgroup write method and create pinfold's parent cgroup. Raises CgroupError."""
         if self.manager is not None:
             _log_cgroup_write_method(self.manager)
-        self.enforcement.open()
+        self.enforcement.ensure_parent_cgroup()
         return self.enforcement
 
 
@@ -86,21 +86,21 @@ def build_backend(
     Raises CgroupError if a required cgroup is missing, ConfigError, KubeletConflictError.
     """
     section = config.enforcement
-    if not section.traits.enforces:
-        return Backend(observe_only())
-    located = located or cache(partial(node_kubelet, config))
-    if found := conflicts(config, located()):
-        return Backend(observe_only(), found)
+    if not section.backend_traits.enforces_allocations:
+        return Backend(build_observe_only_enforcement())
+    located = located or cache(partial(discover_kubelet, config))
+    if found := check_kubelet_conflicts(config, located()):
+        return Backend(build_observe_only_enforcement(), found)
     watch = KubeletPolicyWatch(located)
     calls = BoundedCalls(ended=on_late_write)
-    files = BoundedFiles(calls, KernelFiles())
-    hierarchy = detect(Path(section.cgroupRoot), files)
-    if section.traits.through_runtime:
+    files = TimeLimitedCgroupFiles(calls, KernelCgroupFiles())
+    hierarchy = detect_hierarchy(Path(section.cgroupRoot), files)
+    if section.backend_traits.through_runtime:
         return _build_cri_backend(config, hierarchy, files, calls, stack, watch)
-    parent = group_path(section.parent)
+    parent = parse_parent_cgroup_path(section.parent)
     runtime = _open_runtime_client(section, calls, stack)
     kubelet = _build_kubelet_cgroups(config, hierarchy, runtime)
-    manager = systemd(section, hierarchy)
+    manager = probe_systemd(section, hierarchy)
     units, exec_units = _build_systemd_writers(manager, hierarchy, files)
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
     slices = WorkloadSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
@@ -110,11 +110,11 @@ def build_backend(
             key: group for each in (cgroups, slices, kubelet) if each is not None for key, group in each.find().items()
         }
 
-    hold = units.hold if units is not None else None
+    hold = units.persist_as_properties if units is not None else None
     if runtime is not None and kubelet is not None and hierarchy.version == 1:
-        from agent.node.cgroups.runtime import StoredCpusets
+        from agent.node.cgroups.runtime import RuntimeCpusetSyncer
 
-        hold = StoredCpusets(runtime).hold
+        hold = RuntimeCpusetSyncer(runtime).update_stale_cpusets
     enforcer = CgroupEnforcer(units or hierarchy, find_cgroups, time.monotonic, hold=hold)
     enforcement = Enforcement(
         enforcer=enforcer,
@@ -124,41 +124,41 @@ def build_backend(
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
-        conflicting_manager=watch.problem,
+        conflicting_manager=watch.describe_conflict,
     )
     return Backend(enforcement, manager=manager)
 
 
-def observe_only(why: str = "") -> Enforcement:
+def build_observe_only_enforcement(why: str = "") -> Enforcement:
     """Return a backend that neither reads nor writes cgroups.
 
     why: the reason, which `pinfold status` shows.
     """
-    return Enforcement(enforcer=ObserveOnly(), observe_reason=why)
+    return Enforcement(enforcer=NoOpEnforcer(), observe_reason=why)
 
 
-def systemd(section: EnforcementSection, hierarchy: Hierarchy) -> Manager:
+def probe_systemd(section: EnforcementSection, hierarchy: Hierarchy) -> SystemdDetection:
     """Check whether systemd manages the cgroups, without changing anything."""
     if section.systemd == "none":
-        return Manager(None, "enforcement.systemd is none")
+        return SystemdDetection(None, "enforcement.systemd is none")
     return detect_systemd(hierarchy, Path(section.cgroupRoot), SystemdBus())
 
 
-def _log_cgroup_write_method(manager: Manager) -> None:
+def _log_cgroup_write_method(manager: SystemdDetection) -> None:
     level = logging.WARNING if manager.odd else logging.INFO
     if manager.bus is None:
-        say(_log, level, "cgroups are written directly", why=manager.text)
+        log_event(_log, level, "cgroups are written directly", why=manager.text)
     else:
-        say(_log, level, "cgroups are written through unit properties", by=manager.text)
+        log_event(_log, level, "cgroups are written through unit properties", by=manager.text)
 
 
 def _build_systemd_writers(
-    manager: Manager, hierarchy: Hierarchy, files: BoundedFiles
+    manager: SystemdDetection, hierarchy: Hierarchy, files: TimeLimitedCgroupFiles
 ) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
     """Return the writer for systemd-managed cgroups and the unit factory for `pinfold exec`."""
     if manager.bus is None:
         return None, None
-    writer = UnitWriter(hierarchy, manager.bus, files.is_migrating)
+    writer = UnitWriter(hierarchy, manager.bus, files.is_migrating_memory)
     return writer, ExecUnits(hierarchy, manager.bus, writer)
 
 
@@ -172,16 +172,16 @@ def _open_runtime_client(section: EnforcementSection, calls: BoundedCalls, stack
 
 
 def _build_kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | None) -> KubeletCgroups | None:
-    if not config.sources.has_kubelet:
+    if not config.sources.has_kubelet_source:
         return None
-    list_instances = runtime.instances if runtime is not None else None
+    list_instances = runtime.list_containers if runtime is not None else None
     return KubeletCgroups(hierarchy, config.enforcement.kubeletCgroupRoot, list_instances)
 
 
 def _build_cri_backend(
     config: Config,
     hierarchy: Hierarchy,
-    files: BoundedFiles,
+    files: TimeLimitedCgroupFiles,
     calls: BoundedCalls,
     stack: ExitStack,
     watch: KubeletPolicyWatch,
@@ -206,16 +206,16 @@ def _build_cri_backend(
         }
 
     find = find_container_cgroups if section.containersOnly else kubelet.find
-    manager = systemd(section, hierarchy)
+    manager = probe_systemd(section, hierarchy)
     units, _ = _build_systemd_writers(manager, hierarchy, files)
 
     def set_slice_properties(settings: Mapping[PurePosixPath, Settings]) -> None:
         if units is not None:  # the runtime, not pinfold, writes the containers' systemd scopes
-            units.hold({group: each for group, each in settings.items() if group.suffix == ".slice"})
+            units.persist_as_properties({group: each for group, each in settings.items() if group.suffix == ".slice"})
 
     from agent.node.cgroups.runtime import RuntimeWriter
 
-    writer = RuntimeWriter(hierarchy, runtime, units, files.is_migrating)
+    writer = RuntimeWriter(hierarchy, runtime, units, files.is_migrating_memory)
     enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", hold=set_slice_properties)
     enforcement = Enforcement(
         enforcer=enforcer,
@@ -223,12 +223,12 @@ def _build_cri_backend(
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
-        conflicting_manager=watch.problem,
+        conflicting_manager=watch.describe_conflict,
     )
     return Backend(enforcement, manager=manager)
 
 
-def group_path(text: str) -> PurePosixPath:
+def parse_parent_cgroup_path(text: str) -> PurePosixPath:
     """Parse `enforcement.parent`. Raises ConfigError if the path is outside the cgroup hierarchy."""
     path = PurePosixPath(text)
     if path.is_absolute() or ".." in path.parts or not path.parts:

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from agent.daemon.desired import DesiredSettings
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation, HostRestoreResult
-from agent.daemon.host_workloads import confirm, manifest_directory, require_workload_slices
+from agent.daemon.host_workloads import confirm_pod_pinned, manifest_directory, require_workload_slices
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
@@ -22,7 +22,7 @@ from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.pod_templates import decode_templates
 from agent.formats.status import encode_status, encode_steps
-from agent.log import say
+from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import PodRecord
@@ -32,7 +32,7 @@ from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import Pin
-from agent.policy.cgroups.verification import Verification
+from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.serve.control import ControlRequestError
@@ -67,7 +67,7 @@ class ControlMethods:
     meter: InterferenceMeter
     page: str = ""  # the URL of the status page; empty if disabled
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
-    verification: Callable[[], Verification] = Verification
+    verification: Callable[[], NodeVerification] = NodeVerification
     stop: Callable[[], None] = lambda: None  # stops the agent, like SIGTERM
     host: HostIsolation | None = None
     started_seconds: float = field(default_factory=time.time)
@@ -103,7 +103,7 @@ class ControlMethods:
             case "manifests":
                 return {"directory": str(manifest_directory(self.state_manager.rules.options.manifests))}
             case "pin-slice":
-                return {"slice": require_workload_slices(self.enforcement).group(str(params.get("uid", ""))).name}
+                return {"slice": require_workload_slices(self.enforcement).slice_path(str(params.get("uid", ""))).name}
             case "pin-confirm":
                 self._confirm_pin(str(params.get("manifest", "")))
                 return {}
@@ -139,8 +139,8 @@ class ControlMethods:
     def _reload_config(self) -> None:
         self.desired.reload()
         self.reconcile()
-        if self.desired.rules_pending:
-            raise self.desired.pending_error()
+        if self.desired.has_pending_rules:
+            raise self.desired.build_pending_error()
 
     # --- pause and release ---
 
@@ -154,24 +154,24 @@ class ControlMethods:
     def _apply_mode(self, event: str, **facts: object) -> None:
         """Try to apply the desired mode now. Raises ChangePendingError if the loop has to retry."""
         self.reconcile(resync=True)
-        say(_log, logging.WARNING, event, **facts, pending=self.desired.mode_pending or None)
-        if self.desired.mode_pending:
-            raise self.desired.pending_error()
+        log_event(_log, logging.WARNING, event, **facts, pending=self.desired.is_mode_pending or None)
+        if self.desired.is_mode_pending:
+            raise self.desired.build_pending_error()
 
     def _release_node(self, *, apply: bool) -> Mapping[str, Any]:
         """Handle `pinfold release`: return the planned cgroup writes and, with `apply`, save the mode and perform the writes."""
-        pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
+        pins = self.enforcement.plan_writes(replace(self.state_manager.snapshot.enforcement_target, released=True))
         changes = [encode_cgroup_write(pin, self.state_manager.state.pods) for pin in pins]
-        host = self.host.plan_release() if self.host is not None else HostRestoreResult([], {})
+        host = self.host.plan_restore() if self.host is not None else HostRestoreResult([], {})
         if not apply:
-            return host.added_to({"applied": False, "changes": changes, "failed": {}})
+            return host.merge_into_response({"applied": False, "changes": changes, "failed": {}})
         self.desired.release()
         self._apply_mode("released: every container may use every CPU", writes=len(pins))
-        failed = self.enforcement.apply(self.state_manager.snapshot.target).faults
+        failed = self.enforcement.apply(self.state_manager.snapshot.enforcement_target).faults
         shown = {str(key): str(error) for key, error in failed.items()}
         if self.host is not None:
-            shown |= self.host.release()
-        return host.added_to({"applied": True, "changes": changes, "failed": shown})
+            shown |= self.host.restore_host_settings()
+        return host.merge_into_response({"applied": True, "changes": changes, "failed": shown})
 
     def _repair_state(self, directory: str, *, apply: bool) -> Mapping[str, Any]:
         """Plan or apply a state repair.
@@ -183,9 +183,9 @@ class ControlMethods:
             return {"directory": str(own), "steps": None}
         if not apply:
             return {"directory": str(own), "steps": encode_steps(self.state_manager.plan_repair())}
-        if self.desired.rules_pending:  # with outdated rules, a repair could allocate an offline or reserved CPU
+        if self.desired.has_pending_rules:  # with outdated rules, a repair could allocate an offline or reserved CPU
             raise AgentError(
-                f"cannot repair the state until {self.desired.pending} is applied",
+                f"cannot repair the state until {self.desired.pending_description} is applied",
                 hint="fix the problems that `pinfold status` lists, then repeat the command",
             )
         try:
@@ -206,9 +206,13 @@ class ControlMethods:
         if "manifest" not in params:
             pod = self._find_admitted_or_rejected_pod(str(params.get("pod", "")))
             mode = state_manager.mode
-            notes = self.verification().notes(pod, paused=mode is not Mode.RUNNING, released=mode is Mode.RELEASED)
+            notes = self.verification().enforcement_notes(
+                pod, paused=mode is not Mode.RUNNING, released=mode is Mode.RELEASED
+            )
             state, devices = state_manager.state, state_manager.devices
-            return [explain(state_manager.managers, state_manager.node, state, pod, devices, enforcement=notes)]
+            return [
+                explain(state_manager.managers, state_manager.node_capacity, state, pod, devices, enforcement=notes)
+            ]
         text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
         found = decode_templates(text, str(params.get("file", "manifest")), gates=state_manager.managers.gates)
         hugepages = (
@@ -219,7 +223,7 @@ class ControlMethods:
         return list(
             explain_each(
                 state_manager.managers,
-                state_manager.node,
+                state_manager.node_capacity,
                 state_manager.state,
                 found.templates,
                 hugepages,
@@ -228,7 +232,9 @@ class ControlMethods:
         )
 
     def _get_interference_inputs(self, name: str) -> Mapping[str, Any]:
-        site = self.meter.interference_diagnosis_inputs(self.state_manager.snapshot.target, self.verification(), name)
+        site = self.meter.interference_diagnosis_inputs(
+            self.state_manager.snapshot.enforcement_target, self.verification(), name
+        )
         isolation = self.host.status() if self.host is not None else None
         return {**site, "isolated": list(isolation["parts"]) if isolation else []}
 
@@ -241,19 +247,21 @@ class ControlMethods:
     def _verify_host_workloads(self) -> None:
         """Verify the `pinfold pin` workloads now, because systemd can restart a workload without notifying the agent."""
         if any(map(is_host_workload, self.state_manager.state.pods)):
-            self.enforcement.invalidate()
+            self.enforcement.invalidate_cache()
             self.reconcile()
 
     def _confirm_pin(self, manifest: str) -> None:
         """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect."""
-        require_workload_slices(self.enforcement).retry_now()
+        require_workload_slices(self.enforcement).reset_backoff()
         self.reconcile(resync=True)
         self._verify_host_workloads()  # a write may have enabled a controller whose values could not be read before
         found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
         if found.problems:
             raise found.problems[0]
         for each in found.pods:
-            confirm(each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()])
+            confirm_pod_pinned(
+                each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()]
+            )
 
     # --- exec ---
 
@@ -275,7 +283,7 @@ class ControlMethods:
         if self.enforcement.slices is not None and is_host_workload(pod.uid):
             raise BadInputError(
                 f"pod {pod.namespaced_name} is managed by `pinfold pin`",
-                hint=f"use `systemd-run --scope --slice={self.enforcement.slices.group(pod.uid).name} COMMAND`",
+                hint=f"use `systemd-run --scope --slice={self.enforcement.slices.slice_path(pod.uid).name} COMMAND`",
             )
         found = next((each for each in pod.containers if each.name == container), None)
         if found is None:
@@ -283,14 +291,14 @@ class ControlMethods:
             raise UnknownPodError(
                 f"pod {pod.namespaced_name} has no container {container!r}", hint=f"available containers: {known}"
             )
-        self.state_manager.started(pod.uid, container)
+        self.state_manager.record_container_start(pod.uid, container)
         state = self.state_manager.state
-        wanted, groups = self.enforcement.prepare(
-            self.state_manager.snapshot.target, ContainerCgroup(pod.uid, container), process
+        wanted, groups = self.enforcement.prepare_exec_cgroup(
+            self.state_manager.snapshot.enforcement_target, ContainerCgroup(pod.uid, container), process
         )
         if self.host is not None and state.grants.cpu.held_by(pod.uid):
-            self.host.wait()
-        say(_log, logging.INFO, "exec", pod=pod.namespaced_name, container=container, cpus=wanted.cpus)
+            self.host.wait_until_applied()
+        log_event(_log, logging.INFO, "exec", pod=pod.namespaced_name, container=container, cpus=wanted.cpus)
         return ExecGrant(
             pod.uid,
             container,
@@ -317,7 +325,7 @@ class ControlMethods:
         how = f"exit code {ended.exit_code}" if ended.signal is None else f"signal {ended.signal}"
         record = self.state_manager.state.pods.get(ended.uid)
         name = record.pod.namespaced_name if record is not None else ended.uid
-        say(_log, logging.INFO, "exec finished", pod=name, container=ended.container, how=how)
+        log_event(_log, logging.INFO, "exec finished", pod=name, container=ended.container, how=how)
         if self.enforcement.exec_cgroups is not None:
             self.enforcement.exec_cgroups.remove(ContainerCgroup(ended.uid, ended.container))
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from agent.config.schema import Config, QueuesSection
-from agent.log import say
+from agent.log import log_event
 from agent.serve.connections import (
     HTTP,
     NODE_SERVICE,
@@ -20,7 +20,7 @@ from agent.serve.connections import (
     ConnectionBudget,
     DescriptorLimitError,
     compute_connection_budget,
-    overhead,
+    count_reserved_descriptors,
 )
 
 _log = logging.getLogger("pinfold")
@@ -54,7 +54,7 @@ def reserve_descriptors(listeners: Sequence[int]) -> ConnectionBudget:
 
     Raises DescriptorLimitError if the limit is too low.
     """
-    needed = overhead(listeners) + sum(listeners)
+    needed = count_reserved_descriptors(listeners) + sum(listeners)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < needed:
         with suppress(OSError, ValueError):  # a seccomp filter may forbid it; Python reports EPERM as ValueError
@@ -68,5 +68,5 @@ def reserve_descriptors(listeners: Sequence[int]) -> ConnectionBudget:
             "needed": needed,
             "hint": DescriptorLimitError.hint,
         }
-        say(_log, logging.WARNING, "connection limits reduced", **facts)
+        log_event(_log, logging.WARNING, "connection limits reduced", **facts)
     return budget

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from agent.daemon.problems import Problems
+from agent.daemon.problems import ProblemReporter
 from agent.daemon.state import NodeRules, StateManager
 from agent.errors import AgentError
 from agent.node.state.mode import Mode
@@ -26,7 +26,7 @@ class RulesSource(Protocol):
         Returns the same rules object if nothing has changed. Raises AgentError.
         """
 
-    def machine_changed(self) -> bool:
+    def has_machine_changed(self) -> bool:
         """Check cheaply whether a hotplug event was missed."""
 
 
@@ -45,7 +45,7 @@ class DesiredSettings:
     source: provides the rules; None if they never change.
     """
 
-    def __init__(self, state_manager: StateManager, source: RulesSource | None, problems: Problems) -> None:
+    def __init__(self, state_manager: StateManager, source: RulesSource | None, problems: ProblemReporter) -> None:
         self._state_manager = state_manager
         self._source = source
         self._problems = problems
@@ -58,7 +58,7 @@ class DesiredSettings:
         if self._source is None:
             return
         try:
-            with self._problems.reloading():
+            with self._problems.notify_reloading():
                 self._rules = self._source.reload()
                 self._problems.clear("configuration")
         except AgentError as error:
@@ -71,7 +71,7 @@ class DesiredSettings:
 
     def poll_machine(self) -> None:
         """Poll for hotplug changes, because kernel uevents are not delivered to every container."""
-        if self._source is not None and self._source.machine_changed():
+        if self._source is not None and self._source.has_machine_changed():
             self.invalidate_machine()
 
     def pause(self) -> None:
@@ -88,32 +88,32 @@ class DesiredSettings:
         self._mode = Mode.RUNNING
 
     @property
-    def mode_pending(self) -> bool:
+    def is_mode_pending(self) -> bool:
         """Whether the desired mode (running, paused or released) still has to be saved and applied."""
         return self._mode is not self._state_manager.saved_mode
 
     @property
-    def rules_pending(self) -> bool:
+    def has_pending_rules(self) -> bool:
         """Whether the rules must be rebuilt or applied after a configuration or topology change."""
         return self._machine_stale or self._rules is not self._state_manager.rules
 
     @property
-    def pending(self) -> str:
+    def pending_description(self) -> str:
         """A description of the changes that are not applied yet; empty if there are none."""
-        rules = ["the new configuration or machine topology"] if self.rules_pending else []
-        mode = [f"mode {self._mode}"] if self.mode_pending else []
+        rules = ["the new configuration or machine topology"] if self.has_pending_rules else []
+        mode = [f"mode {self._mode}"] if self.is_mode_pending else []
         return " and ".join(rules + mode)
 
-    def pending_error(self) -> ChangePendingError:
+    def build_pending_error(self) -> ChangePendingError:
         """Return the error for a command whose change is pending."""
         cause = self._state_manager.write_error or "see `pinfold status`"
-        return ChangePendingError(f"accepted, but not applied yet: {self.pending}: {cause}")
+        return ChangePendingError(f"accepted, but not applied yet: {self.pending_description}: {cause}")
 
     def apply(self) -> None:
         """Save and apply the desired mode and rules if they have changed. Raises StateWriteError."""
         if self._machine_stale:
             self._rediscover_machine()
-        if self.mode_pending:
+        if self.is_mode_pending:
             self._state_manager.apply_mode(self._mode)
         if self._rules is not self._state_manager.rules:
             self._state_manager.apply_rules(self._rules)

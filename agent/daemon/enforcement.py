@@ -15,26 +15,26 @@ from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.kubepods import Instances, KubeletCgroups, pod_processes
+from agent.node.cgroups.kubepods import Instances, KubeletCgroups, list_pod_pids
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
-from agent.policy.cgroups.late import was_never_pinned
+from agent.policy.cgroups.late import has_inherited_cpuset
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
-from agent.policy.cgroups.tasks import TaskLocation, Tasks, adjust_intents
-from agent.policy.cgroups.verification import Verdict, mark_unenforced_on_released_node, verify
+from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation, adjust_settings_for_task_locations
+from agent.policy.cgroups.verification import ContainerVerdict, mark_unenforced_on_released_node, verify_container
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class EnforcementTarget:
     """The inputs from which the desired cgroup settings are computed."""
 
     state: State
@@ -47,7 +47,7 @@ class Target:
     # sets the CPU weight of pinfold's parent cgroup; None leaves it unchanged
     allocatable_cpu_millis: int | None = None
 
-    def same_as(self, other: Target | None) -> bool:
+    def is_same_as(self, other: EnforcementTarget | None) -> bool:
         """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
         return (
             other is not None
@@ -58,7 +58,7 @@ class Target:
             and self.allocatable_cpu_millis == other.allocatable_cpu_millis
         )
 
-    def options(self, owned: frozenset[str] = frozenset()) -> CgroupOptions:
+    def cgroup_options(self, owned: frozenset[str] = frozenset()) -> CgroupOptions:
         """Return the node-level options for computing the desired cgroup settings.
 
         owned: UIDs of the pods that are not managed by a kubelet.
@@ -92,11 +92,11 @@ class EnforcementResult:
 class _CachedApplyResult:
     """The cached result of a no-op enforcement pass, reused until the inputs change."""
 
-    target: Target
+    target: EnforcementTarget
     seen: CgroupSnapshot
-    tasks: Mapping[ContainerCgroup, Tasks]
+    tasks: Mapping[ContainerCgroup, ContainerTasks]
     settings: Mapping[CgroupKey, Settings]
-    verdicts: Mapping[ContainerCgroup, Verdict]
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -117,16 +117,16 @@ class Enforcement:
     # for each exclusive container of a kubelet pod: whether it was unpinned when first observed
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
     # the verification result of each running container in the last `apply`; empty if that call failed
-    verdicts: Mapping[ContainerCgroup, Verdict] = field(default_factory=dict)
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
     # the cgroups and tasks as the last `apply` found them, before its writes
-    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, Tasks]] = field(
+    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTasks]] = field(
         default_factory=lambda: (CgroupSnapshot(), {})
     )
     _steady: _CachedApplyResult | None = None
-    _applied: Target | None = None  # the target of the last `apply`
+    _applied: EnforcementTarget | None = None  # the target of the last `apply`
     _opened_for: Machine | None = None
-    _intents: tuple[Target, Intents] | None = None
+    _intents: tuple[EnforcementTarget, Intents] | None = None
     _known_container_ids: frozenset[str] = frozenset()  # IDs of the kubelet containers known to the last `apply`
     _weight_problems: tuple[str, ...] = ()
 
@@ -134,16 +134,16 @@ class Enforcement:
         if self.tasks is None and self.hierarchy is not None:
             self.tasks = TaskFinder(self.hierarchy)
 
-    def needs_apply(self, target: Target) -> bool:
+    def needs_apply(self, target: EnforcementTarget) -> bool:
         """Return whether the target has changed, or a container has started, since the last `apply`."""
         started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._known_container_ids
-        return started or not target.same_as(self._applied)
+        return started or not target.is_same_as(self._applied)
 
-    def invalidate(self) -> None:
+    def invalidate_cache(self) -> None:
         """Invalidate the cached result, because a delayed cgroup write may have overwritten newer settings."""
         self._applied = None
 
-    def pin(self, target: Target, container_id: str, key: ContainerCgroup) -> Settings:
+    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
         """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
 
         Raises CgroupError if the cgroup is missing or has different values afterwards.
@@ -152,11 +152,11 @@ class Enforcement:
             raise CgroupError(str(key), "no source of kubelet pods is configured")
         self.kubelet.listed = {**self.kubelet.listed, container_id: key}
         key = replace(key, instance=container_id)
-        with self.kubelet.only(key.pod):
+        with self.kubelet.restrict_to_pod(key.pod):
             seen = self.enforcer.observe(key.pod)
             tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
-            intents = adjust_intents(self._get_cached_intents(target), seen.groups, tasks)
+            intents = adjust_settings_for_task_locations(self._get_cached_intents(target), seen.groups, tasks)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
                 seen = self.enforcer.observe(key.pod)
@@ -174,11 +174,11 @@ class Enforcement:
         """Record that a container's cpuset was applied before the container started running."""
         self.found_unpinned[key] = False
 
-    def apply(self, target: Target) -> EnforcementResult:
+    def apply(self, target: EnforcementTarget) -> EnforcementResult:
         """Write the settings that differ from the target. Raises CgroupError if the hierarchy itself cannot be read."""
         self._applied, self.verdicts, last, self._steady = None, {}, self._steady, None
         if self._opened_for is not None and self._opened_for is not target.machine:
-            self.open()
+            self.ensure_parent_cgroup()
         self._opened_for = target.machine
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
         unstarted = (
@@ -187,8 +187,8 @@ class Enforcement:
         self._set_parent_cpu_weight(target)
         seen, tasks = self.located = self._read_cgroups_and_tasks(target)
         self._known_container_ids = known
-        if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
-            self.enforcer.settle(last.settings)
+        if last is not None and target.is_same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
+            self.enforcer.mark_converged(last.settings)
             self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
         else:
             done = self._write_and_verify(target, seen, tasks)
@@ -196,14 +196,14 @@ class Enforcement:
         return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
 
     def _write_and_verify(
-        self, target: Target, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, Tasks]
+        self, target: EnforcementTarget, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTasks]
     ) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
             key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
         }
         self._record_unpinned_starts(target, seen.groups, tasks)
-        intents = adjust_intents(self._get_cached_intents(target), seen.groups, tasks)
+        intents = adjust_settings_for_task_locations(self._get_cached_intents(target), seen.groups, tasks)
         plan = pins_of(intents, seen.groups) if seen.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
         resizing = in_progress(target.state)
@@ -211,7 +211,7 @@ class Enforcement:
         plan, held = hold_back(plan, limits, self.enforcer.memory_usage(limits))
         applied = self.enforcer.apply(plan)
         settings = {key: intents.of(key).settings for key in seen.groups if key not in pinned}
-        self.enforcer.settle(settings)
+        self.enforcer.mark_converged(settings)
         faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}
         self.verdicts = self._verify_containers(target, seen, tasks, pinned, faults)
         if not (pinned or faults or resizing or plan.starved or seen.drift):
@@ -221,7 +221,9 @@ class Enforcement:
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
 
-    def _read_cgroups_and_tasks(self, target: Target) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, Tasks]]:
+    def _read_cgroups_and_tasks(
+        self, target: EnforcementTarget
+    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTasks]]:
         """Read all cgroups, and find the containers' tasks. Raises CgroupError."""
         pods = target.state.pods
         if self.kubelet is not None:
@@ -232,18 +234,18 @@ class Enforcement:
 
     def _locate_tasks(
         self, seen: CgroupSnapshot, pods: Mapping[str, PodRecord], running: Collection[ContainerCgroup]
-    ) -> Mapping[ContainerCgroup, Tasks]:
+    ) -> Mapping[ContainerCgroup, ContainerTasks]:
         found = self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
-        return found if self.slices is None else {**found, **self.slices.locate(pods)}
+        return found if self.slices is None else {**found, **self.slices.locate_workload_tasks(pods)}
 
     def _verify_containers(
         self,
-        target: Target,
+        target: EnforcementTarget,
         seen: CgroupSnapshot,
-        tasks: Mapping[ContainerCgroup, Tasks],
+        tasks: Mapping[ContainerCgroup, ContainerTasks],
         written: Collection[CgroupKey],
         faults: Mapping[CgroupKey, AgentError],
-    ) -> Mapping[ContainerCgroup, Verdict]:
+    ) -> Mapping[ContainerCgroup, ContainerVerdict]:
         """Re-read the cgroups in `written`, and return each container's verification result."""
         groups, intents = seen.groups, self._get_cached_intents(target)
         if written:
@@ -255,7 +257,7 @@ class Enforcement:
                 )
         errors = {key: str(error) for key, error in faults.items()}
         verdicts = {
-            key: verify(key, each, intents, groups, errors)
+            key: verify_container(key, each, intents, groups, errors)
             for key, each in tasks.items()
             if key.pod in target.state.pods
         }
@@ -266,7 +268,10 @@ class Enforcement:
         )
 
     def _record_unpinned_starts(
-        self, target: Target, groups: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
+        self,
+        target: EnforcementTarget,
+        groups: Mapping[CgroupKey, Observed],
+        tasks: Mapping[ContainerCgroup, ContainerTasks],
     ) -> None:
         intents, reserved = self._get_cached_intents(target), target.state.policy.reserved_cpus
         for key, found in tasks.items():
@@ -274,21 +279,21 @@ class Enforcement:
                 if target.released:  # `pinfold release` unpinned the container on purpose
                     self.found_unpinned[key] = False
                 elif own := intents.of(key).own:
-                    self.found_unpinned[key] = was_never_pinned(key, own, groups, reserved)
+                    self.found_unpinned[key] = has_inherited_cpuset(key, own, groups, reserved)
 
     def _read_resize_progress(
-        self, resizing: frozenset[str], target: Target, failures: Mapping[CgroupKey, AgentError | HeldBack]
+        self, resizing: frozenset[str], target: EnforcementTarget, failures: Mapping[CgroupKey, AgentError | HeldBack]
     ) -> Actuation:
         """Return the progress of pod resizes. A resize is complete when its cgroups have the new values."""
         if not resizing:
             return Actuation()
-        differing = {pin.key for pin in self.plan(target)}
+        differing = {pin.key for pin in self.plan_writes(target)}
         errors = {key.pod: str(why) for key, why in failures.items() if not isinstance(key, QOSCgroup)}
         unsettled = {key.pod for key in differing if not isinstance(key, QOSCgroup)}
         return Actuation({uid: why for uid, why in errors.items() if uid in resizing}, frozenset(unsettled))
 
-    def prepare(
-        self, target: Target, key: ContainerCgroup, process: Process | None = None
+    def prepare_exec_cgroup(
+        self, target: EnforcementTarget, key: ContainerCgroup, process: Process | None = None
     ) -> tuple[Settings, tuple[Path, ...]]:
         """Create a container's cgroup with its grant applied; return its settings and the directories to join.
 
@@ -298,81 +303,87 @@ class Enforcement:
         assert self.exec_cgroups is not None
         intents = self._get_cached_intents(target)
         wanted = intents.of(key).settings
-        self.exec_cgroups.open()
-        groups = self.exec_cgroups.prepare(key, intents.of(PodCgroup(key.pod)).settings, wanted, process)
-        self.exec_cgroups.label(key.pod, target.state.pods[key.pod].pod.namespaced_name)
+        self.exec_cgroups.ensure_parent_cgroup()
+        groups = self.exec_cgroups.create_container_cgroup(
+            key, intents.of(PodCgroup(key.pod)).settings, wanted, process
+        )
+        self.exec_cgroups.write_pod_label(key.pod, target.state.pods[key.pod].pod.namespaced_name)
         self._set_parent_cpu_weight(target)  # systemd creates the parent slice with the first pod
         return wanted, groups
 
-    def _set_parent_cpu_weight(self, target: Target) -> None:
+    def _set_parent_cpu_weight(self, target: EnforcementTarget) -> None:
         """Set the CPU weight of pinfold's parent cgroup. A failure is not fatal, because a delegated parent is read-only."""
         self._weight_problems = ()
         if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
             try:
-                self.exec_cgroups.set_weight(target.allocatable_cpu_millis)
+                self.exec_cgroups.set_parent_cpu_weight(target.allocatable_cpu_millis)
             except CgroupError as error:
                 self._weight_problems = (f"cannot set the CPU weight of the pods' parent cgroup: {error}",)
 
-    def running(self, uid: str) -> tuple[str, ...]:
+    def running_exec_containers(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's containers that have tasks; empty with backend `none`."""
         if self.exec_cgroups is None:
             return ()
         if self.slices is not None and self.slices.is_running(uid):
             return (CONTAINER,)
         try:
-            return self.exec_cgroups.running(uid)
+            return self.exec_cgroups.list_running_containers(uid)
         except CgroupNameError:
             return ()  # a UID from a manifest that is not a valid cgroup name
 
-    def alive(self, uid: str) -> tuple[str, ...]:
+    def find_running_containers(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's running containers.
 
         An empty name represents the whole pod, and is included if the pod's cgroup under kubepods has tasks.
         Raises CgroupError.
         """
-        containers = self.running(uid)
+        containers = self.running_exec_containers(uid)
         top = self.kubelet.top if self.kubelet is not None else None
-        in_kubepods = self.hierarchy is not None and bool(pod_processes(self.hierarchy, uid, self.kubelet_root, top))
+        in_kubepods = self.hierarchy is not None and bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
         return (*containers, "") if in_kubepods else containers
 
-    def open(self) -> None:
+    def ensure_parent_cgroup(self) -> None:
         """Create pinfold's parent cgroup, or extend it to the machine's current CPUs. Raises CgroupError."""
         if self.exec_cgroups is not None:
-            self.exec_cgroups.open()
+            self.exec_cgroups.ensure_parent_cgroup()
 
     def parent_cpuset_error(self, cpus: CPUSet) -> AgentError | None:
         """Return an error if a parent cgroup's cpuset lacks any of the given CPUs. Raises CgroupError."""
-        return self.exec_cgroups.parent_cpuset_error(cpus) if self.exec_cgroups is not None else None
+        return self.exec_cgroups.check_parent_cpuset(cpus) if self.exec_cgroups is not None else None
 
-    def plan(self, target: Target) -> tuple[Pin, ...]:
+    def plan_writes(self, target: EnforcementTarget) -> tuple[Pin, ...]:
         """Dry-run `apply` and return the planned cgroup writes. Raises CgroupError."""
         seen, tasks = self._read_cgroups_and_tasks(target)
-        return pins_of(adjust_intents(self._get_cached_intents(target), seen.groups, tasks), seen.groups).pins
+        return pins_of(
+            adjust_settings_for_task_locations(self._get_cached_intents(target), seen.groups, tasks), seen.groups
+        ).pins
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each problem that prevents pinning or could revert it."""
         observing = (f"observe-only mode, no pod is pinned: {self.observe_reason}",) if self.observe_reason else ()
         conflict = (found,) if (found := self.conflicting_manager()) else ()
-        units = self.units.problems() if self.units is not None else ()
+        units = self.units.list_warnings() if self.units is not None else ()
         return (*observing, *conflict, *units, *self._weight_problems)
 
-    def list_instances(self, instances: Instances) -> None:
+    def set_kubelet_containers(self, instances: Instances) -> None:
         """Set the kubelet's running containers, keyed by container ID."""
         if self.kubelet is not None:
             self.kubelet.listed = instances
 
-    def label(self, uid: str) -> str:
+    def read_pod_name(self, uid: str) -> str:
         """Return the "namespace/name" recorded on a pod's cgroup, or an empty string."""
-        return self.exec_cgroups.labelled(uid) if self.exec_cgroups is not None else ""
+        return self.exec_cgroups.read_pod_label(uid) if self.exec_cgroups is not None else ""
 
-    def _get_cached_intents(self, target: Target) -> Intents:
-        if self._intents is None or not target.same_as(self._intents[0]):
+    def _get_cached_intents(self, target: EnforcementTarget) -> Intents:
+        if self._intents is None or not target.is_same_as(self._intents[0]):
             self._intents = target, _compute_cgroup_intents(target)
         return self._intents[1]
 
     def _remove_stale_cgroups(self, state: State) -> Mapping[CgroupKey, AgentError]:
         """Remove the empty cgroups of pods that are no longer in the state."""
-        faults: dict[CgroupKey, AgentError] = dict(self.slices.sweep(state.pods) if self.slices is not None else {})
+        faults: dict[CgroupKey, AgentError] = dict(
+            self.slices.remove_unused_slices(state.pods) if self.slices is not None else {}
+        )
         if self.exec_cgroups is None:
             return faults
         for key in self.exec_cgroups.find():
@@ -384,10 +395,10 @@ class Enforcement:
         return faults
 
 
-def _compute_cgroup_intents(target: Target) -> Intents:
+def _compute_cgroup_intents(target: EnforcementTarget) -> Intents:
     state, machine = target.state, target.machine
     pods = {uid: record.pod for uid, record in state.pods.items()}
-    options = target.options(
+    options = target.cgroup_options(
         frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
     )
     if target.released:

@@ -13,11 +13,11 @@ from functools import partial
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import EnforcementResult
-from agent.daemon.first_state import APPLY, describe_pending_repairs, log_repair_steps
-from agent.daemon.problems import Problems
+from agent.daemon.initial_state import APPLY, describe_pending_repairs, log_repair_steps
+from agent.daemon.problems import ProblemReporter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
-from agent.log import say
+from agent.log import log_event
 from agent.model.plurals import format_count
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
@@ -26,7 +26,7 @@ from agent.policy.cgroups.names import CgroupKey
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.reconcile.events import PodEvent, PodEvents
 from agent.policy.reconcile.observation import Decision, DecisionKind
-from agent.serve.counts import ResizeCounts, count_decision
+from agent.serve.counts import ResizeMetrics, count_decision
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
@@ -50,7 +50,7 @@ class EventRecorder:
         self,
         state_manager: StateManager,
         counters: Counters,
-        problems: Problems,
+        problems: ProblemReporter,
         decision_log: DecisionLog | None,
         announce: Callable[[PodEvent], None],
         calls: BoundedCalls,
@@ -61,7 +61,7 @@ class EventRecorder:
         self._decision_log = decision_log
         self._announce = announce
         self._calls = calls
-        self._resizes = ResizeCounts(counters)
+        self._resizes = ResizeMetrics(counters)
         self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
         self._events = PodEvents(state_manager.state, repeat_unplaced=True)
 
@@ -81,10 +81,10 @@ class EventRecorder:
         """Log each decision and count it in the metrics."""
         for decision in decisions:
             count_decision(self._counters, decision, self._state_manager.managers, self._state_manager.state.grants)
-            self._resizes.count(decision, time.monotonic())
+            self._resizes.record_decision(decision, time.monotonic())
             self._log_decision(decision)
 
-    def announce_pod_events(self, created: frozenset[str]) -> None:
+    def emit_pod_events(self, created: frozenset[str]) -> None:
         """Write Events for pods that became degraded, unplaced or restored since the last call.
 
         created: see `PodEvents.update`.
@@ -110,7 +110,7 @@ class EventRecorder:
             # expected drift: the kubelet rewrites quotas on every resize, and the kernel removes offline CPUs from
             # cpusets
             level = logging.INFO if drift.writer in ("kubelet", "kernel") else logging.WARNING
-            say(_log, level, "drift repaired", **facts)
+            log_event(_log, level, "drift repaired", **facts)
             when = datetime.now(UTC).isoformat(timespec="seconds")
             lines.append(f"{when} {drift.key}: {drift.setting} was changed by {drift.writer}")
         return tuple(lines)
@@ -161,7 +161,9 @@ class EventRecorder:
         state_manager, log = self._state_manager, self._decision_log
         if log is None or not decisions:
             return
-        record = partial(log.record, before, state_manager.state, decisions, state_manager.managers, state_manager.node)
+        record = partial(
+            log.record, before, state_manager.state, decisions, state_manager.managers, state_manager.node_capacity
+        )
         try:
             self._calls.run("decision log", record)
             problem = log.problem
@@ -177,7 +179,7 @@ class EventRecorder:
             if decision.event is DecisionKind.ADMITTED
             else ""
         )
-        say(
+        log_event(
             _log,
             logging.WARNING if decision.event in WARNINGS or decision.reason == HUGEPAGES_IN_USE else logging.INFO,
             str(decision.event),

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 
 from agent.config.schema import Config
-from agent.daemon.source_settings import apiserver_access
-from agent.kube.client import Server
+from agent.daemon.source_settings import resolve_apiserver_connection
+from agent.kube.client import HTTPClient
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
-from agent.log import say
+from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.state import State
 from agent.policy.reconcile.events import PodEvent
@@ -24,7 +24,7 @@ _log = logging.getLogger("pinfold")
 _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction failed
 
 
-class Evictions:
+class EvictionScheduler:
     """Schedules the eviction of unplaced pods. The reconcile loop calls `update`; any thread may call `submit_result`.
 
     evict: starts an eviction without blocking.
@@ -73,7 +73,7 @@ class Evictions:
         seconds = now - self._since[pod.uid]
         self._in_flight = (pod, f"unplaced on this node for {seconds:.0f} s: {mark.message}")
         self._due = now + self._rule.interval_seconds
-        say(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._in_flight[1])
+        log_event(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._in_flight[1])
         self._evict(pod)
 
     def _record_result(self, result: EvictionResult, now: float) -> None:
@@ -82,7 +82,7 @@ class Evictions:
         self._counters.add("pinfold_evictions_total", outcome=str(result.outcome))
         again = self._back_off(pod, result, now)
         level = logging.INFO if result.outcome in (EvictionOutcome.EVICTED, EvictionOutcome.GONE) else logging.WARNING
-        say(
+        log_event(
             _log,
             level,
             f"eviction {result.outcome}",
@@ -116,7 +116,7 @@ def start_evictions(
     announce: Callable[[PodEvent], None],
     changed: Callable[[], None],
     stack: ExitStack,
-) -> Evictions | None:
+) -> EvictionScheduler | None:
     """Start the eviction worker, if configured. Raises ConfigError if no API server is known.
 
     changed: called after every result.
@@ -129,8 +129,8 @@ def start_evictions(
         evictions.submit_result(result)
         changed()
 
-    evictor = Evictor(Server(apiserver_access(config)), on_result)
-    evictions = Evictions(
+    evictor = Evictor(HTTPClient(resolve_apiserver_connection(config)), on_result)
+    evictions = EvictionScheduler(
         EvictionRule(section.afterSeconds, section.intervalSeconds), evictor.evict, counters, announce
     )
     evictor.worker.start()

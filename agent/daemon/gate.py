@@ -16,10 +16,16 @@ from concurrent.futures import CancelledError
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.daemon.starts import StartOutcome, StartRequest, exclusive_cgroup_settings, is_decided, start_outcome
+from agent.daemon.starts import (
+    StartOutcome,
+    StartRequest,
+    exclusive_cgroup_settings,
+    has_allocation_decision,
+    start_outcome,
+)
 from agent.daemon.state import Snapshot
 from agent.formats.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
-from agent.log import say
+from agent.log import log_event
 from agent.model.derived import without
 from agent.model.pod import QOSClass
 from agent.node.nri import NRIClient
@@ -27,7 +33,12 @@ from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
-from agent.policy.reconcile.holding import SHARE, container_start_delay_reason, may_hold, needs_cpuset_before_start
+from agent.policy.reconcile.holding import (
+    SHARE,
+    can_get_exclusive_resources,
+    container_start_delay_reason,
+    needs_cpuset_before_start,
+)
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.series import Counters
 
@@ -102,19 +113,19 @@ class StartGate:
 
     # --- called by the client ---
 
-    def connected(self, runtime: Runtime) -> Collection[Event]:
+    def on_connected(self, runtime: Runtime) -> Collection[Event]:
         self._runtime, self._wait = runtime, min(self.options.wait_seconds, runtime.request_seconds / 2)
         events = [Event.RUN_POD_SANDBOX, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX]
         events += [Event.CREATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
         if not self.options.in_creation:
             events += [Event.START_CONTAINER, Event.POST_START_CONTAINER]
             events += [Event.UPDATE_CONTAINER] if self._sets_cpuset_in_spec else []
-        self._validates = runtime.validates and not self._skip_validation
+        self._validates = runtime.supports_validating_plugins and not self._skip_validation
         if self._validates:
             events.append(Event.VALIDATE_CONTAINER_ADJUSTMENT)
         return events
 
-    def listed(self, containers: Sequence[NRIContainer]) -> None:
+    def on_containers_listed(self, containers: Sequence[NRIContainer]) -> None:
         runtime, validates = self._runtime, self._validates
         self.instances = {each.id: _to_container_cgroup(each) for each in containers}
         self.starting = frozenset(each.id for each in containers if each.is_created and not self.options.in_creation)
@@ -123,21 +134,21 @@ class StartGate:
             self.problem = f"NRI: {runtime} does not support required plugins, which need containerd 2.2 or CRI-O 1.34"
         self.is_connected = True
         self._logged.clear()
-        say(
+        log_event(
             _log, logging.INFO, "NRI is connected", runtime=runtime, wait_seconds=f"{self._wait:g}", validates=validates
         )
         self._wake()  # some containers may have started while the plugin was disconnected
 
-    def disconnected(self, error: NRIError) -> None:
+    def on_disconnected(self, error: NRIError) -> None:
         # a runtime with an older NRI than its version suggests closes the connection right after the subscription
         self._skip_validation = self._validates and not self.is_connected
         self._runtime, self._validates, self.is_connected, self.starting = None, False, False, frozenset()
         self.problem = f"NRI: {error}; containers start before their cpuset is applied"
         if str(error) not in self._logged:
             self._logged.add(str(error))
-            say(_log, logging.WARNING, "NRI is not connected", error=error, hint=error.hint)
+            log_event(_log, logging.WARNING, "NRI is not connected", error=error, hint=error.hint)
 
-    def handle(self, event: ContainerEvent) -> Settings | None:
+    def handle_event(self, event: ContainerEvent) -> Settings | None:
         container = event.container
         match event.event:
             case Event.RUN_POD_SANDBOX:
@@ -181,13 +192,13 @@ class StartGate:
         """
         snapshot, key, outcome = self._snapshot(), _to_container_cgroup(container), None
         in_creation = self.options.in_creation
-        if may_hold(container.qos, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
+        if can_get_exclusive_resources(container.qos, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
             record = snapshot.state.pods.get(key.pod)
             if record is None or record.unplaced is not None:
                 self.created |= {key.pod}
                 # Wait for the reconcile loop only if the pod has no decision yet. The loop may be blocked in a runtime
                 # call that is waiting for this response.
-                if not in_creation or not is_decided(snapshot.state, key.pod):
+                if not in_creation or not has_allocation_decision(snapshot.state, key.pod):
                     outcome = self._wait_for_loop(container, pin=False)
                 self._reject_if_unplaced(container)
         snapshot = self._snapshot()
@@ -210,7 +221,7 @@ class StartGate:
             self._counters.add("pinfold_container_starts_total", outcome=StartOutcome.HELD)
             if uid not in self._held:
                 self._held |= {uid}
-                say(
+                log_event(
                     _log,
                     logging.WARNING,
                     "a container is held",
@@ -237,7 +248,7 @@ class StartGate:
                 if outcome is StartOutcome.LATE
                 else "no pod source has listed the pod yet"
             )
-            say(
+            log_event(
                 _log,
                 logging.WARNING,
                 "a container starts unpinned",
@@ -252,7 +263,7 @@ class StartGate:
         began, last = time.monotonic(), self._last
         if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
             return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
-        needs_decision = may_hold(container.qos, self._snapshot().rules.managers)
+        needs_decision = can_get_exclusive_resources(container.qos, self._snapshot().rules.managers)
         request = StartRequest(_to_container_cgroup(container), container.pod, began + self._wait, pin, needs_decision)
         if last is None or last.pod_unknown or last.response.done():
             self._last = request

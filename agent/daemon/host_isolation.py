@@ -14,17 +14,17 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from agent.config.schema import Config
-from agent.daemon.rules import boot_id
+from agent.daemon.rules import read_boot_id
 from agent.daemon.state import Snapshot
 from agent.errors import AgentError
-from agent.log import say
+from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.node.host.irqbalance import IrqbalanceBusyError
-from agent.node.host.isolator import IRQBALANCE, RECORD, Isolator, Result
+from agent.node.host.isolator import IRQBALANCE, RECORD, IsolationResult, Isolator
 from agent.node.host.settings import HostSettingError, HostSettings
 from agent.node.state.host_record import HostRecordFile
 from agent.node.state.mode import Mode
-from agent.policy.host_isolation import Goal, Part
+from agent.policy.host_isolation import DesiredIsolation, IsolationTarget
 from agent.worker import Worker
 
 _log = logging.getLogger("pinfold")
@@ -40,7 +40,7 @@ _IRQBALANCE_SECONDS = 25.0  # longer than two irqbalance intervals
 def build_isolator(config: Config) -> Isolator:
     """Build the isolator for this node, without reading or changing any host setting."""
     settings = HostSettings(Path(config.node.root), Path(config.enforcement.cgroupRoot))
-    return Isolator(settings, HostRecordFile(Path(config.state.directory), boot_id(config)))
+    return Isolator(settings, HostRecordFile(Path(config.state.directory), read_boot_id(config)))
 
 
 def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
@@ -48,9 +48,9 @@ def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
     isolator = build_isolator(config)
     if not isolator.file.exists():
         return HostRestoreResult([], {})
-    result, error = isolator.apply(Goal(), dry_run=not apply), None
+    result, error = isolator.apply(DesiredIsolation(), dry_run=not apply), None
     deadline = time.monotonic() + _IRQBALANCE_SECONDS
-    while apply and isinstance(error := isolator.update_irqbalance_bans(Goal()), IrqbalanceBusyError):
+    while apply and isinstance(error := isolator.update_irqbalance_bans(DesiredIsolation()), IrqbalanceBusyError):
         if time.monotonic() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
@@ -68,7 +68,7 @@ class HostRestoreResult:
     changes: list[dict[str, str]]
     failed: dict[str, str]
 
-    def added_to(self, response: Mapping[str, Any]) -> Mapping[str, Any]:
+    def merge_into_response(self, response: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the `pinfold release` response with these host changes and failures added."""
         host = {"host": self.changes} if self.changes else {}
         return {**response, **host, "failed": {**response["failed"], **self.failed}}
@@ -76,8 +76,8 @@ class HostRestoreResult:
 
 @dataclass(frozen=True, slots=True)
 class _IsolationPassResult:
-    goal: Goal
-    result: Result
+    goal: DesiredIsolation
+    result: IsolationResult
     ban_error: AgentError | None = None
     is_contested: bool = False  # IRQs keep returning to exclusive CPUs, and no irqbalance is reachable
 
@@ -99,26 +99,26 @@ class HostIsolation:
         self._enforces = enforces
         self._worker = Worker("host-isolation", self._run_isolation_passes, self._wake)
         self._changed = threading.Condition()
-        self._goal = Goal()
+        self._goal = DesiredIsolation()
         self._requested = self._completed = 0  # the number of isolation passes requested and completed
         self._behind_since = inf  # the time of the oldest request that no pass has completed yet
         self._busy_since = inf  # when the pass in progress began
-        self._report = _IsolationPassResult(Goal(), Result())
+        self._report = _IsolationPassResult(DesiredIsolation(), IsolationResult())
         self._irq_repairs = deque([-inf, -inf], maxlen=2)  # the last times at which IRQ affinity drift was reverted
         # a previous agent process changed host settings and did not restore them
         self._has_leftovers = isolator.file.exists()
 
     def update(self, snapshot: Snapshot) -> None:
         """Update the desired host isolation from a state snapshot, without waiting for it to be applied."""
-        parts, goal = snapshot.rules.options.host_isolation, Goal()
+        parts, goal = snapshot.rules.options.host_isolation, DesiredIsolation()
         if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
             machine = snapshot.rules.managers.machine
             nodes = {node: CPUSet(mask) for node, mask in machine.topology.numa_masks.items()}
-            goal = Goal(parts, snapshot.state.grants.cpu.held, nodes, self._workloads(), machine.isolated)
+            goal = DesiredIsolation(parts, snapshot.state.grants.cpu.held, nodes, self._workloads(), machine.isolated)
         if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
             self._request_isolation_pass(goal)
 
-    def wait(self, seconds: float = inf) -> None:
+    def wait_until_applied(self, seconds: float = inf) -> None:
         """Block a container start until host isolation is applied or a timeout expires.
 
         All container starts share one deadline, so a hung write cannot delay each of them in turn.
@@ -128,16 +128,16 @@ class HostIsolation:
                 left = min(seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
                 self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
 
-    def plan_release(self) -> HostRestoreResult:
+    def plan_restore(self) -> HostRestoreResult:
         """Return the host settings that `pinfold release` would restore, with their saved original values."""
-        result = Isolator(self._isolator.settings, self._isolator.file).apply(Goal(), dry_run=True)
+        result = Isolator(self._isolator.settings, self._isolator.file).apply(DesiredIsolation(), dry_run=True)
         return HostRestoreResult(_encode_changed_settings(result), {})
 
-    def release(self) -> dict[str, str]:
+    def restore_host_settings(self) -> dict[str, str]:
         """Restore the original host settings now, and return the error message for each one that was not restored."""
         if self._worker.ident is None and not self._has_leftovers:
             return {}
-        self._request_isolation_pass(Goal())
+        self._request_isolation_pass(DesiredIsolation())
         with self._changed:
             if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
                 return {"host isolation": "timed out while restoring the host; the agent continues in the background"}
@@ -148,8 +148,8 @@ class HostIsolation:
         if not self._goal.parts:
             return None
         report, parts = self._report, dict[str, Any]()
-        is_current = report.goal == self._goal and not self._is_stalled() and not self._worker.problem
-        for part in (each for each in Part if each in self._goal.parts):
+        is_current = report.goal == self._goal and not self._is_stalled() and not self._worker.crash_error
+        for part in (each for each in IsolationTarget if each in self._goal.parts):
             if not is_current or (found := report.result.parts.get(part)) is None:
                 parts[part] = {"state": "pending", "isolated": 0, "exempt": [], "failed": {}}
                 continue
@@ -179,7 +179,7 @@ class HostIsolation:
     def _is_stalled(self) -> bool:
         return time.monotonic() - self._busy_since > _STALLED_SECONDS
 
-    def _request_isolation_pass(self, goal: Goal) -> None:
+    def _request_isolation_pass(self, goal: DesiredIsolation) -> None:
         with self._changed:
             self._goal, self._requested = goal, self._requested + 1
             self._behind_since = min(self._behind_since, time.monotonic())
@@ -192,7 +192,7 @@ class HostIsolation:
             self._changed.notify_all()
 
     def _run_isolation_passes(self) -> None:
-        stopping, resync, cgroups = self._worker.stopping, -inf, self._read_service_cpusets(Result())
+        stopping, resync, cgroups = self._worker.stopping, -inf, self._read_service_cpusets(IsolationResult())
         while not stopping.is_set():
             with self._changed:
                 goal, request, result = self._goal, self._requested, self._report.result
@@ -211,7 +211,7 @@ class HostIsolation:
                 goal, result, self._isolator.update_irqbalance_bans(goal), self._has_competing_irq_writer(goal)
             )
             for problem in set(_describe_problems(report)) - set(_describe_problems(self._report)):
-                say(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
+                log_event(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
             is_idle = not goal.parts and not self._isolator.file.exists()
             with self._changed:
                 self._report, self._completed, self._busy_since = report, request, inf
@@ -220,26 +220,26 @@ class HostIsolation:
                 if request == self._requested and not stopping.is_set():
                     self._changed.wait(None if is_idle else _POLL_SECONDS)
 
-    def _read_service_cpusets(self, result: Result) -> Mapping[str, str]:
-        if (services := result.parts.get(Part.SERVICES)) is not None:
+    def _read_service_cpusets(self, result: IsolationResult) -> Mapping[str, str]:
+        if (services := result.parts.get(IsolationTarget.SERVICES)) is not None:
             with suppress(HostSettingError):  # the next isolation pass reports the error
                 return self._isolator.settings.read_raw_cpusets([each.key[1] for each in services.isolated])
         return {}
 
-    def _has_competing_irq_writer(self, goal: Goal) -> bool:
+    def _has_competing_irq_writer(self, goal: DesiredIsolation) -> bool:
         is_recent = time.monotonic() - self._irq_repairs[0] < _CONTESTED_SECONDS
-        return is_recent and Part.INTERRUPTS in goal.parts and not self._isolator.irqbalance.pids()
+        return is_recent and IsolationTarget.INTERRUPTS in goal.parts and not self._isolator.irqbalance.list_pids()
 
-    def _log_writes(self, goal: Goal, result: Result) -> None:
+    def _log_writes(self, goal: DesiredIsolation, result: IsolationResult) -> None:
         if not result.written:
             return
         event = "host isolated" if goal.exclusive else "host restored"
         if goal.exclusive and goal == self._report.goal:
             event = "host isolation repaired"
-            if any(each.setting.key[0] is Part.INTERRUPTS for each in result.written):
+            if any(each.setting.key[0] is IsolationTarget.INTERRUPTS for each in result.written):
                 self._irq_repairs.append(time.monotonic())
         first = ", ".join(str(each.setting) for each in result.written[:3])
-        say(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
+        log_event(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
 
 
 def _describe_problems(report: _IsolationPassResult) -> Iterator[str]:
@@ -258,11 +258,11 @@ def _describe_problems(report: _IsolationPassResult) -> Iterator[str]:
         yield f"host isolation: another program keeps moving IRQs onto exclusive CPUs ({hint})"
 
 
-def _encode_changed_settings(result: Result) -> list[dict[str, str]]:
+def _encode_changed_settings(result: IsolationResult) -> list[dict[str, str]]:
     return [{"setting": str(each.setting), "cpus": str(each.cpus or each.setting.inherited)} for each in result.written]
 
 
-def _collect_failure_messages(result: Result, ban_error: AgentError | None) -> dict[str, str]:
+def _collect_failure_messages(result: IsolationResult, ban_error: AgentError | None) -> dict[str, str]:
     errors: dict[str, AgentError | None] = {RECORD: result.record_error, IRQBALANCE: ban_error}
     for found in result.parts.values():
         errors |= found.failed

@@ -38,7 +38,7 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
             "services and containers cannot be pinned on cgroup v1, because systemd does not manage cpusets there",
             hint="boot with systemd.unified_cgroup_hierarchy=1, or run the program with `pinfold exec`",
         )
-    if enforcement.slices is None or not enforcement.slices.can_start:
+    if enforcement.slices is None or not enforcement.slices.can_create_slices:
         raise AgentError(
             "services and containers can only be pinned if the agent writes cgroups through systemd 244 or later",
             hint="search the agent's log for `cgroups are written directly` to see why, or run the program with `pinfold exec`",
@@ -49,10 +49,12 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
 def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]:
     """Return the UIDs of the pods whose slice became populated for the first time. Raises CgroupError."""
     waiting = (uid for uid in filter(is_host_workload, state.pods) if state.pods[uid].phase is PodPhase.ADMITTED)
-    return [uid for uid in waiting if enforcement.running(uid)]
+    return [uid for uid in waiting if enforcement.running_exec_containers(uid)]
 
 
-def confirm(pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]) -> None:
+def confirm_pod_pinned(
+    pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]
+) -> None:
     """Check that the pod is admitted with the requested resources and that its slice enforces them.
 
     problems: the agent's current problems, which may explain why the manifest has no effect.
@@ -65,12 +67,12 @@ def confirm(pod: Pod, state_manager: StateManager, enforcement: Enforcement, pro
         hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
         lacks_room = record.resize.state is ResizeState.DEFERRED
         raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)
-    key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.target
+    key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.enforcement_target
     slices = require_workload_slices(enforcement)
     if record is None or not same_sizes(record.pod, pod):
         failure = f"the agent has not applied the manifest of pod {name}"
-    elif key not in slices.find() or any(pin.key == key for pin in enforcement.plan(target)):
-        failure = f"{slices.group(pod.uid).name} does not have the allocation of pod {name}"
+    elif key not in slices.find() or any(pin.key == key for pin in enforcement.plan_writes(target)):
+        failure = f"{slices.slice_path(pod.uid).name} does not have the allocation of pod {name}"
     else:
         return
     raise AgentError("; ".join((failure, *problems)), hint="see `pinfold status`; a paused node makes no allocations")

@@ -14,7 +14,7 @@ from agent.daemon.starts import StartRequest
 from agent.errors import AgentError
 
 
-class Changed(enum.Enum):
+class ChangedInput(enum.Enum):
     """A flag that marks one input of the reconcile loop as changed. Repeated notifications are coalesced."""
 
     PODS = enum.auto()
@@ -41,11 +41,11 @@ class Inbox:
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[ControlRequest | StartRequest | None] = queue.SimpleQueue()
-        self._changed: set[Changed] = set()
+        self._changed: set[ChangedInput] = set()
         self._wakeup = threading.Lock()  # held while a wakeup is queued, because duplicates would delay requests
         self.stopping = False
 
-    def notify(self, changed: Changed = Changed.PODS) -> None:
+    def notify(self, changed: ChangedInput = ChangedInput.PODS) -> None:
         """Set a flag and wake the loop. Never blocks, so a signal handler may call it."""
         self._changed.add(changed)
         self._wake()
@@ -59,13 +59,13 @@ class Inbox:
         """Queue a request; the caller waits for its `response`."""
         self._queue.put(request)
 
-    def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+    def submit_and_wait(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """Submit a control request and wait for the response. Re-raises the handler's exception."""
         request = ControlRequest(method, params)
         self.submit(request)
         return request.response.result()
 
-    def next(self, timeout_seconds: float) -> ControlRequest | StartRequest | None:
+    def next_request(self, timeout_seconds: float) -> ControlRequest | StartRequest | None:
         """Return the oldest request, or None after a wakeup or the timeout."""
         try:
             request = self._queue.get(timeout=timeout_seconds)
@@ -80,7 +80,7 @@ class Inbox:
         """Whether any change flag is set."""
         return bool(self._changed)
 
-    def take_changes(self) -> set[Changed]:
+    def take_changes(self) -> set[ChangedInput]:
         """Return and clear the change flags. Call this before reading the inputs, so that no change is missed."""
         taken = self._changed.copy()
         self._changed.difference_update(taken)

@@ -11,22 +11,22 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from agent.daemon.enforcement import Enforcement, Target
-from agent.formats.interference import encode_reading
+from agent.daemon.enforcement import Enforcement, EnforcementTarget
+from agent.formats.interference import encode_measurement
 from agent.model.cpuset import CPUSet, union
-from agent.node.cgroups.usage import read_times
-from agent.node.machine.activity import is_virtual, read_cpu_times
+from agent.node.cgroups.usage import read_cpu_counters
+from agent.node.machine.activity import is_virtual_machine, read_cpu_times
 from agent.policy.cgroups.interference import (
-    Interference,
+    CounterSample,
     MeasurementHistory,
     MeasurementTarget,
-    Sample,
-    advance,
+    NodeInterference,
+    add_sample,
     find_measurement_targets,
     sum_cpu_times,
 )
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.cgroups.verification import Verification
+from agent.policy.cgroups.verification import NodeVerification
 
 _MIN_INTERVAL_SECONDS = 2.0  # /proc/stat counts in hundredths of a second
 # The sampling interval grows with the number of containers and pods that have exclusive CPUs. With many of them, every
@@ -57,9 +57,9 @@ class InterferenceMeter:
         # the verification results from which the measured containers and pods were derived
         self._verdicts: object = None
         self._sampled_at = -_MIN_INTERVAL_SECONDS
-        self.interference = Interference()
+        self.interference = NodeInterference()
 
-    def update(self, target: Target, *, sample: bool) -> None:
+    def update(self, target: EnforcementTarget, *, sample: bool) -> None:
         """Update the set of measured containers and pods. With `sample`, also read the CPU counters once per sampling
         interval.
         """
@@ -70,7 +70,7 @@ class InterferenceMeter:
         if sample and self._clock() - self._sampled_at >= max(interval, _MIN_INTERVAL_SECONDS):
             self._sample_cpu_counters()
 
-    def _update_measurement_targets(self, target: Target) -> None:
+    def _update_measurement_targets(self, target: EnforcementTarget) -> None:
         seen, tasks = self._enforcement.located
         online, before = target.machine.topology.all, self.interference.tracks
         subjects = find_measurement_targets(
@@ -89,7 +89,7 @@ class InterferenceMeter:
                 return track._replace(subject=subject)
             return MeasurementHistory(subject)
 
-        self.interference = Interference(
+        self.interference = NodeInterference(
             {key: carry_over_history(before.get(key), each) for key, each in subjects.items()}
         )
 
@@ -101,17 +101,21 @@ class InterferenceMeter:
         for owner, track in tracks.items():
             if isinstance(track, MeasurementHistory):
                 subject = track.subject
-                if (own := read_times(hierarchy, subject.group, subject.limited)) is None:
+                if (own := read_cpu_counters(hierarchy, subject.group, subject.limited)) is None:
                     tracks[owner] = MeasurementHistory(subject, reason="its cgroup no longer exists")
                 else:
-                    tracks[owner] = advance(track, Sample(self._sampled_at, own, sum_cpu_times(times, subject.cpus)))
-        self.interference = Interference(tracks)
+                    tracks[owner] = add_sample(
+                        track, CounterSample(self._sampled_at, own, sum_cpu_times(times, subject.cpus))
+                    )
+        self.interference = NodeInterference(tracks)
 
     @cached_property
     def _is_virtual_machine(self) -> bool:
-        return is_virtual(self._root)
+        return is_virtual_machine(self._root)
 
-    def interference_diagnosis_inputs(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
+    def interference_diagnosis_inputs(
+        self, target: EnforcementTarget, verification: NodeVerification, name: str
+    ) -> Mapping[str, Any]:
         """Return the data that `pinfold explain` needs to find the causes of interference.
 
         The search runs in the command's process, not in the agent.
@@ -120,10 +124,10 @@ class InterferenceMeter:
         """
         state, topology = target.state, target.machine.topology
         owners = []
-        for pod, container, reading in self.interference.readings(state, verification):
+        for pod, container, reading in self.interference.iter_readings(state, verification):
             if pod.namespaced_name == name and not target.released:
                 cpus = reading.cpus
-                owner: dict[str, Any] = {"reading": encode_reading(container, reading)}
+                owner: dict[str, Any] = {"reading": encode_measurement(container, reading)}
                 if isinstance(track := self.interference.tracks.get((pod.uid, container)), MeasurementHistory):
                     cores = union(CPUSet(mask) for mask in topology.core_masks.values() if mask & cpus.mask)
                     nodes = CPUSet.of(node for node, mask in topology.numa_masks.items() if mask & cpus.mask)

@@ -10,7 +10,7 @@ from pathlib import Path
 from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import CONFIGZ
 from agent.errors import AgentError
-from agent.own_pod import MIGRATE, hint_for_deployment, own_pod
+from agent.own_pod import MIGRATE, hint_for_deployment, own_pod_name
 
 MAX_BYTES = 16 << 20
 _KEYS = {"cpuManagerPolicy": ("static", "none"), "memoryManagerPolicy": ("Static", "None")}
@@ -40,7 +40,7 @@ class LeftoverStateFile:
     @property
     def hint(self) -> str:
         """A hint on how to fix the mismatch between the kubelet's state file and its configured policy."""
-        if own_pod() is not None:
+        if own_pod_name() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
             return "migrate the file's allocations with `pinfold checkpoint import --apply`, or move it away if it has none"
@@ -115,7 +115,7 @@ class KubeletPolicyWatch:
         self._kubelet = kubelet
         self._known: dict[Path, tuple[int, str]] = {}
 
-    def problem(self) -> str:
+    def describe_conflict(self) -> str:
         """Describe the kubelet policy that conflicts with pinfold; empty if there is none.
 
         Only changed state files are read again.
@@ -133,7 +133,7 @@ class KubeletPolicyWatch:
         return ""
 
 
-def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
+def detect_kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
     """Read a kubelet's policies. Missing and unreadable files are ignored."""
     start, found, directory = kubelet.start, kubelet.on_disk, kubelet.directory
     is_generated = start is not None and start.distribution is not None and start.distribution.generated
@@ -144,13 +144,13 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
     }
     active = {key: _read_policy_name(directory / name) for key, name in _STATE.items()}
     if (
-        is_generated and not kubelet.runs and any(active.values())
+        is_generated and not kubelet.is_running and any(active.values())
     ):  # like the state files, the generated file describes the last start
         configured = {}
     return KubeletPolicy(
         directory,
-        kubelet.runs,
-        start is not None and start.complete and found is not None and not is_generated,
+        kubelet.is_running,
+        start is not None and start.has_all_flags and found is not None and not is_generated,
         configured,
         active,
         {key: _mtime_ns(kubelet.file) > _mtime_ns(directory / name) for key, name in _STATE.items()},
@@ -161,7 +161,7 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
 
 def is_kubelet_pinning_disabled(kubelet: Kubelet) -> bool:
     """Return whether the kubelet is known to be running with its CPU and Memory Manager policies set to none."""
-    policy = kubelet_policy(kubelet)
+    policy = detect_kubelet_policy(kubelet)
     return policy.runs and policy.is_known and not any(policy.conflicts())
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.config.kubelet.locate import Kubelet
-from agent.config.kubelet.merged import reserved_by_kubelet
+from agent.config.kubelet.merged import count_reserved_cpus
 from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
@@ -17,10 +17,10 @@ class KubeletReservationError(AgentError):
 
 def check_kubelet_reservation(config: Config, managers: Managers, kubelet: Kubelet) -> KubeletReservationError | None:
     """Return an error if the kubelet's CPU reservation does not match; None if it does or no kubelet is used."""
-    if managers.cpu is None or not config.sources.has_kubelet:
+    if managers.cpu is None or not config.sources.has_kubelet_source:
         return None
     settings = kubelet.settings.values if kubelet.settings is not None else None
-    ours, theirs = managers.cpu.reserved, None if settings is None else reserved_by_kubelet(settings)
+    ours, theirs = managers.cpu.reserved, None if settings is None else count_reserved_cpus(settings)
     if settings is not None and theirs is not None and theirs >= len(ours):
         listed = CPUSet.parse(str(settings.get("reservedSystemCPUs") or ""))
         if exposed := listed - ours:

@@ -11,13 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.bounded_calls import BoundedCalls
-from agent.daemon.problems import Problems
+from agent.daemon.problems import ProblemReporter
 from agent.daemon.starts import exclusive_cgroup_settings
 from agent.daemon.state import StateManager
-from agent.log import say
+from agent.log import log_event
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.late_starts import LateStartsError, LateStartsFile
-from agent.policy.cgroups.late import LateStarts, assume_all_containers_restarted, describe_late_start
+from agent.policy.cgroups.late import LatePinnedContainers, describe_unpinned_start, disable_restarts_for_all_containers
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import DesiredPod
@@ -41,7 +41,7 @@ class UnpinnedStartTracker:
         state_manager: StateManager,
         gate: StartGate | None,
         find_pod: Callable[[str], DesiredPod | None],
-        problems: Problems,
+        problems: ProblemReporter,
         calls: BoundedCalls,
         announce: Callable[[PodEvent], None],
         restart: Callable[[ContainerCgroup], None] | None = None,
@@ -53,12 +53,12 @@ class UnpinnedStartTracker:
         self._calls = calls
         self._announce = announce
         self._restart = restart
-        self._file = LateStartsFile(state_manager.directory, state_manager.files, state_manager.rules.boot_id)
+        self._file = LateStartsFile(state_manager.directory, state_manager.file_ops, state_manager.rules.boot_id)
         try:
             self._late = self._saved = self._file.load()
         except LateStartsError as error:
-            say(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
-            self._late, self._saved = assume_all_containers_restarted(state_manager.state), LateStarts()
+            log_event(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
+            self._late, self._saved = disable_restarts_for_all_containers(state_manager.state), LatePinnedContainers()
 
     def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, complete: bool) -> None:
         """Report and save newly found unpinned starts, and restart those containers if configured.
@@ -73,10 +73,10 @@ class UnpinnedStartTracker:
         }
         for key in sorted(found - self._late.running, key=str):
             self._log_and_emit_event(
-                key, "StartedUnpinned", "container started unpinned", describe_late_start((key.container,))
+                key, "StartedUnpinned", "container started unpinned", describe_unpinned_start((key.container,))
             )
         kept = {key for key in self._late.running if key.pod in pods and (key in found_unpinned or not complete)}
-        self._late = LateStarts(
+        self._late = LatePinnedContainers(
             frozenset(found | kept), frozenset(key for key in self._late.restarted if key.pod in pods)
         )
         due = [key for key in sorted(self._late.running, key=str) if key in found_unpinned and self._may_restart(key)]
@@ -90,9 +90,9 @@ class UnpinnedStartTracker:
                 self._log_and_emit_event(key, "RestartingUnpinned", "restarting a container", text)
                 self._restart(key)
 
-    def by_pod(self) -> Mapping[str, tuple[str, ...]]:
+    def containers_by_pod(self) -> Mapping[str, tuple[str, ...]]:
         """Return the names of the containers that started unpinned, by pod UID."""
-        return self._late.by_pod()
+        return self._late.container_names_by_pod()
 
     def _may_restart(self, key: ContainerCgroup) -> bool:
         """Return whether the container can be restarted in order to pin it.
@@ -102,9 +102,9 @@ class UnpinnedStartTracker:
         if self._restart is None or self._gate is None or not self._gate.is_connected:
             return False
         is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None
-        return is_pinned and self._late.may_restart(key, self._find_pod(key.pod))
+        return is_pinned and self._late.can_restart_container(key, self._find_pod(key.pod))
 
-    def _save(self, late: LateStarts) -> bool:
+    def _save(self, late: LatePinnedContainers) -> bool:
         problem = ""
         if late != self._saved and self._state_manager.frozen is None:
             try:
@@ -117,7 +117,7 @@ class UnpinnedStartTracker:
 
     def _log_and_emit_event(self, key: ContainerCgroup, reason: str, event: str, message: str) -> None:
         pod = self._state_manager.state.pods[key.pod].pod
-        say(
+        log_event(
             _log, logging.WARNING, event, pod=pod.namespaced_name, uid=pod.uid, container=key.container, message=message
         )
         self._announce(PodEvent(pod, reason, message, warning=True))
@@ -134,7 +134,9 @@ def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[Container
             try:
                 client.stop(key.instance)
             except CgroupError as error:
-                say(_log, logging.WARNING, "container not restarted", uid=key.pod, container=key.container, error=error)
+                log_event(
+                    _log, logging.WARNING, "container not restarted", uid=key.pod, container=key.container, error=error
+                )
 
     worker = Worker("restarts", stop_queued_containers, lambda: due.put(None))
     worker.start()

@@ -18,38 +18,38 @@ from agent.daemon.control import ControlMethods
 from agent.daemon.desired import DesiredSettings, RulesSource
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.events import EventRecorder
-from agent.daemon.first_state import running_containers
 from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.host_workloads import find_newly_running_pods
-from agent.daemon.inbox import Changed, ControlRequest, Inbox
+from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
+from agent.daemon.initial_state import read_running_container_cpusets
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.late_starts import UnpinnedStartTracker
-from agent.daemon.observe import DeviceWatch, Observer, PodSources
-from agent.daemon.problems import Problems
+from agent.daemon.observe import DeviceWatch, InputCollector, PodSources
+from agent.daemon.problems import ProblemReporter
 from agent.daemon.publish import KubeletCheckpointWriter, Publisher
 from agent.daemon.starts import PendingStarts, StartRequest
 from agent.daemon.state import StateManager
-from agent.daemon.verification import Verifier
+from agent.daemon.verification import ContainerVerifier
 from agent.errors import AgentError
 from agent.formats.podresources import Answers
-from agent.kube.sources.manifests import Listing
+from agent.kube.sources.manifests import ManifestListing
 from agent.model.pod import Pod
 from agent.node.cgroups.errors import CgroupError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
-from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, needs_saving, storage_problem
-from agent.policy.cgroups.interference import Interference
+from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, detect_storage_problem, needs_saving
+from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.managers import isolcpus_warning
 from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision
-from agent.serve.health import Check, HealthChecks, SourceHealth, check_workers
+from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth, check_workers
 from agent.serve.series import Counters
 
 if TYPE_CHECKING:
-    from agent.daemon.evictions import Evictions
+    from agent.daemon.evictions import EvictionScheduler
     from agent.daemon.gate import StartGate
 
 _LONGEST_WAIT_SECONDS = 10.0
@@ -58,7 +58,7 @@ _RETRY_SECONDS = 1.0  # retry delay after a change could not be saved or applied
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Inputs:
+class LoopInputs:
     """The inputs of the reconcile loop. A field is None if that input is not configured."""
 
     sources: PodSources
@@ -72,17 +72,17 @@ class Inputs:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outputs:
+class LoopOutputs:
     """The outputs of the reconcile loop other than the state file and the cgroups. None means not configured."""
 
     publisher: Publisher
     health_checks: HealthChecks
     counters: Counters
-    service: ServiceManager = field(default_factory=lambda: ServiceManager.of({}, os.getpid()))
+    service: ServiceManager = field(default_factory=lambda: ServiceManager.from_variables({}, os.getpid()))
     kubelet_files: KubeletFiles | None = None
     decision_log: DecisionLog | None = None
     announce: Callable[[PodEvent], None] = lambda event: None  # writes a Kubernetes Event
-    evictions: Evictions | None = None
+    evictions: EvictionScheduler | None = None
     host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
@@ -93,7 +93,12 @@ class Daemon:
     """The reconcile loop. Other threads may use only `inbox`, `health_checks`, `source_health` and `interference`."""
 
     def __init__(
-        self, inbox: Inbox, state_manager: StateManager, enforcement: Enforcement, inputs: Inputs, outputs: Outputs
+        self,
+        inbox: Inbox,
+        state_manager: StateManager,
+        enforcement: Enforcement,
+        inputs: LoopInputs,
+        outputs: LoopOutputs,
     ) -> None:
         self.inbox = inbox
         self.health_checks = health_checks = outputs.health_checks
@@ -103,13 +108,13 @@ class Daemon:
         self._gate = gate = inputs.gate
         self._devices = inputs.devices or DeviceWatch(state_manager)
         self._calls = calls = state_manager.calls or BoundedCalls(ended=inbox.notify)
-        self._problems = problems = Problems(state_manager, health_checks, outputs.counters, outputs.service)
+        self._problems = problems = ProblemReporter(state_manager, health_checks, outputs.counters, outputs.service)
         self._desired = DesiredSettings(state_manager, inputs.rules, problems)
         self._recorder = EventRecorder(
             state_manager, outputs.counters, problems, outputs.decision_log, outputs.announce, calls
         )
         self._mirror = KubeletCheckpointWriter(state_manager, outputs.kubelet_files, health_checks, problems, calls)
-        self._observer = Observer(
+        self._observer = InputCollector(
             state_manager,
             enforcement,
             inputs.sources,
@@ -122,9 +127,9 @@ class Daemon:
         )
         self._starts = PendingStarts(state_manager, enforcement, outputs.host)
         self._late = late = UnpinnedStartTracker(
-            state_manager, gate, inputs.sources.find, problems, calls, outputs.announce, outputs.restart
+            state_manager, gate, inputs.sources.find_pod, problems, calls, outputs.announce, outputs.restart
         )
-        self._verifier = verifier = Verifier(enforcement)
+        self._verifier = verifier = ContainerVerifier(enforcement)
         self._meter = inputs.meter or InterferenceMeter(enforcement)
         self._methods = ControlMethods(
             state_manager,
@@ -135,7 +140,7 @@ class Daemon:
             self._run_iteration,
             self._meter,
             outputs.page,
-            late_starts=late.by_pod,
+            late_starts=late.containers_by_pod,
             verification=lambda: verifier.verification,
             stop=inbox.stop,
             host=outputs.host,
@@ -148,11 +153,11 @@ class Daemon:
         """Return the health of every pod source by name."""
         return self._observer.health()
 
-    def interference(self) -> Interference:
+    def interference(self) -> NodeInterference:
         """Return the latest measurements of interference."""
         return self._meter.interference
 
-    def prepare(self) -> Answers:
+    def run_first_iteration(self) -> Answers:
         """Run the first reconcile iteration, before any client is served, and return the initial PodResources responses."""
         self._run_iteration(resync=True)
         return self._outputs.publisher.answers
@@ -160,14 +165,14 @@ class Daemon:
     def run(self) -> None:
         """Run the reconcile loop until a stop is requested. Containers stay pinned afterwards."""
         service = self._outputs.service
-        self.health_checks.watch("loop", self._check_liveness, live=True)
-        self.health_checks.watch("workers", check_workers)
+        self.health_checks.register_probe("loop", self._check_liveness, live=True)
+        self.health_checks.register_probe("workers", check_workers)
         self._wait_for_nri_connection()
-        self._problems.started()
+        self._problems.notify_started()
         while not self.inbox.stopping:
             self.run_once(_LONGEST_WAIT_SECONDS)
-            service.alive()
-        service.stopping()
+            service.notify_watchdog()
+        service.notify_stopping()
         self.inbox.reject_queued(AgentError("the agent is stopping", hint="retry after the agent has restarted"))
 
     def _wait_for_nri_connection(self) -> None:
@@ -185,7 +190,7 @@ class Daemon:
         self._heartbeat = time.monotonic()
         if (watchdog := self._outputs.service.watchdog_seconds) is not None:
             timeout_seconds = min(timeout_seconds, watchdog / 3)
-        request = self.inbox.next(
+        request = self.inbox.next_request(
             min(max(min(self._poll_and_resync_deadlines()) - self._heartbeat, 0.0), timeout_seconds)
         )
         if isinstance(request, ControlRequest):
@@ -196,20 +201,22 @@ class Daemon:
         # handle change flags only on their own wakeup, so that earlier requests are served first
         if poll or resync or (request is None and self.inbox.has_changes):
             self._run_iteration(resync=resync)
-        self._starts.respond()
+        self._starts.respond_to_decided_starts()
 
     def _poll_and_resync_deadlines(self) -> tuple[float, float]:
         """Return the monotonic times of the next source poll and the next full resync."""
         options = self._state_manager.rules.options
         poll = options.poll_seconds
-        if self._state_manager.needs_save or self._desired.pending:
+        if self._state_manager.needs_save or self._desired.pending_description:
             poll = min(poll, _RETRY_SECONDS)
         return self._last_poll + poll, self._last_resync + options.resync_seconds
 
-    def _check_liveness(self) -> Check:
+    def _check_liveness(self) -> HealthCheckResult:
         stalled = time.monotonic() - self._heartbeat
         return (
-            Check(True) if stalled < _STALLED_SECONDS else Check(False, f"reconcile loop stalled for {stalled:.0f} s")
+            HealthCheckResult(True)
+            if stalled < _STALLED_SECONDS
+            else HealthCheckResult(False, f"reconcile loop stalled for {stalled:.0f} s")
         )
 
     def _handle_control_request(self, request: ControlRequest) -> None:
@@ -217,7 +224,7 @@ class Daemon:
             response = self._methods.call(request.method, request.params)
         except Exception as error:  # noqa: BLE001 - the error is returned to the client, and the loop continues
             if self._state_manager.write_error is not None:
-                self._problems.write_failed(self._state_manager.write_error)
+                self._problems.report_write_failure(self._state_manager.write_error)
             request.response.set_exception(error)
         else:
             self._mirror.write()
@@ -227,23 +234,23 @@ class Daemon:
     def _handle_start_request(self, request: StartRequest) -> None:
         """Pin a container that is waiting to start. Run a reconcile iteration first if its pod is new or unplaced."""
         self._starts.add(request)
-        if request.pin and self._starts.respond():
+        if request.pin and self._starts.respond_to_decided_starts():
             return
         self._run_iteration()
-        if not self._starts.respond():
-            self._observer.refresh()
+        if not self._starts.respond_to_decided_starts():
+            self._observer.refresh_sources()
 
     def _run_iteration(self, *, resync: bool = False) -> None:
         """Run one reconcile iteration.
 
         resync: also check the cgroups, sockets, state file and topology, which can change without a notification.
         """
-        self._outputs.publisher.begin(time.monotonic())
+        self._outputs.publisher.record_iteration_start(time.monotonic())
         self._handle_change_notifications()
         if resync:
             self._desired.poll_machine()
         converged = self._apply_pending_changes()
-        listing = self._observer.listing()
+        listing = self._observer.list_manifests()
         if resync or not converged or not self._is_idle(listing):
             decisions = self._decide_allocations(listing, converged=converged)
             self._mirror.write()
@@ -266,11 +273,11 @@ class Daemon:
         changed = self.inbox.take_changes()
         if changed:
             self._observer.invalidate()
-        if Changed.CGROUPS in changed:
-            self._enforcement.invalidate()
-        if Changed.MACHINE in changed:
+        if ChangedInput.CGROUPS in changed:
+            self._enforcement.invalidate_cache()
+        if ChangedInput.MACHINE in changed:
             self._desired.invalidate_machine()
-        if Changed.CONFIGURATION in changed:
+        if ChangedInput.CONFIGURATION in changed:
             with contextlib.suppress(AgentError):  # the error is already reported, and a signal needs no response
                 self._desired.reload()
 
@@ -282,23 +289,23 @@ class Daemon:
             if (late := self._state_manager.complete_write()) is not None:
                 self._recorder.record_decisions(before, *late)
             self._desired.apply()
-            converged = not self._desired.pending
-        self._problems.pending(self._desired.pending)
+            converged = not self._desired.pending_description
+        self._problems.report_pending_changes(self._desired.pending_description)
         return converged
 
-    def _is_idle(self, listing: Listing) -> bool:
-        enforced = not self._enforcement.needs_apply(self._state_manager.snapshot.target)
+    def _is_idle(self, listing: ManifestListing) -> bool:
+        enforced = not self._enforcement.needs_apply(self._state_manager.snapshot.enforcement_target)
         return self._recovered and enforced and self._observer.is_unchanged(listing)
 
-    def _decide_allocations(self, listing: Listing, *, converged: bool) -> tuple[Decision, ...] | None:
+    def _decide_allocations(self, listing: ManifestListing, *, converged: bool) -> tuple[Decision, ...] | None:
         """Collect the inputs, make the allocation decisions and save them. On failure, report the cause and return None."""
         before, started = self._state_manager.state, time.perf_counter()
         decisions = None
         with self._catch_and_report_errors():
-            seen = self._observer.observe(listing)  # also while changes are pending, to pin restarted containers
+            seen = self._observer.collect_inputs(listing)  # also while changes are pending, to pin restarted containers
             if not converged:
                 return None
-            running = None if self._recovered else running_containers(self._enforcement)
+            running = None if self._recovered else read_running_container_cpusets(self._enforcement)
             decisions = self._state_manager.reconcile(seen, running)
             self._recovered = self._recovered or not seen.silent_sources
             self._problems.clear("decision")
@@ -319,16 +326,16 @@ class Daemon:
         try:
             yield
         except StateWriteError as error:
-            self._problems.write_failed(error)
+            self._problems.report_write_failure(error)
         except NewerStateFileError as error:
             self._problems.report("state", error)
         except CgroupError as error:
             self._problems.report("enforcement", error)
         except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop: allocations are kept and served
-            self._problems.internal_error(subject, error)
+            self._problems.report_internal_error(subject, error)
 
     def _enforce_cgroups(self, *, resync: bool) -> None:
-        target = self._state_manager.snapshot.target
+        target = self._state_manager.snapshot.enforcement_target
         if self._outputs.host is not None:
             self._outputs.host.update(self._state_manager.snapshot)
         if not resync and not self._enforcement.needs_apply(target):
@@ -337,27 +344,27 @@ class Daemon:
             done = self._enforcement.apply(target)
             narrow = self._enforcement.parent_cpuset_error(target.machine.topology.all)
             for line in self._recorder.record_drift(done):
-                self._outputs.publisher.add_drift(line)
+                self._outputs.publisher.record_reverted_drift(line)
             self._mispinned = len(done.faults) + len(done.starved)
             self._recorder.record_enforcement(done, narrow, self._enforcement.problems())
-            self._recorder.log_decisions(self._state_manager.settle(done.actuation))
+            self._recorder.log_decisions(self._state_manager.save_resize_results(done.actuation))
             for uid in find_newly_running_pods(target.state, self._enforcement):
-                self._state_manager.started(uid, CONTAINER)
+                self._state_manager.record_container_start(uid, CONTAINER)
 
     def _update_container_statuses(self, *, resync: bool) -> None:
         with self._catch_and_report_errors():
             self._verifier.update(self._state_manager.snapshot, self._observer.unreachable)
-            self._recorder.announce_pod_events(self._gate.created if self._gate is not None else frozenset())
+            self._recorder.emit_pod_events(self._gate.created if self._gate is not None else frozenset())
             self._late.update(self._enforcement.found_unpinned, complete=self._recovered)
-            self._meter.update(self._state_manager.snapshot.target, sample=resync)
+            self._meter.update(self._state_manager.snapshot.enforcement_target, sample=resync)
 
     def _publish(self) -> None:
         self._problems.update_status()
         self._outputs.publisher.publish(
             self._problem_messages(),
-            pending=bool(self._desired.pending),
+            pending=bool(self._desired.pending_description),
             mispinned=self._mispinned,
-            late_starts=self._late.by_pod(),
+            late_starts=self._late.containers_by_pod(),
             verification=self._verifier.verification,
         )
 
@@ -376,7 +383,7 @@ class Daemon:
         directory = self._state_manager.directory
         try:
             problem, is_lost = self._calls.run(
-                "storage", lambda: (storage_problem(directory), needs_saving(directory / NAME))
+                "storage", lambda: (detect_storage_problem(directory), needs_saving(directory / NAME))
             )
             if is_lost:
                 self._state_manager.mark_unsaved()

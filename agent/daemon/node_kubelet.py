@@ -11,28 +11,28 @@ from typing import Any
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet, locate_kubelet
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
-from agent.daemon.source_settings import kubelet_configz
+from agent.daemon.source_settings import fetch_kubelet_configz
 from agent.worker import Worker
 
 REFRESH_SECONDS = 300.0  # catches a kubelet restart that no pod source has detected
 _DEFAULT_PERIODS = ("", "100ms")
 
 
-def node_kubelet(config: Config) -> Kubelet:
+def discover_kubelet(config: Config) -> Kubelet:
     """Locate the kubelet, and request its /configz if `sources.kubelet` is configured. May block for seconds."""
-    return locate_kubelet(config, kubelet_configz(config))
+    return locate_kubelet(config, fetch_kubelet_configz(config))
 
 
 def inherits_kubelet_settings(config: Config) -> bool:
     """Return whether the kubelet's settings apply to pinfold."""
-    return config.sources.has_kubelet or config.has_kubelet_config
+    return config.sources.has_kubelet_source or config.has_kubelet_config
 
 
 def load_with_kubelet_defaults(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
     """Read the configuration, with the kubelet's values as defaults. Raises ConfigError."""
     loaded = load(path, flags)
     return (
-        with_kubelet_defaults(loaded, node_kubelet(loaded.config))
+        with_kubelet_defaults(loaded, discover_kubelet(loaded.config))
         if inherits_kubelet_settings(loaded.config)
         else loaded
     )
@@ -40,7 +40,10 @@ def load_with_kubelet_defaults(path: Path | None = None, flags: Mapping[str, Any
 
 def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:
     """Return the loaded configuration with the kubelet's defaults, their origins and any kubelet warnings added."""
-    config, theirs = kubelet_defaults(loaded.config, kubelet), kubelet.settings.origins if kubelet.settings else {}
+    config, theirs = (
+        apply_kubelet_defaults(loaded.config, kubelet),
+        kubelet.settings.origins if kubelet.settings else {},
+    )
     origins = {
         key: theirs.get(key.removeprefix("node."), "the kubelet")
         for key in _values_inherited_from_kubelet(loaded.config, kubelet)
@@ -49,7 +52,7 @@ def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfi
     return replace(loaded, config=config, origins={**loaded.origins, **origins}, warnings=warnings)
 
 
-def kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:
+def apply_kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:
     """Return the configuration with unset `cpuCFSQuota`, `maxPods` and `podsPerCore` taken from the kubelet."""
     taken = _values_inherited_from_kubelet(config, kubelet)
     of_node = {key.removeprefix("node."): taken.pop(key) for key in list(taken) if key.startswith("node.")}
@@ -69,7 +72,7 @@ def _values_inherited_from_kubelet(config: Config, kubelet: Kubelet) -> dict[str
 
 def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
     """Yield warnings about kubelet settings that are unknown or that pinfold does not support."""
-    if not config.sources.has_kubelet or not config.enforcement.traits.enforces:
+    if not config.sources.has_kubelet_source or not config.enforcement.backend_traits.enforces_allocations:
         return
     if kubelet.settings is None:
         yield f"the kubelet's settings were not found, so cpuCFSQuota and maxPods may differ: {kubelet.problem}; {SETTINGS_HINT}"
@@ -120,9 +123,12 @@ class KubeletWatch:
 
     def locate(self) -> None:
         """Locate the kubelet in the calling thread. May block for seconds."""
-        found = node_kubelet(self._config)
+        found = discover_kubelet(self._config)
         # keep the previous settings while the kubelet is down or its settings cannot be read
-        is_down, is_lost = self.kubelet.runs and not found.runs, self.kubelet.settings and not found.settings
+        is_down, is_lost = (
+            self.kubelet.is_running and not found.is_running,
+            self.kubelet.settings and not found.settings,
+        )
         if found != self.kubelet and not is_down and not is_lost:
             self.kubelet = found
             self._changed()

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import StateManager
-from agent.kube.sources.manifests import Listing, ManifestDirectory
-from agent.kube.sources.source import Feed, SourceView
-from agent.log import say
+from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
+from agent.kube.sources.source import PodSourceRunner, SourceView
+from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PassedDevices
 from agent.model.state import PodProblem, ResizeState, State
@@ -29,12 +29,12 @@ from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.reconcile.edits import keep_running
 from agent.policy.reconcile.events import PodEvent, device_events
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.reconcile.steady import SteadyPods
+from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.resize.state import same_sizes
-from agent.serve.health import Check, HealthChecks, SourceHealth
+from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
 
 if TYPE_CHECKING:
-    from agent.serve.podresources_upstream import Upstream
+    from agent.serve.podresources_upstream import UpstreamPoller
 
 _log = logging.getLogger("pinfold")
 
@@ -65,7 +65,10 @@ class PodSources:
     """
 
     def __init__(
-        self, sources: Sequence[Feed], health_checks: HealthChecks, recovered: Callable[[], None] = lambda: None
+        self,
+        sources: Sequence[PodSourceRunner],
+        health_checks: HealthChecks,
+        recovered: Callable[[], None] = lambda: None,
     ) -> None:
         self._recovered = recovered
         self._failing: set[str] = set()
@@ -125,7 +128,7 @@ class PodSources:
             {name: view.heard for name, view in views.items()},
         )
 
-    def find(self, uid: str) -> DesiredPod | None:
+    def find_pod(self, uid: str) -> DesiredPod | None:
         """Look up a pod by UID in the current source views. Thread-safe."""
         return next((each for source in self._sources for each in source.view().wanted if each.pod.uid == uid), None)
 
@@ -144,7 +147,7 @@ class PodSources:
 
     def _report_health(self, name: str, view: SourceView) -> None:
         fault = view.fault or ("" if view.synced else "has not responded yet")
-        self._health_checks.set(f"source-{name}", Check(not fault, fault))
+        self._health_checks.set(f"source-{name}", HealthCheckResult(not fault, fault))
         if view.fault:
             self._failing.add(name)
         elif name in self._failing:
@@ -155,9 +158,9 @@ class PodSources:
             return
         self._logged[name] = text
         if text:
-            say(_log, logging.ERROR if view.fault else logging.WARNING, "pod source", source=name, problem=text)
+            log_event(_log, logging.ERROR if view.fault else logging.WARNING, "pod source", source=name, problem=text)
         else:
-            say(_log, logging.INFO, "pod source recovered", source=name)
+            log_event(_log, logging.INFO, "pod source recovered", source=name)
 
 
 class DeviceWatch:
@@ -169,7 +172,7 @@ class DeviceWatch:
     """
 
     def __init__(
-        self, state_manager: StateManager, upstream: Upstream | None = None, wait_seconds: float = 0.0
+        self, state_manager: StateManager, upstream: UpstreamPoller | None = None, wait_seconds: float = 0.0
     ) -> None:
         self._state_manager = state_manager
         self._upstream = upstream
@@ -177,7 +180,7 @@ class DeviceWatch:
         self._reported: Mapping[str, PodProblem] = {}
         self._cached: tuple[PassedDevices, State, NodeDevices] | None = None
 
-    def observe(self) -> NodeDevices:
+    def get_pod_devices(self) -> NodeDevices:
         """Return the devices of the admitted pods, as the kubelet reports them."""
         if self._upstream is None:
             return NO_DEVICES
@@ -199,7 +202,7 @@ class DeviceWatch:
             if uid in state.pods and before.get(uid) != mark:
                 pod = state.pods[uid].pod
                 text = "devices on other NUMA nodes"
-                say(_log, logging.WARNING, text, pod=pod.namespaced_name, uid=uid, message=mark.message)
+                log_event(_log, logging.WARNING, text, pod=pod.namespaced_name, uid=uid, message=mark.message)
         for event in device_events(before, self._reported, state):
             announce(event)
 
@@ -223,10 +226,10 @@ def _devices_by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping
     }
 
 
-_NO_MANIFESTS = Listing()  # used if no manifest directory is configured
+_NO_MANIFESTS = ManifestListing()  # used if no manifest directory is configured
 
 
-class Observer:
+class InputCollector:
     """Collects the inputs of each decision. Used only by the reconcile loop, except for `health`.
 
     calls: applies a timeout to reading the manifests, whose disk may hang.
@@ -258,21 +261,21 @@ class Observer:
         self._calls = calls
         self._started = started
         self._refuse_growth = refuse_growth
-        self._listing = Listing()
+        self._listing = ManifestListing()
         self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
         self._manifests_read: float | None = None
         self._logged = ""  # the manifest problems that were last logged
         # names of restored pods that no source has listed since the agent started
         self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
-        self._steady = SteadyPods()
+        self._steady = UnchangedPodTracker()
         self._missing = MissingPods()
-        self._unconfirmed = UnconfirmedPods.at_start(state_manager.state)
+        self._unconfirmed = UnconfirmedPods.from_initial_state(state_manager.state)
         self._terminating: frozenset[str] = frozenset()  # pods that wait for their containers to stop
-        self._idle_inputs: tuple[Listing, State] | None = (
+        self._idle_inputs: tuple[ManifestListing, State] | None = (
             None  # the inputs of the last iteration, if it made no decision
         )
 
-    def listing(self) -> Listing:
+    def list_manifests(self) -> ManifestListing:
         """Return the current manifests; the same object if nothing has changed."""
         rules = self._state_manager.rules
         if rules.options.manifests is None:
@@ -282,18 +285,18 @@ class Observer:
             self.manifests = ManifestDirectory(rules.options.manifests)
         self.manifests.gates = rules.managers.gates
         if self.manifests.on_device:  # local disk: read in this thread, because a worker would add a wakeup per poll
-            return self.manifests.list()
+            return self.manifests.list_pods()
         try:
-            return self._calls.run("manifests", self.manifests.list)
+            return self._calls.run("manifests", self.manifests.list_pods)
         except TimeoutError as error:
             problem = f"{self.manifests.path}: {error.strerror}; pods from this directory keep their allocations"
-            return Listing(self._listing.pods, (problem,), readable=False)
+            return ManifestListing(self._listing.pods, (problem,), readable=False)
 
     def invalidate(self) -> None:
         """Record that an input has changed since the last observation."""
         self._idle_inputs = None
 
-    def is_unchanged(self, listing: Listing) -> bool:
+    def is_unchanged(self, listing: ManifestListing) -> bool:
         """Return whether the inputs are unchanged since the last idle iteration. Runs in constant time."""
         if self._idle_inputs is None or self._state_manager.needs_reconcile:
             return False
@@ -306,25 +309,25 @@ class Observer:
         """Record the end of an iteration, and whether it made any decision."""
         self._idle_inputs = None if decided or self._terminating else (self._listing, self._state_manager.state)
 
-    def observe(self, listing: Listing) -> Observation:
+    def collect_inputs(self, listing: ManifestListing) -> Observation:
         """Return the current inputs of a decision. Raises CgroupError."""
         self._idle_inputs = None  # set again when this iteration ends
         self._listing = listing
         if listing.readable:
             self._manifests_read = time.monotonic()
         listed = self._sources.poll()
-        self._enforcement.list_instances({**self._started(), **listed.instances})
+        self._enforcement.set_kubelet_containers({**self._started(), **listed.instances})
         self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
         self.unreachable = listed.unreachable
         manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
         pods, self._rejected_edits = keep_running(
-            manager.managers, manager.node, manager.state, listing.pods, is_paused=is_paused
+            manager.managers, manager.node_capacity, manager.state, listing.pods, is_paused=is_paused
         )
         self._report_manifest_problems(listing)
         wanted = [*listed.wanted, *pods]
         wanted += self._pods_of_unreadable_manifests(listing, wanted)
         unreachable = listed.unreachable if listing.readable else listed.unreachable | {"manifests"}
-        scope = self._steady.scope(manager.managers, manager.state, wanted)
+        scope = self._steady.select_pods_to_reconcile(manager.managers, manager.state, wanted)
         in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
         self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids)
         fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
@@ -342,7 +345,7 @@ class Observer:
             sources=listed.names if self.manifests is None else listed.names | {"manifests"},
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
-            devices=self._devices.observe(),
+            devices=self._devices.get_pod_devices(),
             over_queue=self._refuse_growth(self._find_requested_resizes(in_scope, scope.wanted))
             if self._refuse_growth
             else {},
@@ -368,7 +371,7 @@ class Observer:
                 found.append((record.pod, each.pod))
         return found
 
-    def refresh(self) -> None:
+    def refresh_sources(self) -> None:
         """Make the polling sources poll now."""
         self._sources.refresh()
 
@@ -390,7 +393,7 @@ class Observer:
 
         An empty container name represents the whole pod.
         """
-        self._unconfirmed = self._unconfirmed.updated(
+        self._unconfirmed = self._unconfirmed.apply_pod_list(
             self._state_manager.state, listed.wanted, listed.unreachable, listed.last_response, time.monotonic()
         )
         alive = {(uid, "") for uid in self._unconfirmed.uids - listed.deleted}
@@ -399,12 +402,14 @@ class Observer:
             missing = self._missing.alive(state, wanted, missing, listed.last_response, time.monotonic())
             alive.update((uid, "") for uid in missing)
         for uid in self._terminating:
-            alive.update((uid, name) for name in self._enforcement.alive(uid))
+            alive.update((uid, name) for name in self._enforcement.find_running_containers(uid))
             if uid in listed.running:
                 alive.add((uid, ""))
         return frozenset(alive)
 
-    def _pods_of_unreadable_manifests(self, listing: Listing, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
+    def _pods_of_unreadable_manifests(
+        self, listing: ManifestListing, wanted: Sequence[DesiredPod]
+    ) -> Sequence[DesiredPod]:
         """Return the saved pods whose manifests may have become invalid while the agent was down.
 
         These pods are retained, because an invalid file must not terminate them. A pod qualifies only until it is first
@@ -423,12 +428,12 @@ class Observer:
             if record.source == "manifests" and record.pod.namespaced_name in self._unlisted
         ]
 
-    def _report_manifest_problems(self, listing: Listing) -> None:
+    def _report_manifest_problems(self, listing: ManifestListing) -> None:
         problems = (*listing.problems, *listing.notes, *self._rejected_edits)
         text = "; ".join(problems)
         if text != self._logged:
             for problem in problems:
-                say(_log, logging.ERROR, "manifest", problem=problem)
+                log_event(_log, logging.ERROR, "manifest", problem=problem)
             self._logged = text
         # a broken manifest is not the agent's fault: the message names it, and the agent stays ready
-        self._health_checks.set("manifests", Check(listing.readable, text))
+        self._health_checks.set("manifests", HealthCheckResult(listing.readable, text))

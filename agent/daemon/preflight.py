@@ -18,12 +18,12 @@ from agent.config.kubelet.merged import FLAG
 from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.backends import Backend, build_backend
-from agent.daemon.server_settings import http_tls, sockets
-from agent.daemon.source_settings import access, apiserver_access
-from agent.daemon.source_settings import sources as pod_sources
+from agent.daemon.server_settings import build_http_tls, configured_sockets
+from agent.daemon.source_settings import build_connection_settings, resolve_apiserver_connection
+from agent.daemon.source_settings import build_pod_sources as pod_sources
 from agent.errors import AgentError
-from agent.model.versions import NEWEST_MINOR, is_at_least, newer_options
-from agent.node.host.settings import service_isolation_error
+from agent.model.versions import NEWEST_MINOR, find_newer_policy_options, is_version_at_least
+from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates
@@ -33,12 +33,12 @@ from agent.serve.sockets import SocketFile
 if TYPE_CHECKING:
     from agent.formats.nri import NRIError
     from agent.kube.sources.pods_api import EventLoop
-    from agent.kube.sources.source import Feed
+    from agent.kube.sources.source import PodSourceRunner
 
 
-def prepare(
+def build_sources_and_backend(
     config: Config, loop: EventLoop, stack: ExitStack, on_late_write: Callable[[], None], located: Callable[[], Kubelet]
-) -> tuple[Sequence[Feed], Backend]:
+) -> tuple[Sequence[PodSourceRunner], Backend]:
     """Build the pod sources and the backend, and run the startup checks. Raises the first configuration error found.
 
     loop: runs the sources.
@@ -75,8 +75,8 @@ def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
         _check_distinct_sockets,
     ):
         yield partial(check, config)
-    for socket in sockets(config):
-        yield SocketFile(socket).check
+    for socket in configured_sockets(config):
+        yield SocketFile(socket).check_path
 
 
 def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
@@ -92,43 +92,46 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     paths = (path for path in (loaded.config.kubeletConfig, loaded.config.kubeletConfigDir) if path is not None)
     theirs = tuple(f"{path.rstrip('/')}{end}" for path in paths for end in ":/")
     for name in sorted(loaded.config.featureGates.keys() - ours):
-        origin = loaded.origin(f"featureGates.{name}")
+        origin = loaded.find_key_origin(f"featureGates.{name}")
         if origin.startswith((*theirs, FLAG)):
             continue
         yield f"{origin}: featureGates.{name} has no effect on pinfold{_suggest_similar_name(name, ours)}"
     key = f"cpuManagerPolicyOptions.{ALIGN_BY_SOCKET}"
     align_by_socket = loaded.config.cpuManagerPolicyOptions.get(ALIGN_BY_SOCKET, "")
     if align_by_socket.lower() in ("true", "t", "1") and loaded.config.topologyManagerPolicy == "none":
-        yield f"{loaded.origin(key)}: {key} has no effect with topologyManagerPolicy: none"
+        yield f"{loaded.find_key_origin(key)}: {key} has no effect with topologyManagerPolicy: none"
     if loaded.config.topologyManagerScope == "pod" and loaded.config.topologyManagerPolicy == "none":
         key = "topologyManagerScope"
-        yield f"{loaded.origin(key)}: {key}: pod has no effect with topologyManagerPolicy: none"
+        yield f"{loaded.find_key_origin(key)}: {key}: pod has no effect with topologyManagerPolicy: none"
 
 
 def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
     section, key = loaded.config.enforcement, "enforcement.hostIsolation"
     if section.hostIsolation is None:
         return
-    if not section.traits.enforces:
+    if not section.backend_traits.enforces_allocations:
         yield f"{key} has no effect with enforcement.backend: none"
-    elif section.hostIsolation.services and (error := service_isolation_error(Path(section.cgroupRoot))) is not None:
+    elif (
+        section.hostIsolation.services
+        and (error := check_service_isolation_support(Path(section.cgroupRoot))) is not None
+    ):
         yield f"{key} cannot isolate services: {error}; {error.hint}"
 
 
 def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
     version = loaded.config.kubeletVersion
-    if is_at_least(version, NEWEST_MINOR + 1):
+    if is_version_at_least(version, NEWEST_MINOR + 1):
         known = f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, so decisions may differ from that kubelet's"
-        yield f"{loaded.origin('kubeletVersion')}: kubeletVersion {version}: {known}"
+        yield f"{loaded.find_key_origin('kubeletVersion')}: kubeletVersion {version}: {known}"
     for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
-        for name in newer_options(getattr(loaded.config, key), version):
-            yield f"{loaded.origin(f'{key}.{name}')}: {key}.{name} is ignored: not supported by this pinfold version"
+        for name in find_newer_policy_options(getattr(loaded.config, key), version):
+            yield f"{loaded.find_key_origin(f'{key}.{name}')}: {key}.{name} is ignored: not supported by this pinfold version"
 
 
 def is_start_gate_enabled(config: Config) -> bool:
     """Return whether the start gate is enabled, which requires NRI, an enforcing backend and a source of kubelet pods."""
     section = config.enforcement
-    return section.nri is not None and section.traits.enforces and config.sources.has_kubelet
+    return section.nri is not None and section.backend_traits.enforces_allocations and config.sources.has_kubelet_source
 
 
 def check_nri_support(config: Config) -> NRIError | None:
@@ -152,18 +155,18 @@ def _check_state_directory(config: Config) -> None:
 
 def _check_report_targets(config: Config) -> None:
     if config.reports.kubernetes is not None:
-        apiserver_access(config)
+        resolve_apiserver_connection(config)
     if config.reports.accountant is not None:
-        access(config.reports.accountant)
+        build_connection_settings(config.reports.accountant)
 
 
 def _check_eviction(config: Config) -> None:
     if config.enforcement.eviction is not None:
-        apiserver_access(config)
+        resolve_apiserver_connection(config)
 
 
 def _check_certificate(config: Config) -> None:
-    if config.http.port and (tls := http_tls(config)) is not None:
+    if config.http.port and (tls := build_http_tls(config)) is not None:
         tls.context()
 
 
@@ -171,15 +174,15 @@ def _check_queues(config: Config) -> None:
     if config.queues.enabled:
         from agent.accountant.server import (
             # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
-            configured_total,
+            configured_total_capacity,
         )
 
-        configured_total(config.queues)
+        configured_total_capacity(config.queues)
 
 
 def _check_distinct_sockets(config: Config) -> None:
     """Raise ConfigError if two sockets are configured with the same path."""
-    paths = [access.path for access in sockets(config)]
+    paths = [access.path for access in configured_sockets(config)]
     for path in paths:
         if paths.count(path) > 1:
             raise ConfigError(

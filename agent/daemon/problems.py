@@ -9,17 +9,17 @@ from contextlib import contextmanager
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
-from agent.log import say
+from agent.log import log_event
 from agent.model.plurals import format_count
 from agent.node.service_manager import ServiceManager
 from agent.node.state.store import StateWriteError
-from agent.serve.health import Check, HealthChecks
+from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
 
 
-class Problems:
+class ProblemReporter:
     """The current errors of the agent. Used only by the reconcile loop.
 
     service: the service manager that started the agent.
@@ -45,17 +45,17 @@ class Problems:
         """
         shown = text or str(error)
         reason = f"{shown} ({error.hint})" if error.hint else shown
-        self._health_checks.set(subject, Check(False, reason))
+        self._health_checks.set(subject, HealthCheckResult(False, reason))
         if self._logged.get(subject) != (kind or reason):
-            say(_log, logging.ERROR, f"{subject} failed", error=shown, hint=error.hint)
+            log_event(_log, logging.ERROR, f"{subject} failed", error=shown, hint=error.hint)
             self._logged[subject] = kind or reason
             self.update_status()
 
     def clear(self, subject: str) -> None:
         """Mark the readiness check `subject` as passing."""
-        self._health_checks.set(subject, Check(True))
+        self._health_checks.set(subject, HealthCheckResult(True))
         if self._logged.pop(subject, None) is not None:
-            say(_log, logging.INFO, f"{subject} recovered")
+            log_event(_log, logging.INFO, f"{subject} recovered")
             self.update_status()
 
     def warn(self, subject: str, problem: str, event: str) -> None:
@@ -64,41 +64,41 @@ class Problems:
         problem: the description; empty once the problem is resolved.
         """
         if problem and self._logged.get(subject) != problem:
-            say(_log, logging.WARNING, event, problem=problem)
+            log_event(_log, logging.WARNING, event, problem=problem)
         self._logged[subject] = problem
 
-    def pending(self, changes: str) -> None:
+    def report_pending_changes(self, changes: str) -> None:
         """Fail readiness while changes are pending.
 
         changes: a description of the pending changes; empty if there are none.
         """
         reason = f"not applied yet: {changes} (the agent retries automatically and admits no pod meanwhile)"
-        self._health_checks.set("pending", Check(False, reason) if changes else Check(True))
+        self._health_checks.set("pending", HealthCheckResult(False, reason) if changes else HealthCheckResult(True))
 
-    def started(self) -> None:
+    def notify_started(self) -> None:
         """Notify the service manager that start-up is complete."""
         self._started = True
-        self._service.ready(self.summary())
+        self._service.notify_ready(self.summary())
 
     @contextmanager
-    def reloading(self) -> Iterator[None]:
+    def notify_reloading(self) -> Iterator[None]:
         """Notify the service manager of the start and the end of a reload."""
         if not self._started:  # during startup, signalling the end of a reload would report readiness too early
             yield
             return
-        self._service.reloading()
+        self._service.notify_reloading()
         try:
             yield
         finally:
-            self._service.ready(self.summary())
+            self._service.notify_ready(self.summary())
 
     def update_status(self) -> None:
         """Send the summary to the service manager if it has changed."""
         if (status := self.summary()) != self._status:
             self._status = status
-            self._service.status(status)
+            self._service.notify_status(status)
 
-    def write_failed(self, error: StateWriteError) -> None:
+    def report_write_failure(self, error: StateWriteError) -> None:
         """Report a failed state write. A slow write that is still in progress is not reported."""
         if self._state_manager.is_writing:
             return
@@ -107,7 +107,7 @@ class Problems:
             self._counters.add("pinfold_state_write_failures_total")
         self.report("state", error)
 
-    def internal_error(self, subject: str, error: Exception) -> None:
+    def report_internal_error(self, subject: str, error: Exception) -> None:
         """Report an unexpected exception. Call this in the `except` block, so that the traceback is logged."""
         text = f"{type(error).__name__}: {error}"
         if text not in self._logged.get(subject, ""):

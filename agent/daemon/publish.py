@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.bounded_calls import BoundedCalls, Call
-from agent.daemon.problems import Problems
+from agent.bounded_calls import BackgroundCall, BoundedCalls
+from agent.daemon.problems import ProblemReporter
 from agent.daemon.report import Reporter
 from agent.daemon.state import StateManager
 from agent.formats.podresources import Answers, AnswersEncoder
@@ -21,14 +21,14 @@ from agent.model.state import State
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
 from agent.node.state.report_epoch import ReportEpoch
-from agent.policy.cgroups.verification import Verification
+from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.managers import Managers
-from agent.policy.podresources import PodResourcesViews, Shape
-from agent.serve.health import Check, HealthChecks
+from agent.policy.podresources import PodResourcesViewBuilder, Shape
+from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.node_view import NodeSnapshots, NodeView
 
 if TYPE_CHECKING:
-    from agent.serve.podresources_upstream import Upstream
+    from agent.serve.podresources_upstream import UpstreamPoller
 
 _DRIFT_LINES = 20
 _NO_DEVICES = PassedDevices()
@@ -51,7 +51,7 @@ class Publisher:
         serve: Callable[[Answers], None],
         *,
         shape: Shape = Shape.V1_37,
-        upstream: Upstream | None = None,
+        upstream: UpstreamPoller | None = None,
         reporter: Reporter | None = None,
         observes: bool = False,
         unix_clock: Callable[[], float] = time.time,
@@ -60,11 +60,13 @@ class Publisher:
         self._health_checks = health_checks
         self._snapshots = snapshots
         self._serve = serve
-        self._views = PodResourcesViews(shape)
+        self._views = PodResourcesViewBuilder(shape)
         self._upstream = upstream
         self._reporter = reporter
         self._observes = observes
-        self._epoch = ReportEpoch(state_manager.directory, state_manager.files, state_manager.state.epoch, unix_clock())
+        self._epoch = ReportEpoch(
+            state_manager.directory, state_manager.file_ops, state_manager.state.epoch, unix_clock()
+        )
         self._calls = state_manager.calls or BoundedCalls()
         self._generation = 0
         # the report inputs of the current generation
@@ -75,11 +77,11 @@ class Publisher:
         self._encoder = AnswersEncoder()
         self.answers = Answers()
 
-    def begin(self, seconds: float) -> None:
+    def record_iteration_start(self, seconds: float) -> None:
         """Record the monotonic time at which an iteration began, to measure the delay of reports."""
         self._since = seconds
 
-    def add_drift(self, line: str) -> None:
+    def record_reverted_drift(self, line: str) -> None:
         """Record that a cgroup change made by another program was reverted."""
         self._drift.append(line)
 
@@ -90,7 +92,7 @@ class Publisher:
         pending: bool = False,
         mispinned: int = 0,
         late_starts: Mapping[str, tuple[str, ...]] | None = None,
-        verification: Verification | None = None,
+        verification: NodeVerification | None = None,
     ) -> None:
         """Publish the applied state.
 
@@ -109,7 +111,7 @@ class Publisher:
         view = NodeView(
             state_manager.state,
             state_manager.managers,
-            state_manager.node,
+            state_manager.node_capacity,
             state_manager.refused,
             (*failed, *problems),
             ready=not failed,
@@ -120,7 +122,7 @@ class Publisher:
             misaligned=state_manager.misaligned,
             mispinned=mispinned,
             late_starts=late_starts or {},
-            verification=verification or Verification(),
+            verification=verification or NodeVerification(),
             pinning=self._get_pinning_status(pending=pending),
             hugepages=state_manager.rules.options.reported_hugepages(),
         )
@@ -131,7 +133,7 @@ class Publisher:
 
     def _add_report_stamp(self, view: NodeView, bound: tuple[BoundPod, ...]) -> NodeView:
         """Return the view with its report epoch and generation set. The generation increases when a report input changes."""
-        if self._stamped is None or not view.same_report_as(self._stamped[0]) or bound is not self._stamped[1]:
+        if self._stamped is None or not view.has_same_report_as(self._stamped[0]) or bound is not self._stamped[1]:
             self._stamped = view, bound
             self._generation += 1
             if not self._epoch.saved and self._state_manager.frozen is None:
@@ -152,11 +154,11 @@ class Publisher:
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:
             return
         allocatable = managers.cpu.allocatable if managers.cpu is not None else CPUSet()
-        self.answers = self._encoder.encode(self._views.of(state, allocatable, devices))
+        self.answers = self._encoder.encode(self._views.build_view(state, allocatable, devices))
         self._response_inputs = (state, managers, devices)
         self._serve(self.answers)
         if self._upstream is not None and (before is None or before[0].pods.keys() != state.pods.keys()):
-            self._upstream.poll()
+            self._upstream.request_poll()
 
 
 class KubeletCheckpointWriter:
@@ -172,7 +174,7 @@ class KubeletCheckpointWriter:
         state_manager: StateManager,
         files: KubeletFiles | None,
         health_checks: HealthChecks,
-        problems: Problems,
+        problems: ProblemReporter,
         calls: BoundedCalls,
     ) -> None:
         self._state_manager = state_manager
@@ -180,7 +182,7 @@ class KubeletCheckpointWriter:
         self._health_checks = health_checks
         self._problems = problems
         self._calls = calls
-        self._last: tuple[State, Call[str]] | None = None  # a write that succeeded or is in progress
+        self._last: tuple[State, BackgroundCall[str]] | None = None  # a write that succeeded or is in progress
 
     def write(self) -> None:
         """Write the applied state to the kubelet-format files.
@@ -192,17 +194,17 @@ class KubeletCheckpointWriter:
             return
         from agent.formats.kubelet_files.handover import (  # slow, and rarely enabled
             NEWEST,
+            add_isolated_cpus_to_shared_pool,
             export,
-            with_isolated_cpus_shared,
         )
 
         try:
             if self._last is None or self._last[0] is not state:
-                contents = export(with_isolated_cpus_shared(state), NEWEST).files
-                self._last = state, self._calls.begin("kubelet files", lambda: files.write(contents))
+                contents = export(add_isolated_cpus_to_shared_pool(state), NEWEST).files
+                self._last = state, self._calls.start_call("kubelet files", lambda: files.write(contents))
             if problem := self._calls.wait(self._last[1]):
                 self._last = None
         except TimeoutError as error:
             problem = f"{self._state_manager.directory}: {error.strerror}"
-        self._health_checks.set("kubeletFiles", Check(True, problem))
+        self._health_checks.set("kubeletFiles", HealthCheckResult(True, problem))
         self._problems.warn("kubeletFiles", problem, "the kubelet's files are not up to date")

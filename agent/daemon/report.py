@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from agent.config.schema import Config, KubernetesReportsSection
-from agent.daemon.source_settings import accountant_access, apiserver_access, node_name
+from agent.daemon.source_settings import node_name, resolve_accountant_connection, resolve_apiserver_connection
 from agent.errors import AgentError
 from agent.formats.occupancy import OccupancyEncoder
-from agent.log import say
+from agent.log import log_event
 from agent.model.occupancy import BoundPod, Occupancy, Pinning
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.events import PodEvent
@@ -81,34 +81,34 @@ class DeliveryStatus:
         self._logged = ""
         self._since: deque[float] = deque(maxlen=1)  # when the oldest undelivered change was observed
 
-    def queued(self, since: float) -> None:
+    def record_queued(self, since: float) -> None:
         """Record that a report was queued. The delivery delay is measured from the oldest undelivered change."""
         if not self._since:
             self._since.append(since)
 
-    def failed(self, error: AgentError) -> None:
+    def record_failure(self, error: AgentError) -> None:
         """Record a failed or partial delivery."""
         self._counters.add("pinfold_report_failures_total", target=self.name)
         if self._logged != str(error):
             self._logged = str(error)
-            say(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
+            log_event(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
-    def skipped(self, error: AgentError) -> None:
+    def record_skipped(self, error: AgentError) -> None:
         """Record that a part of the report was skipped because another program owns it."""
         self._counters.add("pinfold_report_failures_total", target=self.name)
-        say(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
+        log_event(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
-    def delivered(self) -> None:
+    def record_delivery(self) -> None:
         """Record a successful delivery."""
         if self._logged:
             self._logged = ""
-            say(_log, logging.INFO, "reports are delivered again", target=self.name)
+            log_event(_log, logging.INFO, "reports are delivered again", target=self.name)
         self._counters.add("pinfold_reports_total", target=self.name)
         if self._since:
             self._counters.observe("pinfold_report_delay_seconds", self._clock() - self._since.pop(), target=self.name)
 
     @property
-    def failing(self) -> bool:
+    def is_failing(self) -> bool:
         return bool(self._logged)
 
 
@@ -121,7 +121,7 @@ class RemoteSink:
         self._status = status
 
     def deliver(self, report: Occupancy, since: float) -> bool:
-        self._status.queued(since)
+        self._status.record_queued(since)
         self.sender.submit(report)
         return False
 
@@ -162,23 +162,23 @@ class Reporter:
             return  # a first report of 250 pods takes tens of milliseconds; the node service builds its own on demand
         previous = self.report
         if self.report is None or self.report.stamp != view.report_stamp:
-            self.report = view.report(self._maker, self._now(), bound)
+            self.report = view.build_report(self._maker, self._now(), bound)
         status_changed = self._update_status_annotations(view, self.report)
         for target in self._targets:
             report, changed = self.report, self.report is not previous
             if target.name == _KUBERNETES and self._annotated is not None:
                 report, changed = self._annotated[1], changed or status_changed
-            if changed or self._statuses[target.name].failing:
+            if changed or self._statuses[target.name].is_failing:
                 self._deliver(target, report, since)
 
     def _update_status_annotations(self, view: NodeView, report: Occupancy) -> bool:
         """Refresh the status annotations on a copy of the report; return whether any annotation changed."""
         before = self._annotated
-        if self._status_maker is None or (before is not None and view.same_as(before[0])):
+        if self._status_maker is None or (before is not None and view.is_same_as(before[0])):
             return False
-        from agent.fleet.publish import NodeCondition
+        from agent.fleet.publish import AgentRuntimeStatus
 
-        condition = NodeCondition(
+        condition = AgentRuntimeStatus(
             ready=view.ready,
             paused=view.paused or view.pinning is Pinning.PAUSED,
             released=view.released,
@@ -188,7 +188,7 @@ class Reporter:
             late_starts=view.late_starts,
             hugepages=view.hugepages,
         )
-        status = self._status_maker.annotations(view.state, view.managers, condition, report.totals)
+        status = self._status_maker.build_annotations(view.state, view.managers, condition, report.totals)
         self._annotated = view, replace(report, status=status)
         return before is None or before[1].status != status
 
@@ -196,17 +196,17 @@ class Reporter:
         try:
             arrived = target.deliver(report, since)
         except AgentError as error:
-            self._statuses[target.name].failed(error)
+            self._statuses[target.name].record_failure(error)
             return
         if arrived:
-            self._statuses[target.name].queued(since)
-            self._statuses[target.name].delivered()
+            self._statuses[target.name].record_queued(since)
+            self._statuses[target.name].record_delivery()
 
 
 # Clients are imported only if configured: they are a large part of the start-up time.
 
 
-def reporter(
+def build_reporter(
     config: Config,
     counters: Counters,
     senders: Sequence[RemoteSink],
@@ -229,7 +229,7 @@ def reporter(
         from agent.fleet.publish import StatusBuilder
 
         status_maker = StatusBuilder(in_pod="KUBERNETES_SERVICE_HOST" in os.environ)
-    return Reporter(origin(config), tuple(targets), counters, status_maker=status_maker)
+    return Reporter(build_node_identity(config), tuple(targets), counters, status_maker=status_maker)
 
 
 def build_remote_sinks(config: Config, counters: Counters, health_checks: HealthChecks) -> Sequence[RemoteSink]:
@@ -240,11 +240,14 @@ def build_remote_sinks(config: Config, counters: Counters, health_checks: Health
         found.append(RemoteSink(status, _build_report_writer(config, kubernetes, status, health_checks)))
     if (accountant := config.reports.accountant) is not None:
         from agent.kube.accountant_client import AccountantClient
-        from agent.kube.client import Server
+        from agent.kube.client import HTTPClient
 
         status = DeliveryStatus("accountant", counters)
         client = AccountantClient(
-            Server(accountant_access(accountant)), status.failed, status.delivered, accountant.beatSeconds
+            HTTPClient(resolve_accountant_connection(accountant)),
+            status.record_failure,
+            status.record_delivery,
+            accountant.beatSeconds,
         )
         found.append(RemoteSink(status, client))
     return found
@@ -255,7 +258,7 @@ def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent],
     section = config.reports.kubernetes
     if section is None or not section.events:
         return lambda event: None
-    from agent.kube.client import Server
+    from agent.kube.client import HTTPClient
     from agent.kube.events import EventWriter
 
     logged: list[str] = [""]
@@ -263,16 +266,18 @@ def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent],
     def log_error_once(error: AgentError | None) -> None:
         text = str(error) if error is not None else ""
         if text and text != logged[0]:
-            say(_log, logging.WARNING, "event not written", error=text, hint=error.hint if error is not None else "")
+            log_event(
+                _log, logging.WARNING, "event not written", error=text, hint=error.hint if error is not None else ""
+            )
         logged[0] = text
 
-    writer = EventWriter(Server(apiserver_access(config)), node_name(config), log_error_once)
+    writer = EventWriter(HTTPClient(resolve_apiserver_connection(config)), node_name(config), log_error_once)
     writer.worker.start()
     stack.callback(writer.worker.stop)
     return writer.enqueue
 
 
-def origin(config: Config) -> NodeIdentity:
+def build_node_identity(config: Config) -> NodeIdentity:
     """Return the node's identity in reports."""
     return NodeIdentity(node_name(config), config.reports.queueLabel)
 
@@ -281,7 +286,7 @@ def _build_report_writer(
     config: Config, section: KubernetesReportsSection, status: DeliveryStatus, health_checks: HealthChecks
 ) -> ReportWriter:
     """Build the Kubernetes report writer. Raises ConfigError if no API server is known."""
-    from agent.kube.client import Server
+    from agent.kube.client import HTTPClient
     from agent.kube.report_parts import WriterOptions
     from agent.kube.reports import ReportWriter
 
@@ -298,18 +303,18 @@ def _build_report_writer(
     )
 
     def log_object_skipped(reason: AgentError) -> None:
-        say(_log, logging.WARNING, "topology object not written", reason=reason, hint=reason.hint)
+        log_event(_log, logging.WARNING, "topology object not written", reason=reason, hint=reason.hint)
 
     def log_object_restored(what: AgentError) -> None:
-        say(_log, logging.WARNING, "topology object written again", why=what, hint=what.hint)
+        log_event(_log, logging.WARNING, "topology object written again", why=what, hint=what.hint)
 
     return ReportWriter(
-        Server(apiserver_access(config)),
+        HTTPClient(resolve_apiserver_connection(config)),
         options,
-        status.failed,
-        status.delivered,
+        status.record_failure,
+        status.record_delivery,
         omitted=log_object_skipped,
-        foreign=status.skipped,
+        foreign=status.record_skipped,
         rewritten=log_object_restored,
-        stalled=lambda: [check.reason for check in health_checks.live().values() if not check.ok],
+        stalled=lambda: [check.reason for check in health_checks.liveness_results().values() if not check.ok],
     )

@@ -11,13 +11,13 @@ from pathlib import Path
 from agent.config.schema import Config
 from agent.daemon.settings import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
 from agent.daemon.state import LoopOptions, NodeRules
-from agent.log import say
+from agent.log import log_event
 from agent.model.machine import Machine
 from agent.model.quantity import Quantity
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
-from agent.policy.host_isolation import Part
+from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import policy_in_force, start
 
 _log = logging.getLogger("pinfold")
@@ -67,7 +67,7 @@ class ConfiguredRules:
         self._loaded, self._config, self._online_sets = loaded, config, online
         for section in RELOADABLE_KEYS:
             if getattr(config, section).model_dump() != getattr(wanted, section).model_dump():
-                say(_log, logging.WARNING, "needs a restart", section=section)
+                log_event(_log, logging.WARNING, "needs a restart", section=section)
         return self.rules
 
     def rediscover(self) -> NodeRules:
@@ -78,7 +78,7 @@ class ConfiguredRules:
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
-    def machine_changed(self) -> bool:
+    def has_machine_changed(self) -> bool:
         return _read_online_sets(self._config) != self._online_sets
 
 
@@ -119,7 +119,7 @@ def build_rules(machine: Machine, config: Config) -> NodeRules:
         managers,
         node_capacity(machine, config),
         policy_in_force(managers, settings),
-        boot_id(config),
+        read_boot_id(config),
         Quantity.parse(config.state.memoryTolerance).value(),
         config.state.confirmNewCPUs,
         _build_loop_options(config),
@@ -134,13 +134,15 @@ def _build_loop_options(config: Config) -> LoopOptions:
         resync_seconds=config.enforcement.periodSeconds,
         strict_pod_quota=config.enforcement.podQuota == "strict",
         cfs_quota=config.cpuCFSQuota,
-        host_isolation=frozenset(part for part in Part if isolation is not None and getattr(isolation, part)),
+        host_isolation=frozenset(
+            part for part in IsolationTarget if isolation is not None and getattr(isolation, part)
+        ),
         free_hugepages=partial(read_free_hugepages, config),
         reported_hugepages=partial(hugepages_for_report, config),
     )
 
 
-def boot_id(config: Config) -> str:
+def read_boot_id(config: Config) -> str:
     """Return the kernel's boot ID; empty for a captured sysroot that has none."""
     try:
         path = Path(config.node.root) / "proc/sys/kernel/random/boot_id"

@@ -19,46 +19,46 @@ from agent.bounded_calls import BoundedCalls
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
-from agent.daemon.backends import Backend, group_path, observe_only
+from agent.daemon.backends import Backend, build_observe_only_enforcement, parse_parent_cgroup_path
 from agent.daemon.descriptors import agent_connection_limits, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.first_state import resume
 from agent.daemon.host_isolation import HostIsolation, build_isolator
-from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.inbox import ChangedInput, Inbox
+from agent.daemon.initial_state import load_saved_state
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.kubelet_policy import is_kubelet_pinning_disabled
 from agent.daemon.kubelet_reservation import check_kubelet_reservation
 from agent.daemon.late_starts import start_restart_worker
-from agent.daemon.loop import Daemon, Inputs, Outputs
+from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.node_kubelet import (
     KubeletWatch,
+    apply_kubelet_defaults,
+    discover_kubelet,
     inherits_kubelet_settings,
     kubelet_cgroup_root_setting,
-    kubelet_defaults,
-    node_kubelet,
     with_kubelet_defaults,
 )
 from agent.daemon.observe import DeviceWatch, PodSources
-from agent.daemon.preflight import config_warnings, is_start_gate_enabled, prepare
+from agent.daemon.preflight import build_sources_and_backend, config_warnings, is_start_gate_enabled
 from agent.daemon.publish import Publisher
-from agent.daemon.report import build_remote_sinks, reporter, start_event_writer
+from agent.daemon.report import build_remote_sinks, build_reporter, start_event_writer
 from agent.daemon.rules import ConfiguredRules
-from agent.daemon.server_settings import sockets, status_page_url
+from agent.daemon.server_settings import configured_sockets, status_page_url
 from agent.daemon.servers import AgentServers, bind_http
 from agent.daemon.state import NodeRules, Snapshot, StateManager
-from agent.log import say
-from agent.node.machine.hotplug import Hotplug, HotplugError, KernelEvents
-from agent.node.other_managers import other_managers
+from agent.log import log_event
+from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
+from agent.node.other_managers import find_conflicting_programs
 from agent.node.service_manager import from_environment
 from agent.node.signals import handle_signals
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
-from agent.own_pod import own_pod
+from agent.own_pod import own_pod_name
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.podresources import Shape
-from agent.serve.health import Check, HealthChecks
+from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters
 from agent.serve.sockets import check_sockets_not_in_use
@@ -80,36 +80,38 @@ def run(
     """
     config, inbox = loaded.config, Inbox()
     # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
-    signal.signal(signal.SIGHUP, lambda *_: inbox.notify(Changed.CONFIGURATION))
+    signal.signal(signal.SIGHUP, lambda *_: inbox.notify(ChangedInput.CONFIGURATION))
     found = (
-        node_kubelet(config)
-        if inherits_kubelet_settings(config) or config.enforcement.traits.enforces
+        discover_kubelet(config)
+        if inherits_kubelet_settings(config) or config.enforcement.backend_traits.enforces_allocations
         else Kubelet(Path())
     )
 
     def on_kubelet_changed() -> None:
-        inbox.notify(Changed.MACHINE)
-        if backend.conflicts and own_pod() is not None and is_kubelet_pinning_disabled(watch.kubelet):
-            say(_log, logging.INFO, "the kubelet no longer pins; restarting to take over")
+        inbox.notify(ChangedInput.MACHINE)
+        if backend.conflicts and own_pod_name() is not None and is_kubelet_pinning_disabled(watch.kubelet):
+            log_event(_log, logging.INFO, "the kubelet no longer pins; restarting to take over")
             inbox.stop()
 
     watch = KubeletWatch(config, found, on_kubelet_changed)
     rules = ConfiguredRules(
-        config, lambda: load(path, flags).config, lambda each: kubelet_defaults(each, watch.kubelet)
+        config, lambda: load(path, flags).config, lambda each: apply_kubelet_defaults(each, watch.kubelet)
     )
     counters, health_checks = Counters(), HealthChecks()
     with ExitStack() as stack:
         loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_connection_limits(config))))
-        feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS), lambda: watch.kubelet)
+        feeds, backend = build_sources_and_backend(
+            config, loop, stack, partial(inbox.notify, ChangedInput.CGROUPS), lambda: watch.kubelet
+        )
         _log_warnings(with_kubelet_defaults(loaded, found), backend, rules.rules, found)
         sources = PodSources(feeds, health_checks, recovered=watch.refresh)
         # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
         store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
         # check before any write: an agent that cannot serve must not touch another agent's pods
-        check_sockets_not_in_use(access.path for access in sockets(config))
+        check_sockets_not_in_use(access.path for access in configured_sockets(config))
         listening = bind_http(config, stack)
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
-        state_manager = resume(store, rules.rules, observe_write, BoundedCalls(ended=inbox.notify))
+        state_manager = load_saved_state(store, rules.rules, observe_write, BoundedCalls(ended=inbox.notify))
 
         def get_snapshot() -> Snapshot:
             return state_manager.snapshot
@@ -131,15 +133,15 @@ def run(
             evictions = start_evictions(config, counters, announce, inbox.notify, stack)
         restarts = gate is not None and config.enforcement.restartUnpinned
         senders = build_remote_sinks(config, counters, health_checks)
-        inputs = Inputs(
+        inputs = LoopInputs(
             sources=sources,
             rules=rules,
             devices=_build_device_watch(config, state_manager, serving),
             gate=gate,
             meter=InterferenceMeter(enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
-            refuse_growth=queues.service.refuse_growth if queues is not None else None,
+            refuse_growth=queues.service.find_upsize_rejections if queues is not None else None,
         )
-        outputs = Outputs(
+        outputs = LoopOutputs(
             publisher=Publisher(
                 state_manager,
                 health_checks,
@@ -147,7 +149,7 @@ def run(
                 serving.resources.publish,
                 shape=_podresources_kubelet_version(config),
                 upstream=serving.devices,
-                reporter=reporter(config, counters, senders, queues),
+                reporter=build_reporter(config, counters, senders, queues),
                 observes=bool(backend.conflicts),
             ),
             health_checks=health_checks,
@@ -177,26 +179,26 @@ def run(
         _log_started(config, state_manager.rules)
         started()
         daemon.run()
-    say(_log, logging.INFO, "stopped; all pins stay")
+    log_event(_log, logging.INFO, "stopped; all pins stay")
 
 
 def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kubelet: Kubelet) -> None:
     for warning in config_warnings(loaded):
-        say(_log, logging.WARNING, "configuration", oddity=warning)
+        log_event(_log, logging.WARNING, "configuration", oddity=warning)
     if backend.enforcement.hierarchy is not None:
-        for other in other_managers(Path(loaded.config.node.root) / "proc", own=(os.getpid(),)):
-            say(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
+        for other in find_conflicting_programs(Path(loaded.config.node.root) / "proc", own=(os.getpid(),)):
+            log_event(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
         if (error := check_kubelet_reservation(loaded.config, rules.managers, kubelet)) is not None:
-            say(_log, logging.WARNING, "the scheduler may overfill this node", why=error, hint=error.hint)
+            log_event(_log, logging.WARNING, "the scheduler may overfill this node", why=error, hint=error.hint)
 
 
 def _build_observe_only_backend(backend: Backend, health_checks: HealthChecks) -> Enforcement:
     """Return the observe-only backend, used if a kubelet policy conflicts or the state file has a newer version."""
     conflicts = "; ".join(map(str, backend.conflicts))
     if conflicts:
-        health_checks.set("kubelet", Check(True, f"observe-only mode: {conflicts}"))
-        say(_log, logging.WARNING, "only observing", why=conflicts)
-    return observe_only(conflicts)
+        health_checks.set("kubelet", HealthCheckResult(True, f"observe-only mode: {conflicts}"))
+        log_event(_log, logging.WARNING, "only observing", why=conflicts)
+    return build_observe_only_enforcement(conflicts)
 
 
 def _build_host_isolation(
@@ -207,7 +209,7 @@ def _build_host_isolation(
     def find_workload_cgroups() -> frozenset[PurePosixPath]:
         roots = (config.enforcement.kubeletCgroupRoot, kubelet_cgroup_root_setting(watch.kubelet))
         found = enforcement.kubelet.top if enforcement.kubelet is not None else None
-        expected = workload_cgroups(group_path(config.enforcement.parent), roots)
+        expected = workload_cgroups(parse_parent_cgroup_path(config.enforcement.parent), roots)
         return expected if found is None else expected | {found.path}
 
     host = HostIsolation(build_isolator(config), find_workload_cgroups, enforces=enforcement.hierarchy is not None)
@@ -228,19 +230,19 @@ def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: Ex
     """Make hotplug events, pod sources and signals wake the reconcile loop."""
 
     def on_hotplug(events: str) -> None:
-        say(_log, logging.INFO, "hotplug", events=events)
-        inbox.notify(Changed.MACHINE)
+        log_event(_log, logging.INFO, "hotplug", events=events)
+        inbox.notify(ChangedInput.MACHINE)
 
     try:
-        hotplug = Hotplug(KernelEvents(), on_hotplug)
+        hotplug = HotplugWatcher(KernelEventSource(), on_hotplug)
     except HotplugError as error:
-        say(_log, logging.WARNING, "hotplug is not watched", error=error, hint=error.hint)
+        log_event(_log, logging.WARNING, "hotplug is not watched", error=error, hint=error.hint)
     else:
         hotplug.start()
         stack.callback(hotplug.stop)
     sources.start(inbox.notify)
     stack.callback(sources.stop)
-    reload = partial(inbox.notify, Changed.CONFIGURATION)
+    reload = partial(inbox.notify, ChangedInput.CONFIGURATION)
     handle_signals({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})
 
 
@@ -262,9 +264,9 @@ def _build_start_gate(
         startup_seconds=section.nri.startupSeconds,
         required=section.nri.required,
         unplaced=section.unplaced,
-        in_creation=section.traits.through_runtime,
+        in_creation=section.backend_traits.through_runtime,
     )
-    return StartGate(options, snapshot, counters, inbox.submit, on_containers_changed, sources.find)
+    return StartGate(options, snapshot, counters, inbox.submit, on_containers_changed, sources.find_pod)
 
 
 def _build_device_watch(config: Config, state_manager: StateManager, serving: AgentServers) -> DeviceWatch:
@@ -289,7 +291,7 @@ def _build_decision_log(config: Config) -> DecisionLog | None:
 
 
 def _log_started(config: Config, rules: NodeRules) -> None:
-    say(
+    log_event(
         _log,
         logging.INFO,
         "started",
@@ -302,4 +304,4 @@ def _log_started(config: Config, rules: NodeRules) -> None:
         page=status_page_url(config),
     )
     if why := why_nothing_is_pinned(rules.managers):
-        say(_log, logging.WARNING, "nothing is pinned", why=why)
+        log_event(_log, logging.WARNING, "nothing is pinned", why=why)

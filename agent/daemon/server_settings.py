@@ -10,9 +10,9 @@ from agent.serve.sockets import SocketAccess
 from agent.serve.tls import ServerTLS
 
 
-def sockets(config: Config) -> list[SocketAccess]:
+def configured_sockets(config: Config) -> list[SocketAccess]:
     """Return all sockets that the agent creates."""
-    found = [each.access for each in endpoints(config)]
+    found = [each.access for each in podresources_endpoints(config)]
     if config.nodeService.socket:
         found.append(node_service_socket_access(config))
     if config.queues.enabled and config.queues.socket:
@@ -24,7 +24,7 @@ def sockets(config: Config) -> list[SocketAccess]:
     return [*found, SocketAccess(Path(config.control.socket), 0o600)]
 
 
-def endpoints(config: Config) -> list[Endpoint]:
+def podresources_endpoints(config: Config) -> list[Endpoint]:
     """Return the PodResources endpoints: the default socket, and one for each client group."""
     section = config.podResources
     return [
@@ -49,7 +49,7 @@ def status_page_url(config: Config) -> str:
     return f"http{'s' if section.certificate else ''}://{host}:{section.port}/" if section.port else ""
 
 
-def http_tls(config: Config) -> ServerTLS | None:
+def build_http_tls(config: Config) -> ServerTLS | None:
     """Return the TLS settings of the HTTP server; None if no certificate is configured."""
     section = config.http
     if not section.certificate:

@@ -17,26 +17,26 @@ from agent.config.schema import Config, HTTPSection, MetricsSection
 from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon
 from agent.daemon.observe import any_pod_awaits_devices
-from agent.daemon.report import origin
-from agent.daemon.server_settings import endpoints, http_tls, node_service_socket_access
+from agent.daemon.report import build_node_identity
+from agent.daemon.server_settings import build_http_tls, node_service_socket_access, podresources_endpoints
 from agent.daemon.source_settings import node_name
 from agent.daemon.state import Snapshot
 from agent.model.machine import Machine
 from agent.model.topology import Topology
 from agent.node.machine.topology import read_topology
 from agent.serve.control import ControlServer
-from agent.serve.health import Check, HealthChecks, SourceHealth
+from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.podresources import PodResourcesServer
 from agent.serve.series import Counters
-from agent.serve.sockets import LocalServers
+from agent.serve.sockets import SocketRecreator
 
 if TYPE_CHECKING:
     from agent.daemon.gate import StartGate
     from agent.serve.metrics import NodeMetricsInput
     from agent.serve.node_service import NodeService
-    from agent.serve.podresources_upstream import Upstream
+    from agent.serve.podresources_upstream import UpstreamPoller
     from agent.serve.routes import Route
 
 
@@ -70,11 +70,11 @@ class AgentServers:
         self._gate = gate
         self._counters = counters
         self._health_checks = health_checks
-        self.resources = PodResourcesServer(loop, endpoints(config))
+        self.resources = PodResourcesServer(loop, podresources_endpoints(config))
         self.devices = _build_upstream_client(config, loop, snapshot, inbox.notify)
         self.views = NodeSnapshots()
-        self._control = ControlServer(Path(config.control.socket), inbox.call)
-        self._listening = LocalServers(())
+        self._control = ControlServer(Path(config.control.socket), inbox.submit_and_wait)
+        self._listening = SocketRecreator(())
 
     def recreate_sockets(self) -> str:
         """Recreate the sockets whose file was removed; return the error, if any."""
@@ -85,7 +85,7 @@ class AgentServers:
 
         stack: stops the servers when it is closed.
         """
-        self.resources.start(daemon.prepare())
+        self.resources.start(daemon.run_first_iteration())
         stack.callback(self.resources.stop)
         if self.devices is not None:
             self.devices.start()
@@ -107,7 +107,7 @@ class AgentServers:
         if listening.metrics is not None:
             self._start_public_http(lazy_metrics_routes(is_private=False), listening.metrics, stack)
         stack.enter_context(self._control)
-        self._listening = LocalServers([self.resources, self._control, *([service] if service is not None else [])])
+        self._listening = SocketRecreator([self.resources, self._control, *([service] if service is not None else [])])
 
     def _start_node_service(self, stack: ExitStack) -> NodeService | None:
         config = self._config
@@ -116,7 +116,7 @@ class AgentServers:
         from agent.serve.node_service import NodeService
 
         service = NodeService(
-            self._loop, node_service_socket_access(config), self.views, node_name(config), origin(config)
+            self._loop, node_service_socket_access(config), self.views, node_name(config), build_node_identity(config)
         )
         service.start()
         stack.callback(service.stop)
@@ -132,9 +132,9 @@ class AgentServers:
         config, health_checks = self._config, self._health_checks
         page = _lazy_routes(("/", "/live", "/explain"), partial(self._build_status_page_routes, daemon))
         routes = {**health_routes(health_checks), **metrics, **page}
-        tls = http_tls(config)
+        tls = build_http_tls(config)
         if tls is not None:
-            health_checks.watch("http-certificate", lambda: Check(True, tls.problem))
+            health_checks.register_probe("http-certificate", lambda: HealthCheckResult(True, tls.reload_error))
         http = HTTPServer(
             self._loop,
             config.http.address,
@@ -169,7 +169,9 @@ class AgentServers:
         ProcessCollector(registry=registry)
         observed, names = partial(self._collect_metrics_input, daemon, service), self._config.http.kubeletMetrics
         registry.register(
-            NodeCollector(observed, self._counters, self.resources.calls, kubelet_names=names, pod_names=pod_names)
+            NodeCollector(
+                observed, self._counters, self.resources.call_counts, kubelet_names=names, pod_names=pod_names
+            )
         )
         return {"/metrics": metrics_route(registry)}
 
@@ -191,7 +193,7 @@ class AgentServers:
             self._source_health(daemon),
             refused=len(view.refused),
             mispinned=view.mispinned,
-            watchers=service.watchers if service is not None else 0,
+            watchers=service.watcher_count if service is not None else 0,
             misaligned=len(view.misaligned),
             nri_enabled=self._gate is not None,
             nri_connected=self._gate is not None and self._gate.is_connected,
@@ -229,15 +231,15 @@ def _bind_if_enabled(section: HTTPSection | MetricsSection, stack: ExitStack) ->
 
 def _build_upstream_client(
     config: Config, loop: ServingLoop, snapshot: Callable[[], Snapshot], changed: Callable[[], None]
-) -> Upstream | None:
+) -> UpstreamPoller | None:
     """Return a client for the upstream PodResources server, the source of device data; None if not configured."""
     section = config.podResources.upstream
     if section is None:
         return None
-    from agent.serve.podresources_upstream import Upstream, UpstreamAccess
+    from agent.serve.podresources_upstream import UpstreamAccess, UpstreamPoller
 
     access = UpstreamAccess(Path(section.socket), section.periodSeconds, section.timeoutSeconds)
-    return Upstream(
+    return UpstreamPoller(
         loop,
         access,
         lambda: frozenset(snapshot().state.pods),

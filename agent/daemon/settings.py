@@ -10,12 +10,12 @@ from pathlib import Path
 
 from agent.config.load import ConfigError
 from agent.config.schema import Config
-from agent.log import say
+from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.pod import is_memory
 from agent.model.quantity import Quantity, QuantityError
-from agent.model.versions import newer_options
+from agent.model.versions import find_newer_policy_options
 from agent.node.machine.numa import read_hugepages
 from agent.node.machine.sysfs import Sysfs, SysfsError
 from agent.policy.admission.node_fit import NodeCapacity
@@ -31,7 +31,7 @@ POD_LEVEL_MANAGERS = "PodLevelResourceManagers"
 EXCLUSIVE_RESIZE = ("InPlacePodVerticalScalingExclusiveCPUs", "InPlacePodVerticalScalingExclusiveMemory")
 
 
-def capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
+def compute_capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
     """Return the node's capacity: CPUs, pods, and bytes of memory and of each hugepage size."""
     cpus, limit = machine.topology.num_cpus, config.node.maxPods
     amounts: dict[str, int] = {"cpu": cpus, "pods": min(limit, config.node.podsPerCore * cpus or limit)}
@@ -43,7 +43,7 @@ def capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
     return {resource: Quantity(Fraction(amount)) for resource, amount in amounts.items()}
 
 
-def reserved(machine: Machine, config: Config) -> dict[str, Quantity]:
+def compute_reserved_resources(machine: Machine, config: Config) -> dict[str, Quantity]:
     """Return the reserved amount of each resource: kubeReserved + systemReserved.
 
     Memory also includes the hard eviction threshold. An explicit reservedSystemCPUs list replaces the CPU sum, as in the
@@ -76,7 +76,7 @@ def _eviction_threshold(machine: Machine, config: Config) -> Fraction:
         return amount
     if share > 1:
         raise ConfigError(f"evictionHard {_MEMORY_SIGNAL}: {text!r} exceeds 100%")
-    return Fraction(int(float(capacity(machine, config)["memory"].value()) * share))
+    return Fraction(int(float(compute_capacity(machine, config)["memory"].value()) * share))
 
 
 def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
@@ -85,14 +85,14 @@ def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
     Allocatable is capacity minus reserved, and for memory also minus all hugepages; it is never below zero.
     Source: kubelet nodestatus/setters.go, MachineInfo.
     """
-    whole = capacity(machine, config)
-    kept = reserved(machine, config)
+    whole = compute_capacity(machine, config)
+    kept = compute_reserved_resources(machine, config)
     kept["memory"] += Quantity.of(sum(map(machine.hugepage_bytes, machine.numa_nodes)))
     left = {}
     for resource, amount in whole.items():
         rest = amount.number - kept[resource].number if resource in kept else amount.number
         left[resource] = Quantity(max(rest, Fraction(0)))
-    return NodeCapacity(whole, left, has_kubelet=config.sources.has_kubelet)
+    return NodeCapacity(whole, left, has_kubelet=config.sources.has_kubelet_source)
 
 
 def feature_gates(config: Config) -> Mapping[str, bool]:
@@ -112,7 +112,7 @@ def feature_gates(config: Config) -> Mapping[str, bool]:
 
 def manager_config(machine: Machine, config: Config) -> ManagerConfig:
     """Return the settings of the CPU, Memory and Topology Managers. Raises ConfigError."""
-    kept = reserved(machine, config)
+    kept = compute_reserved_resources(machine, config)
     scope = config.topologyManagerScope
     # the kubelet validates it even with policy none (ValidateKubeletConfiguration)
     if scope not in list(TopologyScope):
@@ -147,7 +147,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
 
 
 def _supported_options(options: Mapping[str, str], config: Config) -> Mapping[str, str]:
-    ignored = newer_options(options, config.kubeletVersion)
+    ignored = find_newer_policy_options(options, config.kubeletVersion)
     return {name: text for name, text in options.items() if name not in ignored}
 
 
@@ -170,7 +170,7 @@ def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepag
 
 @lru_cache(maxsize=1)  # the count is read for every report: log each error once
 def _warn_hugepages_unknown(error: str) -> None:
-    say(logging.getLogger("pinfold"), logging.WARNING, "free hugepages are not checked", error=error)
+    log_event(logging.getLogger("pinfold"), logging.WARNING, "free hugepages are not checked", error=error)
 
 
 def hugepages_for_report(config: Config) -> FreeHugepages | None:

@@ -16,12 +16,12 @@ from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import APIServerSourceSection, Config, PodsSourceSection, ServerSource
 from agent.errors import AgentError
-from agent.own_pod import own_pod
+from agent.own_pod import own_pod_name
 
 if TYPE_CHECKING:
-    from agent.kube.access import Access
+    from agent.kube.access import ConnectionSettings
     from agent.kube.sources.pods_api import EventLoop
-    from agent.kube.sources.source import Feed
+    from agent.kube.sources.source import PodSourceRunner
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # the service account mount in a pod
 
@@ -31,17 +31,21 @@ def node_name(config: Config, environment: Mapping[str, str] = os.environ) -> st
     return config.node.name or environment.get("NODE_NAME", "") or os.uname().nodename.strip().lower()
 
 
-def sources(config: Config, loop: EventLoop, environment: Mapping[str, str] = os.environ) -> list[Feed]:
+def build_pod_sources(
+    config: Config, loop: EventLoop, environment: Mapping[str, str] = os.environ
+) -> list[PodSourceRunner]:
     """Build the sources other than manifests, the most authoritative first. Raises ConfigError, AccessConfigError.
 
     loop: must be running when the first source starts.
     """
-    found: list[Feed] = []
+    found: list[PodSourceRunner] = []
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
     if pods is not None:
-        from agent.kube.sources.pods_api import PodsAccess, PodsSource
+        from agent.kube.sources.pods_api import PodsAPISettings, PodsAPISource
 
-        found.append(PodsSource(PodsAccess(_pods_api_socket_path(config, pods), pods.timeoutSeconds), loop).feed)
+        found.append(
+            PodsAPISource(PodsAPISettings(_pods_api_socket_path(config, pods), pods.timeoutSeconds), loop).feed
+        )
     if kubelet is not None:
         from agent.kube.sources.kubelet import KubeletSource
 
@@ -57,25 +61,25 @@ def sources(config: Config, loop: EventLoop, environment: Mapping[str, str] = os
     return found
 
 
-def apiserver_access(config: Config, environment: Mapping[str, str] = os.environ) -> Access:
+def resolve_apiserver_connection(config: Config, environment: Mapping[str, str] = os.environ) -> ConnectionSettings:
     """Return the connection settings of `sources.apiserver`, or the in-cluster settings. Raises ConfigError."""
     return _apiserver_connection_settings(config.sources.apiserver or APIServerSourceSection(), environment)
 
 
-def access(section: ServerSource, url: str = "", account: Path | None = None) -> Access:
+def build_connection_settings(section: ServerSource, url: str = "", account: Path | None = None) -> ConnectionSettings:
     """Return the connection settings for the server in a configuration section.
 
     url: the default URL.
     account: the service account directory, which provides the default CA and token.
     """
-    from agent.kube.access import Access
+    from agent.kube.access import ConnectionSettings
 
     def resolve_path(name: str, default: str = "") -> Path | None:
         if name:
             return Path(name)
         return account / default if account is not None and default else None
 
-    return Access(
+    return ConnectionSettings(
         section.url or url,
         ca_file=resolve_path(section.caFile, "ca.crt"),
         token_file=resolve_path(section.tokenFile, "" if section.clientCertificateFile else "token"),
@@ -87,13 +91,15 @@ def access(section: ServerSource, url: str = "", account: Path | None = None) ->
     )
 
 
-def accountant_access(section: ServerSource, environment: Mapping[str, str] = os.environ) -> Access:
+def resolve_accountant_connection(
+    section: ServerSource, environment: Mapping[str, str] = os.environ
+) -> ConnectionSettings:
     """Return the connection settings for the accountant.
 
     For a Service in the pod's own namespace, the IP address is taken from the Service's environment variable. This avoids
     cluster DNS, which may start after the agent or be unavailable on the host network.
     """
-    found, pod = access(section), own_pod(environment)
+    found, pod = build_connection_settings(section), own_pod_name(environment)
     url = urlsplit(found.url)
     service, _, domain = (url.hostname or "").partition(".")
     address = environment.get(f"{service.upper().replace('-', '_')}_SERVICE_HOST")
@@ -114,25 +120,29 @@ def _pods_api_socket_path(config: Config, section: PodsSourceSection) -> Path:
     )
 
 
-def _kubelet_connection_settings(config: Config, section: ServerSource, environment: Mapping[str, str]) -> Access:
+def _kubelet_connection_settings(
+    config: Config, section: ServerSource, environment: Mapping[str, str]
+) -> ConnectionSettings:
     """Return the connection settings for the kubelet, accepting a server certificate issued for the node name."""
-    return replace(access(section), other_name=node_name(config, environment))
+    return replace(build_connection_settings(section), other_name=node_name(config, environment))
 
 
-def _apiserver_connection_settings(section: APIServerSourceSection, environment: Mapping[str, str]) -> Access:
+def _apiserver_connection_settings(
+    section: APIServerSourceSection, environment: Mapping[str, str]
+) -> ConnectionSettings:
     if section.kubeconfig:
         from agent.kube.kubeconfig import read_kubeconfig
 
         return replace(read_kubeconfig(Path(section.kubeconfig)), timeout_seconds=section.timeoutSeconds)
     if section.url:
-        return access(section)
+        return build_connection_settings(section)
     host, port = environment.get("KUBERNETES_SERVICE_HOST", ""), environment.get("KUBERNETES_SERVICE_PORT", "443")
     if not host:
         raise ConfigError(
             "sources.apiserver: neither url nor KUBERNETES_SERVICE_HOST is set",
             hint="set sources.apiserver.kubeconfig or url, or run pinfold as a pod",
         )
-    return access(section, f"https://{f'[{host}]' if ':' in host else host}:{port}", SERVICE_ACCOUNT)
+    return build_connection_settings(section, f"https://{f'[{host}]' if ':' in host else host}:{port}", SERVICE_ACCOUNT)
 
 
 def read_pod_namespace(account: Path = SERVICE_ACCOUNT) -> str:
@@ -146,18 +156,18 @@ def read_pod_namespace(account: Path = SERVICE_ACCOUNT) -> str:
         ) from error
 
 
-def kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ) -> bytes:
+def fetch_kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ) -> bytes:
     """Fetch /configz from the kubelet of `sources.kubelet`; empty if that fails."""
     section = config.sources.kubelet
     if section is None:
         return b""
-    from agent.kube.client import Server
+    from agent.kube.client import HTTPClient
 
     try:
         found = replace(
             _kubelet_connection_settings(config, section, environment), timeout_seconds=min(section.timeoutSeconds, 2.0)
         )
-        return Server(found).get("/configz", limit=1 << 20)
+        return HTTPClient(found).get("/configz", limit=1 << 20)
     except AgentError:
         return b""  # the kubelet may be down, the account may lack permission, or the port is the read-only one
 
@@ -168,28 +178,33 @@ def probe_sources(
     """Query every source other than manifests once; yield its name and its error, if any."""
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
     if pods is not None:
-        from agent.kube.sources.pods_api import probe
+        from agent.kube.sources.pods_api import probe_pods_api
 
-        yield "pods", _call_and_return_error(lambda: probe(_pods_api_socket_path(config, pods), pods.timeoutSeconds))
+        yield (
+            "pods",
+            _call_and_return_error(lambda: probe_pods_api(_pods_api_socket_path(config, pods), pods.timeoutSeconds)),
+        )
     if kubelet is not None:
-        from agent.kube.client import Server
+        from agent.kube.client import HTTPClient
         from agent.kube.sources.kubelet import MAX_BYTES
 
         yield (
             "kubelet",
             _call_and_return_error(
-                lambda: Server(_kubelet_connection_settings(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)
+                lambda: HTTPClient(_kubelet_connection_settings(config, kubelet, environment)).get(
+                    "/pods", limit=MAX_BYTES
+                )
             ),
         )
     if apiserver is not None:
-        from agent.kube.client import Server
+        from agent.kube.client import HTTPClient
         from agent.kube.sources.apiserver import MAX_PAGE_BYTES, PATH
 
         query = {"fieldSelector": f"spec.nodeName={node_name(config, environment)}", "limit": "1"}
         yield (
             "apiserver",
             _call_and_return_error(
-                lambda: Server(_apiserver_connection_settings(apiserver, environment)).get(
+                lambda: HTTPClient(_apiserver_connection_settings(apiserver, environment)).get(
                     PATH, query, limit=MAX_PAGE_BYTES
                 )
             ),

@@ -11,7 +11,7 @@ from enum import StrEnum
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.state import Snapshot, StateManager
-from agent.log import say
+from agent.log import log_event
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.mode import Mode
@@ -77,7 +77,7 @@ class PendingStarts:
         """Queue a container start until its pod has an allocation decision."""
         self._waiting.append(request)
 
-    def respond(self) -> bool:
+    def respond_to_decided_starts(self) -> bool:
         """Pin and start each waiting container whose pod has an allocation decision. Return True if none is still waiting."""
         if self._waiting:
             now = time.monotonic()
@@ -85,7 +85,7 @@ class PendingStarts:
         return not self._waiting
 
     def _try_respond(self, request: StartRequest) -> bool:
-        if request.needs_decision and not is_decided(self._state_manager.state, request.container.pod):
+        if request.needs_decision and not has_allocation_decision(self._state_manager.state, request.container.pod):
             if not request.pod_unknown:
                 request.pod_unknown = True
                 # Pin now, so that the container avoids other pods' exclusive CPUs even if the wait times out. Skip this
@@ -96,7 +96,7 @@ class PendingStarts:
         outcome = self._pin_container(request)
         if self._host is not None and outcome is StartOutcome.PINNED:
             # use half of the remaining time; the rest is for the response and for other containers
-            self._host.wait((request.due - time.monotonic()) / 2)
+            self._host.wait_until_applied((request.due - time.monotonic()) / 2)
         if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:
             self._enforcement.mark_pinned_before_start(request.container)
         if request.response.set_running_or_notify_cancel():
@@ -108,18 +108,18 @@ class PendingStarts:
         if request.pin:
             key = replace(container, instance="")
             try:
-                self._enforcement.pin(snapshot.target, container.instance, key)
+                self._enforcement.pin_container(snapshot.enforcement_target, container.instance, key)
             except Exception as error:  # noqa: BLE001 - the container must start and the loop continue after any error
                 if not isinstance(error, CgroupError):
                     _log.error("pinning a container failed", exc_info=error)
                 elif time.monotonic() < request.due:  # after the deadline, the next iteration pins the container
                     facts = {"pod": request.pod, "container": container.container, "why": error}
-                    say(_log, logging.WARNING, "a container starts unpinned", **facts)
+                    log_event(_log, logging.WARNING, "a container starts unpinned", **facts)
                 return StartOutcome.FAILED
         return start_outcome(snapshot, container)
 
 
-def is_decided(state: State, uid: str) -> bool:
+def has_allocation_decision(state: State, uid: str) -> bool:
     """Return whether the allocation decision for a pod has been made."""
     record = state.pods.get(uid)
     return record is not None and not is_awaiting(record.unplaced)
@@ -147,6 +147,6 @@ def exclusive_cgroup_settings(
     record = state.pods.get(container.pod)
     if record is None or snapshot.mode is Mode.RELEASED or not holds(state.grants, container.pod):
         return None
-    found = intent(container, state.grants, {container.pod: record.pod}, snapshot.target.options())
+    found = intent(container, state.grants, {container.pod: record.pod}, snapshot.enforcement_target.cgroup_options())
     wanted = found.settings
     return Settings(wanted.cpus, wanted.mems, wanted.quota_us) if found.own or wanted.mems or shared_too else None

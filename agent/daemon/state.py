@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from agent.bounded_calls import BoundedCalls, Call
-from agent.daemon.enforcement import Target
-from agent.log import say
+from agent.bounded_calls import BackgroundCall, BoundedCalls
+from agent.daemon.enforcement import EnforcementTarget
+from agent.log import log_event
 from agent.model.occupancy import BoundPod
 from agent.model.podresources import NO_DEVICES
 from agent.model.state import PodProblem, PolicyInForce, State
@@ -20,7 +20,7 @@ from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
-from agent.policy.host_isolation import Part
+from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.occupancy import bound_pods
@@ -44,7 +44,7 @@ class LoopOptions:
     resync_seconds: float = 3600.0  # interval between checks of all cgroups
     strict_pod_quota: bool = False
     cfs_quota: bool = True
-    host_isolation: frozenset[Part] = frozenset()
+    host_isolation: frozenset[IsolationTarget] = frozenset()
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
     # like `free_hugepages`, but set only if a hugepage shortage rejects pods
     reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None
@@ -83,9 +83,9 @@ class Snapshot:
     mode: Mode
 
     @property
-    def target(self) -> Target:
+    def enforcement_target(self) -> EnforcementTarget:
         """The desired state of the cgroups."""
-        return Target(
+        return EnforcementTarget(
             self.state,
             self.rules.managers.machine,
             released=self.mode is Mode.RELEASED,
@@ -105,7 +105,7 @@ class _PendingWrite:
 
     snapshot: Snapshot
     on_commit: _OnCommit
-    call: Call[None]
+    call: BackgroundCall[None]
 
 
 class StateManager:
@@ -170,7 +170,7 @@ class StateManager:
         return self.rules.managers
 
     @property
-    def node(self) -> NodeCapacity:
+    def node_capacity(self) -> NodeCapacity:
         return self.rules.node
 
     @property
@@ -179,7 +179,7 @@ class StateManager:
         return self._store.path.parent
 
     @property
-    def files(self) -> FileOps:
+    def file_ops(self) -> FileOps:
         """The file operations for the state directory."""
         return self._store.files
 
@@ -196,7 +196,7 @@ class StateManager:
     @property
     def is_writing(self) -> bool:
         """Whether a state write is in progress and not yet considered hung."""
-        return self._write is not None and self._write.call.seconds < _SLOW_WRITE_SECONDS
+        return self._write is not None and self._write.call.elapsed_seconds < _SLOW_WRITE_SECONDS
 
     def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
         """Make the allocation decisions for the observed pods, and save the result.
@@ -210,8 +210,8 @@ class StateManager:
         adopted: tuple[Decision, ...] = ()
         fitted = state.grants
         if running is not None:
-            state, adopted = recover(self.managers, self.node, state, seen, running, self.refused)
-        plan = decide(self.managers, self.node, state, seen, self.refused, retry=retry, amounts=self._amounts)
+            state, adopted = recover(self.managers, self.node_capacity, state, seen, running, self.refused)
+        plan = decide(self.managers, self.node_capacity, state, seen, self.refused, retry=retry, amounts=self._amounts)
         after = plan.state
         if repair.waiting and after.grants != fitted:  # a pod that awaits a repair may have terminated
             repair = _plan_repair(self.rules, after)
@@ -230,14 +230,14 @@ class StateManager:
 
         return self._commit_state(after, self.rules, on_commit)
 
-    def settle(self, done: Actuation) -> tuple[Decision, ...]:
+    def save_resize_results(self, done: Actuation) -> tuple[Decision, ...]:
         """Save the outcome of completed and failed resizes in the state."""
         if self.frozen is not None:
             return ()
         plan = settle(self.state, done)
         return () if plan.state is self.state else self._commit_state(plan.state, self.rules, lambda: plan.decisions)
 
-    def started(self, uid: str, container: str) -> None:
+    def record_container_start(self, uid: str, container: str) -> None:
         """Record a container start in the state. If this method raises, the caller must not start the container."""
         self._check_state_writable()
         self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, tuple)
@@ -281,7 +281,7 @@ class StateManager:
         def on_commit() -> tuple[Decision, ...]:
             self.repair = self.plan_repair()
             for step in repair.applied().steps:
-                say(_log, logging.WARNING, "repair applied", rule=step.rule, what=step.text)
+                log_event(_log, logging.WARNING, "repair applied", rule=step.rule, what=step.text)
             return ()
 
         self._commit_state(
@@ -315,7 +315,9 @@ class StateManager:
         except StateWriteError as error:
             self._record_write_failure(error)
             raise
-        return self._finish_commit(write.snapshot, write.on_commit, write.call.seconds), write.call.seconds
+        return self._finish_commit(
+            write.snapshot, write.on_commit, write.call.elapsed_seconds
+        ), write.call.elapsed_seconds
 
     def _apply_safe_repairs(self, rules: NodeRules) -> tuple[State, RepairPlan]:
         """Return the state with the automatic repair steps applied, and the full repair plan."""
@@ -361,7 +363,7 @@ class StateManager:
             if self.calls is None:
                 write()
             else:
-                call = self.calls.begin("state", write)
+                call = self.calls.start_call("state", write)
                 try:
                     self.calls.wait(call)
                 except TimeoutError:

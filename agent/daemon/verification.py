@@ -8,15 +8,21 @@ from collections.abc import Collection, Mapping
 
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import Snapshot
-from agent.log import say
+from agent.log import log_event
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.cgroups.verification import UNCHECKED, Outcome, Verdict, Verification, apply_grace_period
+from agent.policy.cgroups.verification import (
+    UNCHECKED,
+    ContainerVerdict,
+    EnforcementStatus,
+    NodeVerification,
+    apply_grace_period,
+)
 
 _log = logging.getLogger("pinfold")
 _BACKEND_NONE = "enforcement.backend is none"
 
 
-class Verifier:
+class ContainerVerifier:
     """Derives the verification status of containers from enforcement results. Used only by the reconcile loop."""
 
     def __init__(self, enforcement: Enforcement) -> None:
@@ -25,7 +31,7 @@ class Verifier:
         self._inputs: object = None  # the inputs from which `verification` was computed
         self._logged: frozenset[ContainerCgroup] = frozenset()
         self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or _BACKEND_NONE
-        self.verification = Verification(disabled=self._disabled)
+        self.verification = NodeVerification(disabled=self._disabled)
 
     def update(self, snapshot: Snapshot, unreachable: Collection[str]) -> None:
         """Recompute the verification status of all containers.
@@ -46,14 +52,14 @@ class Verifier:
             {uid for uid, record in pods.items() if record.source in unreachable} if unreachable else (),
         )
         self._log_changes(snapshot, verdicts)
-        self.verification = Verification.of(verdicts)
+        self.verification = NodeVerification.from_verdicts(verdicts)
 
-    def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, Verdict]) -> None:
-        failing = frozenset(key for key, each in verdicts.items() if each.outcome is Outcome.NOT_APPLIED)
+    def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> None:
+        failing = frozenset(key for key, each in verdicts.items() if each.outcome is EnforcementStatus.NOT_APPLIED)
         for key in sorted(failing ^ self._logged, key=str):
             if key in verdicts:
                 verdict = verdicts[key]
-                say(
+                log_event(
                     _log,
                     logging.WARNING if key in failing else logging.INFO,
                     "allocation checked",

@@ -13,18 +13,18 @@ from itertools import count, islice
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
 from agent.fleet.estimate import estimate_admission_inputs
-from agent.fleet.nodes import ENABLE_STATUS, FleetNode, Health
+from agent.fleet.nodes import ENABLE_STATUS, AgentHealth, FleetNode
 from agent.fleet.status import AgentMode
 from agent.fleet.workloads import Workload
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.pod import Container, Pod, ResourceRequirements, add
 from agent.model.queue import ClusterNode
 from agent.model.state import Epoch, State, nodes_of
-from agent.policy.admission.eligibility import requests_in_scope
+from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import main_sharing_reason, why_shared
+from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
@@ -65,11 +65,11 @@ class WorkloadFit:
     placed: int  # how many of the desired pods fit at the same time
 
     @property
-    def fits(self) -> bool:
+    def all_replicas_fit(self) -> bool:
         return self.placed >= max(self.wanted, 1)
 
 
-def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNode]]) -> WorkloadFit:
+def evaluate_workload_fit(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNode]]) -> WorkloadFit:
     """Return which nodes can pin one pod of a workload, and how many of its replicas fit in the cluster."""
     attempts = [_simulate_replica_admissions(workload, node, agent) for node, agent in nodes]
     first = [next(each) for each in attempts]
@@ -96,12 +96,12 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
         yield NodeFit(node.name, FitVerdict.UNKNOWN, f"the agent's published data cannot be read: {error}")
         return
     managers = inputs.managers
-    template = workload.pod(managers.gates)
-    scoped_requests = requests_in_scope(managers, template)
+    template = workload.build_pod(managers.gates)
+    scoped_requests = exclusive_requests_in_scope(managers, template)
     if not asks_for_a_place(managers, template) or (
         (scoped_requests.cpus or scoped_requests.pod_cpus) and why_nothing_is_pinned(managers)
     ):
-        why = main_sharing_reason(template, why_shared(template, managers))
+        why = main_sharing_reason(template, find_sharing_reasons(template, managers))
         yield NodeFit(node.name, FitVerdict.NO, f"the pod would not be pinned: {why}", estimate)
         return
     for number in count():
@@ -140,9 +140,9 @@ def _why_node_is_ineligible(pod: Pod, node: ClusterNode) -> str:
 def _result_if_agent_unavailable(agent: FleetNode) -> NodeFit | None:
     """Return the fit result for a node whose agent is unhealthy or not enforcing, or None if the agent can pin pods."""
     status = agent.published.status
-    if agent.health in (Health.NO_AGENT, Health.DOWN, Health.NOT_READY):
+    if agent.health in (AgentHealth.NO_AGENT, AgentHealth.DOWN, AgentHealth.NOT_READY):
         return NodeFit(agent.name, FitVerdict.NO, f"{agent.health}: {agent.reason}")
-    if not agent.is_current:
+    if not agent.has_current_data:
         return NodeFit(agent.name, FitVerdict.UNKNOWN, f"{agent.health}: {agent.reason}")
     if status is not None and status.mode is not AgentMode.ENFORCING:
         return NodeFit(agent.name, FitVerdict.NO, f"{status.mode}: {status.not_enforced}")
@@ -184,7 +184,7 @@ def _list_fit_caveats(workload: Workload, pod: Pod, agent: FleetNode) -> Iterato
         yield f"scheduling constraints not evaluated: {', '.join(workload.unevaluated)}"
     if devices := sorted(name for name, amount in pod_requests(pod, SizingOptions()).items() if "/" in name and amount):
         yield f"the NUMA nodes of {', '.join(devices)} are known only once the kubelet assigns them"
-    if agent.health is Health.DEGRADED:
+    if agent.health is AgentHealth.DEGRADED:
         yield f"the agent is {agent.health}: {agent.reason}"
 
 
@@ -197,6 +197,6 @@ def _build_admitted_result(
     reason = (
         ""
         if cpus
-        else f"only the pod's memory would be pinned: {main_sharing_reason(pod, why_shared(pod, inputs.managers))}"
+        else f"only the pod's memory would be pinned: {main_sharing_reason(pod, find_sharing_reasons(pod, inputs.managers))}"
     )
     return NodeFit(name, FitVerdict.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))

@@ -25,7 +25,7 @@ _POLICY_ATTRIBUTES = ("cpuManagerPolicy", "memoryManagerPolicy", "topologyManage
 ENABLE_STATUS = "set reports.kubernetes.status: true"
 
 
-class Health(StrEnum):
+class AgentHealth(StrEnum):
     """The health of a node's agent."""
 
     READY = "Ready"
@@ -65,32 +65,35 @@ class FleetNode:
     """One node and its agent."""
 
     name: str
-    health: Health
+    health: AgentHealth
     reason: str = ""
     published: PublishedTopology = field(default_factory=PublishedTopology)
     pod: AgentPod | None = None
 
     @property
-    def is_current(self) -> bool:
+    def has_current_data(self) -> bool:
         """Whether the published data is known to be up to date."""
-        if self.health is Health.UNKNOWN:
+        if self.health is AgentHealth.UNKNOWN:
             return self.published.policies is not None and self.pod is not None
-        return self.health in (Health.READY, Health.DEGRADED, Health.NOT_READY) and self.published.status is not None
+        return (
+            self.health in (AgentHealth.READY, AgentHealth.DEGRADED, AgentHealth.NOT_READY)
+            and self.published.status is not None
+        )
 
     @property
-    def summary(self) -> str:
+    def health_summary(self) -> str:
         """The health and any non-default mode of the agent, such as "Ready" or "Ready,Paused"."""
         status = self.published.status
-        unusual = self.is_current and status is not None and status.mode is not AgentMode.ENFORCING
+        unusual = self.has_current_data and status is not None and status.mode is not AgentMode.ENFORCING
         return f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)
 
 
-def name_of(document: JSONObject) -> str:
+def object_name(document: JSONObject) -> str:
     """Return an object's name. Raises FieldError."""
     return Field(document)["metadata"]["name"].text()
 
 
-def decode_published(document: JSONObject) -> PublishedTopology:
+def decode_published_topology(document: JSONObject) -> PublishedTopology:
     """Decode a NodeResourceTopology object. Errors are returned in `error`, so that they affect only that node."""
     root, place = Field(document), ""
     try:
@@ -129,7 +132,7 @@ def _parse_quantity_value(text: str) -> int:
     return Quantity.parse(text).value()
 
 
-def agent_pods(documents: Iterable[JSONObject]) -> Mapping[str, AgentPod]:
+def index_agent_pods_by_node(documents: Iterable[JSONObject]) -> Mapping[str, AgentPod]:
     """Return the agent pods by node. Raises FieldError.
 
     If a node has several, as during a rolling update, a running and ready pod is preferred.
@@ -172,50 +175,52 @@ class Fleet:
     selector: str  # the label selector of the agent pods
     now_seconds: float  # Unix time
 
-    def node(self, name: str) -> FleetNode:
+    def get_node(self, name: str) -> FleetNode:
         """Return a node with its agent's health and published data. The node does not need to have an agent."""
         published, pod = self.published.get(name), (self.pods or {}).get(name)
-        node = FleetNode(name, Health.UNKNOWN, "", published or PublishedTopology(), pod)
+        node = FleetNode(name, AgentHealth.UNKNOWN, "", published or PublishedTopology(), pod)
         health, reason = self._evaluate_agent_health(node, has_object=published is not None)
         return replace(node, health=health, reason=reason)
 
-    def _evaluate_agent_health(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
+    def _evaluate_agent_health(self, node: FleetNode, *, has_object: bool) -> tuple[AgentHealth, str]:
         pod, status, heartbeat = node.pod, node.published.status, node.published.heartbeat
         if pod is not None and pod.not_running:
-            return Health.DOWN, f"pod {pod.name} is {pod.not_running}"
+            return AgentHealth.DOWN, f"pod {pod.name} is {pod.not_running}"
         if status is None or heartbeat is None:
             return self._infer_health_without_status(node, has_object=has_object)
         if status.in_pod and pod is None and self.pods is not None:
-            return Health.DOWN, f"no pod with the label {self.selector} is on the node"
+            return AgentHealth.DOWN, f"no pod with the label {self.selector} is on the node"
         age = self.now_seconds - heartbeat.unix_seconds
-        if age > heartbeat.valid_seconds:
+        if age > heartbeat.max_age_seconds:
             return (
-                Health.STALE,
+                AgentHealth.STALE,
                 f"last heartbeat {format_age(age)} ago: the agent is down or cannot reach the API server",
             )
-        if -age > heartbeat.valid_seconds:
-            return Health.STALE, f"the heartbeat is {format_age(-age)} in the future; synchronize the clocks"
+        if -age > heartbeat.max_age_seconds:
+            return AgentHealth.STALE, f"the heartbeat is {format_age(-age)} in the future; synchronize the clocks"
         if heartbeat.problems:
-            return Health.STALE, "; ".join(heartbeat.problems)
+            return AgentHealth.STALE, "; ".join(heartbeat.problems)
         if not status.ready:
-            return Health.NOT_READY, "; ".join(status.problems)
+            return AgentHealth.NOT_READY, "; ".join(status.problems)
         if pod is not None and not pod.ready:  # the node may be unreachable, which the agent cannot report
-            return Health.STALE, f"pod {pod.name} is not ready"
+            return AgentHealth.STALE, f"pod {pod.name} is not ready"
         problems = list(status.problems)
         if count := status.pod_counts.get(PodState.NOT_APPLIED):
             problems.append(f"the kernel does not enforce the allocation of {format_count(count, 'pod')}")
-        return Health.DEGRADED if problems else Health.READY, "; ".join(filter(None, [status.not_enforced, *problems]))
+        return AgentHealth.DEGRADED if problems else AgentHealth.READY, "; ".join(
+            filter(None, [status.not_enforced, *problems])
+        )
 
-    def _infer_health_without_status(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
+    def _infer_health_without_status(self, node: FleetNode, *, has_object: bool) -> tuple[AgentHealth, str]:
         if node.pod is not None and not node.pod.ready:
-            return Health.NOT_READY, f"pod {node.pod.name} is not ready; see its log"
+            return AgentHealth.NOT_READY, f"pod {node.pod.name} is not ready; see its log"
         if has_object:
-            return Health.UNKNOWN, node.published.error or f"the agent publishes no status; {ENABLE_STATUS}"
+            return AgentHealth.UNKNOWN, node.published.error or f"the agent publishes no status; {ENABLE_STATUS}"
         if node.pod is not None:
             return (
-                Health.UNKNOWN,
+                AgentHealth.UNKNOWN,
                 f"no NodeResourceTopology object; {ENABLE_STATUS}, or see the log of pod {node.pod.name}",
             )
         if self.pods is None:
-            return Health.UNKNOWN, "no NodeResourceTopology object, and the agents' pods cannot be listed"
-        return Health.NO_AGENT, "no agent pod and no NodeResourceTopology object"
+            return AgentHealth.UNKNOWN, "no NodeResourceTopology object, and the agents' pods cannot be listed"
+        return AgentHealth.NO_AGENT, "no agent pod and no NodeResourceTopology object"

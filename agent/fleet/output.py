@@ -22,7 +22,7 @@ _PROBLEM_STATES = (PodState.NOT_APPLIED, PodState.UNPLACED, PodState.NOT_PINNED,
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class OutputItem:
     """One item of a command's output, as a name, an object and a table row."""
 
     name: str  # KIND/NAME for `-o name`; "" omits the result from that format
@@ -34,7 +34,7 @@ NODE_COLUMNS_WIDE = frozenset({"SCOPE", "FREE-HUGEPAGES", "PINNED", "UNPINNED", 
 POD_COLUMNS_WIDE = frozenset({"CONTAINERS"})
 
 
-def node_result(node: FleetNode, now_seconds: float) -> Result:
+def build_node_output(node: FleetNode, now_seconds: float) -> OutputItem:
     """Return the output for a node.
 
     If the node's data is stale, the table hides its free resources; the JSON object keeps them, with `current: false`.
@@ -46,7 +46,7 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
         **_build_object_header("NodeStatus", node.name),
         "health": str(node.health),
         "reason": node.reason,
-        "current": node.is_current,
+        "current": node.has_current_data,
         "mode": status and str(status.mode),
         "version": status and status.version,
         "heartbeatAgeSeconds": None if age is None else round(age),
@@ -63,7 +63,7 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
     }
 
     def format_free_by_numa_node(resources: Iterable[str]) -> str:
-        if not node.is_current:
+        if not node.has_current_data:
             return UNKNOWN if policies is not None else NONE
         wanted = list(resources)
         return (
@@ -77,12 +77,14 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
         )
 
     def format_pod_count(*states: PodState) -> str:
-        return str(sum(status.pod_counts.get(each, 0) for each in states)) if status and node.is_current else UNKNOWN
+        return (
+            str(sum(status.pod_counts.get(each, 0) for each in states)) if status and node.has_current_data else UNKNOWN
+        )
 
     hugepages = sorted({name for own in free.values() for name, size in own.items() if is_hugepages(name) and size})
     cells = {
         "NAME": node.name,
-        "STATUS": node.summary,
+        "STATUS": node.health_summary,
         "POLICY": f"{policies.cpu}/{policies.memory}/{policies.topology}" if policies else NONE,
         "SCOPE": policies.scope if policies else NONE,
         "FREE-CPUS": format_free_by_numa_node([CPU]),
@@ -94,7 +96,7 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
         "HEARTBEAT": NONE if age is None else format_age(age),
         "REASON": node.reason,
     }
-    return Result(f"node/{node.name}", value, cells)
+    return OutputItem(f"node/{node.name}", value, cells)
 
 
 def _free_resources_by_numa_node(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
@@ -126,7 +128,7 @@ def _format_resource_amount(resource: str, amount: int) -> str:
     return size if resource == MEMORY else f"{size}({resource.removeprefix('hugepages-')})"
 
 
-def pod_result(pod: FleetPod, *, with_namespace: bool) -> Result:
+def build_pod_output(pod: FleetPod, *, with_namespace: bool) -> OutputItem:
     """Return the output for a pod."""
     pinning = pod.pinning
     absent = UNKNOWN if pinning.state is PodState.UNKNOWN else NONE
@@ -146,14 +148,14 @@ def pod_result(pod: FleetPod, *, with_namespace: bool) -> Result:
         "node": pod.node,
         **encode_pinning(pinning),
     }
-    return Result(f"pod/{pod.name}", value, cells)
+    return OutputItem(f"pod/{pod.name}", value, cells)
 
 
 def _format_container_cpus(container: ContainerPinning) -> str:
     return f"{container.name}={container.cpus or 'shared'}"
 
 
-def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
+def build_fit_output(workload: str, fit: NodeFit, *, with_workload: bool) -> OutputItem:
     """Return the output for one workload on one node. `-o name` lists only the nodes that fit."""
     estimate = [f"estimate: {'; '.join(fit.estimate)}"] if fit.estimate else []
     cells = {
@@ -175,10 +177,10 @@ def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
         "cpus": None if fit.cpus is None else str(fit.cpus),
         "numaNodes": None if fit.numa_nodes is None else str(fit.numa_nodes),
     }
-    return Result(f"node/{fit.node}" if fit.fits is FitVerdict.YES else "", value, cells)
+    return OutputItem(f"node/{fit.node}" if fit.fits is FitVerdict.YES else "", value, cells)
 
 
-def fit_summary(fit: WorkloadFit) -> str:
+def format_fit_summary(fit: WorkloadFit) -> str:
     """Return a one-line summary of how many replicas of a workload can be pinned."""
     fitting = [each for each in fit.nodes if each.fits is FitVerdict.YES]
     unknown = sum(each.fits is FitVerdict.UNKNOWN for each in fit.nodes)
@@ -194,7 +196,7 @@ def _build_object_header(kind: str, name: str, **metadata: str) -> dict[str, Any
     return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name, **metadata}}
 
 
-def table_lines(rows: Sequence[Sequence[str]]) -> Iterable[str]:
+def format_table_lines(rows: Sequence[Sequence[str]]) -> Iterable[str]:
     """Return the lines of a table as kubectl prints it. Control characters are escaped."""
     shown = [[visible(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*shown, strict=True)]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from agent.errors import BadInputError
-from agent.fleet.nodes import FleetNode, Health
+from agent.fleet.nodes import AgentHealth, FleetNode
 from agent.fleet.status import AgentMode, PodPinning, PodState, decode_pod_status
 from agent.formats.fields import Field, FieldError
 from agent.formats.json_text import compact
@@ -16,7 +16,7 @@ from agent.formats.node_pods import MIRROR
 from agent.formats.pods import JSONObject, decode_pod
 from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.pod import QOSClass
-from agent.policy.admission.sharing import main_sharing_reason, why_shared
+from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
 from agent.policy.pods.qos import pod_qos
 
 _NOT_PINNED = "pinfold.dev/not-pinned"  # written if `reports.kubernetes.unplacedAnnotations` is set
@@ -56,7 +56,7 @@ def _determine_pinning_status(root: Field, node: FleetNode | None) -> PodPinning
         )
         return PodPinning(PodState.PENDING, ": ".join(filter(None, ("not scheduled", *why))))
     reported, agent = _read_pinning_annotation(root["metadata"], node), node.published.status
-    if reported is not None and node.is_current and agent is not None:
+    if reported is not None and node.has_current_data and agent is not None:
         # the agent updates the node's annotation first, so the pod's annotation may be outdated
         if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
             return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
@@ -65,9 +65,9 @@ def _determine_pinning_status(root: Field, node: FleetNode | None) -> PodPinning
         shared := _why_pod_uses_shared_pool(_pod_resources_cache_key(root))
     ):
         return PodPinning(PodState.SHARED, shared)
-    if node.health is Health.NO_AGENT:
+    if node.health is AgentHealth.NO_AGENT:
         return PodPinning(PodState.UNKNOWN, f"node {node.name} has no agent")
-    if node.is_current and agent is not None:
+    if node.has_current_data and agent is not None:
         return PodPinning(PodState.UNKNOWN, "the agent has not reported this pod yet")
     return PodPinning(
         PodState.UNKNOWN, f"the agent is {node.health} ({node.reason}){_format_last_reported_status(root, reported)}"
@@ -118,4 +118,4 @@ def _why_pod_uses_shared_pool(sizes: str) -> str:
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # a Guaranteed pod's memory may be pinned
         return ""
-    return str(main_sharing_reason(pod, why_shared(pod)) or "")
+    return str(main_sharing_reason(pod, find_sharing_reasons(pod)) or "")

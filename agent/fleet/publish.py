@@ -18,15 +18,15 @@ from agent.fleet.status import (
     encode_pod_status,
 )
 from agent.model.cpuset import CPUSet, node_mask, union
-from agent.model.derived import Derived
+from agent.model.derived import IncrementalCache
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
 from agent.model.pod import Pod, QOSClass, ResourceList
 from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
-from agent.policy.admission.eligibility import requests_in_scope
+from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.admission.placements import placements
-from agent.policy.admission.sharing import main_sharing_reason, why_shared
-from agent.policy.cgroups.late import describe_late_start
-from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
+from agent.policy.cgroups.late import describe_unpinned_start
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import hold_back, holds
 from agent.policy.managers import Managers
@@ -41,14 +41,14 @@ _MAX_TEXT = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class NodeCondition:
+class AgentRuntimeStatus:
     """The agent's runtime status, which is not part of its saved state."""
 
     ready: bool
     paused: bool  # also true while the state cannot be saved
     released: bool
     problems: Sequence[str]
-    verification: Verification
+    verification: NodeVerification
     misaligned: Mapping[str, PodProblem]  # by UID
     late_starts: Mapping[str, tuple[str, ...]]  # by UID
     hugepages: FreeHugepages | None = None
@@ -60,8 +60,8 @@ class NodeCondition:
         return AgentMode.RELEASED if self.released else AgentMode.PAUSED if self.paused else AgentMode.ENFORCING
 
     @property
-    def not_enforced(self) -> str:
-        return self.verification.not_enforced(paused=self.paused, released=self.released)
+    def not_enforced_reason(self) -> str:
+        return self.verification.not_enforced_reason(paused=self.paused, released=self.released)
 
 
 class StatusBuilder:
@@ -72,12 +72,12 @@ class StatusBuilder:
 
     def __init__(self, *, in_pod: bool) -> None:
         self._in_pod = in_pod
-        self._verdicts: Mapping[str, Mapping[str, Verdict]] = {}
-        self._pinnings: Derived[str, PodPinning | None] = Derived()
-        self._texts: Derived[str, str | None] = Derived()
+        self._verdicts: Mapping[str, Mapping[str, ContainerVerdict]] = {}
+        self._pinnings: IncrementalCache[str, PodPinning | None] = IncrementalCache()
+        self._texts: IncrementalCache[str, str | None] = IncrementalCache()
 
-    def annotations(
-        self, state: State, managers: Managers, node: NodeCondition, requested: ResourceList
+    def build_annotations(
+        self, state: State, managers: Managers, node: AgentRuntimeStatus, requested: ResourceList
     ) -> StatusAnnotations:
         """Return all annotations except the heartbeat.
 
@@ -90,11 +90,11 @@ class StatusBuilder:
         pinnings = self._pinnings.update(
             lambda uid: _build_status_if_needed(state.pods[uid], state.grants, managers, node),
             state.pods,
-            *state.grants.by_pod,
+            *state.grants.allocation_maps,
             self._verdicts,
             node.misaligned,
             node.late_starts,
-            context=(managers, node.not_enforced),
+            context=(managers, node.not_enforced_reason),
         )
         known = {uid: each for uid, each in pinnings.items() if each is not None}
         static = {uid: each for uid, each in known.items() if is_static(state.pods[uid].pod)}
@@ -103,7 +103,7 @@ class StatusBuilder:
             version=__version__,
             ready=node.ready,
             mode=node.mode,
-            not_enforced=node.not_enforced[:_MAX_TEXT],
+            not_enforced=node.not_enforced_reason[:_MAX_TEXT],
             problems=tuple(each[:_MAX_TEXT] for each in node.problems[:_MAX_PROBLEMS]),
             in_pod=self._in_pod,
             pod_counts=dict(sorted(Counter(each.state for each in known.values()).items())),
@@ -117,7 +117,7 @@ class StatusBuilder:
 
 
 def _build_status_if_needed(
-    record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition
+    record: PodRecord, grants: Grants, managers: Managers, node: AgentRuntimeStatus
 ) -> PodPinning | None:
     """Return the pinning status to publish for a pod, or None if the pod needs no annotation.
 
@@ -127,34 +127,36 @@ def _build_status_if_needed(
         return None
     pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
     guaranteed = pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
-    if not (guaranteed or holds(grants, pod.uid) or _format_container_reasons(verdicts, Outcome.NOT_APPLIED)):
+    if not (guaranteed or holds(grants, pod.uid) or _format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED)):
         return None
     pinning = _build_pinning_status(record, grants, managers, node)
     return replace(pinning, reason=pinning.reason[:_MAX_TEXT])
 
 
-def _build_pinning_status(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning:
+def _build_pinning_status(
+    record: PodRecord, grants: Grants, managers: Managers, node: AgentRuntimeStatus
+) -> PodPinning:
     pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
-    scoped_requests = requests_in_scope(managers, pod)
+    scoped_requests = exclusive_requests_in_scope(managers, pod)
     wants_cpus, has_allocation = bool(scoped_requests.cpus or scoped_requests.pod_cpus), holds(grants, pod.uid)
     if node.mode in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
         return PodPinning(
-            PodState.NOT_PINNED if node.mode is AgentMode.RELEASED else PodState.UNKNOWN, node.not_enforced
+            PodState.NOT_PINNED if node.mode is AgentMode.RELEASED else PodState.UNKNOWN, node.not_enforced_reason
         )
     if record.unplaced is not None:
         return PodPinning(PodState.UNPLACED, record.unplaced.message)
     allocation = _describe_pod_allocation(pod, grants, managers, verdicts)
-    if not_applied := _format_container_reasons(verdicts, Outcome.NOT_APPLIED):
+    if not_applied := _format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED):
         return replace(allocation, state=PodState.NOT_APPLIED, reason=not_applied)
     degraded = record.degraded.message if record.degraded is not None else ""
     no_cpus = ""
     if not allocation.cpus:
-        no_cpus = str(main_sharing_reason(pod, why_shared(pod, managers, (record, grants))) or "")
+        no_cpus = str(main_sharing_reason(pod, find_sharing_reasons(pod, managers, (record, grants))) or "")
         if wants_cpus:
             return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus)
         if not has_allocation:
             return PodPinning(PodState.SHARED, no_cpus)
-    if unknown := _format_container_reasons(verdicts, Outcome.UNKNOWN):
+    if unknown := _format_container_reasons(verdicts, EnforcementStatus.UNKNOWN):
         return replace(allocation, state=PodState.UNVERIFIED, reason=unknown)
     if not any(each.enforcement and (each.cpus or each.memory_nodes) for each in allocation.containers):
         return replace(allocation, state=PodState.PENDING, reason="no container with an allocation is running")
@@ -163,7 +165,7 @@ def _build_pinning_status(record: PodRecord, grants: Grants, managers: Managers,
         degraded,
         no_cpus and f"only the pod's memory is pinned: {no_cpus}",
         describe_missing_load_balancing(managers.cpu, grants.cpu, pod),
-        describe_late_start(node.late_starts.get(pod.uid, ())),
+        describe_unpinned_start(node.late_starts.get(pod.uid, ())),
         misaligned.message if misaligned is not None else "",
     )
     return replace(
@@ -172,7 +174,7 @@ def _build_pinning_status(record: PodRecord, grants: Grants, managers: Managers,
 
 
 def _describe_pod_allocation(
-    pod: Pod, grants: Grants, managers: Managers, verdicts: Mapping[str, Verdict]
+    pod: Pod, grants: Grants, managers: Managers, verdicts: Mapping[str, ContainerVerdict]
 ) -> PodPinning:
     containers = tuple(
         ContainerPinning(
@@ -191,5 +193,5 @@ def _describe_pod_allocation(
     return PodPinning(PodState.UNKNOWN, "", cpus, CPUSet(cpu_nodes), memory_nodes, containers)
 
 
-def _format_container_reasons(verdicts: Mapping[str, Verdict], outcome: Outcome) -> str:
+def _format_container_reasons(verdicts: Mapping[str, ContainerVerdict], outcome: EnforcementStatus) -> str:
     return "; ".join(f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome)

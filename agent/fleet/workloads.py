@@ -9,7 +9,7 @@ from agent.errors import BadInputError
 from agent.formats.documents import MAX_BYTES
 from agent.formats.fields import Field
 from agent.formats.manifests import apply_defaults
-from agent.formats.pod_templates import PodTemplate, decode_templates, describe_skipped
+from agent.formats.pod_templates import PodTemplate, decode_templates, describe_skipped_objects
 from agent.formats.pods import decode_pod
 from agent.formats.queue_pods import QueuePods
 from agent.model.pod import Pod, Toleration
@@ -38,7 +38,7 @@ class Workload:
     replicas: int | None  # None for a DaemonSet: one on every eligible node
     unevaluated: tuple[str, ...] = ()  # constraints that are not evaluated, which make the result an estimate
 
-    def pod(self, gates: FeatureGates) -> Pod:
+    def build_pod(self, gates: FeatureGates) -> Pod:
         """Return one replica, with the API server's defaults for these feature gates applied."""
         return apply_defaults(self.template, gates=gates)
 
@@ -53,7 +53,7 @@ def decode_workloads(data: bytes, source: str, max_bytes: int = MAX_BYTES) -> tu
     found = decode_templates(data, source, max_bytes=max_bytes)
     if unsupported := [each for each in found.skipped if each.has_pods]:
         raise WorkloadError(
-            f"{source}: {describe_skipped(unsupported)}", hint="pass each pod template as a separate Pod"
+            f"{source}: {describe_skipped_objects(unsupported)}", hint="pass each pod template as a separate Pod"
         )
     return tuple(_build_workload(each, source) for each in found.templates)
 

@@ -34,13 +34,13 @@ class User:
     extra: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
     @property
-    def account(self) -> User:
+    def without_token_extras(self) -> User:
         """A copy of the user without token-specific `extra` fields, so that all pods of a ServiceAccount share one review."""
         return replace(self, extra=tuple(each for each in self.extra if not each[0].startswith(_TOKEN_EXTRAS_PREFIX)))
 
 
 @dataclass(frozen=True, slots=True)
-class Action:
+class RBACAction:
     """An action that RBAC authorizes: a verb on a resource of an API group, or on a URL path."""
 
     verb: str
@@ -87,7 +87,7 @@ def decode_token_review(data: bytes, audience: str) -> User | None:
         raise AccessReviewError(f"TokenReview: {error}") from error
 
 
-def encode_access_review(user: User, action: Action) -> bytes:
+def encode_access_review(user: User, action: RBACAction) -> bytes:
     """Encode a SubjectAccessReview that checks whether the user may perform the action cluster-wide."""
     attributes = (
         {"nonResourceAttributes": {"verb": action.verb, "path": action.path}}
@@ -106,7 +106,7 @@ def decode_access_review(data: bytes) -> bool:
         raise AccessReviewError(f"SubjectAccessReview: {error}") from error
 
 
-def token_expiry(token: str) -> float:
+def parse_token_expiry(token: str) -> float:
     """Return the Unix time at which a JWT expires; infinity for other tokens. The signature is not checked."""
     try:
         return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])

@@ -39,7 +39,7 @@ def pod_colours(state: State) -> Mapping[str, str]:
 def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
     """Return the owner of each CPU. CPUs reused from an init container are attributed to the app container."""
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
-    owners = dict.fromkeys(managers.isolated, ISOLATED) | dict.fromkeys(state.grants.cpu.default, SHARED)
+    owners = dict.fromkeys(managers.online_isolated_cpus, ISOLATED) | dict.fromkeys(state.grants.cpu.default, SHARED)
     owners |= dict.fromkeys(reserved, RESERVED)
     colours = pod_colours(state)
     for uid, colour in colours.items():

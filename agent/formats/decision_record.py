@@ -20,7 +20,7 @@ from agent.formats.pods import encode_pod
 from agent.formats.resource_lists import encode_resources
 from agent.formats.state import GrantsEncoder, encode_grants
 from agent.model.cpuset import MAX_NODES, NodeMask, node_ids, node_mask
-from agent.model.derived import Derived, changed_keys
+from agent.model.derived import IncrementalCache, find_changed_keys
 from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
@@ -28,7 +28,7 @@ from agent.model.state import Grants, State
 from agent.policy.admission.node_fit import HELD_BY, NodeCapacity
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
-from agent.policy.pods.charge import charged
+from agent.policy.pods.charge import pod_at_charged_size
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind
@@ -62,15 +62,15 @@ def can_follow(decisions: Sequence[Decision]) -> bool:
     )
 
 
-def replay_differences(one: State, other: State) -> set[str]:
+def find_pods_with_changed_records(one: State, other: State) -> set[str]:
     """Return the UIDs of the pods whose recorded fields differ between the two states. The phase is not recorded."""
 
     def get_recorded_fields(state: State, uid: str) -> object:
         record = state.pods.get(uid)
-        return record and charged(record).as_asked, [held.get(uid) for held in state.grants.by_pod]
+        return record and pod_at_charged_size(record).as_asked, [held.get(uid) for held in state.grants.allocation_maps]
 
-    pairs = zip((one.pods, *one.grants.by_pod), (other.pods, *other.grants.by_pod), strict=True)
-    changed = {uid for pair in pairs for uid in changed_keys(*pair)}
+    pairs = zip((one.pods, *one.grants.allocation_maps), (other.pods, *other.grants.allocation_maps), strict=True)
+    changed = {uid for pair in pairs for uid in find_changed_keys(*pair)}
     return {uid for uid in changed if get_recorded_fields(one, uid) != get_recorded_fields(other, uid)}
 
 
@@ -79,7 +79,7 @@ def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> b
     replayed = {
         each.pod.uid for each in decisions if each.event in _ADMISSION_KINDS or each.event is DecisionKind.RELEASED
     }
-    return replay_differences(before, after) <= replayed
+    return find_pods_with_changed_records(before, after) <= replayed
 
 
 class SnapshotEncoder:
@@ -87,11 +87,13 @@ class SnapshotEncoder:
 
     def __init__(self) -> None:
         self._grants = GrantsEncoder()
-        self._pods: Derived[str, str] = Derived()
+        self._pods: IncrementalCache[str, str] = IncrementalCache()
 
     def encode(self, record: Mapping[str, Any], before: State) -> str:
         """Encode a record, replacing its `follows` reference with the full state `before`."""
-        pods = self._pods.update(lambda uid: compact(_encode_recorded_pod(charged(before.pods[uid]))), before.pods)
+        pods = self._pods.update(
+            lambda uid: compact(_encode_recorded_pod(pod_at_charged_size(before.pods[uid]))), before.pods
+        )
         state = {
             "grants": encode_object(self._grants.encode(before.grants)),
             "pods": JSONText(f"[{','.join(pods.values())}]"),
@@ -199,7 +201,7 @@ def _encode_capacity(node: NodeCapacity) -> dict[str, Any]:
 def _encode_state(state: State) -> dict[str, Any]:
     return {
         "grants": encode_grants(state.grants),
-        "pods": [_encode_recorded_pod(charged(record)) for record in state.pods.values()],
+        "pods": [_encode_recorded_pod(pod_at_charged_size(record)) for record in state.pods.values()],
     }
 
 

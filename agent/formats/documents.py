@@ -21,11 +21,11 @@ import yaml
 
 from agent.errors import BadInputError
 from agent.formats.invisible import (
-    code_point,
-    first_invisible,
-    invisible_before_value,
-    invisible_in_json_key,
-    invisible_indentation,
+    find_invisible_before_value,
+    find_invisible_character,
+    find_invisible_in_indentation,
+    find_invisible_in_json_key,
+    format_code_point,
 )
 
 MAX_BYTES = 512 * 1024  # real pod files are a few KiB; parsing this much takes about a second
@@ -66,7 +66,7 @@ class InvisibleCharacterError(DocumentError):
     def __init__(self, line: int, character: str) -> None:
         super().__init__(
             line,
-            f"invisible character {code_point(character)} in a key or in indentation; retype the line with plain spaces",
+            f"invisible character {format_code_point(character)} in a key or in indentation; retype the line with plain spaces",
         )
 
 
@@ -90,7 +90,7 @@ class Lines:
             found = found.members[bracketed or name]
         return found.line
 
-    def below(self, *keys: str) -> Lines:
+    def get_nested(self, *keys: str) -> Lines:
         """Return the line numbers of a nested member. An absent member gets the line of its nearest ancestor."""
         found = self
         for key in keys:
@@ -297,7 +297,7 @@ def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> 
 def _parse_yaml_events(text: str, builder: _YamlValueBuilder, *, invisible: bool = False) -> Iterator[Value]:
     """Parse YAML text into the builder, and yield each List item as soon as it is complete. Raises DocumentError."""
     first_line = builder.first_line
-    check = _InvisibleCharacterCheck(text, first_line) if not invisible and first_invisible(text) else None
+    check = _InvisibleCharacterCheck(text, first_line) if not invisible and find_invisible_character(text) else None
     try:
         for event in yaml.parse(text, Loader=_LOADER):
             if check is not None:
@@ -341,22 +341,26 @@ class _InvisibleCharacterCheck:
             return
         start, end = event.start_mark.line, event.end_mark.line
         self._parsed = end if event.style else start
-        if not (character := first_invisible(event.value)):
+        if not (character := find_invisible_character(event.value)):
             return
         if is_key:
             self._raise_if_invisible(start, character)
         if event.style:
             return
-        if end > start and all(map(first_invisible, self._lines[start][event.start_mark.column :].rstrip(" "))):
+        if end > start and all(
+            map(find_invisible_character, self._lines[start][event.start_mark.column :].rstrip(" "))
+        ):
             # an invisible character after `key: ` turns the nested block into a string
             self._raise_if_invisible(start, character)
         for number in range(start, end + 1):
-            self._raise_if_invisible(number, invisible_indentation(self._lines[number], separator=number == start))
+            self._raise_if_invisible(
+                number, find_invisible_in_indentation(self._lines[number], separator=number == start)
+            )
 
     def check_syntax_error_cause(self, line: int) -> None:
         """Raise InvisibleCharacterError if an invisible character after the last scalar caused a syntax error."""
         for number, text in enumerate(self._lines[self._parsed : line + 1], self._parsed):
-            self._raise_if_invisible(number, invisible_before_value(text))
+            self._raise_if_invisible(number, find_invisible_before_value(text))
 
     def _raise_if_invisible(self, number: int, character: str) -> None:
         if character:
@@ -539,7 +543,7 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
             parse_constant=str,
         )
     except json.JSONDecodeError as error:
-        if (invisible := invisible_json_error(error, first_line)) is not None:
+        if (invisible := detect_invisible_character_error(error, first_line)) is not None:
             raise invisible from error
         raise DocumentError(first_line + error.lineno - 1, f"invalid JSON: {error.msg}") from error
     except RecursionError as error:
@@ -551,15 +555,17 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
     return Document(value, Lines(first_line))
 
 
-def invisible_json_error(error: json.JSONDecodeError, first_line: int = 1) -> InvisibleCharacterError | None:
+def detect_invisible_character_error(
+    error: json.JSONDecodeError, first_line: int = 1
+) -> InvisibleCharacterError | None:
     """Return an InvisibleCharacterError if an invisible character caused this JSON syntax error, otherwise None."""
-    character = first_invisible(error.doc[error.pos : error.pos + 1])
+    character = find_invisible_character(error.doc[error.pos : error.pos + 1])
     return InvisibleCharacterError(first_line + error.lineno - 1, character) if character else None
 
 
 def check_json_keys(text: str, first_line: int = 1) -> None:
     """Raise InvisibleCharacterError if a key of this JSON text has an invisible character."""
-    if (position := invisible_in_json_key(text)) is not None:
+    if (position := find_invisible_in_json_key(text)) is not None:
         raise InvisibleCharacterError(first_line + text.count("\n", 0, position), text[position])
 
 

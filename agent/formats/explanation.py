@@ -27,19 +27,19 @@ from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import SharingCause, SharingReason, why_shared
+from agent.policy.admission.sharing import SharingCause, SharingReason, find_sharing_reasons
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
-from agent.policy.pods.foreign_annotations import ignored_annotations
+from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.edits import describe_misspelled_fields
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.reconcile.preview import ResizeOutcome, is_resize, preview_resize, resize_hint
+from agent.policy.reconcile.preview import ResizeOutcome, hint_for_infeasible_resize, is_resize, preview_resize
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 from agent.policy.topologymanager.options import TopologyScope
@@ -174,7 +174,7 @@ def _explain_manifest(node: _NodeSnapshot, wanted: DesiredPod) -> Explanation:
         reason=preview.reason,
         message=preview.message,
         hint=preview.hint,
-        shared=why_shared(record.pod, managers, (record, grants)) if accepted else {},
+        shared=find_sharing_reasons(record.pod, managers, (record, grants)) if accepted else {},
     )
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
     found = _build_explanation(
@@ -271,7 +271,7 @@ def _explain_admitted_pod(
     if mark is not None:
         why = admit_pod(managers, node, state, pod, devices=devices.of(pod.uid))
     derivation = _analyze_admission(managers, node, state, pod, why, None, devices.of(pod.uid), PodAmounts())
-    derivation = replace(derivation, shared=why_shared(pod, managers, (record, state.grants)))
+    derivation = replace(derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants)))
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
@@ -283,7 +283,7 @@ def _explain_admitted_pod(
 def _describe_resize(record: PodRecord) -> Iterator[str]:
     resize = record.resize
     if resize.state is not ResizeState.NONE:
-        why = "; ".join(filter(None, (resize.message or resize.error, resize_hint(resize))))
+        why = "; ".join(filter(None, (resize.message or resize.error, hint_for_infeasible_resize(resize))))
         yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 
@@ -318,8 +318,8 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | 
     findings = [
         each for each in lint_pod(pod, managers.gates, managers.effective_scope) if each.rule != NEEDS_POD_SCOPE
     ]
-    notes = [str(each) for each in (findings if template is None else template.locate(findings))]
-    notes += ignored_annotations(pod)
+    notes = [str(each) for each in (findings if template is None else template.prefix_finding_paths(findings))]
+    notes += describe_ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(
             "topologyManagerScope: pod has no effect with topologyManagerPolicy: none: containers are allocated individually"
@@ -347,7 +347,7 @@ def _build_explanation(
     if unbalanced := describe_missing_load_balancing(managers.cpu, grants.cpu, derivation.pod):
         notes = [*notes, unbalanced]
     lines = [
-        *_explanation_lines(derivation, grants, managers.gates, kind, outcome),
+        *_render_explanation_lines(derivation, grants, managers.gates, kind, outcome),
         *(f"  {note}" if note.startswith(_SEVERITY_PREFIXES) else f"  note: {note}" for note in notes),
     ]
     encoded = {
@@ -360,7 +360,7 @@ def _build_explanation(
     return Explanation(derivation.pod, verdict, "\n".join(map(visible, lines)), encoded)
 
 
-def _explanation_lines(
+def _render_explanation_lines(
     derivation: Derivation, grants: Grants, gates: FeatureGates, kind: str = "Pod", outcome: str = ""
 ) -> Iterator[str]:
     """Yield the lines of the text output.

@@ -23,7 +23,7 @@ class Heartbeat:
     problems: tuple[str, ...] = ()  # why the other annotations may be outdated, although the agent is running
 
     @property
-    def valid_seconds(self) -> float:
+    def max_age_seconds(self) -> float:
         """The age in seconds after which the heartbeat is stale: two update periods plus a grace period."""
         return 2 * self.period_seconds + _GRACE_SECONDS
 

@@ -8,55 +8,55 @@ from typing import Any
 from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_cpus
-from agent.policy.cgroups.interference import WHOLE_POD, Amounts, Level, Reading
+from agent.policy.cgroups.interference import WHOLE_POD, InterferenceLevel, InterferenceMeasures, InterferenceReading
 
-MEASURES = Amounts._fields
+MEASURES = InterferenceMeasures._fields
 
 
-def encode_reading(container: str, reading: Reading) -> dict[str, Any]:
+def encode_measurement(container: str, reading: InterferenceReading) -> dict[str, Any]:
     """Encode a container's CPU interference measurement as JSON.
 
-    Each share is a fraction from 0 to 1, or null if unknown. `excess` names the share that exceeds its threshold.
+    Each share is a fraction from 0 to 1, or null if unknown. `exceeded_measure` names the share that exceeds its threshold.
     """
     shares = {name: None if share is None else round(share, 4) for name, share in reading.shares._asdict().items()}
     return {
         "container": container,
         "cpus": str(reading.cpus),
         "level": str(reading.level),
-        "excess": reading.excess,
+        "excess": reading.exceeded_measure,
         **shares,
         "windowSeconds": round(reading.seconds, 1),
         "reason": reading.reason,
     }
 
 
-def percent(share: float | None) -> str:
+def format_percent(share: float | None) -> str:
     """Format a fraction as a percentage, such as "17%", or as "unknown" if it is None."""
     return "unknown" if share is None else f"{share:.0%}"
 
 
-def summary(reading: Mapping[str, Any]) -> str:
+def summarize_measurement(reading: Mapping[str, Any]) -> str:
     """Summarize an interference measurement: "quiet", "unknown", or the value above its threshold, such as "lost 17%"."""
     excess = reading["excess"]
-    return f"{excess} {percent(reading[excess])}" if excess else str(reading["level"])
+    return f"{excess} {format_percent(reading[excess])}" if excess else str(reading["level"])
 
 
-def describe_owner(reading: Mapping[str, Any]) -> str:
+def describe_measured_container(reading: Mapping[str, Any]) -> str:
     """Describe the container or pod whose interference was measured, such as "container main on CPUs 2-3"."""
     who = "the whole pod" if reading["container"] == WHOLE_POD else f"container {reading['container']}"
     return f"{who} on {format_cpus(CPUSet.parse(reading['cpus']))}"
 
 
-def details(reading: Mapping[str, Any]) -> str:
+def describe_measurement(reading: Mapping[str, Any]) -> str:
     """Describe all values of an interference measurement, including the reason if some are unknown."""
     if all(reading[name] is None for name in MEASURES):
-        return f"{Level.UNKNOWN}: {reading['reason']}"
-    shares = ", ".join(f"{name} {percent(reading[name])}" for name in MEASURES)
+        return f"{InterferenceLevel.UNKNOWN}: {reading['reason']}"
+    shares = ", ".join(f"{name} {format_percent(reading[name])}" for name in MEASURES)
     why = f" ({reading['reason']})" if reading["reason"] else ""
     return f"{reading['level']} in the last {reading['windowSeconds']:.0f} s: {shares}{why}"
 
 
-def with_readings(status: Mapping[str, Any]) -> Mapping[str, Any]:
+def attach_measurements_to_pods(status: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the node status with each pod's interference measurements added as `readings`, keyed by container.
 
     The pod-level measurement comes first.
@@ -67,17 +67,17 @@ def with_readings(status: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**status, "pods": [{**pod, "readings": by_pod.get(pod["uid"], {})} for pod in status["pods"]]}
 
 
-def is_disturbed(pod: Mapping[str, Any]) -> bool:
+def has_interference(pod: Mapping[str, Any]) -> bool:
     """Return whether a pod or any of its containers suffers CPU interference.
 
-    pod: a status entry from `with_readings`.
+    pod: a status entry from `attach_measurements_to_pods`.
     """
-    return any(reading["level"] == Level.DISTURBED for reading in pod.get("readings", {}).values())
+    return any(reading["level"] == InterferenceLevel.DISTURBED for reading in pod.get("readings", {}).values())
 
 
-def finding_lines(finding: Mapping[str, Any]) -> Iterator[str]:
+def render_finding(finding: Mapping[str, Any]) -> Iterator[str]:
     """Render one entry of the `interference` list of `pinfold explain -o json` as text lines."""
-    lines = [f"  interference for {describe_owner(finding)}: {details(finding)}"]
+    lines = [f"  interference for {describe_measured_container(finding)}: {describe_measurement(finding)}"]
     for cause in finding["causes"] or ():
         lines += [f"    cause: {cause['message']}", f"      remedy: {cause['remedy']}"]
     if finding["causes"] == []:

@@ -22,12 +22,12 @@ _BEFORE_VALUE = re.compile(rf"""[ \t]*(?:- *)?(?:[\w./"'-]+: *)?({_INVISIBLE_CLA
 _REST_OF_STRING = re.compile(rf'({_INVISIBLE_CLASS})(?:[^"\\\n]|\\.)*+"?(\s*:)?')
 
 
-def first_invisible(text: str) -> str:
+def find_invisible_character(text: str) -> str:
     """Return the first invisible character of a text; "" if it has none."""
     return "" if text.isascii() else _get_matched_character(_INVISIBLE.search(text))
 
 
-def invisible_indentation(line: str, *, separator: bool = False) -> str:
+def find_invisible_in_indentation(line: str, *, separator: bool = False) -> str:
     """Return the invisible character in a line's indentation, or "" if there is none.
 
     separator: also check the space after the line's first `-` or `key:`.
@@ -35,18 +35,18 @@ def invisible_indentation(line: str, *, separator: bool = False) -> str:
     return _get_matched_character((_SEPARATOR if separator else _INDENTATION).match(line))
 
 
-def invisible_before_value(line: str) -> str:
+def find_invisible_before_value(line: str) -> str:
     """Return the invisible character in a YAML line's indentation or after its `-` or `key:`; "" if there is none."""
     return _get_matched_character(_BEFORE_VALUE.match(line))
 
 
-def invisible_in_json_key(text: str) -> int | None:
+def find_invisible_in_json_key(text: str) -> int | None:
     """Return the position of the first invisible character in a key of a JSON text."""
     matches = () if text.isascii() else _REST_OF_STRING.finditer(text)
     return next((each.start() for each in matches if each[2]), None)
 
 
-def code_point(character: str) -> str:
+def format_code_point(character: str) -> str:
     """Format a character's code point and name: "U+00A0 (no-break space)"."""
     return f"U+{ord(character):04X} ({unicodedata.name(character, 'unassigned').lower()})"
 

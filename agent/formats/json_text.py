@@ -14,16 +14,16 @@ class JSONText(str):
     __slots__ = ()
 
 
-def member(name: str, value: object) -> str:
+def encode_member(name: str, value: object) -> str:
     """Encode one member of an object. A JSONText value is inserted as it is."""
     return ":".join((compact(name), value if isinstance(value, JSONText) else compact(value)))
 
 
-def join_members(members: Iterable[str]) -> JSONText:
+def join_object_members(members: Iterable[str]) -> JSONText:
     """Join encoded members into a JSON object."""
     return JSONText(f"{{{','.join(members)}}}")
 
 
 def encode_object(members: Mapping[str, object]) -> JSONText:
     """Encode an object whose direct members may be JSONText."""
-    return join_members(member(name, value) for name, value in members.items())
+    return join_object_members(encode_member(name, value) for name, value in members.items())

@@ -30,7 +30,7 @@ ACTIONS = ("allocate", "consolidation", "reclaim", "preempt", "stalegangeviction
 
 
 @dataclass(frozen=True, slots=True)
-class KindDefaults:
+class WorkloadKindDefaults:
     """The default priority class and preemptibility that KAI's pod grouper assigns to one workload kind."""
 
     priority_class: str = ""
@@ -219,7 +219,7 @@ def decode_config(spec: Field) -> Mapping[str, object]:
     return {key: value for key, value in found.items() if value is not None}
 
 
-def decode_kind_defaults(text: str) -> Mapping[str, KindDefaults]:
+def decode_workload_defaults(text: str) -> Mapping[str, WorkloadKindDefaults]:
     """Parse the workload defaults in the pod grouper's ConfigMap (`data.types`), keyed by "Kind.group" or "Kind".
 
     Raises FieldError if they are invalid.
@@ -228,10 +228,10 @@ def decode_kind_defaults(text: str) -> Mapping[str, KindDefaults]:
         entries = Field(json.loads(text), "data.types")
     except (ValueError, RecursionError) as error:
         raise FieldError("data.types", f"is not JSON: {error}") from error
-    found: dict[str, KindDefaults] = {}
+    found: dict[str, WorkloadKindDefaults] = {}
     for entry in entries.elements(_MAX_ENTRIES):
         kind, group, *values = (
             entry.get(key).text(_MAX_TEXT) for key in ("typeName", "group", "priorityName", "preemptibility")
         )
-        found[f"{kind}.{group}" if group else kind] = KindDefaults(*values)
+        found[f"{kind}.{group}" if group else kind] = WorkloadKindDefaults(*values)
     return found

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 from agent.formats.documents import Value, read_yaml, resolve
-from agent.formats.invisible import invisible_in_json_key
+from agent.formats.invisible import find_invisible_in_json_key
 
 _INDICATORS = frozenset("&*!|>%@`\"'{}[],#?:")  # cannot start a plain scalar
 
@@ -52,7 +52,7 @@ def read_kubectl_list(text: str, first_line: int = 1) -> Iterator[Value]:
 
 
 def _parse_list_item(lines: list[str], first_line: int) -> Value:
-    if lines[0].startswith("- {") and not any(lines[1:]) and invisible_in_json_key(lines[0]) is None:
+    if lines[0].startswith("- {") and not any(lines[1:]) and find_invisible_in_json_key(lines[0]) is None:
         try:
             found: Value = json.loads(lines[0][2:])  # flow-style YAML that is also valid JSON
         except (ValueError, RecursionError):

@@ -151,7 +151,7 @@ def _iter_pods_in_document(document: Document, source: str) -> Iterator[PodManif
         return
     if not isinstance(value, Mapping):
         yield ManifestError(source, lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
-    elif why := wrong_kind_message(value, (*_LISTS, "Pod")):
+    elif why := describe_wrong_kind(value, (*_LISTS, "Pod")):
         yield _make_wrong_kind_error(value, source, lines.line, why)
     elif value["kind"] == "Pod":
         yield PodManifest(value, lines)
@@ -169,10 +169,10 @@ def _iter_pods_in_list(value: Mapping[str, Value], lines: Lines, source: str) ->
         if not isinstance(item, Mapping):
             yield ManifestError(source, lines.find(path), f"{path} must be an object")
         # the items of a PodList may omit apiVersion and kind
-        elif value["kind"] == "List" and (why := wrong_kind_message(item, ("Pod",))):
+        elif value["kind"] == "List" and (why := describe_wrong_kind(item, ("Pod",))):
             yield _make_wrong_kind_error(item, source, lines.find(path), f"{path}: {why}")
         else:
-            yield PodManifest(item, lines.below("items", str(index)))
+            yield PodManifest(item, lines.get_nested("items", str(index)))
 
 
 def _differs_only_in_case(key: str, right: str) -> bool:
@@ -188,7 +188,7 @@ def _make_wrong_kind_error(value: Mapping[str, Value], source: str, line: int, w
     return OtherKindError(source, line, why, hint=hint if isinstance(spec, Mapping) and "template" in spec else None)
 
 
-def wrong_kind_message(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
+def describe_wrong_kind(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
     """Return an error message if the object is not one of these core/v1 kinds, otherwise ""."""
     kind, version = value.get("kind"), value.get("apiVersion")
     if kind is None or version is None:

@@ -9,7 +9,7 @@ from agent.model.cpuset import node_ids
 from agent.model.isolation import Isolation
 from agent.model.state import Affinity, Blocks, Grants, PodProblem, PodRecord, State
 from agent.policy.admission.placements import placements
-from agent.policy.cgroups.verification import Verdict
+from agent.policy.cgroups.verification import ContainerVerdict
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.qos import pod_qos
 from agent.proto import node_v1_pb2 as v1
@@ -82,7 +82,7 @@ def pod_message(
     grants: Grants,
     gates: FeatureGates,
     misaligned: PodProblem | None = None,
-    verdicts: Mapping[str, Verdict] | None = None,
+    verdicts: Mapping[str, ContainerVerdict] | None = None,
 ) -> v1.Pod:
     """Return the Pod message for one pod. It depends only on the pod's own grants and the other arguments."""
     pod, affinities = record.pod, record.affinities

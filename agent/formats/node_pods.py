@@ -68,7 +68,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
     uid = mirrored if _CONFIG_HASH.fullmatch(mirrored) else pod.uid
     statuses = pod.status.container_statuses
     running = {each.name for each in statuses if each.state is ContainerState.RUNNING}
-    allocated = _with_allocated_sizes(replace(pod, uid=uid))
+    allocated = _pod_with_allocated_resources(replace(pod, uid=uid))
     return NodePod(
         allocated,
         terminal=pod.terminal,
@@ -140,7 +140,7 @@ def container_id(text: str) -> str:
     return match[1] if match else ""
 
 
-def _with_allocated_sizes(pod: Pod) -> Pod:
+def _pod_with_allocated_resources(pod: Pod) -> Pod:
     """Return the pod with the allocated resources (KEP-1287) and the QoS class from its status.
 
     While a resize is pending, the allocated request differs from the spec, and the actual limit is used as the

@@ -17,7 +17,7 @@ from typing import Any
 
 from agent.errors import AgentError
 from agent.formats.occupancy import zone_name
-from agent.model.derived import Derived
+from agent.model.derived import IncrementalCache
 from agent.model.occupancy import Amounts, NodePolicies, Occupancy, Zone
 from agent.model.quantity import Quantity
 
@@ -93,7 +93,7 @@ def encode_node_resource_topology(
     running_pods_only: bool = False,
     settled: str = "",
     renewed: bool = False,
-    fingerprints: Fingerprints | None = None,
+    fingerprints: PodFingerprintCache | None = None,
 ) -> dict[str, Any]:
     """Return the NodeResourceTopology object to send to the API server.
 
@@ -119,12 +119,12 @@ def encode_node_resource_topology(
         "attributes": [
             *_encode_policy_attributes(report.policies, max(len(report.zones), _ASSUMED_ZONES) + renewed),
             *(
-                _encode_fingerprint_attributes(report, running_pods_only, fingerprints or Fingerprints())
+                _encode_fingerprint_attributes(report, running_pods_only, fingerprints or PodFingerprintCache())
                 if pods_fingerprint
                 else ()
             ),
         ],
-        "zones": [_encode_zone(zone) for zone in _with_shared_memory(report)],
+        "zones": [_encode_zone(zone) for zone in _zones_with_machine_wide_memory(report)],
     }
 
 
@@ -175,9 +175,9 @@ def _encode_policy_attributes(policies: NodePolicies, most_nodes: int) -> list[d
 
 
 def _encode_fingerprint_attributes(
-    report: Occupancy, running_only: bool, fingerprints: Fingerprints
+    report: Occupancy, running_only: bool, fingerprints: PodFingerprintCache
 ) -> list[dict[str, str]]:
-    value = fingerprints.of(_find_pods_counted_by_scheduler(report, running_only))
+    value = fingerprints.compute(_find_pods_counted_by_scheduler(report, running_only))
     return [{"name": ATTRIBUTE, "value": value}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
 
 
@@ -193,7 +193,7 @@ def _find_pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> It
     return ((pod.namespace, pod.name) for pod in report.bound if pod.phase != "Pending")
 
 
-def _with_shared_memory(report: Occupancy) -> Iterable[Zone]:
+def _zones_with_machine_wide_memory(report: Occupancy) -> Iterable[Zone]:
     """Return the report's NUMA zones. With memoryManagerPolicy None, each zone reports the whole machine's memory.
 
     With that policy, a pod can use memory from any NUMA node. Per-zone amounts would make NodeResourceTopologyMatch
@@ -256,17 +256,17 @@ def fingerprint(pods: Iterable[tuple[str, str]]) -> str:
     Each pod's name is hashed with the hash of its namespace as the seed. The sorted hashes are then hashed together.
     Source: k8stopologyawareschedwg/podfingerprint.
     """
-    return Fingerprints().of(pods)
+    return PodFingerprintCache().compute(pods)
 
 
-class Fingerprints:
+class PodFingerprintCache:
     """A pod fingerprint cache that hashes only the pods added since the previous call."""
 
     def __init__(self) -> None:
-        self._hashes: Derived[tuple[str, str], int] = Derived()
+        self._hashes: IncrementalCache[tuple[str, str], int] = IncrementalCache()
         self._last: tuple[list[tuple[str, str]], str] | None = None
 
-    def of(self, pods: Iterable[tuple[str, str]]) -> str:
+    def compute(self, pods: Iterable[tuple[str, str]]) -> str:
         """Return the fingerprint of these (namespace, name) pairs."""
         names = list(pods)
         if self._last is None or self._last[0] != names:

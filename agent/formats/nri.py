@@ -247,7 +247,7 @@ class Runtime:
         return self.name.lower().startswith("cri-o")
 
     @property
-    def validates(self) -> bool:
+    def supports_validating_plugins(self) -> bool:
         """Whether the runtime supports validating NRI plugins.
 
         Such a runtime can require plugins, and fails container creation if a validating plugin hangs or exits.

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from agent.formats.json_text import compact, member
+from agent.formats.json_text import compact, encode_member
 from agent.model.cpuset import NodeMask, node_ids
-from agent.model.derived import Derived, changed_keys
+from agent.model.derived import IncrementalCache, find_changed_keys
 from agent.model.occupancy import (
     Amounts,
     ContainerOccupancy,
@@ -43,11 +43,11 @@ class OccupancyEncoder:
     """An encoder for one node's full reports. It caches each pod's JSON text, because most pods do not change."""
 
     def __init__(self) -> None:
-        self._texts: Derived[str, str] = Derived()
+        self._texts: IncrementalCache[str, str] = IncrementalCache()
 
     def encode(self, report: Occupancy) -> str:
         """Encode the full report as one line of JSON."""
-        texts = self._texts.update(lambda uid: member(uid, encode_pod(report.pods[uid])), report.pods)
+        texts = self._texts.update(lambda uid: encode_member(uid, encode_pod(report.pods[uid])), report.pods)
         pods = ",".join(texts.values())
         return f'{compact(_encode_node_fields(report))[:-1]},"pods":{{{pods}}},"gone":[]}}'
 
@@ -59,7 +59,7 @@ def encode_occupancy(report: Occupancy) -> str:
 
 def encode_changes(base: Occupancy, report: Occupancy) -> str:
     """Encode the changes since `base`, an earlier report of the same node. The result applies only to that report."""
-    uids = [uid for uid in changed_keys(base.pods, report.pods) if base.pods.get(uid) != report.pods.get(uid)]
+    uids = [uid for uid in find_changed_keys(base.pods, report.pods) if base.pods.get(uid) != report.pods.get(uid)]
     changed = {uid: encode_pod(report.pods[uid]) for uid in uids if uid in report.pods}
     gone = [uid for uid in uids if uid not in report.pods]
     stamp = {"base": {"epoch": str(base.epoch), "generation": base.generation}}

@@ -24,7 +24,7 @@ from agent.formats.documents import (
     split_documents,
 )
 from agent.formats.fields import Field, FieldError
-from agent.formats.manifests import MAX_PODS, ManifestError, PodManifest, decode_manifest_pod, wrong_kind_message
+from agent.formats.manifests import MAX_PODS, ManifestError, PodManifest, decode_manifest_pod, describe_wrong_kind
 from agent.formats.pods import MAX_TEXT, describe
 from agent.formats.safe_text import visible
 from agent.policy.admission.lint import LintFinding, LintSeverity
@@ -59,7 +59,7 @@ class PodTemplate:
     is_named_pod: bool = False  # a Pod that would update a running pod with the same name
     has_claim_templates: bool = False
 
-    def locate(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
+    def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
         """Return the lint findings with the template's path in its workload prepended to their field paths."""
         return [replace(each, path=self.manifest.prefix + each.path) for each in findings]
 
@@ -74,7 +74,7 @@ class SkippedObject:
 
 
 @dataclass(frozen=True, slots=True)
-class Templates:
+class DecodedTemplateFile:
     """The pod templates and skipped objects of one file."""
 
     templates: tuple[PodTemplate, ...]
@@ -84,7 +84,7 @@ class Templates:
 
 def decode_templates(
     data: bytes, source: str, *, gates: FeatureGates | None = None, max_bytes: int = MAX_BYTES
-) -> Templates:
+) -> DecodedTemplateFile:
     """Decode the Pods and workloads in a YAML or JSON file.
 
     source: the file name, for messages.
@@ -105,10 +105,10 @@ def decode_templates(
         raise ManifestError(source, error.line, error.why, hint=_HINT) from error
     if is_empty:
         raise NoPodError(source, "the input is empty", hint="check that the command that produced the input succeeded")
-    return Templates(tuple(reader.templates), tuple(reader.skipped), "".join(kept))
+    return DecodedTemplateFile(tuple(reader.templates), tuple(reader.skipped), "".join(kept))
 
 
-def describe_skipped(skipped: Sequence[SkippedObject]) -> str:
+def describe_skipped_objects(skipped: Sequence[SkippedObject]) -> str:
     """Return one line that counts the skipped objects by kind, and names those that contain pod templates."""
     counts = Counter(each.kind for each in skipped)
     line = f"skipped {', '.join(f'{count} {kind}' for kind, count in sorted(counts.items()))}"
@@ -163,7 +163,7 @@ class _TemplateReader:
                 lines.line, "a document must be an object with apiVersion, kind, metadata and spec"
             )
         kind = str(value.get("kind") or "")
-        if _looks_like_pod(value, kind) and (why := wrong_kind_message(value, ("Pod",))):
+        if _looks_like_pod(value, kind) and (why := describe_wrong_kind(value, ("Pod",))):
             raise self._make_manifest_error(lines.line, why)
         if kind.endswith("List") and "items" in value:
             yield from self._find_templates_in_list(value, lines)
@@ -181,7 +181,7 @@ class _TemplateReader:
         for index, item in enumerate(items or ()):
             if kind and isinstance(item, Mapping):  # the items of a typed list have no kind of their own
                 item = {"apiVersion": value.get("apiVersion"), "kind": kind, **item}
-            yield from self._find_templates(item, lines.below("items", str(index)))
+            yield from self._find_templates(item, lines.get_nested("items", str(index)))
 
     def _decode_template_if_supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
         """Return the object's pod template, or None for a custom resource without a valid one at `spec.template`."""
@@ -206,21 +206,28 @@ class _TemplateReader:
         hook = metadata.get("annotations").get(_HELM_HOOK).text()
         if kind == "Pod":
             is_named = bool(metadata.get("name").value)
-            named = value if is_named else {**value, "metadata": {**_as_dict(metadata), "name": workload_name(root)}}
+            named = (
+                value if is_named else {**value, "metadata": {**_as_dict(metadata), "name": decode_workload_name(root)}}
+            )
             manifest = PodManifest(named, lines)
             desired = decode_manifest_pod(manifest, self._source, self._gates)
             return PodTemplate(kind, desired, manifest, hook=hook, is_named_pod=is_named and not hook)
-        template = (root if kind == "PodTemplate" else template_owner(root)["spec"])["template"]
-        about = {"name": workload_name(root), "namespace": metadata.get("namespace").value, "uid": None}
+        template = (root if kind == "PodTemplate" else get_template_owner(root)["spec"])["template"]
+        about = {"name": decode_workload_name(root), "namespace": metadata.get("namespace").value, "uid": None}
         pod = {**_as_dict(template), "metadata": {**_as_dict(template.get("metadata")), **about}}
-        manifest = PodManifest(pod, lines.below(*template.path.split(".")), visible(kind.lower()), f"{template.path}.")
+        manifest = PodManifest(
+            pod, lines.get_nested(*template.path.split(".")), visible(kind.lower()), f"{template.path}."
+        )
         desired = decode_manifest_pod(manifest, self._source, self._gates)
         if not desired.pod.containers:
             raise template.get("spec").get("containers").error("is missing")
-        replicas, idle = (None, "") if kind == "DaemonSet" else pod_count(root)
+        replicas, idle = (None, "") if kind == "DaemonSet" else decode_replica_count(root)
         claims = bool(root.get("spec").get("volumeClaimTemplates").value)
         found = PodTemplate(kind, desired, manifest, replicas, idle, hook, has_claim_templates=claims)
-        return replace(found, desired=replace(desired, line=lines.line, findings=tuple(found.locate(desired.findings))))
+        return replace(
+            found,
+            desired=replace(desired, line=lines.line, findings=tuple(found.prefix_finding_paths(desired.findings))),
+        )
 
     def _make_manifest_error(self, line: int, why: str) -> ManifestError:
         return ManifestError(self._source, line, visible(why), hint=_HINT)
@@ -248,7 +255,7 @@ def _as_dict(field: Field) -> dict[str, Any]:
     return field.mapping(lambda value, _: value)
 
 
-def workload_name(root: Field) -> str:
+def decode_workload_name(root: Field) -> str:
     """Return an object's name, or the prefix of its generated name. Raises FieldError."""
     metadata = root.get("metadata")
     name = metadata.get("name").text(MAX_TEXT) or metadata.get("generateName").text(MAX_TEXT).rstrip("-.")
@@ -257,14 +264,14 @@ def workload_name(root: Field) -> str:
     return name
 
 
-def template_owner(root: Field) -> Field:
+def get_template_owner(root: Field) -> Field:
     """Return the object that has `spec.template`: the workload itself, or the Job of a CronJob."""
     return root.get("spec").get("jobTemplate") if root.get("kind").value == "CronJob" else root
 
 
-def pod_count(root: Field) -> tuple[int, str]:
+def decode_replica_count(root: Field) -> tuple[int, str]:
     """Return a workload's replica count, and the reason if it is idle (creates no pods now). Raises FieldError."""
-    kind, spec = root.get("kind").value, template_owner(root).get("spec")
+    kind, spec = root.get("kind").value, get_template_owner(root).get("spec")
     is_job = kind in ("Job", "CronJob")
     wanted = spec.get("parallelism" if is_job else "replicas")
     bounds = [(_decode_non_negative_int(wanted) if wanted.present else 1, wanted.path)]

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from agent.model.cpuset import bits
-from agent.model.derived import changed_span
+from agent.model.derived import find_changed_slices
 from agent.model.pod import ContainerKind
 from agent.model.podresources import ContainerView, PodResourcesView, PodView
 from agent.model.state import Blocks, MemoryBlock
@@ -43,7 +43,7 @@ class AnswersEncoder:
 
     def encode(self, view: PodResourcesView) -> Answers:
         """Return the serialized responses for `view`."""
-        old, new = changed_span(self._pods, view.pods)
+        old, new = find_changed_slices(self._pods, view.pods)
         known = dict(zip(self._pods[old], zip(self._v1[old], self._v1alpha1[old], strict=True), strict=True))
         made = [known.get(pod) or (encode_get(pod), _encode_pod_v1alpha1(pod)) for pod in view.pods[new]]
         self._pods = view.pods

@@ -189,7 +189,7 @@ class _ObjectCollector:
 
     def result(self) -> QueueObjects:
         listed = self._filter_by_kind(Pod)
-        workloads = tuple(each for each in self._workloads if not any(map(each.may_own, listed)))
+        workloads = tuple(each for each in self._workloads if not any(map(each.is_likely_owner_of, listed)))
         truncated = (
             f"{each.kind} {visible(each.name)}: only its first {MAX_PODS} pods are counted"
             for each in workloads
@@ -251,7 +251,7 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
     )
 
 
-def from_file(objects: QueueObjects, name: str) -> QueueObjects:
+def add_file_name_to_errors(objects: QueueObjects, name: str) -> QueueObjects:
     """Return the objects with the file name added to the message of each error."""
     problems = (
         QueueObjectError(each.kind, each.name, each.error, name) if isinstance(each, QueueObjectError) else each
@@ -529,17 +529,17 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             min_member=least if least is not None and least >= 0 else 0 if subgroups else 1,
             created=created,
             backed_off=_find_last_failed_node_pool(root),
-            delayed_until=max(created, unix_time(annotations.get(_LAST_EVICTION, "")) or 0.0) + delay
+            delayed_until=max(created, parse_rfc3339_time(annotations.get(_LAST_EVICTION, "")) or 0.0) + delay
             if delay > 0
             else 0.0,
-            started=unix_time(annotations.get(_LAST_START, "")),
+            started=parse_rfc3339_time(annotations.get(_LAST_START, "")),
             topology=spec.get("topologyConstraint").get("topology").text(_MAX_TEXT),
             topology_level=spec.get("topologyConstraint").get("requiredTopologyLevel").text(_MAX_TEXT),
             preferred_level=spec.get("topologyConstraint").get("preferredTopologyLevel").text(_MAX_TEXT),
             subgroups=subgroups,
             min_subgroups=spec.get("minSubGroup").integer(),
             min_non_preemptible=spec.get("minNonPreemptible").integer(),
-            stale_since=unix_time(annotations.get(_STALE, "")),
+            stale_since=parse_rfc3339_time(annotations.get(_STALE, "")),
             stale_seconds=-1.0 if grace_period.startswith("-") else duration(grace_period),
             labels=_decode_labels(root),
         )
@@ -585,7 +585,7 @@ def _select_map_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str
     return ((key, each) for key in keys if (each := field.get(key)).present)
 
 
-def unix_time(text: str) -> float | None:
+def parse_rfc3339_time(text: str) -> float | None:
     """Parse an RFC 3339 time into Unix seconds. Return None if it is invalid."""
     try:
         found = datetime.fromisoformat(text) if text else None

@@ -12,7 +12,7 @@ from typing import Any
 
 from agent.formats.fields import Field, FieldError
 from agent.formats.manifests import apply_defaults
-from agent.formats.pod_constraints import unchecked_constraints
+from agent.formats.pod_constraints import find_unchecked_constraints
 from agent.formats.pods import MAX_ANNOTATION, PodError, decode_pod, has_plain_names
 from agent.model.pod import NodeRequirement, Pod, PodCondition, Toleration
 
@@ -43,7 +43,7 @@ class QueuePods:
         if found is not None:
             return found
         pod = _with_tolerations_and_affinity(as_stored(decode_pod(document)), document)
-        return replace(pod, unchecked_constraints=unchecked_constraints(document))
+        return replace(pod, unchecked_constraints=find_unchecked_constraints(document))
 
     def _decode_with_cache(self, document: Mapping[str, object]) -> Pod | None:
         """Decode a pod, reusing the cached fields of pods with the same template.
@@ -91,7 +91,7 @@ class QueuePods:
             node_selector=template.node_selector,
             node_affinity=template.node_affinity,
             tolerations=template.tolerations,
-            unchecked_constraints=unchecked_constraints(document),
+            unchecked_constraints=find_unchecked_constraints(document),
         )
 
     def _intern_string_map(self, texts: Mapping[str, str]) -> Mapping[str, str]:

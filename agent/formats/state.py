@@ -24,10 +24,10 @@ from typing import Any, TypeVar
 
 from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError, integer, mapping, numbered, text
-from agent.formats.json_text import JSONText, compact, encode_object, join_members, member
+from agent.formats.json_text import JSONText, compact, encode_member, encode_object, join_object_members
 from agent.formats.pods import decode_pod, encode_pod
 from agent.model.cpuset import CPUListError, CPUSet, NodeMask, format_list
-from agent.model.derived import Derived
+from agent.model.derived import IncrementalCache
 from agent.model.pod import Pod
 from agent.model.state import (
     Affinity,
@@ -91,28 +91,30 @@ class GrantsEncoder:
     """An encoder for grants that caches the JSON text of each unchanged pod."""
 
     def __init__(self) -> None:
-        self._cpus: Derived[str, str] = Derived()
-        self._memory: Derived[str, str] = Derived()
+        self._cpus: IncrementalCache[str, str] = IncrementalCache()
+        self._memory: IncrementalCache[str, str] = IncrementalCache()
 
     def encode(self, grants: Grants) -> dict[str, JSONText]:
         """Return the fields of `encode_grants` as pre-encoded JSON text."""
         cpu, memory = grants.cpu, grants.memory
         entries = {
-            "cpu": self._cpus.update(lambda uid: member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
+            "cpu": self._cpus.update(lambda uid: encode_member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
             "memory": self._memory.update(
-                lambda uid: member(uid, _encode_container_memory(memory.entries[uid])), memory.entries
+                lambda uid: encode_member(uid, _encode_container_memory(memory.entries[uid])), memory.entries
             ),
         }
         rest = encode_grants(Grants(replace(cpu, entries={}), replace(memory, entries={})))
-        return {name: encode_object(rest[name] | {"entries": join_members(entries[name].values())}) for name in rest}
+        return {
+            name: encode_object(rest[name] | {"entries": join_object_members(entries[name].values())}) for name in rest
+        }
 
 
 class StateEncoder:
     """An encoder for state files that caches the JSON text of each unchanged pod record and grant."""
 
     def __init__(self) -> None:
-        self._records: Derived[str, bytes] = Derived()
-        self._uids: Derived[str, str] = Derived()
+        self._records: IncrementalCache[str, bytes] = IncrementalCache()
+        self._uids: IncrementalCache[str, str] = IncrementalCache()
         self._grants = GrantsEncoder()
 
     def encode(self, state: State) -> bytes:
@@ -136,7 +138,7 @@ class StateEncoder:
 
     def _encode_without_pods(self, state: State) -> str:
         """Encode the payload without `pods`."""
-        uids = self._uids.update(lambda name: member(name, state.manifest_uids[name]), state.manifest_uids)
+        uids = self._uids.update(lambda name: encode_member(name, state.manifest_uids[name]), state.manifest_uids)
         head = {
             "schema": SCHEMA,
             "epoch": str(state.epoch),
@@ -144,7 +146,7 @@ class StateEncoder:
             "boot_id": state.boot_id,
             "policy": _encode_policy(state.policy),
             **self._grants.encode(state.grants),
-            "manifest_uids": join_members(uids.values()),
+            "manifest_uids": join_object_members(uids.values()),
         }
         return encode_object(head)
 

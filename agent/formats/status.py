@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.formats.explanation import block_objects
-from agent.formats.interference import encode_reading
+from agent.formats.interference import encode_measurement
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.isolation import Isolation
 from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
@@ -16,24 +16,24 @@ from agent.policy.admission.sharing import (
     SharingCause,
     SharingReason,
     appears_to_request_exclusive_cpus,
+    find_sharing_reasons,
     main_sharing_reason,
-    why_shared,
 )
-from agent.policy.cgroups.interference import Interference
-from agent.policy.cgroups.late import describe_late_start
-from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.cgroups.interference import NodeInterference
+from agent.policy.cgroups.late import describe_unpinned_start
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.observation import Refused
-from agent.policy.reconcile.preview import resize_hint
+from agent.policy.reconcile.preview import hint_for_infeasible_resize
 from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
 
 _NO_PROBLEMS: Mapping[str, PodProblem] = {}
-_UNVERIFIED = Verification()
-_UNMEASURED = Interference()
+_UNVERIFIED = NodeVerification()
+_UNMEASURED = NodeInterference()
 _SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
 
 
@@ -49,8 +49,8 @@ def encode_status(
     pods: bool = True,
     misaligned: Mapping[str, PodProblem] = _NO_PROBLEMS,
     late_starts: Mapping[str, tuple[str, ...]] | None = None,
-    verification: Verification = _UNVERIFIED,
-    interference: Interference = _UNMEASURED,
+    verification: NodeVerification = _UNVERIFIED,
+    interference: NodeInterference = _UNMEASURED,
 ) -> dict[str, Any]:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
@@ -67,7 +67,7 @@ def encode_status(
         )
         for uid, record in (state.pods.items() if pods else ())
     ]
-    counts = verification.counts(state)
+    counts = verification.count_by_outcome(state)
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {
         "epoch": str(state.epoch),
@@ -76,8 +76,8 @@ def encode_status(
         "paused": paused,
         "released": released,
         "problems": list(problems),
-        "notEnforced": verification.not_enforced(paused=paused, released=released),
-        "enforcement": {str(outcome): counts[outcome] for outcome in Outcome},
+        "notEnforced": verification.not_enforced_reason(paused=paused, released=released),
+        "enforcement": {str(outcome): counts[outcome] for outcome in EnforcementStatus},
         "policy": {
             "cpuManagerPolicy": "none" if managers.cpu is None else "static",
             "memoryManagerPolicy": "None" if managers.memory is None else "Static",
@@ -88,7 +88,7 @@ def encode_status(
             "online": str(managers.machine.topology.all),
             "reserved": str(reserved),
             "shared": str(with_shared_pool(managers, state.grants).cpu.default),
-            "isolated": str(managers.isolated),
+            "isolated": str(managers.online_isolated_cpus),
         },
         "memory": {
             str(node): {
@@ -97,12 +97,14 @@ def encode_status(
             }
             for node, numa in state.grants.memory.machine.items()
         },
-        "numa": _encode_numa(state, managers),
+        "numa": _encode_numa_nodes(state, managers),
         "pods": [_clear_pinning_fields(pod, managers.machine.topology.all) for pod in shown] if released else shown,
         # separate from `pods`, which clients compare to detect changes
         "interference": [
-            {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_reading(container, reading)}
-            for pod, container, reading in (interference.readings(state, verification) if pods and not released else ())
+            {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_measurement(container, reading)}
+            for pod, container, reading in (
+                interference.iter_readings(state, verification) if pods and not released else ()
+            )
         ],
         "refused": [
             {
@@ -125,7 +127,7 @@ def _encode_pod(
 ) -> dict[str, Any]:
     pod = record.pod
     pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
-    shared = why_shared(pod, managers, (record, state.grants))
+    shared = find_sharing_reasons(pod, managers, (record, state.grants))
     return {
         "uid": pod.uid,
         "namespace": pod.namespace,
@@ -137,7 +139,7 @@ def _encode_pod(
         "memory": block_objects(state.grants.memory.pod_entries.get(pod.uid, ())),
         "resize": str(record.resize.state),
         "resizeMessage": record.resize.message or record.resize.error,
-        "resizeHint": resize_hint(record.resize),
+        "resizeHint": hint_for_infeasible_resize(record.resize),
         "conditions": [
             {"type": each.type, "status": each.status, "reason": each.reason, "message": each.message}
             for each in conditions(record.resize)
@@ -146,7 +148,7 @@ def _encode_pod(
         "degraded": record.degraded.message if record.degraded else "",
         "misaligned": misaligned.message if misaligned else "",
         "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
-        "startedUnpinned": describe_late_start(late),
+        "startedUnpinned": describe_unpinned_start(late),
         **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
             {
@@ -180,19 +182,21 @@ def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, Sha
     return {**fields, "whyShared": str(reason)}
 
 
-def _add_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
+def _add_enforcement_results(
+    pod: Mapping[str, Any], record: PodRecord, verification: NodeVerification
+) -> dict[str, Any]:
     """Return a pod's status entry with the results of checking that its allocation is applied.
 
     The pod-level fields also cover ephemeral containers, which are not listed individually.
     """
-    verdicts = verification.of_pod(record.pod)
+    verdicts = verification.verdicts_for_pod(record.pod)
 
-    def describe_containers_with_outcome(outcome: Outcome) -> str:
+    def describe_containers_with_outcome(outcome: EnforcementStatus) -> str:
         return "; ".join(
             f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome
         )
 
-    def encode_enforcement_fields(verdict: Verdict | None) -> dict[str, str | None]:
+    def encode_enforcement_fields(verdict: ContainerVerdict | None) -> dict[str, str | None]:
         return {
             "enforcement": str(verdict.outcome) if verdict else None,
             "enforcementReason": verdict.reason if verdict else "",
@@ -200,8 +204,8 @@ def _add_enforcement_results(pod: Mapping[str, Any], record: PodRecord, verifica
 
     return {
         **pod,
-        "notApplied": describe_containers_with_outcome(Outcome.NOT_APPLIED),
-        "unverified": "" if verification.disabled else describe_containers_with_outcome(Outcome.UNKNOWN),
+        "notApplied": describe_containers_with_outcome(EnforcementStatus.NOT_APPLIED),
+        "unverified": "" if verification.disabled else describe_containers_with_outcome(EnforcementStatus.UNKNOWN),
         "containers": [{**each, **encode_enforcement_fields(verdicts.get(each["name"]))} for each in pod["containers"]],
     }
 
@@ -218,7 +222,7 @@ def _clear_pinning_fields(pod: Mapping[str, Any], online: CPUSet) -> dict[str, A
     }
 
 
-def _encode_numa(state: State, managers: Managers) -> list[dict[str, Any]]:
+def _encode_numa_nodes(state: State, managers: Managers) -> list[dict[str, Any]]:
     """Encode the allocations on each NUMA node, including memory-only nodes.
 
     `held` lists exclusive allocations in admission order. A memory block that spans NUMA nodes is listed in full on
@@ -230,7 +234,7 @@ def _encode_numa(state: State, managers: Managers) -> list[dict[str, Any]]:
     cpus = [(name, held) for uid, name in names.items() if (held := state.grants.cpu.held_by(uid))]
     blocks = [(name, own) for uid, name in names.items() if (own := charged_blocks(state.grants.memory, uid))]
     masks = managers.machine.topology.numa_masks
-    free_isolated = managers.isolated - reserved - union(held for _, held in cpus)
+    free_isolated = managers.online_isolated_cpus - reserved - union(held for _, held in cpus)
     return [
         {
             "node": node,

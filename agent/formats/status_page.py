@@ -15,7 +15,13 @@ from typing import Any, Literal
 
 from agent.formats.cpu_owners import RESERVED, SHARED
 from agent.formats.html_text import query_value, safe
-from agent.formats.interference import describe_owner, details, is_disturbed, summary, with_readings
+from agent.formats.interference import (
+    attach_measurements_to_pods,
+    describe_measured_container,
+    describe_measurement,
+    has_interference,
+    summarize_measurement,
+)
 from agent.formats.status_page_style import SCRIPT, STYLE
 from agent.formats.table import POD_MARKS
 from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner, render_svg
@@ -103,7 +109,7 @@ _MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full messa
 
 def render_body(content: PageContent) -> str:
     """Render the content of the page's <main> element."""
-    status = with_readings(content.status)
+    status = attach_measurements_to_pods(content.status)
     content = replace(content, status=status)
     parts = [
         _render_summary(status),
@@ -139,7 +145,7 @@ def _render_summary(status: Mapping[str, Any]) -> str:
     items = "".join(f"<li>{safe(name)}: <b>{safe(value)}</b></li>" for name, value in facts.items())
     if count := status["enforcement"]["not applied"]:
         state += f' <span class="pill bad">not applied: {count}</span>'
-    if count := sum(map(is_disturbed, status["pods"])):
+    if count := sum(map(has_interference, status["pods"])):
         state += f' <span class="pill bad">disturbed: {count}</span>'
     if status["notEnforced"]:
         state += f'<p class="wrap"><b>Not enforced:</b> {safe(status["notEnforced"])}</p>'
@@ -155,7 +161,7 @@ def _render_problems(problems: Sequence[str]) -> str:
 
 def _render_unapplied_allocations(pods: Sequence[Mapping[str, Any]]) -> str:
     items = "".join(
-        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>'
+        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_format_pod_name(pod))}</h3>'
         f'<p class="wrap">{safe(pod["notApplied"])}</p></div>'
         for pod in pods
         if pod["notApplied"]
@@ -165,14 +171,16 @@ def _render_unapplied_allocations(pods: Sequence[Mapping[str, Any]]) -> str:
 
 def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
     items = ""
-    for pod in filter(is_disturbed, pods):
+    for pod in filter(has_interference, pods):
         lines = "".join(
-            f'<p class="wrap">{safe(describe_owner(reading))}: {safe(details(reading))}</p>'
+            f'<p class="wrap">{safe(describe_measured_container(reading))}: {safe(describe_measurement(reading))}</p>'
             for reading in pod["readings"].values()
             if reading["excess"]
         )
-        command = f"<p>To find the cause, run <code>pinfold explain {safe(_pod_name(pod))}</code> on the node.</p>"
-        heading = f'<h3 class="wrap">{safe(_pod_name(pod))}</h3>'
+        command = (
+            f"<p>To find the cause, run <code>pinfold explain {safe(_format_pod_name(pod))}</code> on the node.</p>"
+        )
+        heading = f'<h3 class="wrap">{safe(_format_pod_name(pod))}</h3>'
         items += f'<div class="refusal" {_render_search_attributes(pod)}>{heading}{lines}{command}</div>'
     return items and f'<section class="trouble"><h2>Interference on exclusive CPUs</h2>{items}</section>'
 
@@ -191,7 +199,7 @@ def _render_rejection(each: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]
     hint = f'<p class="wrap"><b>Hint:</b> {safe(_truncate(each["hint"]))}</p>' if each["hint"] else ""
     paragraphs = "".join(f'<p class="wrap">{safe(_truncate(line))}</p>' for line in lines)
     return (
-        f'<div class="refusal" {_render_search_attributes(each, "rejected")}><h3 class="wrap">{safe(_pod_name(each))} '
+        f'<div class="refusal" {_render_search_attributes(each, "rejected")}><h3 class="wrap">{safe(_format_pod_name(each))} '
         f'<span class="pill bad">{safe(each["reason"])}</span></h3>'
         f"{paragraphs}{hint}<p>{_render_explain_link(each, 'Show the full explanation')}</p></div>"
     )
@@ -236,7 +244,7 @@ def _render_resizes(pods: Sequence[Mapping[str, Any]]) -> str:
     if not waiting:
         return ""
     items = "".join(
-        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))} '
+        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_format_pod_name(pod))} '
         f'<span class="pill warn">{safe(pod["resize"])}</span></h3>'
         f'<p class="wrap">{safe(pod["resizeMessage"])}</p></div>'
         for pod in waiting
@@ -276,7 +284,7 @@ def _add_interference_to_cpu_owners(content: PageContent) -> Mapping[int, CPUOwn
     for reading in content.status.get("interference", ()):
         for cpu in CPUSet.parse(reading["cpus"]):
             if cpu in owners:
-                note = f"interference: {details(reading) if reading['excess'] else reading['level']}"
+                note = f"interference: {describe_measurement(reading) if reading['excess'] else reading['level']}"
                 owners[cpu] = replace(owners[cpu], mark=_LEVEL_MARKS.get(reading["level"], ""), note=note)
     return owners
 
@@ -292,26 +300,27 @@ def _render_legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
     ]
     holders = [pod for pod in content.status["pods"] if pod["uid"] in content.colours]
     items += [
-        _render_legend_item(content.colours[pod["uid"]], _pod_name(pod), _pod_cpus(pod))
+        _render_legend_item(content.colours[pod["uid"]], _format_pod_name(pod), _get_exclusive_cpus(pod))
         for pod in holders[:_LEGEND_PODS]
     ]
     if len(holders) > _LEGEND_PODS:
         repeat = "; colours repeat" if len(holders) > OWNER_LOOKS else ""
         items.append(f'<li class="soft">and {len(holders) - _LEGEND_PODS} more in the table below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
-        items.append(f"<li>{_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
+        items.append(f"<li>{_render_colour_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
     marks = {owner.mark for owner in marked.values()}
-    items += [f"<li>{_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
+    items += [f"<li>{_render_colour_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
     return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
 
 
 def _render_legend_item(classes: str, text: str, cpus: CPUSet) -> str:
-    return f"<li {_highlight_attributes('legend ' + text, cpus)}>{_swatch(classes)}<span>{safe(text)} ({len(cpus)})</span></li>"
+    attributes = _render_highlight_attributes(f"legend {text}", cpus)
+    return f"<li {attributes}>{_render_colour_swatch(classes)}<span>{safe(text)} ({len(cpus)})</span></li>"
 
 
 def _render_numa_cards(content: PageContent) -> str:
     """Render one card per NUMA node, with its CPU and memory allocations by pod."""
-    colours = {_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
+    colours = {_format_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
     cards = "".join(_render_numa_card(node, colours) for node in content.status["numa"])
     return f'<section><h2>Allocations by NUMA node</h2><div class="nodes">{cards}</div></section>'
 
@@ -325,16 +334,23 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
         bars = [(colours.get(pod, ""), len(cpus)) for pod, cpus in held]
         bars += [("shared", len(shared)), ("reserved", len(reserved))]
         parts.append(
-            f'<div class="soft">{format_count(len(every), "CPU")} <span class="cpus">{_wrappable_cpu_list(every)}</span></div>'
+            f'<div class="soft">{format_count(len(every), "CPU")} '
+            f'<span class="cpus">{_format_wrappable_cpu_list(every)}</span></div>'
             f"{_render_stacked_bar(bars)}<ul>"
         )
         for pod, cpus in held:
             parts.append(
-                _render_cpu_item(f"node {number} {pod}", _swatch(colours.get(pod, "")) + " " + safe(pod), cpus)
+                _render_cpu_item(
+                    f"node {number} {pod}", _render_colour_swatch(colours.get(pod, "")) + " " + safe(pod), cpus
+                )
             )
-        parts.append(_render_cpu_item(f"node {number} shared", f"{_swatch('shared')} shared pool (free)", shared))
         parts.append(
-            _render_cpu_item(f"node {number} reserved", f"{_swatch('reserved')} reserved", reserved) if reserved else ""
+            _render_cpu_item(f"node {number} shared", f"{_render_colour_swatch('shared')} shared pool (free)", shared)
+        )
+        parts.append(
+            _render_cpu_item(f"node {number} reserved", f"{_render_colour_swatch('reserved')} reserved", reserved)
+            if reserved
+            else ""
         )
         parts.append("</ul>")
     else:
@@ -344,8 +360,10 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
 
 
 def _render_cpu_item(key: str, what: str, cpus: CPUSet) -> str:
-    shown = f'<span class="cpus">{_wrappable_cpu_list(cpus)}</span>' if cpus else '<span class="soft">none</span>'
-    return f'<li {_highlight_attributes(key, cpus)}><span class="wrap">{what}</span><span>{shown}</span></li>'
+    shown = (
+        f'<span class="cpus">{_format_wrappable_cpu_list(cpus)}</span>' if cpus else '<span class="soft">none</span>'
+    )
+    return f'<li {_render_highlight_attributes(key, cpus)}><span class="wrap">{what}</span><span>{shown}</span></li>'
 
 
 def _render_stacked_bar(parts: Sequence[tuple[str, int]]) -> str:
@@ -397,14 +415,14 @@ def _render_search_attributes(pod: Mapping[str, Any], *words: str) -> str:
     """Return the HTML attributes that the search script filters by: the pod's name and its keywords."""
     containers = [container["name"] for container in pod.get("containers", ())]
     marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
-    marks += ["disturbed"] if is_disturbed(pod) else []
-    text = " ".join([_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *words])
-    return f'data-pod="{safe(_pod_name(pod))}" data-words="{safe(text.lower())}"'
+    marks += ["disturbed"] if has_interference(pod) else []
+    text = " ".join([_format_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *words])
+    return f'data-pod="{safe(_format_pod_name(pod))}" data-words="{safe(text.lower())}"'
 
 
 def _render_pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
-    name, found_by = _pod_name(pod), _render_search_attributes(pod)
-    mark_of_colour = f"{_swatch(colour)} " if colour else ""
+    name, found_by = _format_pod_name(pod), _render_search_attributes(pod)
+    mark_of_colour = f"{_render_colour_swatch(colour)} " if colour else ""
     head = f'<th scope="row">{mark_of_colour}{safe(name)}<br><span class="soft">{safe(pod["qos"])}, {safe(pod["phase"])}</span>'
     for mark, word in POD_MARKS.items():
         if pod[mark] and mark != "notApplied":  # shown in its own section
@@ -439,7 +457,7 @@ def _render_interference_badge(pod: Mapping[str, Any], name: str) -> str:
     if not (reading := pod["readings"].get(name)):
         return ""
     level = reading["level"]
-    text = "interference unknown" if level == "unknown" else summary(reading)
+    text = "interference unknown" if level == "unknown" else summarize_measurement(reading)
     title = f' title="{safe(reading["reason"])}"' if reading["reason"] else ""
     return f' <span class="pill {_OUTCOME_CLASSES.get(level, "warn")}"{title}>{safe(text)}</span>'
 
@@ -453,13 +471,13 @@ def _render_table_row(
         for block in memory
     )
     return (
-        f'<tr {attributes} {_highlight_attributes(f"row {key}", cpus)}>{head}<td data-name="Container">{safe(what)}</td>'
-        f'<td data-name="CPUs" class="cpus">{_wrappable_cpu_list(cpus) or "-"}</td><td data-name="Allocation">{how}</td>'
+        f'<tr {attributes} {_render_highlight_attributes(f"row {key}", cpus)}>{head}<td data-name="Container">{safe(what)}</td>'
+        f'<td data-name="CPUs" class="cpus">{_format_wrappable_cpu_list(cpus) or "-"}</td><td data-name="Allocation">{how}</td>'
         f'<td data-name="Memory">{blocks}</td></tr>'
     )
 
 
-def _swatch(classes: str) -> str:
+def _render_colour_swatch(classes: str) -> str:
     """Render a small square in the colours of these CSS classes."""
     return (
         '<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
@@ -467,27 +485,27 @@ def _swatch(classes: str) -> str:
     )
 
 
-def _highlight_attributes(key: str, cpus: CPUSet) -> str:
+def _render_highlight_attributes(key: str, cpus: CPUSet) -> str:
     """Return the HTML attributes that let the script highlight these CPUs on hover or keyboard focus."""
     return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
 
 
-def _wrappable_cpu_list(cpus: CPUSet) -> str:
+def _format_wrappable_cpu_list(cpus: CPUSet) -> str:
     """Format a CPU list as HTML that wraps only between ranges."""
     return str(cpus).replace(",", ",<wbr>")
 
 
-def _pod_name(pod: Mapping[str, Any]) -> str:
+def _format_pod_name(pod: Mapping[str, Any]) -> str:
     """Return the pod's "namespace/name"."""
     return f"{pod['namespace']}/{pod['name']}"
 
 
 def _render_explain_link(pod: Mapping[str, Any], text: str) -> str:
     """Render a link to the pod's explanation page."""
-    return f'<a href="explain?{safe("pod=" + query_value(_pod_name(pod)))}">{text}</a>'
+    return f'<a href="explain?{safe("pod=" + query_value(_format_pod_name(pod)))}">{text}</a>'
 
 
-def _pod_cpus(pod: Mapping[str, Any]) -> CPUSet:
+def _get_exclusive_cpus(pod: Mapping[str, Any]) -> CPUSet:
     """Return the CPUs that are allocated exclusively to a pod or its containers."""
     if pod["cpus"]:
         return CPUSet.parse(pod["cpus"])

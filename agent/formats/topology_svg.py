@@ -182,7 +182,7 @@ def _render_css_colour_rules(scheme: int) -> str:
 
 def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
     block = placed.block
-    name, fact = _block_heading(block)
+    name, fact = _format_block_heading(block)
     yield f'<g transform="translate({placed.x:.1f} {placed.y:.1f})">'
     yield (
         f'<rect class="{block.level.value}" width="{placed.width:.1f}" height="{placed.height:.1f}" rx="5">'
@@ -319,7 +319,7 @@ def place(blocks: Sequence[Block], cell: int) -> tuple[tuple[PlacedBlock, ...], 
     return _layout_grid([_layout_block(block, cell, MAX_WIDTH - 2 * PADDING) for block in blocks], MAX_WIDTH)
 
 
-def _block_heading(block: Block) -> tuple[str, str]:
+def _format_block_heading(block: Block) -> tuple[str, str]:
     """Return the heading of a socket, die, NUMA node or cache: its name and its first detail, such as its size."""
     fact = block.facts[0] if block.facts else ""
     return block.name, fact if block.whole else f"{fact} (partial)".strip()
@@ -333,7 +333,7 @@ def _layout_block(block: Block, cell: int, max_width: float) -> PlacedBlock:
         inner, width, height = _layout_grid(children, max_width - 2 * PADDING)
     else:
         cores, width, height = _layout_cores(block.cores, cell)
-    heading = len(" ".join(_block_heading(block))) * CHARACTER
+    heading = len(" ".join(_format_block_heading(block))) * CHARACTER
     return PlacedBlock(
         x=0,
         y=0,

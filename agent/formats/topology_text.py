@@ -62,7 +62,7 @@ def topology_blocks(topology: Topology) -> tuple[Block, ...]:
         layers.append(
             (
                 TreeLevel.CACHE,
-                [_CPUGroup(_cache_name(cache), _cache_size_labels(cache), cache.cpus) for cache in topology.llc],
+                [_CPUGroup(_format_cache_name(cache), _format_cache_size(cache), cache.cpus) for cache in topology.llc],
             )
         )
     layers.sort(key=lambda layer: (len(layer[1]), list(TreeLevel).index(layer[0])))
@@ -133,12 +133,12 @@ def node_facts(node: NUMANode) -> tuple[str, ...]:
     return (memory, *pages)
 
 
-def _cache_name(cache: Cache) -> str:
+def _format_cache_name(cache: Cache) -> str:
     """Return a cache's name, such as "L3", or a placeholder if sysfs reports no cache."""
     return "no cache reported" if cache.level is None else f"L{cache.level}"
 
 
-def _cache_size_labels(cache: Cache) -> tuple[str, ...]:
+def _format_cache_size(cache: Cache) -> tuple[str, ...]:
     """Return the formatted cache size, if it is known."""
     return () if cache.size_kib is None else (format_bytes(cache.size_kib * 1024),)
 

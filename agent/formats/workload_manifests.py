@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from agent.formats.fields import Field
-from agent.formats.pod_templates import has_pod_spec, pod_count, template_owner, workload_name
+from agent.formats.pod_templates import decode_replica_count, decode_workload_name, get_template_owner, has_pod_spec
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 
@@ -52,7 +52,7 @@ class Workload:
     sequential: bool = False  # each pod is created only when the previous one is ready
     truncated: bool = False  # it has more than MAX_PODS pods
 
-    def may_own(self, pod: Pod) -> bool:
+    def is_likely_owner_of(self, pod: Pod) -> bool:
         """Return whether a pod appears to belong to this workload. Names are compared, because an export may lack UIDs."""
         if self.generated or pod.namespace != self.namespace or not pod.name.startswith(f"{self.name}-"):
             return False
@@ -85,11 +85,11 @@ def has_unknown_pods(document: Mapping[str, object]) -> bool:
 def decode_workload(document: Mapping[str, object]) -> Workload:
     """Decode a workload manifest, without its pods (see `pods_of_workload`). Raises FieldError if it is invalid."""
     root = Field(document)
-    kind, metadata, owner = root.get("kind").text(), root.get("metadata"), template_owner(root)
+    kind, metadata, owner = root.get("kind").text(), root.get("metadata"), get_template_owner(root)
     annotations = owner.get("metadata").get("annotations")
     if (least := annotations.get(MIN_MEMBER_ANNOTATION)).present and min_member(least.text(_MAX_TEXT)) is None:
         raise least.error("must be an integer of 0 or more", hint='write the minimum number of pods, such as "2"')
-    name, (count, idle) = workload_name(root), pod_count(root)
+    name, (count, idle) = decode_workload_name(root), decode_replica_count(root)
     return Workload(
         kind,
         root.get("apiVersion").text().rpartition("/")[0],
@@ -115,7 +115,7 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
     if workload.kind == "Pod":
         yield {**document, "metadata": {**dict(_iter_raw_map_entries(root.get("metadata"))), "name": workload.name}}
         return
-    template = template_owner(root).get("spec")["template"]
+    template = get_template_owner(root).get("spec")["template"]
     labels, annotations = (
         _decode_string_map(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations")
     )
@@ -131,7 +131,7 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         volumes = [each.value for each in template["spec"].get("volumes").elements(_MAX_ENTRIES)]
         spec["volumes"] = volumes + [{"name": name, "persistentVolumeClaim": {"claimName": name}} for name in names]
     about = {"namespace": workload.namespace, "labels": labels, "annotations": annotations}
-    for number in range(0 if workload.idle else min(pod_count(root)[0], MAX_PODS)):
+    for number in range(0 if workload.idle else min(decode_replica_count(root)[0], MAX_PODS)):
         metadata = {"name": f"{workload.name}-{number}", **about}
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 

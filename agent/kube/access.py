@@ -36,7 +36,7 @@ class ExecPlugin:
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class ConnectionSettings:
     """The settings for connecting to a server.
 
     Certificates and keys are PEM. A `_data` field takes precedence over the corresponding file.
@@ -82,7 +82,7 @@ class Access:
             proxy_url(self)
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def tls_server_names(self) -> tuple[str, ...]:
         """The host names to verify against the server's certificate; any one may match."""
         if self.tls_server_name:
             return (self.tls_server_name,)
@@ -105,7 +105,7 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLContext:
+def create_tls_client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLContext:
     """Return a TLS client context that accepts the same certificates as Go programs, on every Python version.
 
     Without a CA, the system CAs are used. Every certificate in the CA file is a trust anchor, even an intermediate one. Key
@@ -117,7 +117,7 @@ def client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLCon
     return context
 
 
-def proxy_url(access: Access, environment: Mapping[str, str] = os.environ) -> str:
+def proxy_url(access: ConnectionSettings, environment: Mapping[str, str] = os.environ) -> str:
     """Return the URL of the proxy to use for a server; empty if there is none. Raises AccessConfigError.
 
     HTTPS_PROXY, HTTP_PROXY and NO_PROXY, in upper or lower case, are interpreted as by kubectl (Go's

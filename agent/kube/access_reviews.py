@@ -17,16 +17,16 @@ from agent.formats.access_review import (
     ACCESS_REVIEWS,
     MAX_BYTES,
     TOKEN_REVIEWS,
-    Action,
+    RBACAction,
     User,
     decode_access_review,
     decode_token_review,
     encode_access_review,
     encode_token_review,
-    token_expiry,
+    parse_token_expiry,
 )
-from agent.kube.access import Access, AccessError
-from agent.kube.client import Server
+from agent.kube.access import AccessError, ConnectionSettings
+from agent.kube.client import HTTPClient
 
 log = logging.getLogger("pinfold")
 _T = TypeVar("_T")
@@ -61,7 +61,7 @@ class _Cache(Generic[_T]):
             self._entries[key] = now + seconds, value
 
 
-class AccessReviews:
+class AccessReviewClient:
     """An asyncio client for token and access reviews.
 
     The methods raise AgentError if the API server does not respond; failures are never cached.
@@ -69,7 +69,7 @@ class AccessReviews:
     clock: returns Unix time in seconds.
     """
 
-    def __init__(self, access: Access, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, access: ConnectionSettings, clock: Callable[[], float] = time.time) -> None:
         self.problem = ""  # why the last review failed
         self._access = access
         self._clock = clock
@@ -84,7 +84,7 @@ class AccessReviews:
         """Cancel the reviews that have not started."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def user_of(self, token: str, audience: str) -> User | None:
+    async def authenticate_token(self, token: str, audience: str) -> User | None:
         """Return the user that a token authenticates; None if the token is invalid.
 
         audience: the required audience; empty for the API server's own.
@@ -96,12 +96,12 @@ class AccessReviews:
         if user is None:
             self._rejected.put(key, True, now, REJECTED_SECONDS)
         else:
-            self._users.put(key, user, now, min(_jittered_cache_ttl(), token_expiry(token) - now))
+            self._users.put(key, user, now, min(_jittered_cache_ttl(), parse_token_expiry(token) - now))
         return user
 
-    async def allows(self, user: User, action: Action) -> bool:
+    async def is_allowed(self, user: User, action: RBACAction) -> bool:
         """Return whether the API server's authorizers allow the action."""
-        key, now = (user.account, action), self._clock()
+        key, now = (user.without_token_extras, action), self._clock()
         if (cached := self._allowed.get(key, now)) or self._rejected.get(key, now):
             return bool(cached)
         if allowed := decode_access_review(await self._post(ACCESS_REVIEWS, encode_access_review(*key))):
@@ -128,8 +128,8 @@ class AccessReviews:
 
     def _send(self, path: str, body: bytes) -> bytes:
         if not hasattr(self._local, "server"):
-            self._local.server = Server(self._access)
-        server: Server = self._local.server
+            self._local.server = HTTPClient(self._access)
+        server: HTTPClient = self._local.server
         return server.send("POST", path, body, "application/json", limit=MAX_BYTES)
 
 

@@ -14,10 +14,10 @@ from collections.abc import Callable
 from agent.errors import AgentError
 from agent.formats.occupancy import encode_changes, encode_occupancy
 from agent.kube.access import AccessError
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
 from agent.model.occupancy import Occupancy
-from agent.worker import Worker, backoff
+from agent.worker import Worker, backoff_seconds
 
 PATH = "/v1/reports"
 _MAX_ANSWER = 64 << 10
@@ -33,7 +33,7 @@ class AccountantClient:
 
     def __init__(
         self,
-        server: Server,
+        server: HTTPClient,
         failed: Callable[[AgentError], None],
         delivered: Callable[[], None],
         beat_seconds: float = 20.0,
@@ -60,7 +60,7 @@ class AccountantClient:
         wait, failures = 0.0, 0
         self._acknowledged = None  # after a crash, start with a full report
         quiet: float | None = None
-        while (report := self._reports.next(self._acknowledged, wait=wait, quiet=quiet)) is not None:
+        while (report := self._reports.wait_for_report(self._acknowledged, wait=wait, quiet=quiet)) is not None:
             try:
                 if not self._push_report(report):
                     self._acknowledged = None  # the accountant lacks the base report, so send the full report
@@ -68,7 +68,7 @@ class AccountantClient:
             except AccessError as error:
                 self._failed(error)
                 retry_after = error.retry_after if isinstance(error, StatusError) else None
-                wait = backoff(failures, None, retry_after, _LONGEST_WAIT, _FIRST_WAIT)
+                wait = backoff_seconds(failures, None, retry_after, _LONGEST_WAIT, _FIRST_WAIT)
                 failures += 1
                 continue
             if self._acknowledged is not report:

@@ -7,7 +7,7 @@ from http import HTTPStatus
 from urllib.parse import quote
 
 from agent.formats.node_resource_topology import API_VERSION, PLURAL
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import decode_json
 from agent.kube.paged_list import Object, list_items
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, encode_body
@@ -16,7 +16,7 @@ AGENTS = "app.kubernetes.io/name=pinfold"
 CLEANUP = "app.kubernetes.io/name=pinfold-cleanup"
 
 
-def daemonsets(server: Server, selector: str) -> list[Object]:
+def list_daemonsets(server: HTTPClient, selector: str) -> list[Object]:
     """Return the matching DaemonSets of all namespaces, except those that are being deleted. Raises AccessError."""
     found = list_items(server, "/apis/apps/v1/daemonsets", {"labelSelector": selector})
     return [each for each in found if not each["metadata"].get("deletionTimestamp")]
@@ -29,7 +29,7 @@ def is_rolled_out(daemonset: Object) -> bool:
     return bool(is_current and status.get("numberReady", 0) >= status.get("desiredNumberScheduled", 0))
 
 
-def unready_nodes(server: Server, namespace: str) -> Mapping[str, str]:
+def find_unready_cleanup_pods(server: HTTPClient, namespace: str) -> Mapping[str, str]:
     """Return the reason why each cleanup pod is not ready, keyed by node name. Raises AccessError."""
     pods = list_items(server, f"/api/v1/namespaces/{quote(namespace)}/pods", {"labelSelector": CLEANUP})
     return {
@@ -56,7 +56,7 @@ def _unready_reason(pod: Object) -> str:
     return "the cleanup pod has not started"
 
 
-def remove_reports(server: Server, node: str) -> Iterator[str]:
+def remove_node_reports(server: HTTPClient, node: str) -> Iterator[str]:
     """Delete the NodeResourceTopology object and pod annotations that pinfold wrote for a node; yield a description of each.
 
     Raises AccessError.
@@ -76,7 +76,7 @@ def remove_reports(server: Server, node: str) -> Iterator[str]:
             yield f"{', '.join(keys)} of pod {metadata['namespace']}/{metadata['name']}"
 
 
-def _is_topology_written_by_pinfold(server: Server, path: str) -> bool:
+def _is_topology_written_by_pinfold(server: HTTPClient, path: str) -> bool:
     try:
         return bool(_fields_managed_by_pinfold(decode_json(server.get(path, limit=MAX_LIST), path)))
     except StatusError as error:
@@ -90,7 +90,7 @@ def _fields_managed_by_pinfold(found: Object) -> list[Object]:
     return [each.get("fieldsV1", {}) for each in entries if each.get("manager") == MANAGER]
 
 
-def _send_ignoring_not_found(server: Server, method: str, path: str, body: object, content_type: str) -> bool:
+def _send_ignoring_not_found(server: HTTPClient, method: str, path: str, body: object, content_type: str) -> bool:
     """Send a write request; return False if the object no longer exists."""
     try:
         server.send(method, path, encode_body(body), content_type, limit=MAX_ANSWER)

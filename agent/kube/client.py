@@ -26,7 +26,7 @@ from urllib3.response import HTTPResponse
 from urllib3.util import make_headers, parse_url
 
 from agent import __version__
-from agent.kube.access import Access, AccessError, client_context, proxy_url
+from agent.kube.access import AccessError, ConnectionSettings, create_tls_client_context, proxy_url
 from agent.kube.credentials import Credentials
 
 if TYPE_CHECKING:
@@ -80,14 +80,14 @@ class Reply:
     body: bytes
 
 
-class Server:
-    """An HTTP client for one server. One thread sends requests, one at a time; any thread may call `abort`."""
+class HTTPClient:
+    """An HTTP client for one server. One thread sends requests, one at a time; any thread may call `kill_exec_plugin`."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: ConnectionSettings) -> None:
         self._open: HTTPConnection | None = None
         self._access = access
         self._parts = urlsplit(access.url)
-        self._names = access.names
+        self._names = access.tls_server_names
         self._credentials = Credentials(access)
         # stored separately, because the connection drops it when the server closes
         self._socket: socket.socket | None = None
@@ -126,7 +126,7 @@ class Server:
             beginning: bytes = response.read(limit)
         return beginning
 
-    def exchange(self, method: str, path: str, query: Mapping[str, str], body: bytes, *, limit: int) -> Reply:
+    def request_json(self, method: str, path: str, query: Mapping[str, str], body: bytes, *, limit: int) -> Reply:
         """Send a request with a JSON body or none, and return the response whatever its status. Raises AccessError."""
         sent = _RequestBody(method, body, "application/json") if method != "GET" else None
         with self._request_streaming(path, query, self._access.timeout_seconds, sent, any_status=True) as response:
@@ -135,7 +135,7 @@ class Server:
             raise AccessError(f"{self._display_url(path)}: response exceeds {limit} bytes")
         return Reply(response.status, response.headers, content)
 
-    def lines(
+    def stream_lines(
         self, path: str, query: Mapping[str, str], *, limit: int, quiet_seconds: float, on_open: Callable[[], None]
     ) -> Iterator[bytes]:
         """Yield the lines of a streaming response as they arrive, until the server closes the stream.
@@ -158,7 +158,7 @@ class Server:
     def abort(self) -> None:
         """Interrupt the request in progress, which then raises AccessError."""
         self._aborted = True
-        self._credentials.abort()
+        self._credentials.kill_exec_plugin()
         if (connection := self._open) is not None and (sock := connection.sock or self._socket) is not None:
             with contextlib.suppress(OSError):  # already closed, so no request is waiting
                 getattr(sock, "socket", sock).shutdown(socket.SHUT_RDWR)  # with TLS in TLS, use the underlying socket
@@ -207,9 +207,9 @@ class Server:
     def _send_request(self, target: str, timeout: float, sent: _RequestBody | None) -> HTTPResponse:
         """Send a request and read the response headers, reconnecting if the cached connection is closed."""
         headers = HTTPHeaderDict({"Accept": "application/json", "User-Agent": f"pinfold/{__version__}"})
-        for name, value in self._credentials.headers():
+        for name, value in self._credentials.auth_headers():
             headers.add(name, value)
-        certificates = self._credentials.certificates()
+        certificates = self._credentials.certificate_fingerprint()
         if (kept := self._open) is not None and kept.is_connected and certificates == self._certificates:
             kept.timeout = timeout
             # the server closed the connection just as the request was sent
@@ -304,7 +304,7 @@ class Server:
                     f"{path}: no such file", hint="check the file paths under `sources` in the configuration"
                 )
         try:
-            context = client_context(access.ca_file, access.ca_data)
+            context = create_tls_client_context(access.ca_file, access.ca_data)
         except ssl.SSLError as error:
             raise AccessError(
                 f"{self._display_url('')}: cannot load the CA certificate: {error.reason or error}"

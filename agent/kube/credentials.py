@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import IO
 
 from agent.formats.safe_text import visible
-from agent.kube.access import Access, AccessError, ExecPlugin
+from agent.kube.access import AccessError, ConnectionSettings, ExecPlugin
 
 _MAX_TOKEN = 64 * 1024
 _PLUGIN_SECONDS = 60.0
@@ -41,14 +41,14 @@ _NO_CREDENTIALS = _PluginCredentials()
 
 
 class Credentials:
-    """The credentials of one `Access`. Used by one thread; any thread may call `abort`."""
+    """The credentials of one `ConnectionSettings`. Used by one thread; any thread may call `kill_exec_plugin`."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: ConnectionSettings) -> None:
         self._access = access
         self._issued = _NO_CREDENTIALS
         self._running: subprocess.Popen[str] | None = None
 
-    def headers(self) -> Sequence[tuple[str, str]]:
+    def auth_headers(self) -> Sequence[tuple[str, str]]:
         """Return the authentication headers for a request. Raises AccessError.
 
         Call this before the other methods, because it runs the exec plugin when needed.
@@ -60,7 +60,7 @@ class Credentials:
         token = self._issued.token or self._get_bearer_token()
         return (*self._access.headers, *([("Authorization", f"Bearer {token}")] if token else []))
 
-    def certificates(self) -> object:
+    def certificate_fingerprint(self) -> object:
         """Return a fingerprint of the certificates, used to detect renewal."""
         access = self._access
         files = (access.ca_file, access.client_certificate, access.client_key)
@@ -116,7 +116,7 @@ class Credentials:
         had_credentials, self._issued = self._issued is not _NO_CREDENTIALS, _NO_CREDENTIALS
         return had_credentials
 
-    def abort(self) -> None:
+    def kill_exec_plugin(self) -> None:
         """Kill the exec plugin if it is running."""
         running = self._running
         if running is not None:

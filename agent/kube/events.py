@@ -15,9 +15,9 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from agent.errors import AgentError
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.policy.reconcile.events import PodEvent
-from agent.worker import Worker, backoff
+from agent.worker import Worker, backoff_seconds
 
 COMPONENT = "pinfold"
 MAX_WAITING = 200
@@ -35,7 +35,7 @@ class EventWriter:
 
     def __init__(
         self,
-        server: Server,
+        server: HTTPClient,
         node_name: str,
         failed: Callable[[AgentError | None], None] = lambda error: None,
         interval_seconds: float = INTERVAL_SECONDS,
@@ -78,7 +78,7 @@ class EventWriter:
                 self._failed(error)
                 if not isinstance(error, StatusError) or error.status in (401, 429) or error.status >= 500:
                     failures += 1
-                    stopping.wait(backoff(failures, self._rng, getattr(error, "retry_after", None)))
+                    stopping.wait(backoff_seconds(failures, self._rng, getattr(error, "retry_after", None)))
                     continue
             except Exception:
                 self._remove_from_queue(event, when)  # otherwise the restarted worker would crash on it again

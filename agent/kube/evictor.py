@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from agent.errors import AgentError
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.model.pod import Pod
 from agent.worker import Worker
 
@@ -47,7 +47,7 @@ class Evictor:
     ended: called in that thread with each result.
     """
 
-    def __init__(self, server: Server, ended: Callable[[EvictionResult], None]) -> None:
+    def __init__(self, server: HTTPClient, ended: Callable[[EvictionResult], None]) -> None:
         self._server = server
         self._ended = ended
         self._pending: queue.SimpleQueue[Pod | None] = queue.SimpleQueue()

@@ -15,13 +15,13 @@ from urllib.parse import quote
 from urllib3.util import make_headers
 
 from agent.formats.documents import DocumentError, read_document
-from agent.kube.access import Access, AccessConfigError, ExecPlugin
+from agent.kube.access import AccessConfigError, ConnectionSettings, ExecPlugin
 
 _MAX_BYTES = 16 << 20
 _PLUGIN_APIS = ("client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1")
 
 
-def read_kubeconfig(path: Path) -> Access:
+def read_kubeconfig(path: Path) -> ConnectionSettings:
     """Return the connection settings of the kubeconfig's current context. Raises AccessConfigError."""
     try:
         with path.open("rb") as stream:
@@ -87,7 +87,7 @@ class _KubeconfigEntry:
         return str(self._path.parent / name) if "/" in name else name
 
 
-def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry) -> Access:
+def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry) -> ConnectionSettings:
     if user.value.get("auth-provider"):
         hint = "replace auth-provider with your provider's exec credential plugin"
         raise AccessConfigError(f"{user.where}: credentials from an auth-provider cannot be used", hint=hint)
@@ -98,7 +98,7 @@ def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry
         ):
             raise AccessConfigError(f"{user.where}: has {key} without {other}")
     try:
-        return Access(
+        return ConnectionSettings(
             cluster.get_string("server"),
             ca_file=cluster.get_file_path("certificate-authority"),
             ca_data=cluster.decode_pem_data("certificate-authority-data"),

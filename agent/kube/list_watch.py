@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from http import HTTPStatus
 
 from agent.kube.access import AccessError
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import decode_json, get_metadata_string, without_managed_fields
-from agent.worker import STEADY_SECONDS, backoff
+from agent.worker import STEADY_SECONDS, backoff_seconds
 
 _MAX_EVENT_BYTES = 8 << 20  # the API server limits an object to 3 MiB
 WATCH_SECONDS = 300  # the minimum watch timeout; the requested one is up to twice as long, at random
@@ -71,7 +71,7 @@ class ListWatch:
 
     def __init__(
         self,
-        server: Server,
+        server: HTTPClient,
         where: str,
         path: str,
         items: Callable[[Object], list[object]],
@@ -99,11 +99,11 @@ class ListWatch:
         self._last = 0.0
 
     @property
-    def version(self) -> str:
+    def resource_version(self) -> str:
         """The last processed resourceVersion; empty if a list is needed."""
         return self._version
 
-    def silent_seconds(self) -> float:
+    def seconds_since_contact(self) -> float:
         """Return the seconds since the last contact with the API server.
 
         The result is 0 while a watch is open, because TCP keepalive detects a dead server within a minute.
@@ -118,7 +118,7 @@ class ListWatch:
         self._is_watching = True
         self._record_contact()
 
-    def follow(self) -> float:
+    def list_and_watch(self) -> float:
         """List the objects if needed, run one watch until it closes, and return the seconds to wait before the next call.
 
         Raises AccessError.
@@ -145,7 +145,7 @@ class ListWatch:
             self._lists = 0
         if self._version:  # the watch closed normally; if it delivered nothing, wait before the next one
             return 0.0 if good else self._rng.uniform(0.5, 1.0)
-        return backoff(self._lists - 1, self._rng) if self._lists else 0.0
+        return backoff_seconds(self._lists - 1, self._rng) if self._lists else 0.0
 
     def _list(self) -> None:
         """List all objects with a consistent read, not from a cache that may be stale."""
@@ -195,7 +195,7 @@ class ListWatch:
         }
         quiet = seconds + self._pace.late_seconds
         try:
-            for line in self._server.lines(
+            for line in self._server.stream_lines(
                 self._path, query, limit=_MAX_EVENT_BYTES, quiet_seconds=quiet, on_open=self._on_watch_open
             ):
                 kind, obj, version = self._parse_event(decode_json(without_managed_fields(line), self._where))

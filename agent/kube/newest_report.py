@@ -30,7 +30,9 @@ class ReportMailbox:
             self._stopping = True
             self._changed.notify()
 
-    def next(self, done: Occupancy | None, *, wait: float = 0.0, quiet: float | None = None) -> Occupancy | None:
+    def wait_for_report(
+        self, done: Occupancy | None, *, wait: float = 0.0, quiet: float | None = None
+    ) -> Occupancy | None:
         """Wait for a new report or a timeout, and return the newest report; None after `stop`.
 
         done: the last delivered report. Any other report counts as new.
@@ -45,12 +47,12 @@ class ReportMailbox:
             return None if self._stopping else self._newest
 
     @property
-    def newest(self) -> Occupancy | None:
+    def latest_report(self) -> Occupancy | None:
         """The newest report; None before the first one."""
         with self._changed:
             return self._newest
 
-    def pause(self, seconds: float) -> None:
+    def sleep_unless_stopped(self, seconds: float) -> None:
         """Sleep for `seconds`, or until `stop` is called."""
         with self._changed:
             self._changed.wait_for(lambda: self._stopping, max(seconds, 0.0))

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.kube.access import AccessError
-from agent.kube.client import Server
+from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json
 from agent.kube.report_parts import MAX_LIST
 
@@ -14,7 +14,7 @@ Object = Mapping[str, Any]
 _PAGE = "250"
 
 
-def list_items(server: Server, path: str, query: Mapping[str, str]) -> Iterator[Object]:
+def list_items(server: HTTPClient, path: str, query: Mapping[str, str]) -> Iterator[Object]:
     """Yield the objects at `path`. Raises AccessError."""
     position: dict[str, str] = {}
     while True:

@@ -17,12 +17,12 @@ from urllib.parse import quote
 from agent.errors import AgentError
 from agent.formats.occupancy import OBSERVED, encode_placement
 from agent.kube.access import AccessError
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
-from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
-from agent.model.derived import Derived
+from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, WriterConflictError, WriterOptions, encode_body
+from agent.model.derived import IncrementalCache
 from agent.model.occupancy import STATUS_ANNOTATION, Occupancy
-from agent.worker import backoff
+from agent.worker import backoff_seconds
 
 _FOREIGN_WINDOW_SECONDS = 600.0
 _TRIES = 5
@@ -45,7 +45,7 @@ NOT_PINNED = Annotation(
 STATUS = Annotation(STATUS_ANNOTATION, lambda report, uid: _status_annotations_by_uid(report).get(uid))
 
 
-class PodAnnotations:
+class PodAnnotationWriter:
     """Maintains one annotation on all pods of a node.
 
     foreign: called for each pod whose annotation has another writer, and when an admission policy denies a write.
@@ -54,7 +54,7 @@ class PodAnnotations:
     def __init__(
         self,
         annotation: Annotation,
-        server: Server,
+        server: HTTPClient,
         options: WriterOptions,
         reports: ReportMailbox,
         clock: Callable[[], float],
@@ -67,7 +67,7 @@ class PodAnnotations:
         self._clock = clock
         self._foreign = foreign
         self.check_seconds = options.resync_seconds or inf
-        self._wanted: Derived[str, str | None] = Derived()
+        self._wanted: IncrementalCache[str, str | None] = IncrementalCache()
         self._values: dict[str, str | None] = {}  # the last known values; None if the pod has no annotation
         self._names: dict[str, tuple[str, str]] = {}  # namespace and name
         self._absent: set[str] = set()  # pods that do not exist in the API server
@@ -79,7 +79,7 @@ class PodAnnotations:
         self._next_write = -inf
 
     @property
-    def denial(self) -> str:
+    def policy_denial_message(self) -> str:
         """The message of an admission policy that is blocking an annotation update; empty if there is none."""
         return next(iter(self._denied.values()), "")
 
@@ -87,7 +87,7 @@ class PodAnnotations:
         """Return the monotonic time of the next retry; infinity if none is scheduled."""
         return min((at for at, _ in self._retries.values()), default=inf)
 
-    def check(self, node: str) -> None:
+    def resync_with_server(self, node: str) -> None:
         """Read the current annotations of the node's pods from the API server. Raises AccessError."""
         for uid, (name, value, managers) in self._list_pod_annotations(node).items():
             if uid in self._values and self._values[uid] != value:
@@ -147,7 +147,7 @@ class PodAnnotations:
         if again and not self._options.force:
             self._given_up.add(uid)
             self._foreign(
-                ForeignWriterError(f"{what}: annotation {self._annotation.key} is also written by {managers}")
+                WriterConflictError(f"{what}: annotation {self._annotation.key} is also written by {managers}")
             )
 
     def _patch_annotation(self, uid: str, wanted: str | None) -> None:
@@ -159,7 +159,7 @@ class PodAnnotations:
         if self._clock() < at:
             return
         namespace, name = self._names[uid]
-        self._reports.pause(self._next_write - self._clock())
+        self._reports.sleep_unless_stopped(self._next_write - self._clock())
         self._next_write = self._clock() + 1 / self._options.pods_per_second
         patch = encode_body({"metadata": {"uid": uid, "annotations": {self._annotation.key: wanted}}})
         path, query = f"/api/v1/namespaces/{quote(namespace)}/pods/{quote(name)}", {"fieldManager": MANAGER}
@@ -188,7 +188,10 @@ class PodAnnotations:
             error.hint = f"allow the annotation {self._annotation.key} in the admission policy that denied the update"
             self._foreign(error)
         self._denied[uid] = str(error)
-        self._retries[uid] = (self._clock() + backoff(tries, longest_seconds=60.0, first_seconds=1.0), tries + 1)
+        self._retries[uid] = (
+            self._clock() + backoff_seconds(tries, longest_seconds=60.0, first_seconds=1.0),
+            tries + 1,
+        )
 
 
 def _status_annotations_by_uid(report: Occupancy) -> Mapping[str, str | None]:

@@ -32,7 +32,7 @@ class WriterOptions:
     pods_per_second: float = 50.0
 
 
-class ForeignWriterError(AgentError):
+class WriterConflictError(AgentError):
     """Another program writes the same Kubernetes object or annotation as pinfold."""
 
     hint = "only one writer is supported: stop the other exporter, or set reports.kubernetes.force"

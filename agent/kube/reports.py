@@ -16,13 +16,13 @@ from math import inf
 
 from agent.errors import AgentError
 from agent.kube.access import AccessError
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
-from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS, PodAnnotations
+from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS, PodAnnotationWriter
 from agent.kube.report_parts import WriterOptions
-from agent.kube.topology_object import TopologyObject
+from agent.kube.topology_object import TopologyObjectWriter
 from agent.model.occupancy import Occupancy
-from agent.worker import Worker, backoff
+from agent.worker import Worker, backoff_seconds
 
 _BACKOFF_SECONDS = (1.0, 60.0)  # first and longest wait after a failure
 _PERSISTENT_BACKOFF_SECONDS = 600.0  # maximum backoff after a failure caused by a missing RBAC permission or CRD
@@ -32,7 +32,7 @@ _PERSISTENT_BACKOFF_SECONDS = 600.0  # maximum backoff after a failure caused by
 class _ReportPart:
     """One independently written part of the report (the topology object or a pod annotation), with its retry state."""
 
-    content: TopologyObject | PodAnnotations
+    content: TopologyObjectWriter | PodAnnotationWriter
     check_at: float = -inf
     failures: int = 0  # consecutive
     error: str = ""  # the last error
@@ -50,7 +50,7 @@ class ReportWriter:
 
     def __init__(
         self,
-        server: Server,
+        server: HTTPClient,
         options: WriterOptions,
         failed: Callable[[AgentError], None],
         written: Callable[[], None],
@@ -68,7 +68,7 @@ class ReportWriter:
         foreign = foreign or failed
         self._parts: list[_ReportPart] = []
         if options.topology:
-            parts = TopologyObject(
+            parts = TopologyObjectWriter(
                 server,
                 options,
                 reports,
@@ -81,9 +81,11 @@ class ReportWriter:
             self._parts.append(_ReportPart(parts))
         for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
             if enabled:
-                self._parts.append(_ReportPart(PodAnnotations(annotation, server, options, reports, clock, foreign)))
+                self._parts.append(
+                    _ReportPart(PodAnnotationWriter(annotation, server, options, reports, clock, foreign))
+                )
         self._stalled = stalled
-        self._pod_statuses = PodAnnotations(STATUS, server, options, reports, clock, foreign)
+        self._pod_statuses = PodAnnotationWriter(STATUS, server, options, reports, clock, foreign)
         self._status_part = _ReportPart(self._pod_statuses)
         if options.status:
             self._parts.append(self._status_part)
@@ -95,7 +97,7 @@ class ReportWriter:
 
     def _staleness_reasons(self) -> tuple[str, ...]:
         """Return why the published status may be outdated."""
-        error = self._status_part.error or self._pod_statuses.denial
+        error = self._status_part.error or self._pod_statuses.policy_denial_message
         return (*self._stalled(), *([f"cannot annotate pods: {error}"] if error else []))
 
     def _interrupt_worker(self) -> None:
@@ -108,7 +110,7 @@ class ReportWriter:
             part.check_at = -inf  # after a crash, what was written is uncertain
         seen: Occupancy | None = None
         delivered: Occupancy | None = None
-        while (report := self._reports.next(seen, quiet=self._seconds_until_due(seen))) is not None:
+        while (report := self._reports.wait_for_report(seen, quiet=self._seconds_until_due(seen))) is not None:
             seen = report
             results = [self._try_write_part(part, report) for part in self._parts]
             if all(results) and report is not delivered:
@@ -129,7 +131,7 @@ class ReportWriter:
             return False
         try:
             if self._clock() >= part.check_at:
-                part.content.check(report.node)
+                part.content.resync_with_server(report.node)
                 # jitter, so that the nodes of a cluster do not all resync at once
                 part.check_at = self._clock() + part.content.check_seconds * random.uniform(0.9, 1.0)
             part.content.write(report)
@@ -141,7 +143,7 @@ class ReportWriter:
             retry_after_seconds = error.retry_after if isinstance(error, StatusError) else None
             first, longest = _BACKOFF_SECONDS
             longest = _PERSISTENT_BACKOFF_SECONDS if lasting else longest
-            part.due = self._clock() + backoff(part.failures, None, retry_after_seconds, longest, first)
+            part.due = self._clock() + backoff_seconds(part.failures, None, retry_after_seconds, longest, first)
             part.failures, part.error = part.failures + 1, str(error)
             return False
         part.failures, part.error, part.due = 0, "", part.check_at

@@ -20,19 +20,19 @@ from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from agent.formats.node_resource_topology import (
     API_VERSION,
     PLURAL,
-    Fingerprints,
+    PodFingerprintCache,
     SparseNUMAIdsError,
     check_schedulers,
     encode_node_resource_topology,
     is_emptied,
     offers_less,
 )
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
 from agent.kube.objects import decode_json, get_metadata_string, uid_of
-from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
+from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, WriterConflictError, WriterOptions, encode_body
 from agent.model.occupancy import Occupancy
-from agent.worker import backoff
+from agent.worker import backoff_seconds
 
 _CHECK_SECONDS = 60.0
 _EXPORTER_IDLE_SECONDS = 600.0  # another exporter that has written nothing for this long is considered gone
@@ -49,7 +49,7 @@ class RestoredObjectError(AgentError):
     hint = "no action is needed; to stop pinfold from writing the object, set reports.kubernetes.nodeResourceTopology: false"
 
 
-class TopologyObject:
+class TopologyObjectWriter:
     """Maintains the NodeResourceTopology object of one node.
 
     reports: provides the newest report for a write that was rate limited.
@@ -61,7 +61,7 @@ class TopologyObject:
 
     def __init__(
         self,
-        server: Server,
+        server: HTTPClient,
         options: WriterOptions,
         reports: ReportMailbox,
         clock: Callable[[], float],
@@ -87,7 +87,7 @@ class TopologyObject:
         self._written: Mapping[str, Any] | None = None
         self._last_report: Occupancy | None = None  # the report that was last written
         self._renewed = False
-        self._fingerprints = Fingerprints()
+        self._fingerprints = PodFingerprintCache()
         self._needs_write = True  # whether the object may have changed since the last write
         self._uid = ""
         self._is_omitted = False
@@ -105,7 +105,7 @@ class TopologyObject:
         waits_for_owner = not self._owner_uid and self._owner_attempts
         return min(self._settle_at, self._owner_at if waits_for_owner else inf)
 
-    def check(self, node: str) -> None:
+    def resync_with_server(self, node: str) -> None:
         """Force the next `write` to apply the object even if the report is unchanged. The apply is idempotent."""
         self._needs_write = True
 
@@ -127,8 +127,8 @@ class TopologyObject:
         interval = self._options.topology_interval_seconds
         earliest = self._next_write - (self._options.topology_burst - 1) * interval
         if self._clock() < earliest:
-            self._reports.pause(earliest - self._clock())
-            report = self._reports.newest or report  # more may have changed meanwhile
+            self._reports.sleep_unless_stopped(earliest - self._clock())
+            report = self._reports.latest_report or report  # more may have changed meanwhile
         renewed = self._renewed ^ self._needs_cache_invalidation(report)
         wanted = self._encode(report, renewed=renewed)
         self._next_write = max(self._next_write, self._clock()) + interval
@@ -207,7 +207,7 @@ class TopologyObject:
                 raise
         version, now = get_metadata_string(current, "resourceVersion"), self._clock()
         if self._foreign_version is None:
-            self._foreign(ForeignWriterError(f"NodeResourceTopology {node}: {conflict}"))
+            self._foreign(WriterConflictError(f"NodeResourceTopology {node}: {conflict}"))
         if self._foreign_version is None or self._foreign_version[0] != version:
             self._foreign_version = version, now
         return now - self._foreign_version[1] >= _EXPORTER_IDLE_SECONDS
@@ -223,7 +223,9 @@ class TopologyObject:
             if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
                 raise
         first, longest = _OWNER_SECONDS
-        self._owner_at = self._clock() + backoff(self._owner_attempts, longest_seconds=longest, first_seconds=first)
+        self._owner_at = self._clock() + backoff_seconds(
+            self._owner_attempts, longest_seconds=longest, first_seconds=first
+        )
         self._owner_attempts += 1
 
     def _skip_and_delete_object(self, node: str, reason: AgentError) -> None:

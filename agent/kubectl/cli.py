@@ -15,11 +15,18 @@ import click
 
 from agent import __version__
 from agent.cli import run_command
-from agent.commands.pods import MAX_FILE_BYTES, files_option, read_files
+from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, read_manifest_files
 from agent.errors import AgentError
-from agent.fleet.fit import fit_workload
-from agent.fleet.nodes import Fleet, agent_pods, decode_published, name_of
-from agent.fleet.output import NODE_COLUMNS_WIDE, POD_COLUMNS_WIDE, fit_result, fit_summary, node_result, pod_result
+from agent.fleet.fit import evaluate_workload_fit
+from agent.fleet.nodes import Fleet, decode_published_topology, index_agent_pods_by_node, object_name
+from agent.fleet.output import (
+    NODE_COLUMNS_WIDE,
+    POD_COLUMNS_WIDE,
+    build_fit_output,
+    build_node_output,
+    build_pod_output,
+    format_fit_summary,
+)
 from agent.fleet.pods import describe_pod
 from agent.fleet.status import PodState
 from agent.fleet.workloads import WorkloadError, decode_workloads
@@ -73,16 +80,16 @@ class Session:
     def kubectl(self) -> Kubectl:
         return Kubectl(self.flags, self.chunk_size)
 
-    def fleet(self, node: str = "") -> Fleet:
+    def fetch_fleet(self, node: str = "") -> Fleet:
         """Read the data that the agents have published.
 
         node: read only this node's data; "" for all nodes.
         """
         objects = self.kubectl.list(TOPOLOGIES, fields=node and f"metadata.name={node}")
-        published = {name_of(each): decode_published(each) for each in objects}
+        published = {object_name(each): decode_published_topology(each) for each in objects}
         now = time.time()
         try:
-            pods = agent_pods(
+            pods = index_agent_pods_by_node(
                 self.kubectl.list(PODS, labels=self.agent_selector, fields=node and f"spec.nodeName={node}")
             )
         except ForbiddenError:
@@ -195,11 +202,12 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
     printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, "node", "nodes", "no")
     only = names[0] if len(names) == 1 else ""
     found = [
-        name_of(each) for each in session.kubectl.list(NODES, labels=selector, fields=only and f"metadata.name={only}")
+        object_name(each)
+        for each in session.kubectl.list(NODES, labels=selector, fields=only and f"metadata.name={only}")
     ]
     _raise_if_not_found(names, found, "nodes")
-    fleet = session.fleet(only)
-    results = [node_result(fleet.node(name), fleet.now_seconds) for name in names or found]
+    fleet = session.fetch_fleet(only)
+    results = [build_node_output(fleet.get_node(name), fleet.now_seconds) for name in names or found]
     printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=bool(only))
     if not results and printer.is_table:
         _print_to_stderr("No resources found")
@@ -246,7 +254,7 @@ def pods(
         raise click.UsageError("a pod cannot be retrieved by name across all namespaces")
     namespace = "" if all_namespaces else session.namespace or session.kubectl.namespace
     fields = ",".join(filter(None, [field_selector, f"metadata.name={names[0]}" if len(names) == 1 else ""]))
-    node_of = cache(session.fleet().node)
+    node_of = cache(session.fetch_fleet().get_node)
     found = [
         describe_pod(each, node_of)
         for each in session.kubectl.list(PODS, namespace=namespace, labels=selector, fields=fields)
@@ -255,14 +263,14 @@ def pods(
     shown = [
         each for each in found if (not names or each.name in names) and (not states or each.pinning.state in states)
     ]
-    results = [pod_result(each, with_namespace=all_namespaces) for each in shown]
+    results = [build_pod_output(each, with_namespace=all_namespaces) for each in shown]
     printer.print(results, wide_columns=POD_COLUMNS_WIDE, single=len(names) == len(results) == 1)
     if not results and printer.is_table:
         _print_to_stderr(f"No resources found in {namespace} namespace." if namespace else "No resources found")
 
 
 @cli.command()
-@files_option
+@add_filename_option
 @_selector_option("nodes")
 @_add_output_options
 @_add_global_options
@@ -281,20 +289,26 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     printer = Printer(output, no_headers, sort_by)
     if not files:
         raise click.UsageError("specify a manifest with -f FILE")
-    workloads = [each for name, data in read_files(files) for each in decode_workloads(data, name, MAX_FILE_BYTES)]
+    workloads = [
+        each for name, data in read_manifest_files(files) for each in decode_workloads(data, name, MAX_FILE_BYTES)
+    ]
     if not workloads:
         hint = "specify a Pod, or an object with a pod template such as a Deployment"
         raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)
     listed = [decode_node(each) for each in session.kubectl.list(NODES, labels=selector)]
-    fleet = session.fleet()
-    candidates = [(node, fleet.node(node.name)) for node in listed]
-    fits = [fit_workload(workload, candidates) for workload in workloads]
+    fleet = session.fetch_fleet()
+    candidates = [(node, fleet.get_node(node.name)) for node in listed]
+    fits = [evaluate_workload_fit(workload, candidates) for workload in workloads]
     printer.print(
-        [fit_result(each.workload.name, node, with_workload=len(fits) > 1) for each in fits for node in each.nodes]
+        [
+            build_fit_output(each.workload.name, node, with_workload=len(fits) > 1)
+            for each in fits
+            for node in each.nodes
+        ]
     )
     for each in fits:
-        _print_to_stderr(fit_summary(each))
-    return 0 if all(each.fits for each in fits) else 1
+        _print_to_stderr(format_fit_summary(each))
+    return 0 if all(each.all_replicas_fit for each in fits) else 1
 
 
 def _strip_kind_prefix(names: Sequence[str], *kinds: str) -> tuple[str, ...]:

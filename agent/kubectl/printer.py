@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from agent.errors import BadInputError
-from agent.fleet.output import API_VERSION, NONE, Result, table_lines
+from agent.fleet.output import API_VERSION, NONE, OutputItem, format_table_lines
 from agent.formats.safe_text import visible
 from agent.kubectl.client import KubectlError, run_kubectl
 
@@ -50,7 +50,7 @@ class Printer:
     def is_table(self) -> bool:
         return self.output in ("", "table", "wide") or self.output.startswith(_COLUMNS)
 
-    def print(self, results: Sequence[Result], *, wide_columns: Collection[str] = (), single: bool = False) -> None:
+    def print(self, results: Sequence[OutputItem], *, wide_columns: Collection[str] = (), single: bool = False) -> None:
         """Print the results to standard output.
 
         single: one object was requested by name, so it is not wrapped in a List.
@@ -63,7 +63,7 @@ class Printer:
             results = [results[index] for index in sorted(range(len(results)), key=keys.__getitem__)]
         value = results[0].value if single else _build_list_object(results)
         if self.is_table:
-            text = "".join(f"{line}\n" for line in table_lines(self._build_table_rows(results, wide_columns)))
+            text = "".join(f"{line}\n" for line in format_table_lines(self._build_table_rows(results, wide_columns)))
         elif self.output == "name":
             text = "".join(f"{visible(name)}\n" for name in dict.fromkeys(each.name for each in results) if name)
         elif self.output == "json":
@@ -76,7 +76,9 @@ class Printer:
             text = _render_with_kubectl(value, self.output)
         click.echo(text, nl=False)
 
-    def _build_table_rows(self, results: Sequence[Result], wide_columns: Collection[str]) -> Sequence[Sequence[str]]:
+    def _build_table_rows(
+        self, results: Sequence[OutputItem], wide_columns: Collection[str]
+    ) -> Sequence[Sequence[str]]:
         if not results:
             return []
         if self.output.startswith(_COLUMNS):
@@ -91,11 +93,11 @@ class Printer:
         return rows if self.no_headers else [headers, *rows]
 
 
-def _build_list_object(results: Sequence[Result]) -> Mapping[str, Any]:
+def _build_list_object(results: Sequence[OutputItem]) -> Mapping[str, Any]:
     return {"apiVersion": "v1", "kind": "List", "items": [each.value for each in results]}
 
 
-def _evaluate_jsonpaths(results: Sequence[Result], paths: Sequence[str]) -> list[list[str]]:
+def _evaluate_jsonpaths(results: Sequence[OutputItem], paths: Sequence[str]) -> list[list[str]]:
     """Evaluate JSONPath expressions on each result. As in kubectl, their braces and the leading dot are optional."""
     cells = '{"\\t"}'.join("{." + path.removeprefix("{").removesuffix("}").removeprefix(".") + "}" for path in paths)
     text = _render_with_kubectl(_build_list_object(results), f'jsonpath={{range .items[*]}}{cells}{{"\\n"}}{{end}}')

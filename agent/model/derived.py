@@ -26,7 +26,7 @@ def without(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
     return rest
 
 
-def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
+def find_changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
     """Return the keys that were added, removed or changed. Values are compared by identity."""
     if before is after:
         return []
@@ -37,7 +37,7 @@ def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[
     return changed
 
 
-def changed_span(before: Sequence[object], after: Sequence[object]) -> tuple[slice, slice]:
+def find_changed_slices(before: Sequence[object], after: Sequence[object]) -> tuple[slice, slice]:
     """Return the slices of `before` and `after` that remain after trimming their common prefix and suffix."""
     shorter = min(len(before), len(after))
     head = next(compress(count(), map(is_not, before, after)), shorter)
@@ -45,7 +45,7 @@ def changed_span(before: Sequence[object], after: Sequence[object]) -> tuple[sli
     return slice(head, len(before) - tail), slice(head, len(after) - tail)
 
 
-class Derived(Generic[K, V]):
+class IncrementalCache(Generic[K, V]):
     """A cache of one computed value per key, recomputed only when the key's inputs change.
 
     Only the inputs and results of the last call are cached.
@@ -70,7 +70,7 @@ class Derived(Generic[K, V]):
         if context is not self._context and context != self._context:
             values = {key: compute(key) for key in keys}
         else:
-            stale = [key for pair in zip(self._inputs, inputs, strict=True) for key in changed_keys(*pair)]
+            stale = [key for pair in zip(self._inputs, inputs, strict=True) for key in find_changed_keys(*pair)]
             values = self._values.copy() if stale else self._values
             for key in dict.fromkeys(stale):
                 if key in keys:

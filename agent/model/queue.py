@@ -104,7 +104,7 @@ class Preemptibility(StrEnum):
     UNSET = ""
 
 
-class Constraint(StrEnum):
+class UncheckedConstraint(StrEnum):
     """A scheduling constraint that the scheduler simulation reports but does not check."""
 
     RESOURCE_CLAIMS = "resource claims"

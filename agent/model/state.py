@@ -98,14 +98,14 @@ class Grants:
     memory: MemoryState = field(default_factory=MemoryState)
 
     @property
-    def by_pod(self) -> tuple[Mapping[str, object], ...]:
+    def allocation_maps(self) -> tuple[Mapping[str, object], ...]:
         """The four mappings from pod UID to an allocation: CPUs and memory, at container and pod level."""
         return self.cpu.entries, self.cpu.pod_entries, self.memory.entries, self.memory.pod_entries
 
     @property
     def holders(self) -> tuple[str, ...]:
         """The distinct UIDs of the pods that have an allocation."""
-        return tuple(dict.fromkeys(chain(*self.by_pod)))
+        return tuple(dict.fromkeys(chain(*self.allocation_maps)))
 
 
 class EpochError(BadInputError):

@@ -23,18 +23,18 @@ OPTION_VERSIONS: Mapping[str, tuple[int, int | None]] = {
 _NEWER_OPTIONS = ("numa-allocation-strategy",)  # KEP-6007
 
 
-def minor_of(version: str) -> int | None:
+def parse_minor_version(version: str) -> int | None:
     """Return the minor version, such as 36 for "1.36" or "v1.36.2", or None if the version is invalid."""
     match = _VERSION.fullmatch(version.strip())
     return int(match[1]) if match else None
 
 
-def is_at_least(version: str, minor: int) -> bool:
+def is_version_at_least(version: str, minor: int) -> bool:
     """Return whether `version` is 1.`minor` or later."""
-    return (minor_of(version) or 0) >= minor
+    return (parse_minor_version(version) or 0) >= minor
 
 
-def newer_options(options: Mapping[str, str], version: str) -> list[str]:
+def find_newer_policy_options(options: Mapping[str, str], version: str) -> list[str]:
     """Return the unknown policy options that may belong to a newer Kubernetes version. pinfold ignores these."""
-    is_newer = is_at_least(version, NEWEST_MINOR + 1)
+    is_newer = is_version_at_least(version, NEWEST_MINOR + 1)
     return [name for name in options if name not in OPTION_VERSIONS and (is_newer or name in _NEWER_OPTIONS)]

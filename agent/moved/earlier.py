@@ -11,8 +11,8 @@ from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities
 from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, ResizeState
-from agent.policy.admission.sharing import SharingCause, why_shared
-from agent.policy.cpumanager.assignment import PickOptions, _pick_distributed, _pick_packed
+from agent.policy.admission.sharing import SharingCause, find_sharing_reasons
+from agent.policy.cpumanager.assignment import PickOptions, _select_cpus_across_numa_nodes, _select_packed_cpus
 from agent.policy.managers import Managers
 from agent.policy.pods.requests import SizingOptions
 from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
@@ -24,7 +24,7 @@ from agent.queues.rules.quantities import summed
 from agent.queues.rules.resize_admission import CPUMemory
 from agent.queues.rules.tree import ancestry
 from agent.queues.rules.workloads import Directory
-from agent.queues.scheduler.jobs import Job, Member, _job_pod, jobs_of_members, members_of
+from agent.queues.scheduler.jobs import Job, Member, _build_job_pod, jobs_of_members, members_of
 from agent.queues.scheduler.reclaim_search import ReclaimProposal, candidates, search_reclaim, victim_order
 from agent.queues.scheduler.room import WHOLE, Room
 from agent.queues.scheduler.turns import Work
@@ -153,7 +153,7 @@ def pick_packed(
     distribute_across_cores: bool = False,
     prefer_uncore: bool,
 ) -> int:
-    return _pick_packed(
+    return _select_packed_cpus(
         topology, free, need, PickOptions(False, spread_cores or distribute_across_cores, prefer_uncore)
     )
 
@@ -169,7 +169,7 @@ def pick_distributed(
     min_numa_nodes: int,
 ) -> int:
     options = PickOptions(True, spread_cores or distribute_across_cores, cpu_group_size=group_size)
-    return _pick_distributed(topology, free, need, options, min_numa_nodes)
+    return _select_cpus_across_numa_nodes(topology, free, need, options, min_numa_nodes)
 
 
 def jobs_of(
@@ -187,7 +187,7 @@ def jobs_from(members: Mapping[str, list[PodCharge]], min_members: Mapping[str, 
     """
     found = []
     for name, charges in sorted(members.items()):
-        pods = [_job_pod(Member(charge, WHOLE), None) for charge in charges]
+        pods = [_build_job_pod(Member(charge, WHOLE), None) for charge in charges]
         job = Job(name, charges[0].queue, charges[0].preemptible, min_member=min_members.get(name, 1))
         found.append(job.with_pods(pods))
     return found
@@ -218,5 +218,5 @@ def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str
     """
     if record.unplaced is not None or record.degraded is not None or record.phase is PodPhase.TERMINAL:
         return ""
-    reasons = why_shared(record.pod, managers, (record, grants)).values()
+    reasons = find_sharing_reasons(record.pod, managers, (record, grants)).values()
     return next((str(each) for each in reasons if each.cause is SharingCause.ADMITTED_EARLIER), "")

@@ -20,11 +20,11 @@ from agent.formats.table import POD_MARKS
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient
-from agent.node.cgroups.units import Manager
-from agent.node.machine.processes import host_processes_on_cpus
-from agent.node.other_managers import PINNING_PROGRAMS, other_managers
+from agent.node.cgroups.units import SystemdDetection
+from agent.node.machine.processes import find_host_processes_on_cpus
+from agent.node.other_managers import PINNING_PROGRAMS, find_conflicting_programs
 from agent.own_pod import hint_for_deployment
 
 
@@ -77,7 +77,7 @@ _SERVICES = {  # process name -> severity, how it interferes with pinning, and a
 }
 
 
-def kernel(root: Path) -> Iterator[CheckResult]:
+def check_kernel_version(root: Path) -> Iterator[CheckResult]:
     """Check the version of the running kernel."""
     text = _read_text(root / "proc/sys/kernel/osrelease")
     match = re.match(r"(\d+)\.(\d+)", text)
@@ -97,10 +97,10 @@ def kernel(root: Path) -> Iterator[CheckResult]:
         yield CheckResult("kernel", Severity.OK, text)
 
 
-def cgroups(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
+def check_cgroup_hierarchy(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
     """Check the cgroup hierarchy, its controllers, and the permission to create cgroups."""
     try:
-        hierarchy = detect(mount)
+        hierarchy = detect_hierarchy(mount)
     except AgentError as error:
         yield CheckResult("cgroup", Severity.FAILURE, str(error), error.hint)
         return
@@ -125,7 +125,7 @@ def cgroups(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
     yield CheckResult("delegation", Severity.OK, f"{mount / where}: cgroups can be created")
 
 
-def units(manager: Manager) -> Iterator[CheckResult]:
+def check_systemd_integration(manager: SystemdDetection) -> Iterator[CheckResult]:
     """Check whether cgroup settings are stored in systemd, so that they survive a daemon-reload."""
     if manager.bus is not None:
         text = f"cgroup settings are stored as unit properties in {manager.text}; pinfold exec creates scopes"
@@ -153,7 +153,7 @@ def check_unit_enabled(root: Path) -> Iterator[CheckResult]:
         yield CheckResult("unit", Severity.WARNING, text, "systemctl enable --now pinfold")
 
 
-def runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
+def check_container_runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
     """Check the container runtime's socket.
 
     found: the socket that was detected automatically, if any.
@@ -175,14 +175,14 @@ def runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
         client.close()
 
 
-def services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
+def check_conflicting_services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
     """Check for processes that are known to interfere with CPU pinning.
 
     own: the PIDs of the agent that is being checked.
     """
     seen = {_read_text(path) for path in (root / "proc").glob("[0-9]*/comm")}
     here = [name for name in _SERVICES if name in seen]
-    others = list(other_managers(root / "proc", own))
+    others = list(find_conflicting_programs(root / "proc", own))
     for other in others:
         yield CheckResult("services", Severity.WARNING, str(other), other.hint)
     for name in here:
@@ -193,7 +193,7 @@ def services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
         yield CheckResult("services", Severity.OK, text)
 
 
-def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
+def check_container_enforcement(status: Mapping[str, Any]) -> Iterator[CheckResult]:
     """Check that the kernel enforces the allocations of the running containers.
 
     status: the status of the running agent.
@@ -217,7 +217,7 @@ def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
     yield from found or [CheckResult("containers", Severity.OK, text)]
 
 
-def reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResult]:
+def check_reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResult]:
     """Check that the reserved CPUs are whole physical cores."""
     cores = (CPUSet(mask) for mask in topology.core_masks.values())
     halves = union(core for core in cores if core & reserved) - reserved
@@ -228,7 +228,7 @@ def reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResu
         yield CheckResult("reserved", Severity.OK, f"CPUs {reserved}")
 
 
-def host_processes(
+def check_host_processes(
     mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, others: CPUSet
 ) -> Iterator[CheckResult]:
     """Check for host processes that are allowed to run on exclusive CPUs.
@@ -239,9 +239,9 @@ def host_processes(
     if not exclusive:
         return
     try:
-        hierarchy = detect(mount)
-        owners = {pid for group in groups if hierarchy.exists(group) for pid in hierarchy.processes(group)}
-        found = [process.info["name"] for process in host_processes_on_cpus(exclusive, owners)]
+        hierarchy = detect_hierarchy(mount)
+        owners = {pid for group in groups if hierarchy.exists(group) for pid in hierarchy.list_pids(group)}
+        found = [process.info["name"] for process in find_host_processes_on_cpus(exclusive, owners)]
     except (AgentError, OSError) as error:
         yield CheckResult("strangers", Severity.WARNING, f"cannot list processes: {error}", "run as root")
         return
@@ -266,7 +266,7 @@ def host_processes(
     )
 
 
-def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[CheckResult]:
+def check_system_clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[CheckResult]:
     """Check that the clock is set, has not gone backwards, and uses a fast clock source.
 
     written: the state files, whose modification times must not be in the future.
@@ -307,7 +307,7 @@ def _path_exists(path: Path) -> bool:
         return False
 
 
-def directories(paths: Mapping[str, Path]) -> Iterator[CheckResult]:
+def check_writable_directories(paths: Mapping[str, Path]) -> Iterator[CheckResult]:
     """Check the permissions and free space of the directories that the agent writes to.
 
     paths: configuration key -> directory.

@@ -29,7 +29,7 @@ import psutil
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS
-from agent.node.cgroups.errors import Action, explain
+from agent.node.cgroups.errors import CgroupAction, translate_os_error
 
 # The signals that users and service managers send to terminate, reload or notify a command. Stop signals keep their
 # default effect on both processes.
@@ -225,7 +225,7 @@ def _build_startup_error(joining: int, number: int, directories: Sequence[Path],
         return CommandNotStartedError(command[0], number)
     directory = directories[joining]
     version = 2 if (directory / "cgroup.controllers").exists() else 1
-    return explain(version, Action.ATTACH, directory, OSError(number, os.strerror(number)))
+    return translate_os_error(version, CgroupAction.ATTACH, directory, OSError(number, os.strerror(number)))
 
 
 def _forward_signals_until_exit(pid: int) -> int:

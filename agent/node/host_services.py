@@ -18,7 +18,7 @@ from pathlib import Path, PurePosixPath
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS, CPUSet
-from agent.node.state.files import FileOps, read_up_to, replace_file, sync_directory
+from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
 
 FILE_NAME = "50-pinfold.conf"
 MARK = "# Written by `pinfold host-services --apply`, taken back by `pinfold host-services --remove`."
@@ -103,7 +103,7 @@ class FileChange:
     content: str = ""
 
 
-def plan(
+def plan_drop_in_changes(
     directory: Path, wanted: Mapping[PurePosixPath, str], every_path: Iterable[PurePosixPath], mark: str
 ) -> tuple[FileChange, ...]:
     """Return the changes that install the `wanted` files and remove the other files of `every_path`.
@@ -127,7 +127,7 @@ def plan(
     return tuple(changes)
 
 
-def apply(changes: Iterable[FileChange], files: FileOps | None = None, *, prune: bool = True) -> None:
+def apply_drop_in_changes(changes: Iterable[FileChange], files: FileOps | None = None, *, prune: bool = True) -> None:
     """Apply the changes durably. An interrupted call can be repeated.
 
     prune: also remove directories that become empty.
@@ -147,7 +147,7 @@ def apply(changes: Iterable[FileChange], files: FileOps | None = None, *, prune:
 
 def _read_drop_in(path: Path, mark: str) -> str | None:
     try:
-        text = read_up_to(FileOps(), path, _MAX_BYTES).decode("utf-8", "replace")
+        text = read_first_bytes(FileOps(), path, _MAX_BYTES).decode("utf-8", "replace")
     except FileNotFoundError:
         return None
     except OSError as error:

@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from agent.formats import nri
 from agent.formats.nri import ContainerEvent, Event, MessageKind, MuxConnection, NRIContainer, NRIError, Runtime
 from agent.policy.cgroups.settings import Settings
-from agent.worker import Worker, backoff
+from agent.worker import Worker, backoff_seconds
 
 PLUGIN_NAME, PLUGIN_INDEX = "pinfold", "90"  # a high index, so that pinfold runs after other plugins
 _CHUNK = 256 << 10  # bytes
@@ -43,19 +43,19 @@ class RuntimeNotListeningError(NRIError):
 class Subscriber(Protocol):
     """A receiver of the runtime's NRI events. Its methods are called sequentially from the client's thread."""
 
-    def connected(self, runtime: Runtime) -> Collection[Event]:
+    def on_connected(self, runtime: Runtime) -> Collection[Event]:
         """Handle a successful registration, and return the events to subscribe to."""
 
-    def listed(self, containers: Sequence[NRIContainer]) -> None:
+    def on_containers_listed(self, containers: Sequence[NRIContainer]) -> None:
         """Handle the initial list of existing containers, which precedes all events."""
 
-    def handle(self, event: ContainerEvent) -> Settings | None:
+    def handle_event(self, event: ContainerEvent) -> Settings | None:
         """Handle one event while the runtime waits. Return the settings for a creation or an update, if any.
 
         Raises CreationRejectedError.
         """
 
-    def disconnected(self, error: NRIError) -> None:
+    def on_disconnected(self, error: NRIError) -> None:
         """Handle a lost connection or a failed connection attempt."""
 
 
@@ -69,7 +69,7 @@ class NRIClient:
         self._worker = Worker("nri", self._run, lambda: _shut_down_socket(self._socket))
 
     @property
-    def running(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the client's thread is running."""
         return self._worker.is_alive()
 
@@ -96,14 +96,14 @@ class NRIClient:
                 )
             if self._worker.stopping.is_set():
                 return
-            self._subscriber.disconnected(problem)
+            self._subscriber.on_disconnected(problem)
             if time.monotonic() - began > _STEADY_SECONDS:
                 wait, failures = 0.0, 0
             else:
                 longest = (
                     _ABSENT_WAIT_SECONDS if isinstance(problem, RuntimeNotListeningError) else _LONGEST_WAIT_SECONDS
                 )
-                wait = backoff(failures, longest_seconds=longest, first_seconds=_FIRST_WAIT_SECONDS)
+                wait = backoff_seconds(failures, longest_seconds=longest, first_seconds=_FIRST_WAIT_SECONDS)
                 failures += 1
 
     def _connect_and_serve(self) -> None:
@@ -155,12 +155,12 @@ class _Session:
             raise NRIError(f"unexpected {message.kind.name.lower()} on connection {message.connection}")
         call = nri.read_call(message)
         if call.method == "Configure":
-            events = self._subscriber.connected(nri.read_configure(call.payload))
+            events = self._subscriber.on_connected(nri.read_configure(call.payload))
             return nri.answer(call, nri.subscription(events))
         if call.method == "Synchronize":
             more = self._containers.add(call.payload)
             if not more:
-                self._subscriber.listed(self._containers.containers())
+                self._subscriber.on_containers_listed(self._containers.containers())
                 self._containers, self.listed = nri.ContainerList(), True
             return nri.answer(call, nri.listed(more=more))
         event = nri.read_event(call)
@@ -181,7 +181,7 @@ class _Session:
         An unexpected exception is logged and does not block the container's start.
         """
         try:
-            settings = self._subscriber.handle(event)
+            settings = self._subscriber.handle_event(event)
         except nri.CreationRejectedError:
             raise
         except Exception as error:  # noqa: BLE001

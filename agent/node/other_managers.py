@@ -50,7 +50,7 @@ _SECOND_AGENT = (
 )
 
 
-def other_managers(proc: Path, own: Collection[int] = ()) -> Iterator[ConflictingProgram]:
+def find_conflicting_programs(proc: Path, own: Collection[int] = ()) -> Iterator[ConflictingProgram]:
     """Yield the running programs that conflict with pinfold.
 
     Agents in other PID namespaces belong to other nodes, as with kind, and are ignored.

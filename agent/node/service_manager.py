@@ -23,27 +23,27 @@ class ServiceManager:
     watchdog_seconds: float | None = None
 
     @classmethod
-    def of(cls, environment: Mapping[str, str], pid: int) -> ServiceManager:
+    def from_variables(cls, environment: Mapping[str, str], pid: int) -> ServiceManager:
         """Create an instance from the environment variables. A watchdog meant for another PID is ignored."""
         watchdog = None
         if environment.get("WATCHDOG_USEC", "").isdecimal() and environment.get("WATCHDOG_PID", str(pid)) == str(pid):
             watchdog = int(environment["WATCHDOG_USEC"]) / 1_000_000
         return cls(environment.get("NOTIFY_SOCKET", ""), watchdog)
 
-    def ready(self, status: str) -> None:
+    def notify_ready(self, status: str) -> None:
         self._send(f"READY=1\nSTATUS={_to_single_line(status)}")
 
-    def reloading(self) -> None:
+    def notify_reloading(self) -> None:
         """Notify systemd that a reload has started, with the timestamp that Type=notify-reload requires."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         self._send("STOPPING=1")
 
-    def status(self, status: str) -> None:
+    def notify_status(self, status: str) -> None:
         self._send(f"STATUS={_to_single_line(status)}")
 
-    def alive(self) -> None:
+    def notify_watchdog(self) -> None:
         """Send a watchdog keep-alive."""
         if self.watchdog_seconds is not None:
             self._send("WATCHDOG=1")
@@ -63,7 +63,7 @@ class ServiceManager:
 
 def from_environment() -> ServiceManager:
     """Return the service manager that started this process."""
-    return ServiceManager.of(os.environ, os.getpid())
+    return ServiceManager.from_variables(os.environ, os.getpid())
 
 
 def _to_single_line(text: str) -> str:

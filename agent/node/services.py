@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 
 from agent.errors import BadInputError
 from agent.node.cgroups.systemd import SystemdBus
-from agent.policy.pods.host_workloads import container_engine
+from agent.policy.pods.host_workloads import detect_container_engine
 
 _NAME = re.compile(r"[A-Za-z0-9:_.\\-]+(?:@[A-Za-z0-9:_.@\\-]*)?\.service", re.ASCII)  # systemd.unit(5)
 _MAX_NAME = 255
@@ -21,7 +21,7 @@ class ServiceError(BadInputError):
     """The systemd unit cannot be pinned."""
 
 
-def service_name(text: str) -> str:
+def normalize_service_name(text: str) -> str:
     """Return the full name of a service; as with systemctl, ".service" is optional. Raises ServiceError."""
     if text.endswith(_OTHER_TYPES):
         raise ServiceError(f"{text} is not a service", hint="specify the .service unit that runs the program")
@@ -34,46 +34,46 @@ def service_name(text: str) -> str:
     return name
 
 
-def resolve(bus: SystemdBus, name: str) -> str:
+def resolve_service_alias(bus: SystemdBus, name: str) -> str:
     """Return the primary name of a service, which may be given by an alias. Raises SystemdError."""
-    return str(bus.unit_property(name, "Unit", "Id"))
+    return str(bus.get_unit_property(name, "Unit", "Id"))
 
 
 def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
     """Raise ServiceError if the service does not exist, or has settings that conflict with pinning."""
     quoted = shlex.quote(service)
-    if (state := bus.unit_property(service, "Unit", "LoadState")) == "not-found":
+    if (state := bus.get_unit_property(service, "Unit", "LoadState")) == "not-found":
         hint = "see `systemctl list-unit-files --type=service`; for a Podman or Docker container, add --container"
         raise ServiceError(f"unit {service} not found", hint=hint)
     if state != "loaded":
         raise ServiceError(f"unit {service} is not loaded: {state}", hint=f"see `systemctl status {quoted}`")
-    if bus.unit_property(service, "Unit", "Transient"):
+    if bus.get_unit_property(service, "Unit", "Transient"):
         hint = "run `pinfold pin --container NAME`, and pass the slice that it prints to `systemd-run --slice`"
         raise ServiceError(f"{service} is a transient unit", hint=hint)
-    parts = sorted(each for each in bus.unit_property(service, "Unit", "ConsistsOf") if each.endswith(".service"))
-    if parts and bus.unit_property(service, "Service", "Type") == "oneshot":
+    parts = sorted(each for each in bus.get_unit_property(service, "Unit", "ConsistsOf") if each.endswith(".service"))
+    if parts and bus.get_unit_property(service, "Service", "Type") == "oneshot":
         raise ServiceError(
             f"{service} only groups other services", hint=f"pin these services instead: {', '.join(parts)}"
         )
     for setting in _OWN_PLACEMENT:
-        if any(bus.unit_property(service, "Service", setting)):
+        if any(bus.get_unit_property(service, "Service", setting)):
             hint = f"to reset the setting, add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
             raise ServiceError(f"{service} sets {setting}=, which conflicts with pinning", hint=hint)
-    if (own := slice_of(bus, service)) not in ("system.slice", _default_template_slice(service), wanted_slice):
+    if (own := get_service_slice(bus, service)) not in ("system.slice", _default_template_slice(service), wanted_slice):
         hint = f"to move the service out of its slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
         raise ServiceError(
             f"{service} sets Slice={own}; pinning would move the service out of that slice and bypass the slice's limits",
             hint=hint,
         )
-    for _, arguments, *_ in bus.unit_property(service, "Service", "ExecStart"):
-        if engine := container_engine(arguments):
+    for _, arguments, *_ in bus.get_unit_property(service, "Service", "ExecStart"):
+        if engine := detect_container_engine(arguments):
             hint = "run `pinfold pin --container NAME`, and add the option that it prints to the unit's command"
             raise ServiceError(f"{service} runs {engine}, whose containers run outside the service", hint=hint)
 
 
-def slice_of(bus: SystemdBus, service: str) -> str:
+def get_service_slice(bus: SystemdBus, service: str) -> str:
     """Return the slice in which the service will start next. Raises SystemdError."""
-    return str(bus.unit_property(service, "Service", "Slice"))
+    return str(bus.get_unit_property(service, "Service", "Slice"))
 
 
 def drop_in_path(service: str) -> PurePosixPath:

@@ -37,9 +37,9 @@ def available(
         manager = managers.cpu
         pools = [(grants.cpu.default, managers.min_shared_cpus)]
         if manager.isolated:
-            ordinary, isolated = manager.kinds
+            ordinary, isolated = manager.ordinary_and_isolated_pools
             stay = managers.min_shared_cpus - len(grants.cpu.default - ordinary)
-            pools = [(grants.cpu.default & ordinary, stay), (manager.free(grants.cpu) & isolated, 0)]
+            pools = [(grants.cpu.default & ordinary, stay), (manager.unallocated_cpus(grants.cpu) & isolated, 0)]
         for node in manager.topology.numa_masks:
             found[node]["cpu"] = (
                 0 if paused else max(_max_exclusive_cpus(manager, stay, free, node) for free, stay in pools)

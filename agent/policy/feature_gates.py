@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from agent.errors import BadInputError
-from agent.model.versions import is_at_least
+from agent.model.versions import is_version_at_least
 
 _NAMES: Mapping[str, str] = {
     "pod_level_resources": "PodLevelResources",
@@ -81,7 +81,7 @@ class FeatureGates:
         Raises FeatureGateError if PodLevelResourceManagers is enabled without PodLevelResources (KEP-5526 needs KEP-2837).
         """
         # from 1.37, PodLevelResourceManagers is beta, but still off by default
-        is_later = is_at_least(kubelet_version, 37)
+        is_later = is_version_at_least(kubelet_version, 37)
         alpha = _ALPHA if is_later else _ALPHA | {_MANAGERS}
         beta = _BETA | {_MANAGERS, *_ON_SINCE_1_37} if is_later else _BETA
         stages = {

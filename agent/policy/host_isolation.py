@@ -15,7 +15,7 @@ from itertools import product
 from pathlib import PurePosixPath
 
 from agent.model.cpuset import CPUSet, union
-from agent.policy.cgroups.names import CgroupNameError, Driver, Kubepods
+from agent.policy.cgroups.names import CgroupNameError, Driver, KubepodsCgroup
 from agent.policy.cgroups.systemd_units import exec_slice
 
 DEFAULT_IRQ = "default"
@@ -24,7 +24,7 @@ DEFAULT_IRQ = "default"
 _POD_CGROUP = re.compile(r"kubepods|^k8s\.io$|^(cri-containerd|crio)-[0-9a-f]{64}")
 
 
-class Part(StrEnum):
+class IsolationTarget(StrEnum):
     """Host activity that can be kept off exclusive CPUs. The values are the keys of `enforcement.hostIsolation`."""
 
     SERVICES = "services"
@@ -32,15 +32,17 @@ class Part(StrEnum):
     WORKQUEUES = "workqueues"
 
 
-Key = tuple[Part, str]  # the string is a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
-_DEFAULT_IRQ_KEY: Key = (Part.INTERRUPTS, DEFAULT_IRQ)
+Key = tuple[
+    IsolationTarget, str
+]  # the string is a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
+_DEFAULT_IRQ_KEY: Key = (IsolationTarget.INTERRUPTS, DEFAULT_IRQ)
 
 
 @dataclass(frozen=True, slots=True)
-class Goal:
+class DesiredIsolation:
     """The desired host isolation. The default isolates nothing, which restores every setting."""
 
-    parts: frozenset[Part] = frozenset()
+    parts: frozenset[IsolationTarget] = frozenset()
     exclusive: CPUSet = field(default_factory=CPUSet)
     nodes: Mapping[int, CPUSet] = field(default_factory=dict)  # the online CPUs of each NUMA node
     workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
@@ -48,7 +50,7 @@ class Goal:
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class AffinitySetting:
     """The current CPU affinity of one host cgroup, one IRQ, or the unbound workqueues."""
 
     key: Key
@@ -60,21 +62,21 @@ class Setting:
     exempt: bool = False  # a cgroup of pods: it is never restricted, only restored
 
     def __str__(self) -> str:
-        return describe(self.key) + (f" ({', '.join(self.handlers)})" if self.handlers else "")
+        return describe_setting(self.key) + (f" ({', '.join(self.handlers)})" if self.handlers else "")
 
 
-def describe(key: Key) -> str:
+def describe_setting(key: Key) -> str:
     """Return the name of a setting for use in messages."""
     part, name = key
-    if part is Part.SERVICES:
+    if part is IsolationTarget.SERVICES:
         return f"cgroup {name}"
-    if part is Part.WORKQUEUES:
+    if part is IsolationTarget.WORKQUEUES:
         return "unbound workqueues"
     return "default IRQ affinity" if name == DEFAULT_IRQ else f"IRQ {name}"
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class SavedAffinity:
     """A host setting's original value, and the values that pinfold may have written over it."""
 
     original: CPUSet
@@ -82,10 +84,10 @@ class Saved:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class RestoreRecord:
     """The saved original settings that are needed to restore the host. They are valid for one boot."""
 
-    saved: Mapping[Key, Saved] = field(default_factory=dict)
+    saved: Mapping[Key, SavedAffinity] = field(default_factory=dict)
     # IRQ number -> handler names, recorded while any interrupt setting is saved. An IRQ that is not listed is new.
     irqs: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     # irqbalance's PID -> the CPUs that irqbalance had banned without pinfold
@@ -93,20 +95,20 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Write:
+class AffinityWrite:
     """A new value for a host setting.
 
     restores: whether it is the original value, which does not need to be saved.
     """
 
-    setting: Setting
+    setting: AffinitySetting
     cpus: CPUSet
     restores: bool
 
 
-def plan_writes(
-    record: Record, settings: Sequence[Setting], goal: Goal, unknown: Collection[Key] = ()
-) -> tuple[Record, tuple[Write, ...]]:
+def plan_affinity_writes(
+    record: RestoreRecord, settings: Sequence[AffinitySetting], goal: DesiredIsolation, unknown: Collection[Key] = ()
+) -> tuple[RestoreRecord, tuple[AffinityWrite, ...]]:
     """Plan the affinity writes that keep host activity off the exclusive CPUs.
 
     Returns the record of original values, which must be saved first, and the writes. That record can restore the host even
@@ -115,7 +117,9 @@ def plan_writes(
     unknown: saved settings that could not be read. Their entries are kept; other missing settings no longer exist.
     """
     saved = {key: record.saved[key] for key in unknown if key in record.saved}
-    irqs = {name: record.irqs[name] for part, name in unknown if part is Part.INTERRUPTS and name in record.irqs}
+    irqs = {
+        name: record.irqs[name] for part, name in unknown if part is IsolationTarget.INTERRUPTS and name in record.irqs
+    }
     writes = []
     for setting in settings:
         part, name = setting.key
@@ -123,18 +127,18 @@ def plan_writes(
         if part in goal.parts and not setting.exempt:
             wanted = _remove_exclusive_cpus(setting, original, goal)
         if written := frozenset({setting.cpus, wanted} - {original}):
-            saved[setting.key] = Saved(original, written)
+            saved[setting.key] = SavedAffinity(original, written)
         if wanted != setting.cpus:
-            writes.append(Write(setting, wanted, restores=wanted == original))
-        if part is Part.INTERRUPTS:
+            writes.append(AffinityWrite(setting, wanted, restores=wanted == original))
+        if part is IsolationTarget.INTERRUPTS:
             irqs[name] = setting.handlers or record.irqs.get(name, ())
-    has_interrupts = any(part is Part.INTERRUPTS for part, _ in saved)
-    return Record(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
+    has_interrupts = any(part is IsolationTarget.INTERRUPTS for part, _ in saved)
+    return RestoreRecord(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
 
 
-def _original_affinity(record: Record, setting: Setting) -> CPUSet:
+def _original_affinity(record: RestoreRecord, setting: AffinitySetting) -> CPUSet:
     """Return the value that the setting would have without pinfold."""
-    if setting.key[0] is Part.INTERRUPTS and _is_new_irq(record, setting):
+    if setting.key[0] is IsolationTarget.INTERRUPTS and _is_new_irq(record, setting):
         # The kernel initialized it from pinfold's default, limited to its device's NUMA node (kernel/irq/manage.c).
         default = record.saved.get(_DEFAULT_IRQ_KEY)
         if default is not None and setting.cpus in default.written:
@@ -146,7 +150,7 @@ def _original_affinity(record: Record, setting: Setting) -> CPUSet:
     return entry.original if entry is not None and setting.cpus in entry.written else setting.cpus
 
 
-def _is_new_irq(record: Record, setting: Setting) -> bool:
+def _is_new_irq(record: RestoreRecord, setting: AffinitySetting) -> bool:
     """Return whether this IRQ number is new, or has been reused by another device.
 
     An IRQ has no handler while its device is closed, and a shared IRQ gains and loses handlers.
@@ -155,14 +159,14 @@ def _is_new_irq(record: Record, setting: Setting) -> bool:
     return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
 
 
-def _remove_exclusive_cpus(setting: Setting, original: CPUSet, goal: Goal) -> CPUSet:
+def _remove_exclusive_cpus(setting: AffinitySetting, original: CPUSet, goal: DesiredIsolation) -> CPUSet:
     """Remove the exclusive CPUs from a setting's original affinity. Fall back to the original if no CPU is usable."""
     allowed = original or setting.inherited
     if not allowed & goal.exclusive:
         return original
     free = union(goal.nodes.values()) - goal.exclusive
     rest = free - goal.boot_isolated
-    if setting.key[0] is Part.SERVICES:  # an administrator's AllowedCPUs= is a limit, and is never exceeded
+    if setting.key[0] is IsolationTarget.SERVICES:  # an administrator's AllowedCPUs= is a limit, and is never exceeded
         return allowed & rest or allowed & free or original
     # An x86 CPU has about 200 interrupt vectors, so IRQs are never all moved to the same few CPUs.
     near = union(cpus for cpus in goal.nodes.values() if cpus & allowed)
@@ -176,11 +180,11 @@ def workload_cgroups(parent: PurePosixPath, kubelet_roots: Iterable[str] = ()) -
         found.add(exec_slice(parent))
     for root, driver in product(kubelet_roots, Driver):
         with suppress(CgroupNameError):
-            found.add(Kubepods.below(driver, root).path)
+            found.add(KubepodsCgroup.from_cgroup_root(driver, root).path)
     return frozenset(found)
 
 
-def is_workload(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> bool:
+def is_workload_cgroup(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> bool:
     """Return whether everything in this cgroup belongs to pods."""
     return group in workloads or _POD_CGROUP.search(group.name) is not None
 

@@ -13,7 +13,7 @@ from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.state import PolicyInForce
-from agent.model.versions import is_at_least
+from agent.model.versions import is_version_at_least
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.options import CPUOptionError, StaticOptions
 from agent.policy.cpumanager.static import CPUManager, CPUReservationError
@@ -74,7 +74,7 @@ class Managers:
     config: ManagerConfig = field(default_factory=ManagerConfig)  # the configuration that they were started with
 
     @property
-    def isolated(self) -> CPUSet:
+    def online_isolated_cpus(self) -> CPUSet:
         """The online CPUs that are kept out of the shared pool because they are isolated."""
         return CPUSet() if self.cpu is None else self.cpu.isolated & self.cpu.topology.all
 
@@ -146,7 +146,7 @@ def _start_cpu_manager(machine: Machine, config: ManagerConfig, gates: FeatureGa
         )
     try:
         options = StaticOptions.parse(config.cpu_options, gates)
-        options = replace(options, spread_by_topology=is_at_least(config.kubelet_version, 38))
+        options = replace(options, spread_by_topology=is_version_at_least(config.kubelet_version, 38))
         _check_align_by_socket(machine, config, options)
         return cpu_static.reserve(machine.topology, options, config.reserved_cpus, count, config.isolated_cpus)
     except (CPUOptionError, CPUReservationError) as error:

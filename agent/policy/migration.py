@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Policies(NamedTuple):
+class StaticPolicyFlags(NamedTuple):
     """Whether the CPU manager and the memory manager have their static policy."""
 
     cpu: bool
@@ -21,7 +21,7 @@ class Policies(NamedTuple):
         return f"cpuManagerPolicy: {cpu} and memoryManagerPolicy: {memory}"
 
 
-class Step(Enum):
+class MigrationStep(Enum):
     """The migration step for a kubelet that is down."""
 
     WAIT = auto()  # the kubelet can start without a migration
@@ -30,7 +30,9 @@ class Step(Enum):
     UNSUPPORTED = auto()  # the kubelet cannot start, and its new policies are neither disabled nor equal to pinfold's
 
 
-def decide_migration(written: Policies, configured: Policies, own: Policies) -> Step:
+def decide_migration(
+    written: StaticPolicyFlags, configured: StaticPolicyFlags, own: StaticPolicyFlags
+) -> MigrationStep:
     """Decide whether to import or export the allocations, so that the kubelet can start without moving any container.
 
     written: the policies in its state files.
@@ -38,9 +40,9 @@ def decide_migration(written: Policies, configured: Policies, own: Policies) -> 
     own: pinfold's policies.
     """
     if written == configured:
-        return Step.WAIT
+        return MigrationStep.WAIT
     if not any(configured):
-        return Step.IMPORT
+        return MigrationStep.IMPORT
     # an interrupted export has written some of the files
     is_growing = configured.cpu >= written.cpu and configured.memory >= written.memory
-    return Step.EXPORT if configured == own and is_growing else Step.UNSUPPORTED
+    return MigrationStep.EXPORT if configured == own and is_growing else MigrationStep.UNSUPPORTED

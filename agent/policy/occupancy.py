@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from agent.model.cpuset import CPUSet, NodeMask, union
-from agent.model.derived import Derived, changed_keys
+from agent.model.derived import IncrementalCache, find_changed_keys
 from agent.model.machine import Machine
 from agent.model.occupancy import (
     Amounts,
@@ -38,7 +38,7 @@ from agent.policy.cgroups.intents import has_slice
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.memorymanager.tables import PodMemoryByNUMANode, Split, cut
+from agent.policy.memorymanager.tables import PodNUMAMemoryCache, Split, cut
 from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
@@ -65,7 +65,7 @@ class _PodRequestTotals:
         self._sums: ResourceList = {}
 
     def update(self, pods: Mapping[str, PodOccupancy]) -> ResourceList:
-        changed = changed_keys(self._pods, pods)
+        changed = find_changed_keys(self._pods, pods)
         removed = add(*(self._pods[uid].terms.effective for uid in changed if uid in self._pods))
         sums = {}
         for name, total in add(self._sums, *(pods[uid].terms.effective for uid in changed if uid in pods)).items():
@@ -83,8 +83,8 @@ class OccupancyMaker:
 
     def __init__(self, origin: NodeIdentity) -> None:
         self._origin = origin
-        self._splits = PodMemoryByNUMANode()
-        self._pods: Derived[str, PodOccupancy] = Derived()
+        self._splits = PodNUMAMemoryCache()
+        self._pods: IncrementalCache[str, PodOccupancy] = IncrementalCache()
         self._totals = _PodRequestTotals()
 
     def report(
@@ -109,12 +109,12 @@ class OccupancyMaker:
         hugepages: the hugepages that are actually free, if a shortage can reject a pod.
         """
         gates, machine = managers.gates, managers.machine
-        splits = self._splits.of(state.grants.memory, state.pods)
+        splits = self._splits.bytes_by_pod(state.grants.memory, state.pods)
         pods = self._pods.update(
             lambda uid: _pod_occupancy(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin),
             state.pods,
             splits,
-            *state.grants.by_pod,
+            *state.grants.allocation_maps,
             context=(gates, machine),
         )
         zones = tuple(_build_numa_zones(state, managers, pinning, devices, hugepages))

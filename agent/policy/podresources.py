@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from enum import StrEnum
 
 from agent.model.cpuset import CPUSet
-from agent.model.derived import Derived
+from agent.model.derived import IncrementalCache
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import NOTHING_PASSED, ContainerView, Passed, PassedDevices, PodResourcesView, PodView
 from agent.model.state import Blocks, Grants, MemoryBlock, State
@@ -56,14 +56,16 @@ def podresources_view(
     )
 
 
-class PodResourcesViews:
+class PodResourcesViewBuilder:
     """An incremental builder of the PodResources API view, which reuses the entries of unchanged pods."""
 
     def __init__(self, shape: Shape = Shape.V1_37) -> None:
         self._shape = shape
-        self._pods: Derived[str, tuple[bool, PodView]] = Derived()  # pod UID -> (whether the pod is terminal, its view)
+        self._pods: IncrementalCache[str, tuple[bool, PodView]] = (
+            IncrementalCache()
+        )  # pod UID -> (whether the pod is terminal, its view)
 
-    def of(self, state: State, allocatable_cpus: CPUSet, devices: PassedDevices) -> PodResourcesView:
+    def build_view(self, state: State, allocatable_cpus: CPUSet, devices: PassedDevices) -> PodResourcesView:
         """Return the PodResources view of a state.
 
         devices: the devices passed through from another server.
@@ -76,7 +78,9 @@ class PodResourcesViews:
             return False, _build_pod_view(pod, state.grants, self._shape, devices.of(pod.uid, pod.namespace, pod.name))
 
         asked = dict.fromkeys(devices.uids) if devices.pods else {}
-        views = self._pods.update(build_entry, state.pods, *state.grants.by_pod, asked, context=devices.pods).values()
+        views = self._pods.update(
+            build_entry, state.pods, *state.grants.allocation_maps, asked, context=devices.pods
+        ).values()
         return PodResourcesView(
             pods=tuple([pod for terminal, pod in views if not terminal]),
             ended=tuple([pod for terminal, pod in views if terminal]),

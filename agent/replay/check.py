@@ -61,7 +61,7 @@ _EXACT_KEY_MAPS = frozenset(
 _NESTED_EXACT_KEY_MAPS = frozenset({"cpu_entries", "memory_entries", "entries", "fairShare"})
 
 
-def _cpu_selection_violation(record_input: JSONObject, output: JSONObject) -> str | None:
+def _find_cpu_selection_violation(record_input: JSONObject, output: JSONObject) -> str | None:
     """Return a message if a CPU selection has the wrong size or uses unavailable CPUs. An error result is safe."""
     if output.get("error") is not None:
         return None
@@ -71,7 +71,7 @@ def _cpu_selection_violation(record_input: JSONObject, output: JSONObject) -> st
     return None
 
 
-def _scenario_safety_violation(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
+def _find_scenario_violation(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
     """Return the first safety violation in an admission scenario, or None.
 
     After each op, no CPU may have two owners, terminated pods must have no allocation, and running pods must keep theirs.
@@ -160,7 +160,7 @@ KNOWN: tuple[KnownDifference, ...] = (
 )
 
 
-def _known_difference(record: JSONObject, output: JSONObject) -> KnownDifference | None:
+def _find_known_difference(record: JSONObject, output: JSONObject) -> KnownDifference | None:
     """Return the known difference that explains why the replayed result differs from the recorded one, or None."""
     return next((d for d in KNOWN if record.get("kind") in d.kinds and d.applies(record, output)), None)
 
@@ -193,7 +193,11 @@ def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18")
 
 def _is_known_difference(record: object, line: JSONObject) -> bool:
     output = line.get("output")
-    return isinstance(record, Mapping) and isinstance(output, Mapping) and _known_difference(record, output) is not None
+    return (
+        isinstance(record, Mapping)
+        and isinstance(output, Mapping)
+        and _find_known_difference(record, output) is not None
+    )
 
 
 def _find_difference(record: object, line: JSONObject, profile: str) -> str | None:
@@ -237,12 +241,12 @@ def _without_informational_fields(kind: object, want: Any) -> Any:
 def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
     match record.get("kind"):
         case "take_cpus":
-            return _cpu_selection_violation(record["input"], output)
+            return _find_cpu_selection_violation(record["input"], output)
         case "admission":
             ops = output.get("ops") or []
             if len(ops) != len(record["input"]["ops"]):
                 return f"got {len(ops)} outcomes for {len(record['input']['ops'])} operations"
-            return _scenario_safety_violation(record["input"], ops)
+            return _find_scenario_violation(record["input"], ops)
     return None
 
 
@@ -265,7 +269,7 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
             return difference
     if record["input"].keys() & {"before", "follows"}:
         return None  # the node starts with existing pods, so the ops do not show who may have allocations
-    return _scenario_safety_violation(record["input"], ops)
+    return _find_scenario_violation(record["input"], ops)
 
 
 def _strip_message_details(outcome: Any) -> Any:

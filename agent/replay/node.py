@@ -60,10 +60,10 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
         "cpu_entries": {uid: {c: str(s) for c, s in entry.items()} for uid, entry in grants.cpu.entries.items()},
         "cpu_pod_entries": {uid: str(cpus) for uid, cpus in grants.cpu.pod_entries.items()},
         "memory_entries": {
-            uid: {container: _encode_blocks(blocks) for container, blocks in entry.items()}
+            uid: {container: _encode_memory_blocks(blocks) for container, blocks in entry.items()}
             for uid, entry in grants.memory.entries.items()
         },
-        "memory_pod_entries": {uid: _encode_blocks(blocks) for uid, blocks in grants.memory.pod_entries.items()},
+        "memory_pod_entries": {uid: _encode_memory_blocks(blocks) for uid, blocks in grants.memory.pod_entries.items()},
         "machine_state": {
             str(node): {
                 "assignments": state.assignments,
@@ -78,6 +78,6 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
     }
 
 
-def _encode_blocks(blocks: Blocks) -> list[list[Any]]:
+def _encode_memory_blocks(blocks: Blocks) -> list[list[Any]]:
     """Encode memory blocks as `[type, size, [nodes]]`."""
     return [[block.type, block.size, list(node_ids(block.nodes))] for block in blocks]

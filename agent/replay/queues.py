@@ -34,7 +34,7 @@ def _decode_quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:
     return ResourceQuantities(*(float(record.get(resource) or 0) for resource in RESOURCES))
 
 
-def _queue_share(record: JSONObject) -> QueueShare:
+def _decode_queue_share(record: JSONObject) -> QueueShare:
     """Decode a recorded queue and its per-resource amounts. An absent amount is 0."""
 
     def decode_resource_amounts(key: str) -> ResourceQuantities:
@@ -59,14 +59,14 @@ def _queue_share(record: JSONObject) -> QueueShare:
     )
 
 
-def _queue_shares(records: Iterable[JSONObject]) -> dict[str, QueueShare]:
+def _decode_queue_shares(records: Iterable[JSONObject]) -> dict[str, QueueShare]:
     """Decode recorded queues into a map by name."""
-    return {record["name"]: _queue_share(record) for record in records}
+    return {record["name"]: _decode_queue_share(record) for record in records}
 
 
 def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `fair_share` record. As upstream, queues outside the tree are omitted from the result."""
-    shares = _queue_shares(record_input["queues"])
+    shares = _decode_queue_shares(record_input["queues"])
     tree, _ = build(share.queue for share in shares.values())
     options = QueueOptions(k_value=record_input.get("kValue", 1.0), profile=Profile.parse(context.profile))
     answer = divide_cluster(tree, shares, _decode_quantities(record_input["total"]), options)
@@ -86,7 +86,7 @@ def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]
 
 def _decode_queue_order_operand(record: JSONObject) -> Contender:
     victims = tuple(map(_decode_quantities, record.get("victims") or ()))
-    return Contender(_queue_share(record["queue"]), _decode_quantities(record.get("job")), victims)
+    return Contender(_decode_queue_share(record["queue"]), _decode_quantities(record.get("job")), victims)
 
 
 def _compare_in_both_orders(
@@ -103,7 +103,7 @@ def _compare_in_both_orders(
 
 def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `reclaimable` record with `queuePriorityInQuotaReclaim` disabled and enabled."""
-    shares = _queue_shares(record_input["queues"])
+    shares = _decode_queue_shares(record_input["queues"])
     wanted = record_input["reclaimer"]
     reclaimer = Reclaimer(wanted["queue"], _decode_quantities(wanted["resources"]), wanted["preemptible"])
     victims = [
@@ -144,7 +144,7 @@ def _evaluate_reclaim(
 
 def capacity_policy(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `capacity_policy` record: check a job against its queue's limit and non-preemptible quota."""
-    shares = _queue_shares(record_input["queues"])
+    shares = _decode_queue_shares(record_input["queues"])
     job = record_input["job"]
     tasks = [
         Task(_decode_quantities(task), task.get("gpuMemoryMiB") or 0, task.get("gpuDevices") or 0)

@@ -37,21 +37,21 @@ class ConnectionBudget:
 
     share: Fraction = Fraction(1)
 
-    def allowed(self, usual: int) -> int:
+    def scale_limit(self, usual: int) -> int:
         """Scale a listener's default connection limit, `usual`, to this budget."""
         return max(1, int(usual * self.share))
 
 
 def compute_connection_budget(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
     """Scale all connection limits by one factor to fit the descriptor limit. Raises DescriptorLimitError."""
-    available = descriptors - overhead(listeners)
+    available = descriptors - count_reserved_descriptors(listeners)
     if available < 0:
         raise DescriptorLimitError(
-            f"the limit of {descriptors} open files is too low: at least {overhead(listeners)} are needed"
+            f"the limit of {descriptors} open files is too low: at least {count_reserved_descriptors(listeners)} are needed"
         )
     return ConnectionBudget(Fraction(available, sum(listeners))) if available < sum(listeners) else ConnectionBudget()
 
 
-def overhead(listeners: Sequence[int]) -> int:
+def count_reserved_descriptors(listeners: Sequence[int]) -> int:
     """Return the number of file descriptors that are reserved and not available to clients."""
     return RESERVED + _PER_LISTENER * len(listeners)

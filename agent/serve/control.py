@@ -85,11 +85,11 @@ class ControlServer:
 
         Raises SocketInUseError if another process listens on the path, or SocketPathError if the socket cannot be created.
         """
-        path = os.fspath(self._file.claim())
+        path = os.fspath(self._file.prepare_bind_path())
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.bind(path)
         self._socket.listen(_BACKLOG)
-        self._file.expose()
+        self._file.move_to_final_path()
         self._thread = threading.Thread(target=self._accept, args=(self._socket,), name="control", daemon=True)
         self._thread.start()
 
@@ -106,7 +106,7 @@ class ControlServer:
             for client in self._clients:
                 with contextlib.suppress(OSError):  # the client has already disconnected
                     client.shutdown(socket.SHUT_RD)
-        self._file.release()
+        self._file.remove_if_owned()
 
     def __enter__(self) -> Self:
         self.start()

@@ -115,14 +115,14 @@ def _count_alignment(counters: Counters, boundary: str, *, aligned: bool) -> Non
     counters.add(f"{name}_{'count' if aligned else 'failure_count'}", scope="container", boundary=boundary)
 
 
-class ResizeCounts:
+class ResizeMetrics:
     """The resize metrics, with the start times of the resizes in progress."""
 
     def __init__(self, counters: Counters) -> None:
         self._counters = counters
         self._started: dict[str, float] = {}
 
-    def count(self, decision: Decision, now: float) -> None:
+    def record_decision(self, decision: Decision, now: float) -> None:
         """Update the resize metrics for one decision.
 
         now: monotonic time in seconds.

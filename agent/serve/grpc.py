@@ -54,7 +54,7 @@ def create_limited_server(
     options: additional gRPC channel arguments.
     """
     limits = (
-        ("grpc.max_allowed_incoming_connections", budget.allowed(bounds.connections)),
+        ("grpc.max_allowed_incoming_connections", budget.scale_limit(bounds.connections)),
         ("grpc.max_concurrent_streams", bounds.streams),
         ("grpc.max_receive_message_length", bounds.request_bytes),
     )
@@ -68,7 +68,7 @@ class UnreadResponseLimiter:
         self._max_bytes = most_bytes
         self._bytes = 0
 
-    def take(self, size: int, call: Context) -> bool:
+    def try_reserve(self, size: int, call: Context) -> bool:
         """Reserve `size` bytes for the response to `call`; return False if that would exceed the limit.
 
         The bytes are released when the response is read or the client disconnects.

@@ -10,7 +10,7 @@ from agent.worker import failing_workers
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class HealthCheckResult:
     """The result of one health check."""
 
     ok: bool
@@ -25,16 +25,16 @@ class SourceHealth:
     age_seconds: float | None  # seconds since the last contact; None if there was none
 
 
-Probe = Callable[[], Check]
+Probe = Callable[[], HealthCheckResult]
 
 
-def check_workers() -> Check:
+def check_workers() -> HealthCheckResult:
     """Return a check that fails while any worker thread has not recovered from a crash."""
     failing = "; ".join(failing_workers())
     return (
-        Check(False, f"{failing} (restarted automatically; please report this with the log)")
+        HealthCheckResult(False, f"{failing} (restarted automatically; please report this with the log)")
         if failing
-        else Check(True)
+        else HealthCheckResult(True)
     )
 
 
@@ -48,30 +48,30 @@ class HealthChecks:
         self._lock = threading.Lock()
         self._probes: dict[str, tuple[Probe, bool]] = {}
 
-    def set(self, name: str, check: Check, *, live: bool = False) -> None:
+    def set(self, name: str, check: HealthCheckResult, *, live: bool = False) -> None:
         """Set the result of the check `name`.
 
         live: whether the check also counts for liveness.
         """
-        self.watch(name, lambda: check, live=live)
+        self.register_probe(name, lambda: check, live=live)
 
-    def watch(self, name: str, probe: Probe, *, live: bool = False) -> None:
+    def register_probe(self, name: str, probe: Probe, *, live: bool = False) -> None:
         """Register a `probe` that is called on every health request; it must not block."""
         with self._lock:
             self._probes = {**self._probes, name: (probe, live)}
 
-    def ready(self) -> Mapping[str, Check]:
+    def readiness_results(self) -> Mapping[str, HealthCheckResult]:
         """Return the results of all checks by name, in registration order."""
         return {name: probe() for name, (probe, _) in self._probes.items()}
 
-    def live(self) -> Mapping[str, Check]:
+    def liveness_results(self) -> Mapping[str, HealthCheckResult]:
         """Return the results of the liveness checks by name."""
         return {name: probe() for name, (probe, live) in self._probes.items() if live}
 
     def problems(self) -> tuple[str, ...]:
         """Return the failing checks, each formatted as "check: reason"."""
-        return tuple(f"{name}: {check.reason}" for name, check in self.ready().items() if not check.ok)
+        return tuple(f"{name}: {check.reason}" for name, check in self.readiness_results().items() if not check.ok)
 
     def is_ready(self) -> bool:
         """Return whether every check passes."""
-        return all(check.ok for check in self.ready().values())
+        return all(check.ok for check in self.readiness_results().values())

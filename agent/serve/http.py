@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class HTTPLimits:
     """The size, time and connection limits for the clients of one HTTP server."""
 
     head_bytes: int = 8192  # request line and headers together
@@ -80,7 +80,7 @@ class _Router:
         self,
         routes: Mapping[str, Route],
         posts: Mapping[str, PostRoute | AsyncPostRoute],
-        limits: Limits,
+        limits: HTTPLimits,
         tls: ServerTLS | None,
         open_paths: frozenset[str],
         guard: Guard | None,
@@ -362,7 +362,7 @@ class HTTPServer:
         address: str,
         port: int,
         routes: Mapping[str, Route],
-        limits: Limits | None = None,
+        limits: HTTPLimits | None = None,
         *,
         posts: Mapping[str, PostRoute | AsyncPostRoute] | None = None,
         tls: ServerTLS | None = None,
@@ -376,7 +376,7 @@ class HTTPServer:
         self.port = port
         self._held = held
         self._loop = loop
-        self._site = _Router(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths), guard, public)
+        self._site = _Router(routes, posts or {}, limits or HTTPLimits(), tls, frozenset(open_paths), guard, public)
         self._public = public
         self._limits = self._site.limits
         self._tls = tls
@@ -391,9 +391,9 @@ class HTTPServer:
     def start(self) -> None:
         """Start serving. Raises HTTPAddressError, SocketInUseError or SocketPathError."""
         if self._file is not None:
-            path = self._file.claim()
+            path = self._file.prepare_bind_path()
             self._loop.run(self._listen_on_unix_socket(os.fspath(path)))
-            self._file.expose()
+            self._file.move_to_final_path()
             return
         if self._tls is None and not self._public and not is_loopback(self.address):
             hint = "set http.address to 127.0.0.1 or ::1, and put a TLS proxy in front of it for remote clients"
@@ -410,7 +410,7 @@ class HTTPServer:
     def stop(self) -> None:
         """Close the port and every connection."""
         if self._file is not None:
-            self._file.release()
+            self._file.remove_if_owned()
         self._loop.run(self._close())
 
     async def _listen(self) -> None:
@@ -428,7 +428,7 @@ class HTTPServer:
         for each in sockets:
             each.listen(self._limits.connections)
         self._handshakes = ThreadPoolExecutor(_HANDSHAKE_THREADS, "tls")
-        allowed = self._loop.budget.allowed(self._limits.connections)
+        allowed = self._loop.budget.scale_limit(self._limits.connections)
         self._listener = Listener(sockets, allowed, lambda client: self._serve(client, tls))
 
     async def _close(self) -> None:

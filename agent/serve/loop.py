@@ -40,6 +40,6 @@ class ServingLoop:
         """Run a coroutine on the loop and return its result, re-raising its exception."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
-    def call(self, function: Callable[[], object]) -> None:
+    def call_soon(self, function: Callable[[], object]) -> None:
         """Schedule `function` on the loop without waiting for it."""
         self._loop.call_soon_threadsafe(function)

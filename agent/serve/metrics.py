@@ -22,12 +22,18 @@ from agent.model.cpuset import CPUSet, union
 from agent.model.machine import Machine
 from agent.model.pod import ContainerKind
 from agent.model.state import PodPhase, ResizeState, State
-from agent.policy.cgroups.interference import WHOLE_POD, Amounts, Interference, Level, Reading
-from agent.policy.cgroups.verification import Outcome, Verification
+from agent.policy.cgroups.interference import (
+    WHOLE_POD,
+    InterferenceLevel,
+    InterferenceMeasures,
+    InterferenceReading,
+    NodeInterference,
+)
+from agent.policy.cgroups.verification import EnforcementStatus, NodeVerification
 from agent.serve.health import SourceHealth
 from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.routes import Request, Response, Route
-from agent.serve.series import Counters, Histogram, LabelValues, Series
+from agent.serve.series import Counters, Histogram, LabelValues, MetricDefinition
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -49,10 +55,10 @@ class NodeMetricsInput:
     nri_enabled: bool = False
     nri_connected: bool = False  # the runtime notifies the agent before containers start
     started_unpinned: int = 0  # running exclusive containers that started before their cpuset was applied
-    verification: Verification = field(default_factory=Verification)
+    verification: NodeVerification = field(default_factory=NodeVerification)
     paused: bool = False  # also true while the node is released
     released: bool = False
-    interference: Interference = field(default_factory=Interference)
+    interference: NodeInterference = field(default_factory=NodeInterference)
 
 
 def _kubelet_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
@@ -61,13 +67,15 @@ def _kubelet_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     static = state.policy.cpu_policy == "static"
     held = state.grants.cpu.held
     pool = len(state.grants.cpu.default - state.policy.reserved_cpus) if static else 0
-    yield gauge(
+    yield build_gauge_family(
         "kubelet_cpu_manager_shared_pool_size_millicores",
         "Size of the shared pool in millicores, excluding reserved CPUs.",
         [({}, 1000 * pool)],
     )
-    yield gauge("kubelet_cpu_manager_exclusive_cpu_allocation_count", "Exclusively allocated CPUs.", [({}, len(held))])
-    yield gauge(
+    yield build_gauge_family(
+        "kubelet_cpu_manager_exclusive_cpu_allocation_count", "Exclusively allocated CPUs.", [({}, len(held))]
+    )
+    yield build_gauge_family(
         "kubelet_cpu_manager_allocation_per_numa",
         "Exclusively allocated CPUs per NUMA node.",
         [
@@ -77,7 +85,7 @@ def _kubelet_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         ],
     )
     resizes = Counter(record.resize.state for record in state.pods.values())
-    yield gauge(
+    yield build_gauge_family(
         "kubelet_pod_pending_resizes",
         "Pods with a deferred or infeasible resize.",
         [
@@ -86,7 +94,7 @@ def _kubelet_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         ],
     )
     in_progress = resizes[ResizeState.IN_PROGRESS] + resizes[ResizeState.ERROR]
-    yield gauge(
+    yield build_gauge_family(
         "kubelet_pod_in_progress_resizes", "Pods whose resize is allocated but not yet actuated.", [({}, in_progress)]
     )
 
@@ -97,14 +105,18 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     grants, records = state.grants, state.pods.values()
     phases = Counter(record.phase for record in records)
     held = state.grants.cpu.held
-    yield gauge("pinfold_build_info", "Always 1; the label is the agent's version.", [({"version": __version__}, 1)])
-    yield gauge("pinfold_ready", "1 if all readiness checks pass, otherwise 0.", [({}, int(observed.ready))])
-    yield gauge(
+    yield build_gauge_family(
+        "pinfold_build_info", "Always 1; the label is the agent's version.", [({"version": __version__}, 1)]
+    )
+    yield build_gauge_family(
+        "pinfold_ready", "1 if all readiness checks pass, otherwise 0.", [({}, int(observed.ready))]
+    )
+    yield build_gauge_family(
         "pinfold_state_generation",
         "Generation of the current state, which increases with every change.",
         [({}, state.generation)],
     )
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_pods",
         "Pods admitted to this node, by phase.",
         [({"phase": str(phase)}, phases[phase]) for phase in PodPhase],
@@ -114,38 +126,40 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         ({"mark": "degraded"}, sum(record.degraded is not None for record in records)),
         ({"mark": "misaligned"}, observed.misaligned),
     ]
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_marked_pods",
         "Pods that lack the exclusive resources they requested (unplaced), have lost part of their allocation (degraded), "
         "or are not NUMA-aligned with their devices (misaligned).",
         marked,
     )
-    yield gauge("pinfold_refused_pods", "Pods that are currently rejected.", [({}, observed.refused)])
+    yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, observed.refused)])
     resizes = Counter(record.resize.state for record in records)
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_resizes",
         "Pods with an unfinished resize, by resize state.",
         [({"state": str(each)}, resizes[each]) for each in ResizeState if each is not ResizeState.NONE],
     )
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_mispinned_cgroups",
         "Cgroups that differed from their allocation at the last check.",
         [({}, observed.mispinned)],
     )
-    yield gauge("pinfold_node_service_watchers", "Open watch streams of the node service.", [({}, observed.watchers)])
+    yield build_gauge_family(
+        "pinfold_node_service_watchers", "Open watch streams of the node service.", [({}, observed.watchers)]
+    )
     yield from _source_gauges(observed.sources)
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_nri_enabled", "1 if enforcement.nri is configured, otherwise 0.", [({}, int(observed.nri_enabled))]
     )
     text = "1 if the agent is connected to the runtime through NRI, so that containers wait for their cpuset."
-    yield gauge("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
+    yield build_gauge_family("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
     text = "Running exclusive containers that started before their cpuset was applied."
-    yield gauge("pinfold_containers_started_unpinned", text, [({}, observed.started_unpinned)])
-    counts = observed.verification.counts(observed.state)
-    yield gauge(
+    yield build_gauge_family("pinfold_containers_started_unpinned", text, [({}, observed.started_unpinned)])
+    counts = observed.verification.count_by_outcome(observed.state)
+    yield build_gauge_family(
         "pinfold_containers",
         "Running containers, by whether the kernel enforces their allocation.",
-        [({"enforcement": each.name.lower()}, counts[each]) for each in Outcome],
+        [({"enforcement": each.name.lower()}, counts[each]) for each in EnforcementStatus],
     )
     reasons = {
         "no_backend": bool(observed.verification.disabled),
@@ -153,36 +167,38 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         "released": observed.released,
     }
     text = "1 if the node pins no containers (no_backend, released) or no new pods (paused)."
-    yield gauge("pinfold_not_enforced", text, [({"reason": name}, int(on)) for name, on in reasons.items()])
+    yield build_gauge_family(
+        "pinfold_not_enforced", text, [({"reason": name}, int(on)) for name, on in reasons.items()]
+    )
     levels = {
         ("cpu", "container"): sum(map(len, grants.cpu.entries.values())),
         ("cpu", "pod"): len(grants.cpu.pod_entries),
         ("memory", "container"): sum(map(len, grants.memory.entries.values())),
         ("memory", "pod"): len(grants.memory.pod_entries),
     }
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_grants",
         "Current allocations, by resource and level (container or pod).",
         [({"resource_name": resource, "level": level}, count) for (resource, level), count in levels.items()],
     )
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_numa_cpus",
         "Online CPUs per NUMA node, by state: held (exclusively allocated), reserved or free.",
         _numa_cpu_samples(observed, held),
     )
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_numa_memory_bytes",
         "Memory and hugepages per NUMA node under the Static memory policy, by state: held (allocated), free or system_reserved.",
         _numa_memory_samples(state),
     )
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_bubble_idle_cpus",
         "CPUs of pod-level allocations that no container of the pod can use.",
         [({}, _count_idle_pod_level_cpus(state))],
     )
     leaked = observed.machine.topology.all - grants.cpu.default - held - state.policy.reserved_cpus
     leaks = len(leaked - observed.machine.isolated) if state.policy.cpu_policy == "static" else 0
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_leaked_cpus",
         "CPUs that are not shared, reserved or allocated. Any value above 0 indicates a bug.",
         [({}, leaks)],
@@ -198,39 +214,43 @@ _INTERFERENCE_HELP = {
 
 def _interference_metrics(observed: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:
     """Yield the interference metrics of running containers and pods with exclusive CPUs. Unknown values are omitted."""
-    owners: dict[tuple[tuple[str, str], ...], Reading] = {}  # keyed by label set, which must be unique
+    owners: dict[tuple[tuple[str, str], ...], InterferenceReading] = {}  # keyed by label set, which must be unique
     if not observed.released:
-        for pod, name, reading in observed.interference.readings(observed.state, observed.verification):
+        for pod, name, reading in observed.interference.iter_readings(observed.state, observed.verification):
             labels = {"cpus": str(reading.cpus), "level": "pod" if name == WHOLE_POD else "container"}
             if pod_names:  # Prometheus uses `namespace`, `pod` and `container` for the agent's own pod
                 labels |= {"pod_namespace": pod.namespace, "pod_name": pod.name, "container_name": name}
             owners[tuple(labels.items())] = reading
-    for index, measure in enumerate(Amounts._fields):
+    for index, measure in enumerate(InterferenceMeasures._fields):
         totals = [(dict(key), total) for key, each in owners.items() if (total := each.totals[index]) is not None]
-        yield counter(f"pinfold_interference_{measure}_seconds_total", _INTERFERENCE_HELP[measure], totals)
+        yield build_counter_family(f"pinfold_interference_{measure}_seconds_total", _INTERFERENCE_HELP[measure], totals)
     levels = {key: each.level for key, each in owners.items()}
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_interference_disturbed",
         "1 if interference on the exclusive CPUs reached a threshold in the last minute; absent if unknown.",
-        [(dict(key), int(each is Level.DISTURBED)) for key, each in levels.items() if each is not Level.UNKNOWN],
+        [
+            (dict(key), int(each is InterferenceLevel.DISTURBED))
+            for key, each in levels.items()
+            if each is not InterferenceLevel.UNKNOWN
+        ],
     )
     counts = Counter(levels.values())
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_interference_owners",
         "Running containers and pods with exclusive CPUs, by interference level in the last minute.",
-        [({"state": str(each)}, counts[each]) for each in Level],
+        [({"state": str(each)}, counts[each]) for each in InterferenceLevel],
     )
 
 
 def _source_gauges(sources: Mapping[str, SourceHealth]) -> Iterator[Metric]:
     readable = [({"source": name}, int(each.readable)) for name, each in sources.items()]
     ages = [({"source": name}, each.age_seconds) for name, each in sources.items() if each.age_seconds is not None]
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_source_readable",
         "1 if a pod source or the upstream PodResources server is readable, otherwise 0.",
         readable,
     )
-    yield gauge(
+    yield build_gauge_family(
         "pinfold_source_age_seconds",
         "Time since a pod source or the upstream PodResources server last responded.",
         ages,
@@ -264,7 +284,7 @@ def _count_idle_pod_level_cpus(state: State) -> int:
     return len(idle)
 
 
-def gauge(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
+def build_gauge_family(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
     """Build a gauge family from (labels, value) pairs."""
     family = GaugeMetricFamily(name, text)
     for labels, value in samples:
@@ -321,7 +341,7 @@ def _podresources_calls_counter(calls: Mapping[PodResourcesCallLabels, int]) -> 
         )
         for kind, count in calls.items()
     ]
-    return counter(
+    return build_counter_family(
         "pinfold_podresources_calls_total",
         "PodResources calls, by client group, API version, method and gRPC status code.",
         samples,
@@ -341,7 +361,7 @@ def _kubelet_podresources_counters(calls: Mapping[PodResourcesCallLabels, int]) 
 
     name = "kubelet_pod_resources_endpoint_requests_total"
     by_version = [({"server_api_version": version}, count_calls(version)) for version in ("v1", "v1alpha1")]
-    yield counter(name, "PodResources requests, by API version.", by_version)
+    yield build_counter_family(name, "PodResources requests, by API version.", by_version)
     suffixes = {"List": "list", "Get": "get", "GetAllocatableResources": "get_allocatable"}
     for method, suffix in suffixes.items():
         for what, count in (
@@ -349,23 +369,27 @@ def _kubelet_podresources_counters(calls: Mapping[PodResourcesCallLabels, int]) 
             ("errors", count_calls("v1", method, errors=True)),
         ):
             name = f"kubelet_pod_resources_endpoint_{what}_{suffix}"
-            yield counter(name, f"Number of PodResources {method} {what}.", [({"server_api_version": "v1"}, count)])
+            yield build_counter_family(
+                name, f"Number of PodResources {method} {what}.", [({"server_api_version": "v1"}, count)]
+            )
 
 
 def counter_families(counters: Counters) -> Iterator[Metric]:
     """Yield the metric families of all counters and histograms."""
     for series, values in counters.totals():
         for name in filter(None, (series.name, series.alias)):
-            yield counter(name, series.help, [(_zip_labels(series, key), count) for key, count in values.items()])
+            yield build_counter_family(
+                name, series.help, [(_zip_labels(series, key), count) for key, count in values.items()]
+            )
     for series, histograms in counters.histograms():
         yield _build_histogram_family(series, histograms)
 
 
-def _zip_labels(series: Series, values: LabelValues) -> Labels:
+def _zip_labels(series: MetricDefinition, values: LabelValues) -> Labels:
     return dict(zip(series.labels, values, strict=True))
 
 
-def _build_histogram_family(series: Series, values: Mapping[LabelValues, Histogram]) -> Metric:
+def _build_histogram_family(series: MetricDefinition, values: Mapping[LabelValues, Histogram]) -> Metric:
     family = HistogramMetricFamily(series.name, series.help, labels=list(series.labels))
     bounds = [f"{bound:g}" for bound in series.buckets] + ["+Inf"]
     for key, histogram in values.items():
@@ -377,7 +401,7 @@ def _build_histogram_family(series: Series, values: Mapping[LabelValues, Histogr
     return family
 
 
-def counter(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
+def build_counter_family(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
     """Build a counter family with exactly this name; prometheus-client's own class would append `_total`."""
     family = Metric(name, text, "counter")
     for labels, value in samples:
@@ -389,12 +413,12 @@ def metrics_route(collector: Collector) -> Route:
     """Return a route that serves the collector's metrics in the Prometheus text format 0.0.4."""
 
     def serve_metrics(_: Request) -> Response:
-        return Response(write_metrics(collector.collect()), CONTENT_TYPE)
+        return Response(format_metrics(collector.collect()), CONTENT_TYPE)
 
     return serve_metrics
 
 
-def write_metrics(families: Iterable[Metric]) -> str:
+def format_metrics(families: Iterable[Metric]) -> str:
     """Format metric families in the Prometheus text format, without changing their names.
 
     prometheus-client's own writer appends `_total` to every counter, but several of the kubelet's counters lack that suffix.

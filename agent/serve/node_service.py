@@ -123,7 +123,7 @@ class NodeFeed:
         changes.append(change)
 
     @property
-    def number(self) -> int:
+    def sequence_number(self) -> int:
         """The sequence number of the newest change."""
         self._build_pending_event()
         return self._number
@@ -137,9 +137,9 @@ class NodeFeed:
     def full_state(self) -> v1.State:
         """Return the full state of the newest view."""
         self._build_pending_event()
-        if self._whole is None or self._whole[0] != self.number:
+        if self._whole is None or self._whole[0] != self.sequence_number:
             pods = [cached.message for cached in self._pods.values()]
-            self._whole = (self.number, v1.State(position=self._position, node=self._node, pods=pods))
+            self._whole = (self.sequence_number, v1.State(position=self._position, node=self._node, pods=pods))
         return self._whole[1]
 
     def state_without_pods(self) -> v1.State:
@@ -147,12 +147,12 @@ class NodeFeed:
         self._build_pending_event()
         return v1.State(position=self._position, node=self._node)
 
-    def find(self, position: tuple[str, int]) -> int | None:
+    def find_sequence_number(self, position: tuple[str, int]) -> int | None:
         """Return the sequence number at which a watch resumes from `position`; None if that position is not in the buffer."""
         self._build_pending_event()
         return next((change.number for change in self._changes if change.position == position), None)
 
-    def after(self, number: int) -> _RetainedChange | None:
+    def next_change_after(self, number: int) -> _RetainedChange | None:
         """Return the change after sequence number `number`; None if that change was dropped from the buffer.
 
         `number` must be lower than the newest sequence number.
@@ -161,9 +161,9 @@ class NodeFeed:
         first = self._changes[0].number
         return self._changes[number + 1 - first] if number + 1 >= first else None
 
-    async def wait(self, number: int, seconds: float) -> bool:
+    async def wait_for_change(self, number: int, seconds: float) -> bool:
         """Wait up to `seconds` for a change after `number`; return whether there is one."""
-        if self.number > number:
+        if self.sequence_number > number:
             return True
         try:
             async with asyncio.timeout(seconds):
@@ -182,7 +182,7 @@ def _build_pod_messages(view: NodeView, known: Mapping[str, _CachedPod]) -> dict
     pods: dict[str, _CachedPod] = {}
     state, gates = view.state, view.managers.gates
     for uid, record in state.pods.items():
-        misaligned_devices, verdicts = view.misaligned.get(uid), view.verification.of_pod(record.pod)
+        misaligned_devices, verdicts = view.misaligned.get(uid), view.verification.verdicts_for_pod(record.pod)
         sources = (*_pod_message_inputs(uid, record, state.grants), gates, misaligned_devices, verdicts)
         cached = known.get(uid)
         if cached is None or cached.sources != sources:
@@ -219,15 +219,15 @@ class OccupancyFeed:
         self._last_view: NodeView | None = None
         self._text: tuple[Occupancy, str] | None = None
 
-    def of(self, view: NodeView) -> Occupancy:
+    def get_report(self, view: NodeView) -> Occupancy:
         """Return the occupancy report for a view, building it only if its inputs have changed."""
         before = self._last_view
-        if before is None or before.report_stamp != view.report_stamp or not view.same_report_as(before):
-            self._reports.append(view.report(self._maker, self._now()))
+        if before is None or before.report_stamp != view.report_stamp or not view.has_same_report_as(before):
+            self._reports.append(view.build_report(self._maker, self._now()))
             self._last_view = view
         return self._reports[-1]
 
-    def find(self, position: v1.Position) -> Occupancy | None:
+    def find_report(self, position: v1.Position) -> Occupancy | None:
         """Return the report at `position`; None if it is no longer retained."""
         wanted = position.epoch, position.generation
         return next((each for each in self._reports if (str(each.epoch), each.generation) == wanted), None)
@@ -300,7 +300,7 @@ class NodeService:
         self._waiting = 0
 
     @property
-    def watchers(self) -> int:
+    def watcher_count(self) -> int:
         """The number of connected watchers."""
         return self._watchers
 
@@ -314,7 +314,7 @@ class NodeService:
         self._loop.run(self._start())
         if not self._is_subscribed:
             self._is_subscribed = True
-            self._snapshots.listen(lambda view: self._loop.call(lambda: self._on_new_view(view)))
+            self._snapshots.add_listener(lambda view: self._loop.call_soon(lambda: self._on_new_view(view)))
 
     def stop(self) -> None:
         """Remove the socket file, close all streams and stop the server."""
@@ -322,7 +322,7 @@ class NodeService:
 
     async def _start(self) -> None:
         self._on_new_view(self._snapshots.read()[1])
-        path = self._file.claim()
+        path = self._file.prepare_bind_path()
         server = create_limited_server(BOUNDS, self._loop.budget)
         server.add_generic_rpc_handlers((self._build_rpc_handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
@@ -336,10 +336,10 @@ class NodeService:
             ) from error
         self._server = server
         await server.start()
-        self._file.expose()
+        self._file.move_to_final_path()
 
     async def _stop(self) -> None:
-        self._file.release()
+        self._file.remove_if_owned()
         if self._server is not None:
             await self._server.stop(_STOP_SECONDS)
             self._server = None
@@ -388,26 +388,26 @@ class NodeService:
         feed = self._feed
         beat = min(request.beat_seconds or _HEARTBEAT_SECONDS, _MAX_BEAT_SECONDS)
         resume = (request.resume.epoch, request.resume.generation)
-        at = feed.find(resume) if request.HasField("resume") else None
+        at = feed.find_sequence_number(resume) if request.HasField("resume") else None
         if at is None:
-            at = feed.number
+            at = feed.sequence_number
             yield _encode_full_state_event(feed, 0)
-        elif feed.number == at:
+        elif feed.sequence_number == at:
             yield v1.WatchEvent(kind=v1.WatchEvent.CHANGE, state=feed.state_without_pods()).SerializeToString()
         while True:
-            if not await feed.wait(at, beat):
+            if not await feed.wait_for_change(at, beat):
                 position = v1.Position(epoch=feed.position[0], generation=feed.position[1])
                 yield v1.WatchEvent(kind=v1.WatchEvent.BEAT, state=v1.State(position=position)).SerializeToString()
-            elif (change := feed.after(at)) is not None:
+            elif (change := feed.next_change_after(at)) is not None:
                 at = change.number
                 yield change.event
             else:
-                lost, at = feed.number - at, feed.number
+                lost, at = feed.sequence_number - at, feed.sequence_number
                 yield _encode_full_state_event(feed, lost)
 
     async def _handle_get_occupancy(self, data: bytes, context: Context) -> bytes:
         await _decode_request(v1.GetOccupancyRequest, data, context)
-        report = self._occupancy.of(self._snapshots.read()[1])
+        report = self._occupancy.get_report(self._snapshots.read()[1])
         text = self._occupancy.full_state(report)
         return await self._serialize_response(
             v1.GetOccupancyResponse(position=_report_position(report), report_json=text), context
@@ -420,22 +420,22 @@ class NodeService:
     async def _iter_occupancy_events(self, request: v1.WatchOccupancyRequest) -> AsyncIterator[bytes]:
         feed, reports = self._feed, self._occupancy
         beat = min(request.beat_seconds or _HEARTBEAT_SECONDS, _MAX_BEAT_SECONDS)
-        at = feed.number
-        report = reports.of(self._snapshots.read()[1])
-        sent = reports.find(request.resume) if request.HasField("resume") else None
+        at = feed.sequence_number
+        report = reports.get_report(self._snapshots.read()[1])
+        sent = reports.find_report(request.resume) if request.HasField("resume") else None
         if sent is None:
             kind, sent = v1.OccupancyEvent.WHOLE, report
             text = reports.full_state(report)
             yield v1.OccupancyEvent(kind=kind, position=_report_position(report), report_json=text).SerializeToString()
         while True:
-            report = reports.of(self._snapshots.read()[1])
+            report = reports.get_report(self._snapshots.read()[1])
             if report is not sent:
                 yield _build_change_event(sent, report).SerializeToString()
                 sent = report
-            elif not await feed.wait(at, beat):
+            elif not await feed.wait_for_change(at, beat):
                 kind = v1.OccupancyEvent.BEAT
                 yield v1.OccupancyEvent(kind=kind, position=_report_position(sent)).SerializeToString()
-            at = feed.number
+            at = feed.sequence_number
 
     async def _handle_explain(self, data: bytes, context: Context) -> bytes:
         request = await _decode_request(v1.ExplainRequest, data, context)
@@ -460,7 +460,7 @@ class NodeService:
     async def _serialize_response(self, message: Message, context: Context) -> bytes:
         """Serialize a response. Aborts the call if too many unread responses are pending."""
         response = message.SerializeToString()
-        if not self._unread.take(len(response), context):
+        if not self._unread.try_reserve(len(response), context):
             del message, response  # otherwise the error's traceback retains both until the client disconnects
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
         return response

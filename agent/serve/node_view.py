@@ -14,8 +14,8 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import Epoch, PodProblem, State
 from agent.policy.admission.node_fit import NodeCapacity
-from agent.policy.cgroups.interference import Interference
-from agent.policy.cgroups.verification import Verification
+from agent.policy.cgroups.interference import NodeInterference
+from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.occupancy import OccupancyMaker
@@ -42,9 +42,9 @@ class NodeView:
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned
-    verification: Verification = field(default_factory=Verification)
+    verification: NodeVerification = field(default_factory=NodeVerification)
 
-    def status(self, *, pods: bool = True, interference: Interference | None = None) -> dict[str, Any]:
+    def status(self, *, pods: bool = True, interference: NodeInterference | None = None) -> dict[str, Any]:
         """Return the view in the format of `pinfold status -o json`.
 
         pods: whether to include the pods.
@@ -61,16 +61,18 @@ class NodeView:
             misaligned=self.misaligned,
             late_starts=self.late_starts,
             verification=self.verification,
-            interference=interference or Interference(),
+            interference=interference or NodeInterference(),
         )
         return {**status, "drift": list(self.drift)}
 
     def explain(self, pod: Pod) -> Explanation:
         """Explain the decision for an admitted or rejected pod."""
-        notes = self.verification.notes(pod, paused=self.paused, released=self.released)
+        notes = self.verification.enforcement_notes(pod, paused=self.paused, released=self.released)
         return explain(self.managers, self.capacity, self.state, pod, self.devices, enforcement=notes)
 
-    def report(self, maker: OccupancyMaker, now_seconds: float, bound: tuple[BoundPod, ...] | None = None) -> Occupancy:
+    def build_report(
+        self, maker: OccupancyMaker, now_seconds: float, bound: tuple[BoundPod, ...] | None = None
+    ) -> Occupancy:
         """Build the occupancy report of this view."""
         report = maker.report(
             self.state,
@@ -85,7 +87,7 @@ class NodeView:
         epoch, generation = self.report_stamp or self.state.stamp
         return replace(report, epoch=epoch, generation=generation)
 
-    def same_report_as(self, other: NodeView) -> bool:
+    def has_same_report_as(self, other: NodeView) -> bool:
         """Return whether both views would produce the same occupancy report, apart from its epoch and generation."""
         return (
             self.state is other.state
@@ -95,10 +97,10 @@ class NodeView:
             and (self.pinning, self.hugepages) == (other.pinning, other.hugepages)
         )
 
-    def same_as(self, other: NodeView) -> bool:
+    def is_same_as(self, other: NodeView) -> bool:
         """Return whether two views are equal. Large values are compared by identity."""
         return (
-            self.same_report_as(other)
+            self.has_same_report_as(other)
             and (self.refused is other.refused or self.refused == other.refused)
             and (self.misaligned, self.late_starts) == (other.misaligned, other.late_starts)
             and (self.released, self.mispinned) == (other.released, other.mispinned)
@@ -128,7 +130,7 @@ class NodeSnapshots:
     def publish(self, view: NodeView) -> None:
         """Store a view and notify the listeners, unless it equals the previous one."""
         with self._lock:
-            if self._view is not None and view.same_as(self._view):
+            if self._view is not None and view.is_same_as(self._view):
                 return
             self._view = view
             self._number += 1
@@ -143,7 +145,7 @@ class NodeSnapshots:
                 raise LookupError("no view has been published yet")
             return self._number, self._view
 
-    def listen(self, listener: Callable[[NodeView], None]) -> None:
+    def add_listener(self, listener: Callable[[NodeView], None]) -> None:
         """Register a listener for new views. It is called in the publisher's thread and must not block."""
         with self._lock:
             self._listeners.append(listener)

@@ -46,7 +46,7 @@ class TokenBucket:
         self._tokens = float(limit.burst)
         self._filled_at = clock()
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Consume a token if one is available; return whether the call is allowed."""
         now = self._clock()
         self._tokens = min(self._limit.burst, self._tokens + (now - self._filled_at) * self._limit.per_second)
@@ -103,7 +103,7 @@ class _CallRejectedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Method:
+class RPCMethod:
     """One RPC method of the PodResources API."""
 
     api_version: str
@@ -123,10 +123,10 @@ def _get_pod_response(answers: Answers, request: Message) -> bytes:
 
 
 METHODS = (
-    Method("v1", "List", v1.ListPodResourcesRequest, lambda answers, _: answers.list),
-    Method("v1", "GetAllocatableResources", v1.AllocatableResourcesRequest, lambda answers, _: answers.allocatable),
-    Method("v1", "Get", v1.GetPodResourcesRequest, _get_pod_response),
-    Method("v1alpha1", "List", v1alpha1.ListPodResourcesRequest, lambda answers, _: answers.list_v1alpha1),
+    RPCMethod("v1", "List", v1.ListPodResourcesRequest, lambda answers, _: answers.list),
+    RPCMethod("v1", "GetAllocatableResources", v1.AllocatableResourcesRequest, lambda answers, _: answers.allocatable),
+    RPCMethod("v1", "Get", v1.GetPodResourcesRequest, _get_pod_response),
+    RPCMethod("v1alpha1", "List", v1alpha1.ListPodResourcesRequest, lambda answers, _: answers.list_v1alpha1),
 )
 
 
@@ -165,7 +165,7 @@ class PodResourcesServer:
         for serving in self._servers:
             self._loop.run(serving.stop())
 
-    def calls(self) -> Mapping[PodResourcesCallLabels, int]:
+    def call_counts(self) -> Mapping[PodResourcesCallLabels, int]:
         """Return the number of calls since startup, by client group, API version, method and status code.
 
         The OK count of every method is always present, even if it is zero.
@@ -193,7 +193,7 @@ class _EndpointServer:
         return self._file.is_lost
 
     async def start(self, budget: ConnectionBudget) -> None:
-        path = self._file.claim()
+        path = self._file.prepare_bind_path()
         server = create_limited_server(BOUNDS, budget, _OPTIONS)
         server.add_generic_rpc_handlers(tuple(self._build_services()))
         try:
@@ -204,10 +204,10 @@ class _EndpointServer:
             ) from error
         self._server = server
         await server.start()
-        self._file.expose()
+        self._file.move_to_final_path()
 
     async def stop(self) -> None:
-        self._file.release()
+        self._file.remove_if_owned()
         if self._server is not None:
             await self._server.stop(_STOP_SECONDS)
             self._server = None
@@ -220,7 +220,7 @@ class _EndpointServer:
             handlers[method.name] = grpc.unary_unary_rpc_method_handler(self._build_method_handler(method))
         return [grpc.method_handlers_generic_handler(service, handlers) for service, handlers in services.items()]
 
-    def _build_method_handler(self, method: Method) -> _Handler:
+    def _build_method_handler(self, method: RPCMethod) -> _Handler:
         ok = self._call_labels(method, grpc.StatusCode.OK)
 
         async def handle(request: bytes, context: _Context) -> bytes:
@@ -234,8 +234,8 @@ class _EndpointServer:
 
         return handle
 
-    def _respond(self, method: Method, request: bytes, context: _Context) -> bytes:
-        if self._bucket is not None and not self._bucket.take():
+    def _respond(self, method: RPCMethod, request: bytes, context: _Context) -> bytes:
+        if self._bucket is not None and not self._bucket.try_acquire():
             raise _CallRejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, RATE_LIMITED)
         try:
             message = method.request.FromString(request)
@@ -243,9 +243,9 @@ class _EndpointServer:
             text = f"grpc: error unmarshalling request: {error}"
             raise _CallRejectedError(grpc.StatusCode.INTERNAL, text) from error
         response = method.response(self._responses(), message)
-        if not self._unread.take(len(response), context):
+        if not self._unread.try_reserve(len(response), context):
             raise _CallRejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
         return response
 
-    def _call_labels(self, method: Method, code: grpc.StatusCode) -> PodResourcesCallLabels:
+    def _call_labels(self, method: RPCMethod, code: grpc.StatusCode) -> PodResourcesCallLabels:
         return PodResourcesCallLabels(self._endpoint.client_group, method.api_version, method.name, code.name)

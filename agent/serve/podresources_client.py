@@ -84,7 +84,7 @@ def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Po
             raise _convert_rpc_error(path, error) from error
 
 
-def cpu_set(ids: Iterable[int]) -> CPUSet:
+def parse_cpu_ids(ids: Iterable[int]) -> CPUSet:
     """Convert CPU IDs to a CPUSet. Raises PodResourcesCallError if an ID is out of range."""
     found = list(ids)
     if any(not 0 <= cpu < MAX_CPUS for cpu in found):
@@ -96,10 +96,10 @@ def cpu_set(ids: Iterable[int]) -> CPUSet:
 
 def memory_numa_nodes(memory: v1.ContainerMemory) -> CPUSet:
     """Return the NUMA nodes of a memory entry, as a set that prints in cpuset list format. Raises PodResourcesCallError."""
-    return CPUSet(node_mask(cpu_set(node.ID for node in memory.topology.nodes)))
+    return CPUSet(node_mask(parse_cpu_ids(node.ID for node in memory.topology.nodes)))
 
 
-def why_no_cpus(
+def explain_missing_cpus(
     pod: v1.PodResources, container: v1.ContainerResources, allocatable: v1.AllocatableResourcesResponse
 ) -> str:
     """Explain why a container has no CPUs in the response; empty if it has some."""
@@ -115,7 +115,7 @@ def why_no_cpus(
     )
 
 
-def why_no_memory(
+def explain_missing_memory(
     pod: v1.PodResources, container: v1.ContainerResources, allocatable: v1.AllocatableResourcesResponse
 ) -> str:
     """Explain why a container has no memory blocks in the response; empty if it has some."""

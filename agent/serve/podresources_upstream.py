@@ -49,7 +49,7 @@ class UpstreamAccess:
     timeout_seconds: float = 2.0
 
 
-class Upstream:
+class UpstreamPoller:
     """Polls the upstream PodResources server between `start` and `stop`.
 
     The server is polled immediately when the set of pods changes. Further polls follow after 1 s, 2 s, 4 s and so on, up to
@@ -94,9 +94,9 @@ class Upstream:
         """Stop polling."""
         self._loop.run(self._cancel_task())
 
-    def poll(self) -> None:
+    def request_poll(self) -> None:
         """Request an immediate poll, because the set of pods has changed."""
-        self._loop.call(self._due.set)
+        self._loop.call_soon(self._due.set)
 
     def devices(self) -> PassedDevices:
         """Return the devices from the last response."""
@@ -185,7 +185,7 @@ class Upstream:
         self._last_response_at, self._is_unreachable = time.monotonic(), False
         machine = self._machine_nodes()
         given = (each for pod in listed.pod_resources for container in pod.containers for each in container.devices)
-        odd = remove_unknown_nodes(allocatable.devices, machine) + remove_unknown_nodes(given, machine)
+        odd = remove_unknown_numa_nodes(allocatable.devices, machine) + remove_unknown_numa_nodes(given, machine)
         if odd != self._unknown_nodes:
             self._unknown_nodes = odd
             _log.warning("devices on NUMA nodes that this machine lacks", extra={"facts": {"left_out": odd}})
@@ -203,7 +203,7 @@ class Upstream:
         self._last_error = why
 
 
-def remove_unknown_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> int:
+def remove_unknown_numa_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> int:
     """Remove duplicate and nonexistent NUMA nodes from the devices' topology; return the number of IDs removed.
 
     Some device plugins report -1 for "no node", or a node that does not exist.

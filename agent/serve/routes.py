@@ -7,7 +7,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 
 from agent.formats.safe_text import visible
-from agent.serve.health import Check, HealthChecks
+from agent.serve.health import HealthCheckResult, HealthChecks
 
 TEXT = "text/plain; charset=utf-8"
 VIA = "1.1 pinfold"
@@ -96,14 +96,14 @@ def health_routes(health_checks: HealthChecks, *, reasons: bool = True) -> Mappi
     reasons: include the reason of each check, which can contain pod and file names.
     """
 
-    def redact_reasons(checks: Mapping[str, Check]) -> Mapping[str, Check]:
-        return checks if reasons else {name: Check(check.ok) for name, check in checks.items()}
+    def redact_reasons(checks: Mapping[str, HealthCheckResult]) -> Mapping[str, HealthCheckResult]:
+        return checks if reasons else {name: HealthCheckResult(check.ok) for name, check in checks.items()}
 
     def serve_liveness(request: Request) -> Response:
-        return _health_response(request, redact_reasons(health_checks.live()))
+        return _health_response(request, redact_reasons(health_checks.liveness_results()))
 
     def serve_readiness(request: Request) -> Response:
-        return _health_response(request, redact_reasons(health_checks.ready()))
+        return _health_response(request, redact_reasons(health_checks.readiness_results()))
 
     return {
         "/livez": InlineRoute(serve_liveness),
@@ -112,7 +112,7 @@ def health_routes(health_checks: HealthChecks, *, reasons: bool = True) -> Mappi
     }
 
 
-def _health_response(request: Request, checks: Mapping[str, Check]) -> Response:
+def _health_response(request: Request, checks: Mapping[str, HealthCheckResult]) -> Response:
     ok = all(check.ok for check in checks.values())
     if ok and "verbose" not in request.query:
         return Response("ok")
@@ -120,7 +120,7 @@ def _health_response(request: Request, checks: Mapping[str, Check]) -> Response:
     return Response("\n".join([*_format_check_results(checks.items()), verdict, ""]), status=200 if ok else 503)
 
 
-def _format_check_results(checks: Iterable[tuple[str, Check]]) -> Iterable[str]:
+def _format_check_results(checks: Iterable[tuple[str, HealthCheckResult]]) -> Iterable[str]:
     for name, check in checks:
         reason = f": {visible(check.reason)}" if check.reason else ""  # some reasons quote untrusted manifests
         yield f"[{'+' if check.ok else '-'}]{name} {'ok' if check.ok else 'failed'}{reason}"

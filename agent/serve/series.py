@@ -52,7 +52,7 @@ _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.
 
 
 @dataclass(frozen=True, slots=True)
-class Series:
+class MetricDefinition:
     """The definition of a counter, or of a histogram if it has buckets."""
 
     name: str
@@ -65,116 +65,128 @@ class Series:
 
 
 SERIES = (
-    Series("kubelet_cpu_manager_pinning_requests_total", "Allocation requests for exclusive CPUs."),
-    Series("kubelet_cpu_manager_pinning_errors_total", "Failed allocation requests for exclusive CPUs."),
-    Series("kubelet_memory_manager_pinning_requests_total", "Allocation requests for NUMA-pinned memory."),
-    Series("kubelet_memory_manager_pinning_errors_total", "Failed allocation requests for NUMA-pinned memory."),
-    Series("kubelet_topology_manager_admission_requests_total", "Admission requests that required NUMA alignment."),
-    Series(
+    MetricDefinition("kubelet_cpu_manager_pinning_requests_total", "Allocation requests for exclusive CPUs."),
+    MetricDefinition("kubelet_cpu_manager_pinning_errors_total", "Failed allocation requests for exclusive CPUs."),
+    MetricDefinition("kubelet_memory_manager_pinning_requests_total", "Allocation requests for NUMA-pinned memory."),
+    MetricDefinition(
+        "kubelet_memory_manager_pinning_errors_total", "Failed allocation requests for NUMA-pinned memory."
+    ),
+    MetricDefinition(
+        "kubelet_topology_manager_admission_requests_total", "Admission requests that required NUMA alignment."
+    ),
+    MetricDefinition(
         "kubelet_topology_manager_admission_errors_total",
         "Admission requests whose resources could not be NUMA-aligned.",
     ),
-    Series(
+    MetricDefinition(
         "kubelet_topology_manager_admission_duration_ms",
         "Duration of pod admission in milliseconds.",
         buckets=_ADMISSION_MS,
     ),
-    Series(
+    MetricDefinition(
         "kubelet_container_aligned_compute_resources_count",
         "Allocations that are aligned to the given boundary.",
         _ALIGNMENT,
     ),
-    Series(
+    MetricDefinition(
         "kubelet_container_aligned_compute_resources_failure_count",
         "Allocations that could not be aligned to the given boundary.",
         _ALIGNMENT,
     ),
-    Series(
+    MetricDefinition(
         "resource_manager_allocations_total",
         "Exclusive allocations, by resource and source (the node, or a pod-level allocation).",
         _SOURCE,
         alias="kubelet_resource_manager_allocations_total",
     ),
-    Series(
+    MetricDefinition(
         "resource_manager_allocation_errors_total",
         "Failed exclusive allocations, by resource and source (the node, or a pod-level allocation).",
         _SOURCE,
         alias="kubelet_resource_manager_allocation_errors_total",
     ),
-    Series(
+    MetricDefinition(
         "resource_manager_container_assignments",
         "Admitted containers, by resource and assignment type.",
         {"resource_name": ("cpu", "memory"), "assignment_type": ("node_exclusive", "pod_exclusive", "pod_shared")},
         alias="kubelet_resource_manager_container_assignments",
     ),
-    Series("kubelet_admission_rejections_total", "Pod admission rejections, by reason.", {"reason": _KUBELET_REASONS}),
-    Series("kubelet_container_requested_resizes_total", "Requested changes to container requests and limits.", _RESIZE),
-    Series(
+    MetricDefinition(
+        "kubelet_admission_rejections_total", "Pod admission rejections, by reason.", {"reason": _KUBELET_REASONS}
+    ),
+    MetricDefinition(
+        "kubelet_container_requested_resizes_total", "Requested changes to container requests and limits.", _RESIZE
+    ),
+    MetricDefinition(
         "kubelet_pod_resize_duration_milliseconds",
         "Time taken to actuate a pod resize, in milliseconds.",
         {"success": ("true", "false")},
         _RESIZE_MS,
     ),
-    Series("kubelet_pod_infeasible_resizes_total", "Infeasible resizes, by reason.", {"reason_detail": _INFEASIBLE}),
-    Series(
+    MetricDefinition(
+        "kubelet_pod_infeasible_resizes_total", "Infeasible resizes, by reason.", {"reason_detail": _INFEASIBLE}
+    ),
+    MetricDefinition(
         "kubelet_pod_deferred_accepted_resizes_total",
         "Deferred resizes that were later accepted, by retry trigger.",
         {"retry_trigger": _RETRY},
     ),
-    Series(
+    MetricDefinition(
         "pinfold_admission_rejections_total",
         "Pod admission rejections, including reasons that the kubelet counts as Other.",
         {"reason": _PINFOLD_REASONS},
     ),
-    Series(
+    MetricDefinition(
         "pinfold_decisions_total",
         "Pod decisions, by outcome: granted (admitted), refused (rejected), released or resized.",
         {"outcome": ("granted", "refused", "released", "resized")},
     ),
-    Series(
+    MetricDefinition(
         "pinfold_decision_duration_seconds",
         "Time taken to make a decision, including the state write.",
         buckets=_SECONDS,
     ),
-    Series(
+    MetricDefinition(
         "pinfold_isolation_gap_seconds",
         "Longest time for which an exclusive CPU was shared while a change was applied.",
         buckets=_SECONDS,
     ),
-    Series("pinfold_state_write_duration_seconds", "Time taken to write the state to disk.", buckets=_SECONDS),
-    Series(
+    MetricDefinition(
+        "pinfold_state_write_duration_seconds", "Time taken to write the state to disk.", buckets=_SECONDS
+    ),
+    MetricDefinition(
         "pinfold_drift_repairs_total",
         "Cgroup settings restored after another program changed them, by the probable writer.",
         {"writer": ("systemd", "kubelet", "kernel", "unknown")},
     ),
-    Series(
+    MetricDefinition(
         "pinfold_container_starts_total",
         "Container starts seen through NRI, by outcome. Outcome held counts each rejected CreateContainer call. "
         "Outcomes unknown (no source listed the pod), late and failed mean that the container started unpinned.",
         {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
-    Series(
+    MetricDefinition(
         "pinfold_start_wait_seconds",
         "Time that a container start waited for its cpuset to be applied.",
         buckets=_SECONDS,
     ),
-    Series(
+    MetricDefinition(
         "pinfold_evictions_total",
         "Eviction requests for unplaced pods, by outcome; refused usually means blocked by a PodDisruptionBudget.",
         {"outcome": ("evicted", "gone", "refused", "failed")},
     ),
-    Series("pinfold_reports_total", "Occupancy reports delivered.", _TARGET),
-    Series("pinfold_report_failures_total", "Occupancy reports that could not be delivered.", _TARGET),
-    Series(
+    MetricDefinition("pinfold_reports_total", "Occupancy reports delivered.", _TARGET),
+    MetricDefinition("pinfold_report_failures_total", "Occupancy reports that could not be delivered.", _TARGET),
+    MetricDefinition(
         "pinfold_reports_dropped_total", "Occupancy reports dropped because they were not consumed in time.", _TARGET
     ),
-    Series(
+    MetricDefinition(
         "pinfold_report_delay_seconds",
         "Time from observing a change to delivering its occupancy report.",
         _TARGET,
         _SECONDS,
     ),
-    Series("pinfold_state_write_failures_total", "Failed state writes. Each one rolled back its decision."),
+    MetricDefinition("pinfold_state_write_failures_total", "Failed state writes. Each one rolled back its decision."),
 )
 
 LabelValues = tuple[str, ...]
@@ -191,7 +203,7 @@ class Histogram:
 class Counters:
     """The values of counters and histograms since the process started. Thread-safe."""
 
-    def __init__(self, series: Sequence[Series] = SERIES) -> None:
+    def __init__(self, series: Sequence[MetricDefinition] = SERIES) -> None:
         self._lock = threading.Lock()
         self._series = {each.name: each for each in series}
         self._counters: dict[str, dict[LabelValues, int]] = {}
@@ -224,12 +236,12 @@ class Counters:
             counts = (*old.counts[:bucket], old.counts[bucket] + 1, *old.counts[bucket + 1 :])
             self._histograms[name][key] = Histogram(counts, old.total + value)
 
-    def totals(self) -> list[tuple[Series, dict[LabelValues, int]]]:
+    def totals(self) -> list[tuple[MetricDefinition, dict[LabelValues, int]]]:
         """Return each counter with its values by label set, in definition order."""
         with self._lock:
             return [(self._series[name], dict(values)) for name, values in self._counters.items()]
 
-    def histograms(self) -> list[tuple[Series, dict[LabelValues, Histogram]]]:
+    def histograms(self) -> list[tuple[MetricDefinition, dict[LabelValues, Histogram]]]:
         """Return each histogram with its values by label set, in definition order."""
         with self._lock:
             return [(self._series[name], dict(values)) for name, values in self._histograms.items()]

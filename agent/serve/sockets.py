@@ -72,7 +72,7 @@ class SocketFile:
         self._bound = access.path.with_name(f".{access.path.name}.new")
         self._identity: tuple[int, int] | None = None
 
-    def check(self) -> None:
+    def check_path(self) -> None:
         """Check, without creating anything, that a socket can be created at the path. Raises SocketPathError."""
         path = self.access.path
         if len(os.fsencode(self._bound)) > _MAX_PATH_BYTES:
@@ -89,13 +89,13 @@ class SocketFile:
         if os.path.lexists(path) and not path.is_socket():
             raise _not_a_socket_error(path)
 
-    def claim(self) -> Path:
+    def prepare_bind_path(self) -> Path:
         """Create the socket's directory and return the temporary path to bind.
 
         Raises SocketInUseError if a process is listening on the final path, or SocketPathError if the socket cannot
         be created.
         """
-        self.check()
+        self.check_path()
         path, gid = self.access.path, self._resolve_group_id()
         try:
             _make_directory(path.parent, gid)
@@ -106,7 +106,7 @@ class SocketFile:
             raise _to_socket_path_error(path, error) from error
         return self._bound
 
-    def expose(self) -> None:
+    def move_to_final_path(self) -> None:
         """Set the bound socket's group and mode, then rename it to its final path. Raises SocketPathError."""
         try:
             gid = self._resolve_group_id()
@@ -123,7 +123,7 @@ class SocketFile:
         """Whether another program has removed the socket file, so that new clients cannot connect."""
         return self._identity is not None and not os.path.lexists(self.access.path)
 
-    def release(self) -> None:
+    def remove_if_owned(self) -> None:
         """Remove the socket file, unless another process has replaced it."""
         self._bound.unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):  # it was removed already
@@ -153,7 +153,7 @@ class LocalServer(Protocol):
     def stop(self) -> None: ...
 
 
-class LocalServers:
+class SocketRecreator:
     """Restarts the servers whose socket file has been removed by another program."""
 
     def __init__(self, servers: Iterable[LocalServer]) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from agent.formats.cpu_owners import cpu_owners, pod_colours
 from agent.formats.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from agent.model.topology import Topology
-from agent.policy.cgroups.interference import Interference
+from agent.policy.cgroups.interference import NodeInterference
 from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
 from agent.serve.routes import Request, Response, Route
 
@@ -29,7 +29,7 @@ class StatusPage:
         snapshots: NodeSnapshots,
         name: str,
         machine: Callable[[], Topology],
-        interference: Callable[[], Interference] = Interference,
+        interference: Callable[[], NodeInterference] = NodeInterference,
     ) -> None:
         self._snapshots = snapshots
         self._name = name
@@ -39,7 +39,7 @@ class StatusPage:
         self._process_id = secrets.token_hex(6)
         self._lock = threading.Lock()
         self._rendered = (0, "")  # a version number and the rendered body
-        self._inputs: tuple[int, Interference] | None = None  # the inputs of the rendered body
+        self._inputs: tuple[int, NodeInterference] | None = None  # the inputs of the rendered body
         # run one explanation at a time, because each costs at least as much as a decision
         self._explaining = threading.Lock()
 
@@ -85,6 +85,6 @@ class StatusPage:
             return self._rendered
 
 
-def _render_page_body(view: NodeView, machine: Topology, interference: Interference) -> str:
+def _render_page_body(view: NodeView, machine: Topology, interference: NodeInterference) -> str:
     owners = cpu_owners(view.state, view.managers)
     return render_body(PageContent(view.status(interference=interference), machine, owners, pod_colours(view.state)))

@@ -50,7 +50,7 @@ class ServerTLS:
         return self._client_ca is not None
 
     @property
-    def problem(self) -> str:
+    def reload_error(self) -> str:
         """The last certificate reload error; empty if there is none."""
         return self._problem
 
@@ -167,9 +167,9 @@ class GRPCCertificates:
         return self._tls.requests_client_certificates
 
     @property
-    def problem(self) -> str:
+    def reload_error(self) -> str:
         """The last certificate reload error; empty if there is none."""
-        return self._tls.problem
+        return self._tls.reload_error
 
     def credentials(self) -> grpc.ServerCredentials:
         """Return the server credentials for the listening port. Raises CertificateError."""

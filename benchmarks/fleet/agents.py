@@ -19,8 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from agent.kube.access import Access, AccessError
-from agent.kube.client import Server
+from agent.kube.access import AccessError, ConnectionSettings
+from agent.kube.client import HTTPClient
 from benchmarks.fleet.objects import Fleet
 
 BEAT_SECONDS = 20.0
@@ -32,10 +32,14 @@ def main(nodes: str, url: str, ca: str, *certificate: str) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     fleet, accepted = Fleet(int(nodes)), list[int]()
 
-    def client(number: int) -> Server:
+    def client(number: int) -> HTTPClient:
         if certificate:
-            return Server(Access(url, Path(ca), None, Path(certificate[0]), Path(certificate[1]), timeout_seconds=60))
-        return Server(Access(url, Path(ca), token=f"agent/n{number}/pinfold-queues", timeout_seconds=60))
+            return HTTPClient(
+                ConnectionSettings(url, Path(ca), None, Path(certificate[0]), Path(certificate[1]), timeout_seconds=60)
+            )
+        return HTTPClient(
+            ConnectionSettings(url, Path(ca), token=f"agent/n{number}/pinfold-queues", timeout_seconds=60)
+        )
 
     servers = [client(number) for number in range(fleet.nodes)]
 

@@ -13,7 +13,7 @@ from pathlib import Path, PurePosixPath
 from agent.errors import AgentError
 from agent.model.pod import QOSClass
 from agent.node.cgroups.errors import OutsideParentError
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.cgroup_parent import remove_with_tasks
@@ -63,7 +63,7 @@ class Runtime:
         if not self._containers:
             return False
         group, ident = rng.choice(list(self._containers.values()))
-        cpus, mems = self._hierarchy.bounds(self.subtree)
+        cpus, mems = self._hierarchy.read_effective_cpuset(self.subtree)
         with contextlib.suppress(AgentError):  # v1 rejects a cpuset that exceeds the parent's
             self._hierarchy.write(group, Settings(cpus=cpus, mems=mems))
             self._hierarchy.write(group / ident, Settings(cpus=cpus, mems=mems))
@@ -75,7 +75,7 @@ def runtime() -> Iterator[Runtime | None]:
     """Yield the runtime and remove its cgroups afterwards. Yield None if cgroups cannot be created."""
     subtree = PurePosixPath(f"pinfold-soak-{os.getpid()}")
     try:
-        hierarchy = detect(_ROOT)
+        hierarchy = detect_hierarchy(_ROOT)
         hierarchy.create(subtree)
         made = Runtime(hierarchy, subtree)
     except AgentError:

@@ -24,16 +24,16 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, generate_latest
 
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.first_state import resume
-from agent.daemon.inbox import Changed, Inbox
-from agent.daemon.loop import Daemon, Inputs, Outputs
+from agent.daemon.inbox import ChangedInput, Inbox
+from agent.daemon.initial_state import load_saved_state
+from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe import PodSources
 from agent.daemon.publish import Publisher
 from agent.daemon.report import Reporter
 from agent.daemon.state import LoopOptions, NodeRules, StateManager
 from agent.formats.podresources import Answers
-from agent.kube.access import Access
-from agent.kube.client import Server
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient
 from agent.kube.events import EventWriter
 from agent.kube.sources.source import SourceView
 from agent.model.occupancy import Occupancy
@@ -159,7 +159,7 @@ class World:
 
     reload = rediscover = rules
 
-    def machine_changed(self) -> bool:
+    def has_machine_changed(self) -> bool:
         """Return False, because the simulation never misses a hotplug event."""
         return False
 
@@ -167,21 +167,23 @@ class World:
     def living(self) -> Iterator[RunningAgent]:
         """Start an agent from its state file."""
         counters, health_checks, shown, feed = Counters(), HealthChecks(), NodeSnapshots(), NodeFeed("soak")
-        shown.listen(feed.set_view)
+        shown.add_listener(feed.set_view)
         with StateStore(self.folder / "state") as store:
-            state_manager = resume(store, self.rules())
+            state_manager = load_saved_state(store, self.rules())
             reporter = Reporter(NodeIdentity("soak", "kai.scheduler/queue"), (_Target(),), counters)
-            events = EventWriter(Server(Access("http://127.0.0.1:9")), "soak")  # never started: it keeps the newest
+            events = EventWriter(
+                HTTPClient(ConnectionSettings("http://127.0.0.1:9")), "soak"
+            )  # never started: it keeps the newest
             daemon = Daemon(
                 Inbox(),
                 state_manager,
                 Enforcement(enforcer=CgroupEnforcer(self.groups, self.groups.find, time.monotonic)),
-                Inputs(
+                LoopInputs(
                     sources=PodSources((self.source,), health_checks),  # type: ignore[arg-type] # a Feed of ours
                     rules=self,
                     unix_clock=lambda: _BEGIN + self.now,
                 ),
-                Outputs(
+                LoopOutputs(
                     publisher=Publisher(state_manager, health_checks, shown, _discard, reporter=reporter),
                     health_checks=health_checks,
                     counters=counters,
@@ -203,7 +205,7 @@ class World:
         self.source.now = self.now
         self._act(agent)
         self.source.deleted = frozenset(agent.state_manager.state.pods.keys() - self.source.pods.keys())
-        agent.daemon.prepare()
+        agent.daemon.run_first_iteration()
         state = agent.state_manager.state
         self.groups.run([uid for uid, record in state.pods.items() if uid in self.source.pods or record.pod.uid])
         if self.now % 5 == 0:
@@ -228,13 +230,13 @@ class World:
         self.fill()
         if self.rng.random() < 0.005:
             self.shrunk = not self.shrunk
-            agent.daemon.inbox.notify(Changed.MACHINE)
+            agent.daemon.inbox.notify(ChangedInput.MACHINE)
             self.done["hotplug"] += 1
 
     def empty(self, agent: RunningAgent) -> None:
         """Delete all pods and restore the full machine."""
         self.shrunk, self.source.silent_until = False, 0.0
-        agent.daemon.inbox.notify(Changed.MACHINE)
+        agent.daemon.inbox.notify(ChangedInput.MACHINE)
         (self.folder / "manifests" / "broken.yaml").unlink(missing_ok=True)
         self.source.pods.clear()
         while self._delete_manifest():
@@ -243,7 +245,7 @@ class World:
             self.now += 1
             self.source.now = self.now
             self.source.deleted = frozenset(agent.state_manager.state.pods)
-            agent.daemon.prepare()
+            agent.daemon.run_first_iteration()
             self.groups.run(agent.state_manager.state.pods)
 
     def _add_pod(self) -> None:

@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl
 
 from agent.accountant.api import QueueAPI
 from agent.accountant.metrics import QUEUE_SERIES
-from agent.accountant.questions import QueueQueries
+from agent.accountant.queries import QueueQueries
 from agent.serve.routes import Request
 from agent.serve.series import Counters
 from release.reference import samples
@@ -37,7 +37,7 @@ def regions() -> dict[str, str]:
 def _exchange(api: QueueAPI, target: str, body: object) -> str:
     path, _, query = target.partition("?")
     if body is None:
-        title, response = f"`GET {target}`", api.routes()[path](Request(path, dict(parse_qsl(query))))
+        title, response = f"`GET {target}`", api.read_routes()[path](Request(path, dict(parse_qsl(query))))
     else:
         text = json.dumps(body)
         title = f"`POST {target}` with `{text}`"

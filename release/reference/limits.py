@@ -20,7 +20,7 @@ from agent.policy.admission import explain
 from agent.queues.accounting import ledger, node_report, what_if
 from agent.replay import runner
 from agent.serve import connections, control, node_service, podresources
-from agent.serve.http import Limits
+from agent.serve.http import HTTPLimits
 from release.reference.markdown import table
 
 Limit = tuple[str, int | str, str]  # name, value, what happens when it is exceeded
@@ -157,7 +157,7 @@ def _grpc_servers() -> str:
 
 def _http_servers() -> str:
     servers = {
-        "Agent, per listener": (Limits(), Limits().connections),
+        "Agent, per listener": (HTTPLimits(), HTTPLimits().connections),
         "Accountant API, per listener": (API_LIMITS, API_LIMITS.connections),
         "Accountant API port that accepts node reports": (API_LIMITS, connections.QUEUE_REPORTS),
         "Webhook": (WEBHOOK_LIMITS, WEBHOOK_LIMITS.connections),

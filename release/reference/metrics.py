@@ -10,7 +10,7 @@ import yaml
 from prometheus_client import ProcessCollector
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.serve.metrics import NodeCollector, NodeMetricsInput, write_metrics
+from agent.serve.metrics import NodeCollector, NodeMetricsInput, format_metrics
 from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.series import Counters
 from release.reference import DOCS, samples
@@ -56,7 +56,7 @@ def regions() -> dict[str, str]:
     return {
         "agent": _table(each for each in agent if each.name.startswith("pinfold_")),
         "kubelet": _table(each for each in agent if not each.name.startswith("pinfold_")),
-        "process": _table(parse(write_metrics(ProcessCollector(registry=None).collect()))),
+        "process": _table(parse(format_metrics(ProcessCollector(registry=None).collect()))),
         "accountant": _table(each for each in accountant if each.name.startswith("pinfold_")),
         "kai": _table(each for each in accountant if not each.name.startswith("pinfold_")),
         "alerts": _alerts(),
@@ -83,11 +83,11 @@ def _agent_text() -> str:
     view = samples.node_view()
     node = NodeMetricsInput(view.state, view.managers.machine, ready=True)
     calls = {PodResourcesCallLabels("default", "v1", "List", "OK"): 1}
-    return write_metrics(NodeCollector(lambda: node, Counters(), lambda: calls, kubelet_names=True).collect())
+    return format_metrics(NodeCollector(lambda: node, Counters(), lambda: calls, kubelet_names=True).collect())
 
 
 def _accountant_text() -> str:
-    return QueueMetrics(samples.accountant(), Counters(QUEUE_SERIES)).text().decode()
+    return QueueMetrics(samples.accountant(), Counters(QUEUE_SERIES)).render_metrics().decode()
 
 
 def _table(families: Iterable[Family]) -> str:

@@ -10,7 +10,7 @@ from agent.formats.manifests import decode_manifests
 from agent.formats.queue_objects import decode_objects
 from agent.model.occupancy import Occupancy
 from agent.model.state import Epoch, State
-from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from agent.policy.grants import fresh
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.decide import decide
@@ -72,18 +72,18 @@ def node_view() -> NodeView:
     empty = State(epoch, 0, "0b6f3c1d-52e4-4a89-a7c0-91d8e2f4b635", rules.policy, fresh(rules.managers))
     pods = [DesiredPod(each.pod) for each in decode_manifests(_PODS.encode(), "sample").pods]
     state = decide(rules.managers, rules.node, empty, Observation(pods, now_seconds=NOW_SECONDS), {}).state
-    verification = Verification({uid: {"main": Verdict(Outcome.APPLIED)} for uid in state.pods})
+    verification = NodeVerification({uid: {"main": ContainerVerdict(EnforcementStatus.APPLIED)} for uid in state.pods})
     return NodeView(state, rules.managers, rules.node, verification=verification)
 
 
 def node_report() -> Occupancy:
     """Return the occupancy report of the sample node."""
-    return node_view().report(OccupancyMaker(NodeIdentity(NODE)), NOW_SECONDS)
+    return node_view().build_report(OccupancyMaker(NodeIdentity(NODE)), NOW_SECONDS)
 
 
 def accountant() -> AccountantService:
     """Return an accountant with one queue, which has received the sample node's report."""
     service = AccountantService(AccountantOptions(ledger=LedgerOptions(), settle_seconds=0), lambda: NOW_SECONDS)
-    service.take_objects(decode_objects(read_objects(f"{_OBJECTS}---\n{_PODS}", "sample")))
-    service.take_report(report_of_occupancy(node_report()))
+    service.apply_object_changes(decode_objects(read_objects(f"{_OBJECTS}---\n{_PODS}", "sample")))
+    service.apply_node_report(report_of_occupancy(node_report()))
     return service

@@ -12,7 +12,7 @@ from typing import Any
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.formats.queue_objects import QueueObjects, decode_objects
-from agent.kube.access import client_context
+from agent.kube.access import create_tls_client_context
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch
 from agent.queues.accounting.accountant import AccountantOptions
@@ -72,7 +72,7 @@ def service(
     objects: QueueObjects | None = None,
 ) -> AccountantService:
     found = AccountantService(options or AccountantOptions(), clock or Clock(), store)
-    found.take_objects(objects or cluster())
+    found.apply_object_changes(objects or cluster())
     return found
 
 
@@ -120,7 +120,7 @@ def upsize(uid: str, before: str, after: str, **changes: Any) -> bytes:
 
 
 def trusting(ca: Path, client: tuple[Path, Path] | None = None) -> ssl.SSLContext:
-    context = client_context(ca)
+    context = create_tls_client_context(ca)
     if client is not None:
         context.load_cert_chain(*client)
     return context

@@ -14,7 +14,7 @@ from agent.accountant.api import QueueAPI
 from agent.accountant.auth import Authorizer
 from agent.accountant.client import QueueClient, QueueRequestError, QueueServerError, ServerAddress
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.accountant.questions import QueueQueries
+from agent.accountant.queries import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.formats.pods import decode_pod
@@ -39,7 +39,7 @@ class AccountantUnderTest:
         self.service, self.counters, self.path = found, Counters(QUEUE_SERIES), path
         self.api = QueueAPI(QueueQueries(found), found, self.counters)
         posts = {**self.api.query_routes(), **self.api.write_routes()}
-        self.server = HTTPServer(loop, "", 0, self.api.routes(), posts=posts, socket=SocketAccess(path))
+        self.server = HTTPServer(loop, "", 0, self.api.read_routes(), posts=posts, socket=SocketAccess(path))
         self.server.start()
         self.client = QueueClient(ServerAddress(str(path)))
 
@@ -139,7 +139,7 @@ def test_what_if_resize_does_not_reserve_quota(site: AccountantUnderTest) -> Non
 
 def test_pending_reservations_are_shown(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 4.0})))
-    site.service.resize(decode_pod(pod("p1", "4")), decode_pod(pod("p1", "6")))
+    site.service.review_resize(decode_pod(pod("p1", "4")), decode_pod(pod("p1", "6")))
     found = site.get("/v1/reservations")
     assert [(each["pod"], each["held"]["cpu"]) for each in found["reservations"]] == [("prod/p1", 2000)]
     assert found["byQueue"]["dept"]["cpu"] == 2000
@@ -175,7 +175,7 @@ def test_simulation_starts_from_running_jobs(site: AccountantUnderTest) -> None:
         ("/v1/simulate", {"rounds": 0}, "rounds: must be between 1 and"),
         ("/v1/reports", {"schema": 9}, "schema: 9 is not supported"),
         ("/v1/check-resize", {"pod": "prod/p1"}, "pod not found"),
-        ("/v1/check-resize", {"oldPod": 7}, "oldPod: must be a pod"),
+        ("/v1/check-resize", {"oldPod": 7}, "oldPod: must be a Pod object"),
         ("/v1/check-resize", [], "must be an object"),
         ("/v1/reclaim", {}, "queue: is required"),
         ("/v1/reclaim", {"queue": "leaf", "resources": {"cpu": -1}}, "resources.cpu"),
@@ -222,7 +222,7 @@ def test_text_response_matches_command_output(site: AccountantUnderTest) -> None
 
 
 def metrics(found: AccountantService) -> dict[str, float]:
-    text = QueueMetrics(found, Counters(QUEUE_SERIES)).text().decode()
+    text = QueueMetrics(found, Counters(QUEUE_SERIES)).render_metrics().decode()
     lines = [line.rpartition(" ") for line in text.splitlines() if not line.startswith("#")]
     return {name: float(value) for name, _, value in lines}
 
@@ -233,7 +233,7 @@ def test_metrics_include_kai_and_pinfold_names(loop: ServingLoop) -> None:
             [queue("dept"), queue("leaf", "dept", 1000, 4000), pod_group("pg", "leaf"), node("n1"), node("n2")]
         )
     )
-    found.take_report(report(1, {"p1": 2.0}))
+    found.apply_node_report(report(1, {"p1": 2.0}))
     shown = metrics(found)
     labels = '{queue_name="leaf",queue_metadata_name="leaf",queue_display_name="leaf"}'
     assert shown[f"queue_info{labels}"] == 1
@@ -260,7 +260,9 @@ def test_reports_over_tcp_require_the_node_certificate(loop: ServingLoop, tmp_pa
     api = QueueAPI(QueueQueries(found), found, Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key, ca.certificate)
     posts = {**api.query_routes(), **api.write_routes()}
-    server = HTTPServer(loop, "127.0.0.1", 0, api.routes(), posts=posts, tls=tls, guard=Authorizer(None, None).guard)
+    server = HTTPServer(
+        loop, "127.0.0.1", 0, api.read_routes(), posts=posts, tls=tls, guard=Authorizer(None, None).authorize_request
+    )
     server.start()
 
     def send(pair: Pair | None, path: str, body: bytes) -> int:

@@ -107,7 +107,7 @@ def test_the_command_line_client_sends_a_token_over_https_only(with_tokens, tmp_
     (file := tmp_path / "token").write_text(token("reader") + "\n")
     address = ServerAddress(f"https://127.0.0.1:{replica.api_port}", site.ca.certificate, token_file=file)
     assert "n1" in QueueClient(address).get("/v1/nodes")
-    with pytest.raises(BadInputError, match="only over https"):
+    with pytest.raises(BadInputError, match="cannot send a token without https"):
         QueueClient(ServerAddress(f"http://127.0.0.1:{replica.api_port}", token_file=file)).get("/v1/nodes")
 
 
@@ -143,9 +143,9 @@ FORWARD = {"ledger": True, "stateDirectory": "s", "lease": {"forward": {"tokenFi
         ({"auth": {"kubernetes": True}, "api": TLS, "grpc": {"port": 1}}, "auth: grpc needs certificate"),
         ({"auth": {"users": {"a": ["write"]}}}, "reportAnyNode"),
         ({**FORWARD, "apiserver": True}, "lease.forward: api needs certificate"),
-        ({**FORWARD, "api": {**TLS, "clientCA": "a"}}, "lease.forward: requires the API server's pods"),
+        ({**FORWARD, "api": {**TLS, "clientCA": "a"}}, "lease.forward: requires watching pods in the API server"),
         ({**FORWARD, "lease": {"forward": {}}}, "set tokenFile or clientCertificateFile"),
-        ({"webhook": {"knownPodsOnly": True}}, "knownPodsOnly: requires the API server's pods"),
+        ({"webhook": {"knownPodsOnly": True}}, "knownPodsOnly: requires watching pods in the API server"),
     ],
 )
 def test_rejects_configuration_with_unauthenticated_port(section, message):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.accountant.cluster import read_cluster
+from agent.accountant.cluster import list_cluster_objects
 from agent.kube.access import AccessError
 from tests.accountant.clusters import node, pod_group, queue
 from tests.kube.servers import Answer, Asked, served
@@ -47,9 +47,9 @@ def test_reports_object_kinds_that_the_user_may_not_list(tmp_path: Path, forbidd
         file = kubeconfig(tmp_path / "config", part.url)
         if forbidden == "queues":
             with pytest.raises(AccessError, match="403"):
-                read_cluster(file)
+                list_cluster_objects(file)
             return
-        found = read_cluster(file)
+        found = list_cluster_objects(file)
         assert [each.name for each in found.queues] == ["a", "b"]
         assert [text.partition(":")[0] for text in found.gaps] == (["Node"] if forbidden == "nodes" else [])
         assert [text.partition(":")[0] for text in found.others] == (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from agent.accountant.objects import QueueIntake
-from agent.accountant.questions import QueueQueries
-from agent.accountant.server import accountant_options
+from agent.accountant.objects import QueueObjectPoller
+from agent.accountant.queries import QueueQueries
+from agent.accountant.server import options_from_config
 from agent.accountant.service import AccountantService
 from agent.config.schema import QueuesSection
 from agent.serve.health import HealthChecks
@@ -21,9 +21,9 @@ class FileAccountant:
     """An accountant that reads a directory, as with `queues.objects`."""
 
     def __init__(self, directory: Path, section: QueuesSection) -> None:
-        service = AccountantService(accountant_options(section), Clock())
+        service = AccountantService(options_from_config(section), Clock())
         self._directory = directory
-        self._intake = QueueIntake([directory], None, service, HealthChecks())
+        self._intake = QueueObjectPoller([directory], None, service, HealthChecks())
         self._questions = QueueQueries(service)
 
     def status_with(self, name: str, documents: list[Document]) -> Document:
@@ -31,7 +31,7 @@ class FileAccountant:
         (self._directory / name).write_text(json.dumps(documents))
         self._intake.poll()
         self._intake.poll()  # a file is read once two polls find it unchanged
-        return self._questions.queues().encoded()
+        return self._questions.list_queues().encoded()
 
 
 def test_fair_shares_follow_the_usage_file(tmp_path: Path) -> None:

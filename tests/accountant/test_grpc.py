@@ -18,12 +18,12 @@ from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from agent.accountant import questions as queue_questions
+from agent.accountant import queries as queue_queries
 from agent.accountant.api import QueueAPI
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
-from agent.accountant.grpc import SERVICE, QueueService
+from agent.accountant.grpc import SERVICE, QueueGRPCServer
 from agent.accountant.metrics import QUEUE_SERIES
-from agent.accountant.questions import QueueQueries
+from agent.accountant.queries import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import QueueObjects, decode_objects
@@ -57,7 +57,7 @@ class AccountantUnderTest:
     http: QueueClient
     stub: QueuesStub
     channel: grpc.Channel
-    served: QueueService
+    served: QueueGRPCServer
     why: list[str]
 
 
@@ -70,12 +70,14 @@ def start(loop: ServingLoop, tmp_path: Path) -> Iterator[Start]:
 
     def start(accounts: AccountantService) -> AccountantUnderTest:
         why = [""]
-        questions = QueueQueries(accounts, lambda: why[0])
-        api = QueueAPI(questions, accounts, Counters(QUEUE_SERIES))
+        queries = QueueQueries(accounts, lambda: why[0])
+        api = QueueAPI(queries, accounts, Counters(QUEUE_SERIES))
         posts = {**api.query_routes(), **api.write_routes()}
-        server = HTTPServer(loop, "", 0, api.routes(), posts=posts, socket=SocketAccess(tmp_path / "h" / "http.sock"))
+        server = HTTPServer(
+            loop, "", 0, api.read_routes(), posts=posts, socket=SocketAccess(tmp_path / "h" / "http.sock")
+        )
         server.start()
-        served = QueueService(loop, questions, SocketAccess(tmp_path / "g" / "grpc.sock"))
+        served = QueueGRPCServer(loop, queries, SocketAccess(tmp_path / "g" / "grpc.sock"))
         served.start()
         channel = grpc.insecure_channel(f"unix:{tmp_path}/g/grpc.sock")
         ends.extend((channel.close, served.stop, server.stop))
@@ -125,13 +127,13 @@ def service_with_problems(
             ]
         ),
     )
-    found.take_report(report(1, {"p1": 4.0, "p2": 1.5}))
+    found.apply_node_report(report(1, {"p1": 4.0, "p2": 1.5}))
     return found
 
 
 def test_grpc_responses_match_http(start: Start) -> None:
     site = start(service_with_problems())
-    site.accounts.resize(decode_pod(pod("p1", "4")), decode_pod(pod("p1", "5")))
+    site.accounts.review_resize(decode_pod(pod("p1", "4")), decode_pod(pod("p1", "5")))
     stub, http = site.stub, site.http
     listed = stub.ListQueues(v1.ListQueuesRequest(), timeout=SECONDS)
     assert [each.name for each in listed.queues] == ["dept", "leaf", "tight"]
@@ -172,21 +174,21 @@ def test_what_if_resize_matches_http(start: Start, cpu: str) -> None:
     named = site.stub.CheckResize(v1.CheckResizeRequest(pod="prod/p1", set={"c.cpu": cpu}), timeout=SECONDS)
     assert_same_response(named, site.http.post("/v1/check-resize", {"pod": "prod/p1", "set": {"c.cpu": cpu}}))
     assert named == answer
-    assert site.accounts.view().capture.ledger.reservations == {}
+    assert site.accounts.get_shard_view().capture.ledger.reservations == {}
 
 
 @pytest.mark.parametrize("flags", [{}, {"queuePriorityInQuotaReclaim": True}, {"forbidTakeBack": True}])
 def test_what_if_reclaim_and_simulation_match_http(start: Start, flags: dict[str, bool]) -> None:
     objects = decode_objects(yaml.safe_load_all(EXAMPLE.read_text()))
     site = start(service(AccountantOptions(QueueOptions()), objects=objects))
-    waiting = [job.name for job in site.accounts.jobs()]
+    waiting = [job.name for job in site.accounts.list_jobs()]
     assert len(waiting) > 2
-    questions: list[dict[str, Any]] = [
+    queries: list[dict[str, Any]] = [
         *({"job": name} for name in waiting),
         {"queue": "vision", "preemptible": False, "resources": {"gpu": 1}},
         {"queue": "language", "resources": {"cpu": 1000.5, "memory": 2**40}},
     ]
-    for question in questions:
+    for question in queries:
         document: dict[str, Any] = {**question, **flags}
         answer = site.stub.Reclaim(ParseDict(document, v1.ReclaimRequest()), timeout=SECONDS)
         assert_same_response(answer, site.http.post("/v1/reclaim", document))
@@ -243,7 +245,7 @@ def test_rejects_malformed_or_oversized_message(start: Start) -> None:
 
 def test_list_nodes_is_the_only_rpc_available_before_queues_are_loaded(start: Start) -> None:
     site = start(AccountantService(AccountantOptions(), lambda: 0.0))
-    site.accounts.take_report(report(1, {"p1": 4.0}))
+    site.accounts.apply_node_report(report(1, {"p1": 4.0}))
     for call in (
         lambda: site.stub.ListQueues(v1.ListQueuesRequest(), timeout=SECONDS),
         lambda: site.stub.GetQueue(v1.GetQueueRequest(name="leaf"), timeout=SECONDS),
@@ -281,19 +283,19 @@ class BlockingService(AccountantService):
 
     def __init__(self) -> None:
         super().__init__(AccountantOptions(), lambda: 0.0)
-        self.take_objects(cluster())
+        self.apply_object_changes(cluster())
         self.searching, self.go_on = threading.Event(), threading.Event()
 
-    def jobs(self, part: object = None) -> list[Job]:
+    def list_jobs(self, part: object = None) -> list[Job]:
         self.searching.set()
         assert self.go_on.wait(SECONDS)
-        return super().jobs()
+        return super().list_jobs()
 
 
 def test_running_simulation_rejects_second_simulation_and_allows_other_requests(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_questions, "SEARCH_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(queue_queries, "SEARCH_WAIT_SECONDS", 0.01)
     accounts = BlockingService()
     site = start(accounts)
     first = site.stub.Simulate.future(v1.SimulateRequest(), timeout=SECONDS)
@@ -346,7 +348,7 @@ def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
     pair, other_ca = make_pair(ca, tmp_path, "server", "accountant"), make_ca(tmp_path, "other")
     stranger = make_pair(other_ca, tmp_path, "stranger", "monitor")
     certificates = GRPCCertificates(pair.certificate, pair.key, ca.certificate)
-    served = QueueService(loop, QueueQueries(service(objects=cluster())), None, "127.0.0.1", 0, certificates)
+    served = QueueGRPCServer(loop, QueueQueries(service(objects=cluster())), None, "127.0.0.1", 0, certificates)
     served.start()
     try:
         assert count_queues_over_tls(served.port, ca, client) == 2
@@ -358,13 +360,13 @@ def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
         good = pair.certificate.read_bytes()
         pair.certificate.write_bytes(stranger.certificate.read_bytes())
         assert count_queues_over_tls(served.port, ca, client) == 2
-        assert str(pair.certificate) in certificates.problem
+        assert str(pair.certificate) in certificates.reload_error
         pair.certificate.write_bytes(good)
         renewed = make_pair(other_ca, tmp_path, "renewed", "accountant")
         pair.certificate.write_bytes(renewed.certificate.read_bytes())
         pair.key.write_bytes(renewed.key.read_bytes())
         assert count_queues_over_tls(served.port, other_ca, client) == 2
-        assert certificates.problem == ""
+        assert certificates.reload_error == ""
     finally:
         served.stop()
 
@@ -372,16 +374,16 @@ def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
 def test_non_loopback_address_requires_certificates(loop: ServingLoop, key_pairs: tuple[Pair, Pair, Path]) -> None:
     _, pair, _ = key_pairs
     for tls in (None, GRPCCertificates(pair.certificate, pair.key)):
-        served = QueueService(loop, QueueQueries(service()), None, "0.0.0.0", 0, tls)
+        served = QueueGRPCServer(loop, QueueQueries(service()), None, "0.0.0.0", 0, tls)
         with pytest.raises(HTTPAddressError, match="not a loopback address"):
             served.start()
 
 
 def test_address_in_use_is_an_error(loop: ServingLoop) -> None:
-    first = QueueService(loop, QueueQueries(service()))
+    first = QueueGRPCServer(loop, QueueQueries(service()))
     first.start()
     try:
         with pytest.raises(HTTPAddressError, match=f"127.0.0.1 port {first.port}"):
-            QueueService(loop, QueueQueries(service()), None, "127.0.0.1", first.port).start()
+            QueueGRPCServer(loop, QueueQueries(service()), None, "127.0.0.1", first.port).start()
     finally:
         first.stop()

@@ -20,7 +20,7 @@ from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH, ResizeWebhook
 from agent.formats.queue_objects import QueueObjects, decode_objects
-from agent.kube.access import Access
+from agent.kube.access import ConnectionSettings
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.election import ElectionOptions
 from agent.queues.accounting.ledger import LedgerOptions
@@ -58,7 +58,7 @@ class FakePodStore:
             pods = tuple(grown if each.name == name else each for each in self.now.pods)
             self.now = replace(self.now, pods=pods)
             for each in self.watchers:
-                each.take_objects(self.now)
+                each.apply_object_changes(self.now)
 
 
 def _running_pod(name: str, cpu: str) -> dict[str, object]:
@@ -87,14 +87,14 @@ def start_replica(
     loop: ServingLoop, part: RunningHTTPServer, objects: FakePodStore, store: AccountantStore, name: str
 ) -> ReplicaUnderTest:
     found = AccountantService(AccountantOptions(ledger=LedgerOptions()), time.time, store)
-    found.take_objects(objects.now)
+    found.apply_object_changes(objects.now)
     objects.watchers.append(found)
     options = ElectionOptions(name, retry_seconds=0.02)
-    replica = Replica(found, LeaseCandidate(Access(part.url), LeaseName("pinfold", "queues"), options))
+    replica = Replica(found, LeaseCandidate(ConnectionSettings(part.url), LeaseName("pinfold", "queues"), options))
     replica.start()
-    hook = ResizeWebhook(found, Counters(QUEUE_SERIES), fail_open=False, standby=replica.standby)
+    hook = ResizeWebhook(found, Counters(QUEUE_SERIES), fail_open=False, standby=replica.standby_reason)
     path = store.directory / "hook.sock"
-    server = HTTPServer(loop, "", 0, {}, posts={PATH: hook.post_route()}, socket=SocketAccess(path))
+    server = HTTPServer(loop, "", 0, {}, posts={PATH: hook.build_post_route()}, socket=SocketAccess(path))
     server.start()
     return ReplicaUnderTest(found, replica, server, QueueClient(ServerAddress(str(path))))
 
@@ -112,7 +112,7 @@ def test_leader_handover_never_overcommits_quota(tmp_path: Path, seed: int) -> N
         AccountantStore(tmp_path / "b") as store_b,
     ):
         first = start_replica(one, part, objects, store_a, "a")
-        wait_until(lambda: first.replica.standby() == "")
+        wait_until(lambda: first.replica.standby_reason() == "")
         second = start_replica(other, part, objects, store_b, "b")
         sides = [first, second]
 

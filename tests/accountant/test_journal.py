@@ -64,8 +64,8 @@ def store(tmp_path: Path) -> Iterator[AccountantStore]:
 def service(store: AccountantStore, disk: Disk) -> Iterator[AccountantService]:
     """Return an accountant whose queue has RACERS one-core pods and ROOM cores of headroom."""
     found = AccountantService(LEDGER, Clock(), store)
-    found.take_objects(cluster(1000 * (RACERS + ROOM)))
-    found.take_report(report(1, {f"u{number}": 1.0 for number in range(RACERS)}))
+    found.apply_object_changes(cluster(1000 * (RACERS + ROOM)))
+    found.apply_node_report(report(1, {f"u{number}": 1.0 for number in range(RACERS)}))
     yield found
     disk.gate.set()
     found.close()
@@ -73,7 +73,7 @@ def service(store: AccountantStore, disk: Disk) -> Iterator[AccountantService]:
 
 def try_upsize(service: AccountantService, number: int, cores: int = 2) -> bool:
     old, new = (decode_pod(pod(f"u{number}", str(each))) for each in (1, cores))
-    return service.resize(old, new).answer.allowed
+    return service.review_resize(old, new).answer.allowed
 
 
 def persisted_reservations(store: AccountantStore) -> set[str]:
@@ -115,7 +115,7 @@ def test_failed_write_rejects_resize_and_releases_reservation(
         with pytest.raises(StoreError, match="No space left"):
             try_upsize(service, number, 1 + ROOM)
     disk.full = False
-    assert not service.view().reserved
+    assert not service.get_shard_view().reserved
     assert try_upsize(service, 4, 1 + ROOM)
     assert persisted_reservations(store) == {"u4"}
 
@@ -125,26 +125,26 @@ def test_failed_write_of_second_resize_preserves_first_reservation(service: Acco
     disk.full = True
     with pytest.raises(StoreError):
         try_upsize(service, 0, 9)
-    assert service.view().reserved["leaf"].cpu_millis == 2000
+    assert service.get_shard_view().reserved["leaf"].cpu_millis == 2000
 
 
 def test_reservation_release_is_persisted_by_periodic_tick(service: AccountantService, store: AccountantStore) -> None:
     assert try_upsize(service, 0)
-    service.take_report(report(2, {"u0": 2.0}))
-    service.tick()
+    service.apply_node_report(report(2, {"u0": 2.0}))
+    service.run_periodic_tasks()
     assert not persisted_reservations(store)
 
 
 def test_tick_retries_failed_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
     assert try_upsize(service, 0)
     assert try_upsize(service, 1)
-    service.take_report(report(2, {f"u{number}": 2.0 if number == 0 else 1.0 for number in range(RACERS)}))
+    service.apply_node_report(report(2, {f"u{number}": 2.0 if number == 0 else 1.0 for number in range(RACERS)}))
     disk.full = True
-    service.tick()
-    assert "ledger.jsonl" in service.store_problem
+    service.run_periodic_tasks()
+    assert "ledger.jsonl" in service.storage_error
     disk.full = False
-    service.tick()
-    assert service.store_problem == ""
+    service.run_periodic_tasks()
+    assert service.storage_error == ""
     assert persisted_reservations(store) == {"u1"}
 
 
@@ -167,10 +167,10 @@ def test_client_disconnect_does_not_cancel_reservation_write(
     disk.gate.clear()
 
     async def cancel_wait() -> None:
-        verdict, done = service.begin_resize(decode_pod(pod("p0", "1")), decode_pod(pod("p0", "2")))
+        verdict, done = service.begin_resize_review(decode_pod(pod("p0", "1")), decode_pod(pod("p0", "2")))
         assert verdict.answer.allowed
         assert done is not None
-        service.commit()
+        service.start_ledger_write()
         waiting = asyncio.ensure_future(asyncio.wrap_future(done))
         await asyncio.sleep(0)
         waiting.cancel()
@@ -179,8 +179,8 @@ def test_client_disconnect_does_not_cancel_reservation_write(
 
     asyncio.run(cancel_wait())
     disk.gate.set()
-    assert service.resize(decode_pod(pod("p1", "1")), decode_pod(pod("p1", "2"))).answer.allowed
-    assert store.reservations.keys() == {"p0", "p1"}, "the reservation remains until it expires or is reported"
+    assert service.review_resize(decode_pod(pod("p1", "1")), decode_pod(pod("p1", "2"))).answer.allowed
+    assert store.saved_reservations.keys() == {"p0", "p1"}, "the reservation remains until it expires or is reported"
 
 
 def make_webhook(service: AccountantService) -> ResizeWebhook:
@@ -188,7 +188,7 @@ def make_webhook(service: AccountantService) -> ResizeWebhook:
 
 
 async def send_upsize(hook: ResizeWebhook, number: int) -> dict[str, Any]:
-    answer = await hook.answer(Request("/validate-resize", method="POST", body=upsize(f"u{number}", "1", "2")))
+    answer = await hook.handle_review(Request("/validate-resize", method="POST", body=upsize(f"u{number}", "1", "2")))
     response: dict[str, Any] = json.loads(answer.body)["response"]
     return response
 
@@ -214,7 +214,7 @@ def test_failed_shared_write_rejects_all_its_reviews(service: AccountantService,
     assert {answer["status"]["message"].rpartition(": ")[2] for answer in answers} == {
         "the reservation ledger cannot be written; try again later"
     }
-    wait_until(lambda: not service.view().reserved)
+    wait_until(lambda: not service.get_shard_view().reserved)
 
 
 def test_client_disconnect_does_not_affect_others_in_shared_write(
@@ -246,9 +246,9 @@ def test_hung_disk_times_out_upsizes_without_blocking_node_reports(
     answer = asyncio.run(send_upsize(hook, 1))
     assert not answer["allowed"]
     assert "cannot be written" in answer["status"]["message"]
-    assert wait_until(lambda: "timed out waiting for the disk" in service.store_problem)
-    service.take_report(report(2, {"u1": 1.0}))
-    service.tick()
+    assert wait_until(lambda: "timed out waiting for the disk" in service.storage_error)
+    service.apply_node_report(report(2, {"u1": 1.0}))
+    service.run_periodic_tasks()
     disk.gate.set()
-    assert wait_until(lambda: not service.store_problem)
+    assert wait_until(lambda: not service.storage_error)
     assert asyncio.run(send_upsize(hook, 1))["allowed"]

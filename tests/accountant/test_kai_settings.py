@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
-from agent.accountant.questions import QueueQueries
-from agent.accountant.server import accountant_options
+from agent.accountant.queries import QueueQueries
+from agent.accountant.server import options_from_config
 from agent.accountant.service import AccountantService
 from agent.config.schema import QueuesSection
 from agent.formats.pods import decode_pod
@@ -50,7 +50,7 @@ CLUSTER = (node("n1"), queue("q", cpu_limit=8000), pod_group("pg", "q"), running
 
 def resize_reason(service: AccountantService, uid: str, before: str, after: str, group: str = "pg") -> str:
     old, new = (decode_pod(running_pod(uid, cpu, group)) for cpu in (before, after))
-    return service.resize(old, new, reserve=False).answer.reason.name
+    return service.review_resize(old, new, reserve=False).answer.reason.name
 
 
 def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
@@ -61,7 +61,7 @@ def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
             ["FITS"] * 5,
         ),
     ):
-        service, reasons = AccountantService(accountant_options(section), Clock()), []
+        service, reasons = AccountantService(options_from_config(section), Clock()), []
         for more in (
             (),
             (resize_config(blockUpsizeOnBoundedQueues=True),),
@@ -69,7 +69,7 @@ def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
             (config(**{"global": {"schedulerName": "another"}}),),
             (),
         ):
-            service.take_objects(decode_objects([*CLUSTER, *more]))
+            service.apply_object_changes(decode_objects([*CLUSTER, *more]))
             reasons.append(resize_reason(service, "web", "2", "4"))
         assert reasons == found
 
@@ -82,19 +82,19 @@ def test_queue_view_is_per_shard_and_metrics_cover_all_shards() -> None:
     ]
     objects = [*CLUSTER, *large, shard("default"), shard("large", "big"), running_pod("job-0", "60", "job", "n2")]
     service = AccountantService(AccountantOptions(), Clock())
-    service.take_objects(decode_objects(objects))
+    service.apply_object_changes(decode_objects(objects))
     asked = QueueQueries(service)
-    shown = {name: asked.queues(name).encoded() for name in ("", "large")}
+    shown = {name: asked.list_queues(name).encoded() for name in ("", "large")}
     assert [(each["shard"], [queue["name"] for queue in each["queues"]]) for each in shown.values()] == [
         ("default", ["q"]),
         ("large", ["b"]),
     ]
     assert {each["total"]["cpu"] for each in shown.values()} == {64000}
-    assert asked.queue("b").encoded()["shard"] == "large"
-    assert asked.reclaim({"job": "prod/job"}).encoded()["shard"] == "large"
+    assert asked.get_queue("b").encoded()["shard"] == "large"
+    assert asked.find_reclaim_victims({"job": "prod/job"}).encoded()["shard"] == "large"
     with pytest.raises(ShardError, match="SchedulingShard small not found"):
-        asked.queues("small")
-    text = QueueMetrics(service, Counters(QUEUE_SERIES)).text().decode()
+        asked.list_queues("small")
+    text = QueueMetrics(service, Counters(QUEUE_SERIES)).render_metrics().decode()
     shares = [line.split()[-1] for line in text.splitlines() if line.startswith("kai_queue_fair_share_cpu_cores{")]
     assert shares == ["60", "2"]
 
@@ -103,19 +103,19 @@ def test_kai_config_sets_metrics_prefix() -> None:
     service = AccountantService(AccountantOptions(), Clock())
     metrics = QueueMetrics(service, Counters(QUEUE_SERIES))
     for more, prefix in ((), "kai"), ((config(queueController={"metricsNamespace": "mine"}),), "mine"):
-        service.take_objects(decode_objects([*CLUSTER, *more]))
-        assert f'\n{prefix}_queue_info{{queue_name="q"'.encode() in metrics.text()
+        service.apply_object_changes(decode_objects([*CLUSTER, *more]))
+        assert f'\n{prefix}_queue_info{{queue_name="q"'.encode() in metrics.render_metrics()
 
 
 def test_shard_plugin_arguments_apply_to_its_queries() -> None:
     arguments = {"proportion": {"arguments": {"queuePriorityInQuotaReclaim": "true"}}}
     service = AccountantService(AccountantOptions(), Clock())
-    service.take_objects(decode_objects([*CLUSTER, shard("default", plugins=arguments)]))
-    assert service.view().capture.options.queue_priority_in_quota_reclaim
+    service.apply_object_changes(decode_objects([*CLUSTER, shard("default", plugins=arguments)]))
+    assert service.get_shard_view().capture.options.queue_priority_in_quota_reclaim
     fixed = frozenset({"queuePriorityInQuotaReclaim"})
     service = AccountantService(AccountantOptions(fixed=fixed), Clock())
-    service.take_objects(decode_objects([*CLUSTER, shard("default", plugins=arguments)]))
-    assert not service.view().capture.options.queue_priority_in_quota_reclaim
+    service.apply_object_changes(decode_objects([*CLUSTER, shard("default", plugins=arguments)]))
+    assert not service.get_shard_view().capture.options.queue_priority_in_quota_reclaim
 
 
 def test_shard_can_have_its_own_scheduler_name() -> None:
@@ -123,8 +123,8 @@ def test_shard_can_have_its_own_scheduler_name() -> None:
     waits["spec"] |= {"schedulerName": "kai-b"}
     service, reasons = AccountantService(AccountantOptions(), Clock()), []
     for args in ({}, {"scheduler-name": "kai-b"}):
-        service.take_objects(decode_objects([*CLUSTER[:3], waits, shard("default", args=args)]))
-        reasons.append(QueueQueries(service).reclaim({"job": "prod/pg"}).encoded()["reason"])
+        service.apply_object_changes(decode_objects([*CLUSTER[:3], waits, shard("default", args=args)]))
+        reasons.append(QueueQueries(service).find_reclaim_victims({"job": "prod/pg"}).encoded()["reason"])
     assert "uses the scheduler kai-b, not kai-scheduler" in reasons[0]
     assert reasons[1] == ""
 
@@ -144,11 +144,15 @@ def test_explicit_pod_group_preemptibility_is_used(preemptibility: str, fixed: f
     objects = [node("n1"), queue("q", cpu_quota=4000), group, running_pod("a", "2"), running_pod("b", "2")]
     options = AccountantOptions(QueueOptions(profile=Profile.MAIN))
     service = AccountantService(options, Clock())
-    service.take_objects(decode_objects(objects))
-    assert service.view().shares["q"].allocated_non_preemptible.cpu == fixed
+    service.apply_object_changes(decode_objects(objects))
+    assert service.get_shard_view().shares["q"].allocated_non_preemptible.cpu == fixed
     assert [resize_reason(service, uid, "2", "5") for uid in ("a", "b")] == answers
-    service.take_objects(decode_objects([each for each in objects if each["metadata"]["name"] != "a"]))
-    assert service.view().shares["q"].allocated_non_preemptible.cpu == min(fixed, 2000)  # b is now the first pod
+    service.apply_object_changes(decode_objects([each for each in objects if each["metadata"]["name"] != "a"]))
+    assert service.get_shard_view().shares["q"].allocated_non_preemptible.cpu == min(
+        fixed, 2000
+    )  # b is now the first pod
     old = AccountantService(replace(options, queues=QueueOptions()), Clock())
-    old.take_objects(decode_objects(objects))
-    assert old.view().shares["q"].allocated_non_preemptible.cpu == (4000 if preemptibility == "non-preemptible" else 0)
+    old.apply_object_changes(decode_objects(objects))
+    assert old.get_shard_view().shares["q"].allocated_non_preemptible.cpu == (
+        4000 if preemptibility == "non-preemptible" else 0
+    )

@@ -12,7 +12,7 @@ from agent.formats.queue_objects import QueueObjects, decode_objects
 from agent.model.queue import PodGroup, PriorityClass
 from agent.queues.accounting.known_objects import KnownObjects, compare
 from agent.queues.accounting.node_report import NodeReport
-from agent.queues.accounting.watched_pods import WatchedPods
+from agent.queues.accounting.watched_pods import WatchedPodDecoder
 from agent.queues.rules.workloads import Directory, changed_groups, slim
 from benchmarks.fleet.objects import Fleet
 from tests.accountant.clusters import EPOCH, Clock, node, pod, pod_group, queue, report, service
@@ -29,7 +29,7 @@ def cluster():
 
 def pods():
     documents = (pod(f"p{each}", "1", group=f"g{each % GROUPS}", nodeName="n1") for each in range(2 * GROUPS))
-    return {each["metadata"]["uid"]: WatchedPods(()).read(each) for each in documents}
+    return {each["metadata"]["uid"]: WatchedPodDecoder(()).decode_watched_pod(each) for each in documents}
 
 
 @pytest.mark.parametrize(("name", "value", "count"), [("unused", 1000, 0), ("used", 70, 0), ("used", 1000, 110)])
@@ -38,9 +38,9 @@ def test_priority_class_change_affects_only_groups_whose_preemptibility_changes(
     before, after = (Directory.of((), objects.pod_groups, classes) for classes in ((), added))
     assert len(changed_groups(before, after)) == count
     found = service(objects=objects)
-    found.take_objects(None, pods())
-    found.take_objects(replace(objects, priority_classes=added), {})
-    assert sum(each.allocated_non_preemptible.cpu for each in found.view().shares.values()) == count * 2000
+    found.apply_object_changes(None, pods())
+    found.apply_object_changes(replace(objects, priority_classes=added), {})
+    assert sum(each.allocated_non_preemptible.cpu for each in found.get_shard_view().shares.values()) == count * 2000
 
 
 @given(
@@ -55,29 +55,29 @@ def test_pod_group_index_matches_latest_objects(history):
 
 def test_jobs_can_be_filtered_by_queue():
     found = service(objects=cluster())
-    found.take_objects(None, pods())
-    found.take_objects(None, {"p0": None, "p2": None, "p122": None})
-    jobs = found.jobs(queue="a")
+    found.apply_object_changes(None, pods())
+    found.apply_object_changes(None, {"p0": None, "p2": None, "p122": None})
+    jobs = found.list_jobs(queue="a")
     assert len(jobs) == GROUPS // 2 - 1
-    assert jobs == [job for job in found.jobs() if job.queue == "a"]
+    assert jobs == [job for job in found.list_jobs() if job.queue == "a"]
 
 
 def test_template_cache_does_not_change_decoded_pods():
-    fleet, reader = Fleet(8), WatchedPods(())
+    fleet, reader = Fleet(8), WatchedPodDecoder(())
     for number in range(fleet.first_job_pod, fleet.pods):
         document = {"apiVersion": "v1", **fleet.pod(number)}
         if number % 3 == 0:
             document["spec"]["resourceClaims"] = [{"name": "gpu"}]
-        assert reader.read(document) == slim(decode_objects([document]).pods[0], {})
+        assert reader.decode_watched_pod(document) == slim(decode_objects([document]).pods[0], {})
 
 
 def test_heartbeat_fast_path_requires_up_to_date_node_report():
     found = service(clock=(clock := Clock()))
     heartbeat = NodeReport("n1", (EPOCH, 1), (EPOCH, 1))
     assert not found.record_heartbeat(heartbeat)
-    found.take_report(report(1, {}))
+    found.apply_node_report(report(1, {}))
     assert not found.record_heartbeat(NodeReport("n1", (EPOCH, 2), (EPOCH, 2)))
     for seconds, alive in ((100, True), (100, True), (121, False)):
         clock.now += seconds
-        found.tick()
+        found.run_periodic_tasks()
         assert found.record_heartbeat(heartbeat) is alive

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from agent.accountant.lease import LeaseCandidate, LeaseName, boot_seconds
-from agent.kube.access import Access
+from agent.accountant.lease import LeaseCandidate, LeaseName, seconds_since_boot
+from agent.kube.access import ConnectionSettings
 from agent.queues.accounting.election import ElectionOptions
 from tests.accountant.leases import PATH, LeaseStore, serve_leases
 from tests.faults import crash_once
@@ -34,13 +34,13 @@ def make_candidate(
     part: RunningHTTPServer,
     identity: str = "a",
     *,
-    clock: Callable[[], float] = boot_seconds,
+    clock: Callable[[], float] = seconds_since_boot,
     began: Callable[[], None] = lambda: None,
     lease_seconds: int = 15,
     renew_seconds: float = 10.0,
 ) -> Iterator[LeaseCandidate]:
     options = ElectionOptions(identity, lease_seconds, renew_seconds, retry_seconds=0.02)
-    candidate = LeaseCandidate(Access(part.url), NAME, options, clock)
+    candidate = LeaseCandidate(ConnectionSettings(part.url), NAME, options, clock)
     candidate.start(began)
     try:
         yield candidate
@@ -57,29 +57,29 @@ def test_candidate_acquires_renews_and_releases_free_lease(store: LeaseStore) ->
     store.put("", 1, leaseTransitions=4, strategy="OldestEmulationVersion")
     with serve_leases(store) as part:
         with make_candidate(part) as candidate:
-            wait_until(lambda: candidate.term() == 1)
+            wait_until(lambda: candidate.leadership_term() == 1)
             first = store.spec()
             assert (first["holderIdentity"], first["leaseDurationSeconds"], first["leaseTransitions"]) == ("a", 15, 5)
             assert first["strategy"] == "OldestEmulationVersion", "unknown fields are preserved"
             wait_until(lambda: store.spec()["renewTime"] != first["renewTime"])
             assert store.spec()["acquireTime"] == first["acquireTime"]
-            assert candidate.reason() == ""
+            assert candidate.standby_reason() == ""
         assert (store.holder(), store.spec()["leaseDurationSeconds"]) == ("", 1)
-        assert candidate.term() == 0
+        assert candidate.leadership_term() == 0
 
 
 def test_missing_lease_is_created_without_holder_and_acquired_after_wait(store: LeaseStore) -> None:
     clock = Clock()
     with serve_leases(store) as part, make_candidate(part, clock=clock) as candidate:
-        wait_until(lambda: "has no holder" in candidate.reason())
-        assert candidate.reason() == "lease pinfold/queues has no holder and can be acquired in 15 s"
+        wait_until(lambda: "has no holder" in candidate.standby_reason())
+        assert candidate.standby_reason() == "lease pinfold/queues has no holder and can be acquired in 15 s"
         assert store.spec().keys() == {"holderIdentity", "leaseDurationSeconds", "renewTime", "leaseTransitions"}
         clock.now += 14
         part.asked.clear()
         wait_until(lambda: len(part.asked) > 2)
-        assert (store.holder(), candidate.term()) == ("", 0)
+        assert (store.holder(), candidate.leadership_term()) == ("", 0)
         clock.now += 1
-        wait_until(lambda: candidate.term() == 1)
+        wait_until(lambda: candidate.leadership_term() == 1)
         assert store.spec()["leaseTransitions"] == 1
 
 
@@ -91,27 +91,27 @@ def test_failure_to_create_lease_is_reported(store: LeaseStore) -> None:
 
     store.fault_hook = fault_hook
     with serve_leases(store) as part, make_candidate(part) as candidate:
-        wait_until(lambda: "403" in candidate.reason())
-        assert candidate.reason().startswith("lease pinfold/queues does not exist yet; ")
+        wait_until(lambda: "403" in candidate.standby_reason())
+        assert candidate.standby_reason().startswith("lease pinfold/queues does not exist yet; ")
 
 
 def test_lease_expiry_is_measured_with_local_clock(store: LeaseStore) -> None:
     store.put("b", 15, renewTime="1999-01-01T00:00:00.000000Z")
     clock = Clock()
     with serve_leases(store) as part, make_candidate(part, clock=clock) as candidate:
-        wait_until(lambda: "held by b" in candidate.reason())
+        wait_until(lambda: "held by b" in candidate.standby_reason())
         clock.now += 14
         part.asked.clear()
         wait_until(lambda: len(part.asked) > 2)
         assert store.holder() == "b"
-        assert candidate.reason() == "lease pinfold/queues is held by b, last renewed 14 s ago"
+        assert candidate.standby_reason() == "lease pinfold/queues is held by b, last renewed 14 s ago"
         store.put("b", 15, renewTime="2000-01-01T00:00:00.000000Z")
         part.asked.clear()
         wait_until(lambda: len(part.asked) > 2)
         clock.now += 14
         assert store.holder() == "b"
         clock.now += 1
-        wait_until(lambda: candidate.term() == 1)
+        wait_until(lambda: candidate.leadership_term() == 1)
         assert (store.holder(), store.spec()["leaseTransitions"]) == ("a", 1)
 
 
@@ -121,8 +121,8 @@ def test_only_one_candidate_leads_at_a_time(store: LeaseStore) -> None:
         holds = [make_candidate(part, name) for name in "abcd"]
         candidates = [each.__enter__() for each in holds]
         for left in range(4, 0, -1):
-            wait_until(lambda: any(each.term() for each in candidates))
-            (holder,) = [index for index, each in enumerate(candidates) if each.term()]
+            wait_until(lambda: any(each.leadership_term() for each in candidates))
+            (holder,) = [index for index, each in enumerate(candidates) if each.leadership_term()]
             candidates.pop(holder)
             holds.pop(holder).__exit__(None, None, None)
             assert len(holds) == left - 1
@@ -172,16 +172,16 @@ def test_leader_steps_down_when_renewal_fails_and_resumes_later(
 
     store.fault_hook = fault_hook
     with serve_leases(store) as part, make_candidate(part, clock=clock, began=lambda: terms.append(1)) as candidate:
-        wait_until(lambda: candidate.term() == 1)
+        wait_until(lambda: candidate.leadership_term() == 1)
         wrong.set()
         part.asked.clear()
         wait_until(lambda: [each.method for each in part.asked].count(method) > 2)
-        assert candidate.term() == 1
+        assert candidate.leadership_term() == 1
         clock.now += 10
-        assert candidate.term() == 0, "leadership expires by the clock, even if the thread is blocked"
-        assert "not renewed within 10 s" in candidate.reason()
+        assert candidate.leadership_term() == 0, "leadership expires by the clock, even if the thread is blocked"
+        assert "not renewed within 10 s" in candidate.standby_reason()
         wrong.clear()
-        wait_until(lambda: candidate.term() == 2)
+        wait_until(lambda: candidate.leadership_term() == 2)
         assert len(terms) == 2
 
 
@@ -197,13 +197,13 @@ def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> No
 
     store.fault_hook = fault_hook
     with serve_leases(store) as part, make_candidate(part, lease_seconds=2, renew_seconds=0.6) as candidate:
-        wait_until(lambda: candidate.term() == 1)
+        wait_until(lambda: candidate.leadership_term() == 1)
         slow.set()
-        wait_until(lambda: candidate.term() == 0)
-        wait_until(lambda: "timed out after 0.2 s" in candidate.reason())
+        wait_until(lambda: candidate.leadership_term() == 0)
+        wait_until(lambda: "timed out after 0.2 s" in candidate.standby_reason())
         slow.clear()
         go_on.set()
-        wait_until(lambda: candidate.term() == 2)
+        wait_until(lambda: candidate.leadership_term() == 2)
 
 
 def test_candidate_retries_lease_update_when_response_is_lost(store: LeaseStore) -> None:
@@ -219,7 +219,7 @@ def test_candidate_retries_lease_update_when_response_is_lost(store: LeaseStore)
 
     store.fault_hook = fault_hook
     with serve_leases(store) as part, make_candidate(part) as candidate:
-        wait_until(lambda: candidate.term() == 1)
+        wait_until(lambda: candidate.leadership_term() == 1)
         assert [each.method for each in part.asked].count("PUT") >= 2
         assert store.holder() == "a"
 
@@ -227,10 +227,10 @@ def test_candidate_retries_lease_update_when_response_is_lost(store: LeaseStore)
 def test_leadership_is_lost_when_another_candidate_acquires_lease(store: LeaseStore) -> None:
     store.put("")
     with serve_leases(store) as part, make_candidate(part) as candidate:
-        wait_until(lambda: candidate.term() == 1)
+        wait_until(lambda: candidate.leadership_term() == 1)
         store.put("b", 3600)
-        wait_until(lambda: candidate.term() == 0)
-        assert "held by b" in candidate.reason()
+        wait_until(lambda: candidate.leadership_term() == 0)
+        assert "held by b" in candidate.standby_reason()
     assert store.holder() == "b", "another holder's lease is not released"
 
 
@@ -244,7 +244,7 @@ def test_stop_does_not_wait_long_for_unresponsive_server(store: LeaseStore) -> N
     store.fault_hook = fault_hook
     with serve_leases(store) as part:
         with make_candidate(part, renew_seconds=0.6) as candidate:
-            wait_until(lambda: candidate.term() == 1)
+            wait_until(lambda: candidate.leadership_term() == 1)
             dead.set()
         assert store.holder() == "a", "it runs out"
         end.set()
@@ -262,4 +262,4 @@ def test_leadership_callback_is_retried_after_it_raises(store: LeaseStore) -> No
         make_candidate(part, began=crash_once(lambda: calls.append("began"))) as candidate,
     ):
         wait_until(lambda: calls)
-        assert (calls, candidate.term()) == (["began"], 1)
+        assert (calls, candidate.leadership_term()) == (["began"], 1)

@@ -70,10 +70,10 @@ def test_resize_checks_resume_after_lost_reservations_expire(tmp_path, content, 
             service = AccountantService(AccountantOptions(ledger=LIMITS), clock, store)
             service.close()
     if watched:
-        service.take_objects(cluster(), {"p2": old})
+        service.apply_object_changes(cluster(), {"p2": old})
     else:
-        service.take_objects(replace(cluster(), pods=(old,)))
+        service.apply_object_changes(replace(cluster(), pods=(old,)))
     wait = STORE_SECONDS if watched else LIMITS.ttl_seconds
     for seconds, unready in ((wait / 2, Unready.LEDGER_LOST), (wait / 2, None)):
         clock.now += seconds
-        assert service.resize(old, new, reserve=False).unready is unready
+        assert service.review_resize(old, new, reserve=False).unready is unready

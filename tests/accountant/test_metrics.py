@@ -37,8 +37,8 @@ class ScrapedAccountant:
         self.metrics = QueueMetrics(self.service, self.counters)
 
     def text(self) -> str:
-        kept = self.metrics.text().decode()
-        assert kept == QueueMetrics(self.service, self.counters).text().decode()
+        kept = self.metrics.render_metrics().decode()
+        assert kept == QueueMetrics(self.service, self.counters).render_metrics().decode()
         return kept
 
 
@@ -47,14 +47,14 @@ def scraped() -> ScrapedAccountant:
     """Return an accountant that has reports from both nodes and was scraped once."""
     found = ScrapedAccountant()
     for name in ("n1", "n2"):
-        found.service.take_report(report(1, {"p1": 2.0} if name == "n1" else {}, node_name=name))
+        found.service.apply_node_report(report(1, {"p1": 2.0} if name == "n1" else {}, node_name=name))
     found.text()
     return found
 
 
 def test_metrics_reflect_node_reports(scraped: ScrapedAccountant) -> None:
     assert 'pinfold_queue_allocated{queue="leaf",resource="cpu"} 2\n' in scraped.text()
-    scraped.service.take_report(report(2, {"p1": 3.5}))
+    scraped.service.apply_node_report(report(2, {"p1": 3.5}))
     text = scraped.text()
     assert 'pinfold_queue_allocated{queue="leaf",resource="cpu"} 3.5\n' in text
     assert 'pinfold_queue_allocated{queue="dept",resource="cpu"} 3.5\n' in text
@@ -62,45 +62,47 @@ def test_metrics_reflect_node_reports(scraped: ScrapedAccountant) -> None:
 
 def test_metrics_reflect_reservation_and_its_release(scraped: ScrapedAccountant) -> None:
     old, new = decode_pod(pod("p1", "2")), decode_pod(pod("p1", "3"))
-    assert scraped.service.resize(old, new).answer.allowed
+    assert scraped.service.review_resize(old, new).answer.allowed
     assert 'pinfold_queue_reserved{queue="dept",resource="cpu"} 1\n' in scraped.text()
-    scraped.service.take_report(report(2, {"p1": 3.0}))
+    scraped.service.apply_node_report(report(2, {"p1": 3.0}))
     assert 'pinfold_queue_reserved{queue="dept",resource="cpu"} 0\n' in scraped.text()
 
 
 def test_metrics_reflect_stale_node_and_its_recovery(scraped: ScrapedAccountant) -> None:
     assert "pinfold_queue_stale{" not in scraped.text()
     scraped.clock.now += 11
-    scraped.service.tick()
+    scraped.service.run_periodic_tasks()
     assert 'pinfold_queue_stale{queue="dept",resource="cpu"} 2\n' in scraped.text()
-    scraped.service.take_report(report(2, {"p1": 2.0}))
+    scraped.service.apply_node_report(report(2, {"p1": 2.0}))
     assert "pinfold_queue_stale{" not in scraped.text()
 
 
 def test_metrics_reflect_added_and_deleted_queues(scraped: ScrapedAccountant) -> None:
-    scraped.service.take_objects(objects(*TREE, queue("new", "dept")))
+    scraped.service.apply_object_changes(objects(*TREE, queue("new", "dept")))
     assert 'pinfold_queue_limit{queue="new",resource="cpu"} -1\n' in scraped.text()
-    scraped.service.take_objects(objects(*TREE[:2]))
+    scraped.service.apply_object_changes(objects(*TREE[:2]))
     text = scraped.text()
     assert 'queue="new"' not in text
     assert 'queue="other"' not in text
 
 
 def test_metrics_reflect_changed_display_name_limit_or_parent(scraped: ScrapedAccountant) -> None:
-    scraped.service.take_objects(objects(TREE[0], with_display_name(queue("leaf", "dept", 9000), "Leaves"), TREE[2]))
+    scraped.service.apply_object_changes(
+        objects(TREE[0], with_display_name(queue("leaf", "dept", 9000), "Leaves"), TREE[2])
+    )
     text = scraped.text()
     assert 'queue_info{queue_name="leaf",queue_metadata_name="leaf",queue_display_name="Leaves"} 1\n' in text
     assert 'queue_display_name="leaf"' not in text
     assert 'pinfold_queue_limit{queue="leaf",resource="cpu"} 9\n' in text
-    scraped.service.take_objects(objects(TREE[0], queue("leaf", "other"), TREE[2]))
+    scraped.service.apply_object_changes(objects(TREE[0], queue("leaf", "other"), TREE[2]))
     assert 'pinfold_queue_allocated{queue="other",resource="cpu"} 2\n' in scraped.text()
 
 
 def test_unchanged_metric_families_are_not_rendered_again(scraped: ScrapedAccountant) -> None:
     gauges = QueueGauges()
-    before = gauges.text(scraped.service.view())
-    scraped.service.take_report(report(2, {"p1": 3.0}))
-    after = gauges.text(scraped.service.view())
+    before = gauges.render_gauges(scraped.service.get_shard_view())
+    scraped.service.apply_node_report(report(2, {"p1": 3.0}))
+    after = gauges.render_gauges(scraped.service.get_shard_view())
     anew = [text.split()[2].decode() for text, old in zip(after, before, strict=True) if text is not old]
     assert "pinfold_queue_allocated" in anew
     assert not {"queue_info", "pinfold_queue_limit", "pinfold_queue_quota", "pinfold_queue_stale"} & set(anew)

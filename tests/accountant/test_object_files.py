@@ -26,27 +26,27 @@ def path(tmp_path: Path) -> Path:
 def files(path: Path) -> ObjectFiles:
     """Return object files that have been read once."""
     files = ObjectFiles([path])
-    assert files.changed()
+    assert files.has_changed()
     assert len(files.read()) == 2
-    assert not files.changed()
+    assert not files.has_changed()
     return files
 
 
 def test_file_written_in_place_is_read_once_it_stops_changing(path: Path, files: ObjectFiles) -> None:
     path.write_text(ONE)  # the first half of the new content
-    assert not files.changed()
+    assert not files.has_changed()
     path.write_text(f"{ONE}---\n{TWO}---\n{ONE}")
-    assert not files.changed()
-    assert files.changed()
+    assert not files.has_changed()
+    assert files.has_changed()
     assert len(files.read()) == 3
-    assert not files.changed()
+    assert not files.has_changed()
 
 
 def test_file_renamed_into_place_is_read_immediately(path: Path, files: ObjectFiles) -> None:
     new = path.with_name("new")
     new.write_text(ONE)
     new.rename(path)
-    assert files.changed()
+    assert files.has_changed()
 
 
 def test_emptied_file_is_rejected_until_it_contains_an_empty_list(path: Path, files: ObjectFiles) -> None:
@@ -55,8 +55,8 @@ def test_emptied_file_is_rejected_until_it_contains_an_empty_list(path: Path, fi
         path.write_text(empty)
         with pytest.raises(ObjectFileError, match=r"queues.yaml: is empty, but previously contained objects"):
             files.read()
-        assert not files.changed()
-        assert files.changed()  # still not read
+        assert not files.has_changed()
+        assert files.has_changed()  # still not read
     # the hint and the docs recommend the second form
     for none in ("kind: List\nitems: []\n", '{"kind": "List", "items": []}'):
         path.write_text(none)
@@ -78,21 +78,21 @@ def test_file_being_written_delays_reading_other_files(tmp_path: Path, path: Pat
     renamed = tmp_path / "renamed.yaml"
     renamed.write_text("kind: B\n")
     renamed.rename(other)
-    assert not files.changed()
+    assert not files.has_changed()
     path.write_text("kind: Half\n---\nkind: Whole\n")
-    assert not files.changed()
-    assert files.changed()
+    assert not files.has_changed()
+    assert files.has_changed()
 
 
 def test_file_added_to_or_removed_from_directory_is_detected(tmp_path: Path, path: Path) -> None:
     files = ObjectFiles([tmp_path])
     assert len(files.read()) == 2
     (tmp_path / "more.yaml").write_text(ONE)
-    assert not files.changed()
-    assert files.changed()
+    assert not files.has_changed()
+    assert files.has_changed()
     assert len(files.read()) == 3
     path.unlink()
-    assert files.changed()
+    assert files.has_changed()
     assert len(files.read()) == 1
 
 
@@ -140,8 +140,8 @@ def test_line_index_locates_objects_and_keys_in_long_file() -> None:
         + "kind: Node\nmetadata: {name: a}\n---\nkind: Queue\nmetadata:\n  name: 'a'\nspec:\n  qouta: 1\n"
     )
     places = LineIndex(text, {"a"})
-    assert places.line("Node", "a") == 20_002
-    assert places.line("Queue", "a") == 20_006
-    assert places.line("Queue", "a", "qouta") == 20_008
-    assert places.line("Queue", "a", "kind") == 20_004
-    assert places.line("Queue", "b") is None
+    assert places.find_object_line("Node", "a") == 20_002
+    assert places.find_object_line("Queue", "a") == 20_006
+    assert places.find_object_line("Queue", "a", "qouta") == 20_008
+    assert places.find_object_line("Queue", "a", "kind") == 20_004
+    assert places.find_object_line("Queue", "b") is None

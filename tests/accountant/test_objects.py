@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from agent.accountant.objects import ClusterObjects
+from agent.accountant.objects import ClusterObjectCache
 from agent.formats.queue_objects import QueueObjects
-from agent.kube.access import Access
+from agent.kube.access import ConnectionSettings
 from agent.model.pod import Pod
 from tests.accountant.clusters import pod, pod_group, queue
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
@@ -66,9 +66,9 @@ def stored(obj: dict[str, Any], uid: str, version: int = 1) -> dict[str, Any]:
 
 
 @contextmanager
-def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[ClusterObjects, RunningHTTPServer]]:
+def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[ClusterObjectCache, RunningHTTPServer]]:
     with served(cluster.answer) as part:
-        found = ClusterObjects(Access(part.url), pods=pods)
+        found = ClusterObjectCache(ConnectionSettings(part.url), pods=pods)
         found.start()
         try:
             yield found, part
@@ -78,8 +78,8 @@ def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[
             found.stop()
 
 
-def read(found: ClusterObjects, part: RunningHTTPServer) -> QueueObjects:
-    part.until(found.changed)
+def read(found: ClusterObjectCache, part: RunningHTTPServer) -> QueueObjects:
+    part.until(found.has_changed)
     objects = found.read()
     assert objects is not None
     return objects
@@ -95,7 +95,7 @@ def test_objects_are_listed_and_then_watched() -> None:
         objects = read(found, part)
         assert [(each.name, each.limit.cpu) for each in objects.queues] == [("leaf", 1000)]
         assert objects.pod_groups[0].queue == "leaf"
-        assert not found.changed()
+        assert not found.has_changed()
         cluster.stream("queues").put({"type": "MODIFIED", "object": stored(queue("leaf", cpu_limit=2000), "q1", 11)})
         assert read(found, part).queues[0].limit.cpu == 2000
         cluster.stream("podgroups").put({"type": "DELETED", "object": stored(pod_group("pg", "leaf"), "g1", 12)})
@@ -131,12 +131,12 @@ def test_unreachable_server_is_reported_and_cache_is_preserved() -> None:
         read(found, part)
         cluster.refusing.set()
         cluster.stream("queues").put(None)
-        part.until(lambda: "Queue" in found.problems())
+        part.until(lambda: "Queue" in found.watch_errors())
         objects = found.read()
         assert objects is not None
         assert [each.name for each in objects.queues] == ["leaf"]
         cluster.refusing.clear()
-        part.until(lambda: not found.problems())
+        part.until(lambda: not found.watch_errors())
 
 
 def test_undecodable_update_retains_last_valid_object() -> None:
@@ -159,7 +159,7 @@ def test_watch_ignores_update_that_changes_only_resource_version() -> None:
         cluster.stream("queues").put({"type": "MODIFIED", "object": stored(queue("leaf"), "q1", 42)})
         cluster.stream("queues").put(None)
         part.until(lambda: any(asked.query.get("resourceVersion") == "42" for asked in part.asked))
-        assert not found.changed()
+        assert not found.has_changed()
 
 
 def test_only_changed_pods_are_returned() -> None:
@@ -167,28 +167,28 @@ def test_only_changed_pods_are_returned() -> None:
     cluster.items = {"pods": [stored(pod(name, "1"), name) for name in ("p1", "p2")]}
     with watching_cluster(cluster, pods=True) as (found, part):
         read(found, part)
-        first = found.pods()
+        first = found.pop_pod_changes()
         assert first is not None
         assert sorted(first) == ["p1", "p2"]
-        assert found.pods() == {}
+        assert found.pop_pod_changes() == {}
         cluster.stream("pods").put({"type": "DELETED", "object": stored(pod("p1", "1"), "p1", 11)})
         cluster.stream("pods").put({"type": "MODIFIED", "object": stored(pod("p2", "1"), "p2", 12)})
         cluster.stream("pods").put({"type": "ADDED", "object": stored(pod("p3", "3"), "p3", 13)})
-        part.until(found.changed)
+        part.until(found.has_changed)
         told = dict[str, Pod | None]()
 
         def received_all_changes() -> bool:
-            told.update(found.pods() or {})
+            told.update(found.pop_pod_changes() or {})
             return "p3" in told
 
         part.until(received_all_changes)
         assert told.keys() == {"p1", "p3"}, "the event about p2 changed nothing"
         assert told["p1"] is None
         found.read()
-        assert not found.changed()
-        found.requeue(told)
-        assert found.changed()
-        assert found.pods() == told
+        assert not found.has_changed()
+        found.requeue_pod_changes(told)
+        assert found.has_changed()
+        assert found.pop_pod_changes() == told
 
 
 def test_relist_returns_differences_from_cache() -> None:
@@ -196,12 +196,12 @@ def test_relist_returns_differences_from_cache() -> None:
     cluster.items = {"pods": [stored(pod(name, "1"), name) for name in ("p1", "p2", "p3")]}
     with watching_cluster(cluster, pods=True) as (found, part):
         read(found, part)
-        found.pods()
+        found.pop_pod_changes()
         cluster.items = {"pods": [stored(pod("p2", "1"), "p2", 20), stored(pod("p3", "3"), "p3", 21)]}
         cluster.stream("pods").put({"type": "ERROR", "object": {"code": 410, "message": "too old"}})
         cluster.stream("pods").put(None)
-        part.until(found.changed)
-        assert (found.pods() or {}).keys() == {"p1", "p3"}
+        part.until(found.has_changed)
+        assert (found.pop_pod_changes() or {}).keys() == {"p1", "p3"}
 
 
 def test_read_returns_none_until_all_kinds_are_listed() -> None:
@@ -209,7 +209,7 @@ def test_read_returns_none_until_all_kinds_are_listed() -> None:
     cluster.refusing.set()
     with watching_cluster(cluster) as (found, part):
         part.until(lambda: len(part.asked) >= 4)
-        assert not found.changed()
+        assert not found.has_changed()
         assert found.read() is None
 
 
@@ -244,10 +244,10 @@ def test_expired_watch_triggers_immediate_relist(inside: bool) -> None:
     with watching_cluster(cluster) as (found, part):
         read(found, part)
         part.until(lambda: len(read_all(found)) == 2)
-        assert not found.problems(), "an expired watch is not an error"
+        assert not found.watch_errors(), "an expired watch is not an error"
 
 
-def read_all(found: ClusterObjects) -> tuple[object, ...]:
+def read_all(found: ClusterObjectCache) -> tuple[object, ...]:
     objects = found.read()
     return () if objects is None else objects.queues
 
@@ -256,13 +256,13 @@ def test_failing_watch_reports_time_since_last_sync() -> None:
     cluster = Cluster()
     with watching_cluster(cluster) as (found, part):
         read(found, part)
-        part.until(lambda: found.silent_seconds() == 0)
+        part.until(lambda: found.seconds_since_sync() == 0)
         cluster.refusing.set()
         cluster.stream("pods").put(None)
         cluster.stream("podgroups").put(None)
-        part.until(lambda: found.silent_seconds() > 0.3)
+        part.until(lambda: found.seconds_since_sync() > 0.3)
         cluster.refusing.clear()
-        part.until(lambda: found.silent_seconds() == 0)
+        part.until(lambda: found.seconds_since_sync() == 0)
 
 
 def test_label_change_in_kai_config_relists_pods_and_groups() -> None:
@@ -273,10 +273,10 @@ def test_label_change_in_kai_config_relists_pods_and_groups() -> None:
     cluster.items = {"queues": [stored(queue("leaf"), "q1")], "pods": [stored(labelled, "p1")]}
     with watching_cluster(cluster, pods=True) as (found, part):
         read(found, part)
-        (known,) = (found.pods() or {}).values()
+        (known,) = (found.pop_pod_changes() or {}).values()
         assert known is not None
         assert not known.labels
         cluster.items["pods"] = []
         cluster.stream("configs").put({"type": "ADDED", "object": stored(config, "c1", 11)})
-        part.until(lambda: found.changed() and found.read() is not None)
-        assert found.pods() == {"p1": None}  # deleted in the meantime
+        part.until(lambda: found.has_changed() and found.read() is not None)
+        assert found.pop_pod_changes() == {"p1": None}  # deleted in the meantime

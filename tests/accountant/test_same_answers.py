@@ -11,8 +11,8 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.accountant.objects import QueueIntake
-from agent.accountant.questions import QueueQueries
+from agent.accountant.objects import QueueObjectPoller
+from agent.accountant.queries import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.commands.queues import command
 from agent.queues.accounting.accountant import AccountantOptions
@@ -36,19 +36,19 @@ def test_cli_and_accountant_return_same_results(tmp_path: Path, left_out: str) -
     path = tmp_path / "cluster.yaml"
     path.write_text(yaml.safe_dump_all([each for each in documents() if each["kind"] != left_out]))
     service = AccountantService(AccountantOptions(), Clock())
-    QueueIntake([path], None, service, HealthChecks()).poll()
+    QueueObjectPoller([path], None, service, HealthChecks()).poll()
     asked = QueueQueries(service)
     status, reclaim = (
         command_json_output("status", str(path)),
         command_json_output("reclaim", str(path), "--job", "vision/urgent"),
     )
-    said = asked.queues().encoded()
+    said = asked.list_queues().encoded()
     assert [
         {key: each[key] for key in known} for known, each in zip(status["queues"], said["queues"], strict=True)
     ] == (status["queues"])
     assert said["total"] == status["total"]
-    assert asked.reclaim({"job": "vision/urgent"}).encoded() == reclaim
-    assert asked.simulate({}).encoded() == command_json_output("simulate", str(path))
+    assert asked.find_reclaim_victims({"job": "vision/urgent"}).encoded() == reclaim
+    assert asked.simulate_scheduling({}).encoded() == command_json_output("simulate", str(path))
 
 
 def test_accountant_and_cli_apply_taints_identically(tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ def test_accountant_and_cli_apply_taints_identically(tmp_path: Path) -> None:
             each["status"]["phase"] = "Succeeded"
     path.write_text(yaml.safe_dump_all(every))
     service = AccountantService(AccountantOptions(), Clock())
-    QueueIntake([path], None, service, HealthChecks()).poll()
-    said = QueueQueries(service).reclaim({"job": "vision/urgent"}).encoded()
+    QueueObjectPoller([path], None, service, HealthChecks()).poll()
+    said = QueueQueries(service).find_reclaim_victims({"job": "vision/urgent"}).encoded()
     assert "maintenance" in said["reason"]
     assert said == command_json_output("reclaim", str(path), "--job", "vision/urgent")

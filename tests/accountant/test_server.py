@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from agent.accountant.client import QueueClient, ServerAddress
-from agent.accountant.server import QueueServer, configured_total
+from agent.accountant.server import QueueServer, configured_total_capacity
 from agent.accountant.webhook import PATH
 from agent.config.load import ConfigError
 from agent.config.schema import QueuesSection
@@ -182,10 +182,10 @@ def test_rejected_object_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptur
         for number in range(3):
             write_objects(path, [*CLUSTER, broken, queue(f"another-{number}", "dept")])
             name = f"another-{number}"
-            wait_until(lambda name=name: name in server.service.view().tree.queues)  # type: ignore[misc]
+            wait_until(lambda name=name: name in server.service.get_shard_view().tree.queues)  # type: ignore[misc]
         assert len(rejection_logs()) == 1
         write_objects(path, [*CLUSTER, queue("other")])
-        wait_until(lambda: "other" in server.service.view().tree.queues)
+        wait_until(lambda: "other" in server.service.get_shard_view().tree.queues)
         write_objects(path, [*CLUSTER, broken])
         wait_until(lambda: len(rejection_logs()) == 2)
 
@@ -227,10 +227,10 @@ def test_rejects_second_accountant_on_same_ledger(tmp_path: Path) -> None:
         ({"webhook": {"port": 9443}}, "over https only"),
         ({"webhook": {"port": 9443, "certificate": "a"}}, "must be set together"),
         ({"ledger": True}, "set stateDirectory"),
-        ({"lease": {}}, "lease: without ledger"),
+        ({"lease": {}}, "lease: leader election is needed only if ledger"),
         (
             {"lease": {}, "ledger": True, "stateDirectory": "/x", "enabled": True},
-            "lease: an agent accounts for its own",
+            "lease: an accountant inside the agent does not support",
         ),
         ({"lease": {"renewDeadlineSeconds": 15}}, "retrySeconds < renewDeadlineSeconds < durationSeconds"),
         ({"lease": {"retrySeconds": 11}}, "retrySeconds < renewDeadlineSeconds < durationSeconds"),
@@ -250,11 +250,11 @@ def test_rejects_invalid_configuration_section(values: dict[str, Any], why: str)
 
 
 def test_total_is_parsed_and_invalid_total_is_rejected() -> None:
-    assert configured_total(QueuesSection()) is None
-    assert configured_total(QueuesSection(total="cpu=2,memory=1Gi,gpu=1")) == (2000, 2**30, 1)
+    assert configured_total_capacity(QueuesSection()) is None
+    assert configured_total_capacity(QueuesSection(total="cpu=2,memory=1Gi,gpu=1")) == (2000, 2**30, 1)
     for text in ("cpu", "disk=1", "cpu=lots"):
         with pytest.raises(ConfigError, match=r"queues\.total"):
-            configured_total(QueuesSection(total=text))
+            configured_total_capacity(QueuesSection(total=text))
 
 
 def test_non_loopback_api_requires_certificates(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
@@ -325,7 +325,7 @@ def test_pods_from_files_are_charged_like_api_server_pods(tmp_path: Path) -> Non
     pods: tuple[Pod, ...] = decode_objects(yaml.safe_load_all(example.read_text())).pods
     section = QueuesSection(objects=[str(example)], api={"port": 0})  # type: ignore[arg-type]
     with ServingLoop() as loop, QueueServer(section, loop) as server:
-        view = server.service.view()
+        view = server.service.get_shard_view()
     assert len(pods) > 2
     assert view.shares["research"].allocated.gpu == 6.5
     assert view.capture.complete

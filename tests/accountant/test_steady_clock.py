@@ -6,20 +6,20 @@ import time
 
 import pytest
 
-from agent.accountant.service import steady_clock
+from agent.accountant.service import monotonic_unix_clock
 
 
 @pytest.mark.parametrize("jump", [-3600.0, 3600.0])
 def test_steady_clock_ignores_wall_clock_changes(jump: float) -> None:
     wall, elapsed = [1_000_000.0], [50.0]
-    clock = steady_clock(lambda: wall[0], lambda: elapsed[0])
+    clock = monotonic_unix_clock(lambda: wall[0], lambda: elapsed[0])
     assert clock() == 1_000_000.0
     wall[0], elapsed[0] = wall[0] + jump, 57.0
     assert clock() == 1_000_007.0
 
 
 def test_steady_clock_is_monotonic_unix_time() -> None:
-    clock = steady_clock()
+    clock = monotonic_unix_clock()
     assert clock() == pytest.approx(time.time(), abs=60)
     seen = [clock() for _ in range(100)]
     assert seen == sorted(seen)

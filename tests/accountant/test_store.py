@@ -25,8 +25,8 @@ def save_ledgers(directory: Path, *ledgers: Ledger) -> None:
     with AccountantStore(directory) as store:
         store.load_ledger()
         for ledger in ledgers:
-            ended = dict.fromkeys(store.reservations.keys() - ledger.reservations.keys())
-            store.save({**ledger.reservations, **ended})
+            ended = dict.fromkeys(store.saved_reservations.keys() - ledger.reservations.keys())
+            store.save_reservations({**ledger.reservations, **ended})
 
 
 def load_saved_ledger(directory: Path) -> tuple[Ledger, JournalStatus]:
@@ -107,8 +107,8 @@ def test_reports_are_saved_by_node_and_unreadable_ones_are_skipped(tmp_path: Pat
         for each in (first, second):
             store.save_report(each)
         assert sorted(store.load_reports(), key=lambda each: each.node) == [first, second]
-        store.forget("n1")
-        store.forget("n9")
+        store.delete_node_report("n1")
+        store.delete_node_report("n9")
         (tmp_path / "nodes" / "odd.json").write_text("{")
         assert list(store.load_reports()) == [second]
 
@@ -130,7 +130,7 @@ def test_removed_journal_is_rewritten(tmp_path, harm):
     directory = tmp_path / "state"
     with AccountantStore(directory) as store:
         store.load_ledger()
-        store.save({"a": ONE})
+        store.save_reservations({"a": ONE})
         journal = directory / "ledger.jsonl"
         if harm == "directory removed":
             shutil.rmtree(directory)
@@ -139,7 +139,7 @@ def test_removed_journal_is_rewritten(tmp_path, harm):
             journal.unlink()
             if harm == "replaced by a copy":
                 journal.write_bytes(copy)
-        store.save({"b": ONE})
+        store.save_reservations({"b": ONE})
         with pytest.raises(StoreError, match="another accountant"), AccountantStore(directory):
             pass
     assert load_saved_ledger(directory) == (Ledger({"a": ONE, "b": ONE}), JournalStatus.WHOLE)
@@ -165,9 +165,9 @@ def test_full_disk_is_logged_once_and_journal_recovers_automatically(tmp_path, m
         for number in range(20):
             with pytest.raises(StoreError):
                 journal.write({f"u{number}": ONE}).result(20)
-        assert "No space left" in journal.problem
+        assert "No space left" in journal.write_error
         full[0] = False
-        wait_until(lambda: not journal.problem, lambda: journal.problem)
+        wait_until(lambda: not journal.write_error, lambda: journal.write_error)
         journal.stop()
     assert [each.levelname for each in caplog.records if "reservations" in each.message] == ["ERROR"]
 
@@ -183,8 +183,8 @@ def test_failed_rewrite_of_removed_journal_does_not_flood_log(tmp_path, monkeypa
             patched.setattr(os, "fsync", full)
             for _ in range(3):
                 with pytest.raises(StoreError, match="No space left"):
-                    store.save({"a": ONE})
+                    store.save_reservations({"a": ONE})
         assert not caplog.records
-        store.save({"a": ONE})
+        store.save_reservations({"a": ONE})
     assert len(caplog.records) == 1
     assert load_saved_ledger(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)

@@ -26,14 +26,16 @@ def test_readiness_counts_nodes_without_computing_fair_shares(loop, monkeypatch)
     monkeypatch.setattr("agent.accountant.service.view_of", lambda *_: pytest.fail("a probe computed fair shares"))
     section = QueuesSection.model_validate({"api": {"port": 0}, "objectsPeriodSeconds": 0.01})
     with QueueServer(section, loop) as server:
-        server.service.take_report(report(1, {"p": 1}))
-        wait_for_value(lambda: server.health_checks.ready()["nodes"].reason, "1 counted, 0 of them stale, 0 missing")
+        server.service.apply_node_report(report(1, {"p": 1}))
+        wait_for_value(
+            lambda: server.health_checks.readiness_results()["nodes"].reason, "1 counted, 0 of them stale, 0 missing"
+        )
 
 
 @pytest.mark.parametrize("path", ["/livez", "/readyz"])
 def test_probe_responds_while_the_thread_pool_is_busy(loop, path):
     pool, done = ThreadPoolExecutor(1), threading.Event()
-    loop.call(lambda: asyncio.get_running_loop().set_default_executor(pool))
+    loop.call_soon(lambda: asyncio.get_running_loop().set_default_executor(pool))
     server = HTTPServer(loop, "127.0.0.1", 0, health_routes(HealthChecks()))
     server.start()
     pool.submit(done.wait)
@@ -52,10 +54,10 @@ def test_released_node_does_not_return_after_a_failed_write(tmp_path, monkeypatc
 
     with AccountantStore(tmp_path) as store:
         service = AccountantService(AccountantOptions(), lambda: 1e9, store)
-        service.take_report(report(1, {"p": 1}))
+        service.apply_node_report(report(1, {"p": 1}))
         with monkeypatch.context() as patch:
-            patch.setattr(store, "forget", fail)
-            service.release("n1")
-        assert service.store_problem
-        service.tick()
-        assert (list(store.load_reports()), service.store_problem) == ([], "")
+            patch.setattr(store, "delete_node_report", fail)
+            service.remove_node("n1")
+        assert service.storage_error
+        service.run_periodic_tasks()
+        assert (list(store.load_reports()), service.storage_error) == ([], "")

@@ -95,7 +95,7 @@ def start(loop: ServingLoop, ca: Pair, server_pair: Pair) -> Iterator[Start]:
         counters, accounts = Counters(QUEUE_SERIES), found or service()
         webhook = ResizeWebhook(accounts, counters, fail_open=fail_open)
         tls = ServerTLS(pair.certificate, pair.key)
-        posts = {PATH: webhook.post_route()}
+        posts = {PATH: webhook.build_post_route()}
         server = HTTPServer(loop, "127.0.0.1", 0, {}, WEBHOOK_LIMITS, posts=posts, tls=tls)
         server.start()
         hooks.append(WebhookUnderTest(server, accounts, counters, ca))
@@ -108,7 +108,7 @@ def start(loop: ServingLoop, ca: Pair, server_pair: Pair) -> Iterator[Start]:
 
 def service_with_report(options: AccountantOptions | None = None, **cores: float) -> AccountantService:
     found = service(options)
-    found.take_report(report(1, cores))
+    found.apply_node_report(report(1, cores))
     return found
 
 
@@ -153,7 +153,7 @@ def test_admits_requests_outside_webhook_scope(start: Start, body: bytes) -> Non
         [queue("dept"), queue("leaf", "dept", 9000), pod_group("pg", "leaf"), node("n1"), pod_group("stray", "gone")]
     )
     found = service(objects=objects)
-    found.take_report(report(1, {"p1": 9}))
+    found.apply_node_report(report(1, {"p1": 9}))
     assert start(found, fail_open=False).allows(body)
 
 
@@ -223,7 +223,7 @@ def test_incomplete_review_reserves_nothing_and_reports_why(start: Start, part: 
     del body["request"][part][key]
     hook = start(service_with_report(LEDGER, p1=1))
     assert "incomplete review" in hook.ask(json.dumps(body).encode())["warnings"][0]
-    assert not hook.service.view().capture.ledger.reservations
+    assert not hook.service.get_shard_view().capture.ledger.reservations
 
 
 def test_malformed_review_gets_http_error(start: Start) -> None:
@@ -277,7 +277,7 @@ def test_recorded_reviews_are_checked_when_pods_use_kai_scheduler(start: Start, 
         cpu.append(request[name]["spec"]["containers"][0]["resources"]["requests"]["cpu"])
     fail_with_enospc = decode_objects([queue("team-a", cpu_limit=0), pod_group("pg", "team-a", "team-a"), node("n1")])
     found = service(objects=fail_with_enospc)
-    found.take_report(report(1, {}))
+    found.apply_node_report(report(1, {}))
     grows = decode_quantity(cpu[1]) > decode_quantity(cpu[0])
     response = start(found, fail_open=False).ask(json.dumps(document).encode())
     assert response["allowed"] is not grows
@@ -290,7 +290,7 @@ def decode_quantity(text: str) -> float:
 def test_a_dry_run_reserves_nothing(start: Start) -> None:
     hook = start(service_with_report(LEDGER, p1=4, p2=4))
     assert hook.allows(upsize("p1", "4", "6", dryRun=True))
-    assert not hook.service.view().capture.ledger.reservations
+    assert not hook.service.get_shard_view().capture.ledger.reservations
     assert hook.allows(upsize("p1", "4", "6"))
     assert not hook.allows(upsize("p2", "4", "5", dryRun=True))
 
@@ -300,7 +300,7 @@ def test_concurrent_upsizes_are_admitted_only_up_to_the_limit(start: Start, tmp_
     pods = {f"p{number}": 1.0 for number in range(300)}
     with AccountantStore(tmp_path) as store:
         found = service(LEDGER, store=store if durable else None, objects=cluster(limit=320_000))
-        found.take_report(report(1, pods))
+        found.apply_node_report(report(1, pods))
         hook = start(found)
         barrier, admitted, lock = threading.Barrier(30), list[str](), threading.Lock()
 
@@ -320,16 +320,16 @@ def test_concurrent_upsizes_are_admitted_only_up_to_the_limit(start: Start, tmp_
         for thread in threads:
             thread.join()
         assert len(admitted) == len(set(admitted)) == 20
-        assert found.view().reserved["leaf"].cpu_millis == 20_000
+        assert found.get_shard_view().reserved["leaf"].cpu_millis == 20_000
         grown = {**pods, **dict.fromkeys(admitted, 2.0)}
-        found.take_report(report(2, grown))
-        assert not found.view().capture.ledger.reservations
+        found.apply_node_report(report(2, grown))
+        assert not found.get_shard_view().capture.ledger.reservations
 
 
 def test_reservations_survive_a_restart_of_the_accountant(start: Start, tmp_path: Path) -> None:
     with AccountantStore(tmp_path) as store:
         found = service(LEDGER, store=store)
-        found.take_report(report(1, {"p1": 4, "p2": 4}))
+        found.apply_node_report(report(1, {"p1": 4, "p2": 4}))
         assert start(found).allows(upsize("p1", "4", "6"))
     with AccountantStore(tmp_path) as store:
         again = start(service(LEDGER, store=store))
@@ -346,7 +346,7 @@ def test_upsize_is_rejected_if_reservation_cannot_be_saved(
 
     with AccountantStore(tmp_path) as store:
         found = service(LEDGER, store=store)
-        found.take_report(report(1, {"p1": 4}))
+        found.apply_node_report(report(1, {"p1": 4}))
         hook = start(found)
         with monkeypatch.context() as patched:
             patched.setattr(os, "fdatasync", fail_with_enospc)
@@ -407,7 +407,7 @@ def test_missing_request_body_times_out(loop: ServingLoop, ca: Pair, server_pair
     webhook = ResizeWebhook(service(), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
     limits = replace(WEBHOOK_LIMITS, body_seconds=0.2)
-    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.post_route()}, tls=tls)
+    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.build_post_route()}, tls=tls)
     server.start()
     hook = WebhookUnderTest(server, service(), Counters(QUEUE_SERIES), ca)
     connection = hook.connect()
@@ -428,7 +428,7 @@ def test_idle_connection_stays_open(loop: ServingLoop, ca: Pair, server_pair: Pa
     webhook = ResizeWebhook(service_with_report(p1=1), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
     limits = replace(WEBHOOK_LIMITS, response_seconds=0.2)
-    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.post_route()}, tls=tls)
+    server = HTTPServer(loop, "127.0.0.1", 0, {}, limits, posts={PATH: webhook.build_post_route()}, tls=tls)
     server.start()
     connection = WebhookUnderTest(server, service(), Counters(QUEUE_SERIES), ca).connect()
     for _ in range(4):

@@ -24,7 +24,7 @@ WHY = "lease pinfold/queues is held by b"
 def nearly_full_service() -> AccountantService:
     """Return an accountant with 8 of 10 cores allocated."""
     found = service(AccountantOptions(ledger=LedgerOptions()))
-    found.take_report(report(1, {"p1": 4.0, "p2": 4.0}))
+    found.apply_node_report(report(1, {"p1": 4.0, "p2": 4.0}))
     return found
 
 
@@ -37,7 +37,7 @@ def send_review(
     fail_open: bool,
 ) -> dict[str, Any]:
     hook = ResizeWebhook(found, counters or Counters(QUEUE_SERIES), fail_open=fail_open, standby=standby)
-    answer = asyncio.run(hook.answer(Request(PATH, method="POST", body=body)))
+    answer = asyncio.run(hook.handle_review(Request(PATH, method="POST", body=body)))
     response: dict[str, Any] = json.loads(answer.body)["response"]
     return response
 
@@ -51,7 +51,7 @@ def test_standby_does_not_check_growth_against_its_own_ledger(after: str) -> Non
     closed = send_review(found, upsize("p1", "4", after), lambda: WHY, counters, fail_open=False)
     assert (closed["allowed"], closed["status"]["code"]) == (False, 503)
     assert closed["status"]["message"] == f"resize rejected: pod prod/p1: cannot be checked: {WHY}; try again later"
-    assert found.view().capture.ledger.reservations == {}
+    assert found.get_shard_view().capture.ledger.reservations == {}
     (reviews,) = [counts for series, counts in counters.totals() if series.name == REVIEWS]
     counts = {labels: count for labels, count in reviews.items() if count}
     assert counts == {("admitted", "STANDBY"): 1, ("rejected", "STANDBY"): 1}
@@ -91,5 +91,5 @@ def test_resize_is_rejected_if_leadership_changes_during_review(said: list[str])
 @pytest.mark.parametrize(("standby", "last"), [(WHY, True), ("", False)])
 def test_standby_closes_the_connection(standby: str, last: bool, after: str) -> None:
     hook = ResizeWebhook(nearly_full_service(), Counters(QUEUE_SERIES), standby=lambda: standby)
-    answer = asyncio.run(hook.answer(Request(PATH, method="POST", body=upsize("p1", "4", after))))
+    answer = asyncio.run(hook.handle_review(Request(PATH, method="POST", body=upsize("p1", "4", after))))
     assert answer.last is last

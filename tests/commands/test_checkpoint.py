@@ -16,7 +16,7 @@ from agent.formats.state import decode, encode
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, FirstGrant, State
 from agent.node.state.store import StateStore
-from agent.policy.host_isolation import Part
+from agent.policy.host_isolation import IsolationTarget
 from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.shared import SHARED
@@ -191,7 +191,7 @@ def test_export_undoes_host_isolation(tmp_path, capsys):
         (tmp_path / "node" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "node" / name).symlink_to(host.root / name)
     before, host.state = host.values(), tmp_path / "state"
-    host.isolator().apply(goal("2", Part.INTERRUPTS, Part.WORKQUEUES))
+    host.isolator().apply(goal("2", IsolationTarget.INTERRUPTS, IsolationTarget.WORKQUEUES))
     export = ("export", "--kubelet-version", "1.36", *options)
     assert "to restore: IRQ 25 (eth1): cpus 2" in run(capsys, *export, "--plan")[1]
     assert host.values() != before
@@ -248,7 +248,7 @@ def test_import_and_export_migrate_a_node_in_both_directions(
     )
     status, _, err = run(capsys, "export", "--kubelet-version", "1.34", "--apply", *options)
     assert status == 2
-    assert "the node is already handed back" in err
+    assert "the rollback is complete" in err
 
     (tmp_path / "state/mode").write_text("released\n")
     # after a hand-back, the kubelet's checkpoints are authoritative

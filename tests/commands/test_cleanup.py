@@ -6,7 +6,7 @@ import pytest
 
 from agent.cli import main
 from agent.formats.state import encode
-from agent.policy.host_isolation import Part
+from agent.policy.host_isolation import IsolationTarget
 from tests.agents import TWO_SOCKETS
 from tests.kube.servers import served
 from tests.node.host.scripted_host import ScriptedHost, goal
@@ -83,7 +83,7 @@ def test_cleanup_removes_pinfold_state_and_reports_but_keeps_other_exporters_rep
 def test_state_is_kept_until_host_isolation_is_undone(cleanup, state, tmp_path):
     host = ScriptedHost(tmp_path)
     before, mask = host.values(), tmp_path / "sys/devices/virtual/workqueue/cpumask"
-    host.isolator().apply(goal("2", Part.INTERRUPTS, Part.WORKQUEUES))
+    host.isolator().apply(goal("2", IsolationTarget.INTERRUPTS, IsolationTarget.WORKQUEUES))
     words = ({DAEMONSETS: [], PODS: []}, "node", "--set", f"node.root={tmp_path}")
     mask.rename(tmp_path / "hidden")
     status, output, _ = cleanup(*words)

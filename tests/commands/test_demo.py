@@ -14,7 +14,7 @@ import click
 import pytest
 
 from agent.cli import cli
-from agent.commands.run_directory import writable_hierarchy
+from agent.commands.run_directory import find_writable_cgroup_hierarchy
 from agent.model.cpuset import CPUSet
 from tests.marks import real_as_root
 
@@ -51,7 +51,7 @@ def test_shared_pool_shrinks_when_a_cpu_is_allocated_and_grows_when_it_is_releas
     (exclusive,) = map(CPUSet.parse, re.findall(r"pinned: exclusive CPU (\d+)$", output, re.M))
     assert during == before - exclusive != before == after
     affinities = list(map(CPUSet.parse, re.findall(r"processes on CPUs? ([\d,-]+)", output)))
-    is_enforced = writable_hierarchy(f"pinfold-test-probe-{os.getpid()}") is not None
+    is_enforced = find_writable_cgroup_hierarchy(f"pinfold-test-probe-{os.getpid()}") is not None
     assert affinities == ([before, during, after] if is_enforced else [])
     assert ("You cannot write cgroups" in output) != is_enforced
 

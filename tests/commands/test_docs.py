@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from agent.cli import main
-from agent.commands.docs import manual_directory
+from agent.commands.docs import find_manual_directory
 
-MANUAL = manual_directory()
+MANUAL = find_manual_directory()
 
 
 def docs(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[object, str, str]:

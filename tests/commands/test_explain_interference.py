@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.explain_interference import investigate
-from agent.formats.interference import encode_reading, finding_lines
+from agent.commands.explain_interference import diagnose_interference
+from agent.formats.interference import encode_measurement, render_finding
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
-from agent.node.machine.activity import is_virtual, read_cpu_times
-from agent.policy.cgroups.interference import Reading
-from agent.policy.pods.foreign_annotations import ignored_annotations
+from agent.node.machine.activity import is_virtual_machine, read_cpu_times
+from agent.policy.cgroups.interference import InterferenceReading
+from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 
 OWN, OTHER, HOST = 5_000_001, 5_000_002, 5_000_003  # above any real PID, since the command ignores its own
 KTHREAD = 0x00200000
@@ -69,10 +69,12 @@ class Host:
             "root": str(self.root),
             "cgroupRoot": str(self.root / "cgroup"),
             "isolated": self.isolated,
-            "owners": [{**owner, "reading": encode_reading("main", Reading(CPUSet.parse("2"), reason="why"))}],
+            "owners": [
+                {**owner, "reading": encode_measurement("main", InterferenceReading(CPUSet.parse("2"), reason="why"))}
+            ],
             "containers": {"db": "default/db/main", "web": "default/web/app", "gone": "default/old/app"},
         }
-        (finding,) = investigate(site, wait)
+        (finding,) = diagnose_interference(site, wait)
         return finding
 
     def causes(self, change=lambda: None):
@@ -87,7 +89,7 @@ def host(tmp_path):
 def test_idle_machine_has_no_interference_causes(host):
     allowed = os.sched_getaffinity(0)
     host.thread(HOST, "sleeper", 2, 500, state="S")
-    assert list(finding_lines(host.diagnose(lambda: host.thread(OTHER, "elsewhere", 0, 100)))) == [
+    assert list(render_finding(host.diagnose(lambda: host.thread(OTHER, "elsewhere", 0, 100)))) == [
         "  interference for container main on CPU 2: unknown: why",
         "    no cause found in a one-second sample",
     ]
@@ -133,7 +135,7 @@ def test_does_not_suggest_host_isolation_when_it_is_already_enabled(host):
 
 
 def test_control_characters_in_thread_names_are_escaped(host):
-    lines = finding_lines(host.diagnose(lambda: host.thread(HOST, "\x1b[2J\nx", 2, 60)))
+    lines = render_finding(host.diagnose(lambda: host.thread(HOST, "\x1b[2J\nx", 2, 60)))
     assert "cause: process \\u001b[2J\\nx " in "".join(lines)
 
 
@@ -149,10 +151,10 @@ def test_container_threads_in_a_child_cgroup_are_not_reported_as_interference(ho
 @pytest.mark.parametrize(
     ("irq", "other_mode", "movable"),
     [
-        ({"mode": 0o444}, 0o644, "it is not movable"),
-        ({}, 0o444, "it is movable"),
-        ({"chip": "IO-APIC"}, 0o644, "it is movable"),
-        ({}, 0o644, "the kernel does not report whether it is movable"),
+        ({"mode": 0o444}, 0o644, "the IRQ is not movable"),
+        ({}, 0o444, "the IRQ is movable"),
+        ({"chip": "IO-APIC"}, 0o644, "the IRQ is movable"),
+        ({}, 0o644, "the kernel does not report whether the IRQ is movable"),
     ],
 )
 def test_reports_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, movable):
@@ -169,7 +171,7 @@ def test_reports_a_busy_smt_sibling_and_what_runs_on_it(host):
         host.thread(OTHER, "nginx", 3, 100)
 
     message = host.causes(change)["sibling", "3"]["message"]
-    assert message == "CPU 3, an SMT sibling of its CPUs, was 100% busy, mostly with container default/web/app"
+    assert message == "CPU 3, an SMT sibling of an exclusive CPU, was 100% busy, mostly with container default/web/app"
 
 
 def test_reports_steal_time(host):
@@ -179,7 +181,7 @@ def test_reports_steal_time(host):
 def test_reports_remote_memory(host):
     host.write_file("cgroup/db/memory.numa_stat", f"anon N0={10 << 20} N1={30 << 20}")
     message = host.causes()["remote memory", "1"]["message"]
-    assert message == "75% of its anonymous memory (30 MiB) is on NUMA node 1, but its CPUs are on node 0"
+    assert message == "75% of the workload's anonymous memory (30 MiB) is on NUMA node 1, but its CPUs are on node 0"
 
 
 def test_reports_checks_skipped_because_of_unreadable_files(host):
@@ -187,7 +189,12 @@ def test_reports_checks_skipped_because_of_unreadable_files(host):
         shutil.rmtree(host.root / name)
     (host.root / "cgroup/db/memory.numa_stat").unlink()
     gaps = host.diagnose((host.root / "proc/stat").unlink)["notChecked"]
-    wanted = ["other processes", "SMT siblings and steal time", "interrupts", "remote memory"]
+    wanted = [
+        "interference from other processes",
+        "interference from SMT siblings and steal time",
+        "interference from interrupts",
+        "use of remote memory",
+    ]
     assert [each.partition(",")[0] for each in gaps] == wanted
 
 
@@ -204,7 +211,7 @@ def test_unreadable_cgroups_are_reported_as_not_checked(host):
 def test_steal_time_is_unknown_if_the_hypervisor_never_reported_any(host, flags, ticks, steal):
     host.write_file("proc/cpuinfo", f"processor\t: 0\nflags\t\t: fpu {flags} lm")
     host.set_idle_ticks({0: 5}, steal=ticks)
-    assert read_cpu_times(host.root, virtual=is_virtual(host.root))[0].steal == steal
+    assert read_cpu_times(host.root, virtual=is_virtual_machine(host.root))[0].steal == steal
 
 
 def test_unsupported_crio_and_nri_annotations_are_reported_as_ignored():
@@ -215,4 +222,4 @@ def test_unsupported_crio_and_nri_annotations_are_reported_as_ignored():
         "irq-affinity.resource-policy.nri.io",
     )
     pod = Pod("uid", "db", annotations=dict.fromkeys((*keys, "cpu-quota.crio.io", "team"), "enable"))
-    assert [note.split()[7].rstrip(",") for note in ignored_annotations(pod)] == list(keys)
+    assert [note.split()[7].rstrip(",") for note in describe_ignored_annotations(pod)] == list(keys)

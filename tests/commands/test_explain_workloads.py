@@ -64,7 +64,7 @@ def test_chart_is_checked_and_skipped_kinds_are_listed_in_one_line(run: Run) -> 
     assert (
         "no exclusive CPUs for load, main: QoS class Burstable: init container load has no cpu or memory limit" in out
     )
-    assert "one of its 3 pods" in out
+    assert "one of 3 replicas" in out
     first = json.loads(run("explain", *STATIC, "-o", "json", "-", stdin=text)[1])[0]
     change = first["containers"][1]["whyShared"]["changes"][0]
     assert change == {"field": "spec.template.spec.initContainers[0].resources.requests[cpu]", "value": None}

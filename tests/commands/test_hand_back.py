@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.hand_back import find_restricted_cgroups, widen_cpusets
+from agent.commands.hand_back import find_cpu_restricted_cgroups, reset_cpusets_to_all_cpus
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods
 from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
 from agent.policy.cgroups.settings import Settings
@@ -22,7 +22,7 @@ ALL, SHARED, OWN = (CPUSet.parse(text) for text in ("0-7", "0-1,5-7", "2-3"))
 @pytest.fixture
 def hierarchy(tmp_path: Path) -> Hierarchy:
     kernel = ScriptedV2(tmp_path / "cgroup")
-    return detect(kernel.root, kernel)
+    return detect_hierarchy(kernel.root, kernel)
 
 
 @pytest.mark.parametrize("driver", Driver)
@@ -39,14 +39,14 @@ def test_parent_cpusets_are_reset_top_down_without_changing_container_cpusets(
     for leaf, pod in leaves.items():
         hierarchy.write(leaf, Settings(cpus=OWN if pod == exclusive else SHARED))
     before = {leaf: hierarchy.observe(leaf).effective for leaf in leaves}
-    narrow = find_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy))
+    narrow = find_cpu_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy))
     assert narrow[0] == burstable
     assert set(narrow) == {burstable, shared, exclusive}  # the third pod inherits its parent's cpuset
-    widen_cpusets(hierarchy, narrow, ALL)
+    reset_cpusets_to_all_cpus(hierarchy, narrow, ALL)
     assert {hierarchy.observe(group).effective for group in (burstable, shared, exclusive, untouched)} == {ALL}
     assert {leaf: hierarchy.observe(leaf).effective for leaf in leaves} == before
-    assert find_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
+    assert find_cpu_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
 
 
 def test_no_cpuset_is_reset_when_there_are_no_kubelet_cgroups(hierarchy: Hierarchy) -> None:
-    assert find_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
+    assert find_cpu_restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []

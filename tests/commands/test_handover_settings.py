@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from agent.commands.handover_settings import (
+    build_kubelet_settings,
     format_settings_yaml,
-    kubelet_settings,
-    needs_pod_level_managers,
+    needs_pod_level_feature_gate,
     select_settings_to_import,
 )
 from agent.config.kubelet.locate import locate_kubelet
@@ -53,7 +53,7 @@ def test_kubelet_settings_are_imported_unless_pinfold_sets_them(tmp_path: Path) 
     (tmp_path / "config.d/kubelet.yaml").write_text(format_settings_yaml(found))
     after = load(own)
     assert after.config.enforcement.runtimeEndpoint == "unix:///run/containerd/containerd.sock"
-    assert kubelet_settings(after.config, {}, 36, pod_level_managers=False).values == {
+    assert build_kubelet_settings(after.config, {}, 36, pod_level_managers=False).values == {
         "cpuManagerPolicy": "static",
         "reservedSystemCPUs": "0",
         "memoryManagerPolicy": "Static",
@@ -96,13 +96,16 @@ ALPHA, MANAGERS = "CPUManagerPolicyAlphaOptions", "PodLevelResourceManagers"
 )
 def test_kubelet_gets_the_feature_gates_that_it_needs_and_supports(minor, ours, theirs, expected):
     config, current = Config.model_validate({**STATIC, **ours}), {"featureGates": theirs}
-    managers = needs_pod_level_managers(config, current, minor)
-    assert kubelet_settings(config, current, minor, pod_level_managers=managers).values.get("featureGates") == expected
+    managers = needs_pod_level_feature_gate(config, current, minor)
+    assert (
+        build_kubelet_settings(config, current, minor, pod_level_managers=managers).values.get("featureGates")
+        == expected
+    )
 
 
 def test_unsupported_kubelet_option_is_omitted_with_a_warning():
     config = Config.model_validate({**STATIC, "cpuManagerPolicyOptions": {"strict-cpu-reservation": "true"}})
-    found = kubelet_settings(config, {}, 31, pod_level_managers=False)
+    found = build_kubelet_settings(config, {}, 31, pod_level_managers=False)
     assert (found.values, found.warnings) == (
         STATIC,
         ("kubelet 1.31 does not have the option strict-cpu-reservation, so it is omitted",),
@@ -120,7 +123,7 @@ def test_exported_settings_include_the_reservations_that_static_policies_require
         "systemReserved": {"memory": "5Gi"},
         "evictionHard": {"nodefs.available": "5%"},
     }
-    found = kubelet_settings(Config.model_validate(ours), theirs, 36, pod_level_managers=False).values
+    found = build_kubelet_settings(Config.model_validate(ours), theirs, 36, pod_level_managers=False).values
     assert {key: found[key] for key in theirs} == {
         "kubeReserved": {"ephemeral-storage": "1Gi", "cpu": "2", "memory": "1Gi"},
         "systemReserved": {},

@@ -94,4 +94,4 @@ def test_host_services_command_in_a_pod_neither_writes_files_nor_suggests_apply(
     assert "--apply" not in pinfold("host-services", *config, "--directory", agent.directory / "systemd")[1]
     status, output = pinfold("host-services", *config, "--apply", "--directory", agent.directory / "absent")
     assert status == 2
-    assert "add them to the node's image" in output
+    assert "add the drop-in files to the node's image" in output

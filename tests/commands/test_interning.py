@@ -19,7 +19,7 @@ def test_run_command_does_not_intern_path_components(monkeypatch, tmp_path):
         components.extend(PurePosixPath(f"{parent}/{name}").name for parent in ("burstable", "besteffort"))
 
     monkeypatch.setattr(run_directory, "run_agent_in_directory", parse_paths)
-    monkeypatch.setattr(run, "set_up", lambda verbose: None)
+    monkeypatch.setattr(run, "configure_logging", lambda verbose: None)
     monkeypatch.setattr(gc, "freeze", lambda: None)
     assert CliRunner().invoke(run.command, ["--directory", str(tmp_path)]).exit_code == 0
     assert components == [name, name]

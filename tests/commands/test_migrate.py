@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from agent.commands.migrate import Migration, NodeFacts
+from agent.commands.migrate import MigrationController, NodeInfo
 from agent.commands.state_files import read_state
 from agent.config.schema import Config
 from agent.formats.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
@@ -15,7 +15,7 @@ from agent.formats.kubelet_files.handover import CPU_FILE, read_files
 from agent.kube.access import AccessError
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState
-from agent.policy.migration import Policies, Step, decide_migration
+from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
 from tests.agents import Agent, launched, pod_text
 from tests.config.kubelet.layouts import Host, document
 
@@ -30,12 +30,12 @@ class Node(Host):
     def __init__(self, folder, kubelet=STATIC, *, pod_level_pods=False, **own):
         super().__init__(folder)
         self.config |= {**STATIC, "enforcement": {"backend": "none"}, **own}
-        self.facts = NodeFacts("1.34", pod_level_pods)
+        self.facts = NodeInfo("1.34", pod_level_pods)
         self.put(CONFIG, document(kubelet))
         self.run("kubelet", "kubelet", "--config", CONFIG)
         self.state.write_bytes(write_cpu_checkpoint("static", HELD, CPUVersion.V2))
         minutes = count(step=600)
-        self.migration = Migration(Config.model_validate(self.config), self._facts, lambda: next(minutes))
+        self.migration = MigrationController(Config.model_validate(self.config), self._facts, lambda: next(minutes))
 
     def _facts(self):
         if self.facts is None:
@@ -66,19 +66,19 @@ def logged(caplog):
 @pytest.mark.parametrize(
     ("written", "configured", "step"),
     [
-        ("cpu", "cpu", Step.WAIT),
-        ("", "", Step.WAIT),
-        ("cpu memory", "", Step.IMPORT),
-        ("memory", "", Step.IMPORT),
-        ("", "cpu memory", Step.EXPORT),
-        ("cpu", "cpu memory", Step.EXPORT),
-        ("cpu memory", "memory", Step.UNSUPPORTED),
-        ("", "cpu", Step.UNSUPPORTED),
+        ("cpu", "cpu", MigrationStep.WAIT),
+        ("", "", MigrationStep.WAIT),
+        ("cpu memory", "", MigrationStep.IMPORT),
+        ("memory", "", MigrationStep.IMPORT),
+        ("", "cpu memory", MigrationStep.EXPORT),
+        ("cpu", "cpu memory", MigrationStep.EXPORT),
+        ("cpu memory", "memory", MigrationStep.UNSUPPORTED),
+        ("", "cpu", MigrationStep.UNSUPPORTED),
     ],
 )
 def test_migration_step_is_chosen_from_kubelet_and_pinfold_policies(written, configured, step):
     def policies(text):
-        return Policies("cpu" in text, "memory" in text)
+        return StaticPolicyFlags("cpu" in text, "memory" in text)
 
     assert decide_migration(policies(written), policies(configured), policies("cpu memory")) is step
 

@@ -14,16 +14,16 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from agent.commands.pin import Host, pin, pin_workload, unpin_workload
-from agent.daemon.backends import observe_only
+from agent.commands.pin import HostClients, pin, pin_workload, unpin_workload
+from agent.daemon.backends import build_observe_only_enforcement
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import LoopOptions
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
-from agent.node.cgroups.enforcer import CgroupEnforcer, ObserveOnly
+from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
@@ -59,11 +59,11 @@ class Node:
 
     def __init__(self, folder):
         self.folder, self.kernel = folder, ScriptedV2(folder / "cgroup")
-        self.hierarchy = detect(self.kernel.root, self.kernel)
+        self.hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
         self.manager, self.bus = ScriptedManager(folder, act=self.handle_dbus_call), SystemdBus(folder)
         self.saved, self.manifests = folder / "system.control", folder / "manifests"
         self.manifests.mkdir()
-        self.host = Host(ControlClient(folder / "control.sock"), self.bus, folder / "system")
+        self.host = HostClients(ControlClient(folder / "control.sock"), self.bus, folder / "system")
         self.db, self.overriding_slice, self.active = dict(SERVICE), "", set()
 
     def handle_dbus_call(self, member, body):
@@ -124,7 +124,7 @@ class Node:
 
     def enforcement(self):
         slices, units = WorkloadSlices(self.hierarchy, ROOT, self.bus, self.saved), UnitWriter(self.hierarchy, self.bus)
-        enforcer = CgroupEnforcer(units, slices.find, time.monotonic, hold=units.hold)
+        enforcer = CgroupEnforcer(units, slices.find, time.monotonic, hold=units.persist_as_properties)
         cgroups = ExecCgroups(self.hierarchy)
         return Enforcement(enforcer=enforcer, exec_cgroups=cgroups, slices=slices, hierarchy=self.hierarchy)
 
@@ -135,7 +135,7 @@ class Node:
                 self.folder / "state", rules(managers, options=LoopOptions(manifests=self.manifests))
             ) as state_manager,
             looping(state_manager, enforcement or self.enforcement()) as daemon,
-            ControlServer(self.folder / "control.sock", daemon.inbox.call),
+            ControlServer(self.folder / "control.sock", daemon.inbox.submit_and_wait),
         ):
             yield
 
@@ -196,7 +196,7 @@ def test_stopped_service_has_no_enforcement_status(pinned):
 
 def test_pinning_a_container_creates_a_slice_but_no_drop_in(node):
     lines = node.pin("shop", container=True, cpu="1", memory="1Gi")
-    assert lines[1] == "Start it with --cgroup-parent=pinfold-pin.shop.slice"
+    assert lines[1] == "Start the container with --cgroup-parent=pinfold-pin.shop.slice"
     assert str(node.hierarchy.observe(ROOT / "pinfold-pin.shop.slice").effective) == "1"
     assert node.active == {"pinfold-pin.shop.slice"}
     assert node.unpin("shop", container=True) == ["container shop is unpinned, and its CPUs are released"]
@@ -209,7 +209,7 @@ def test_fractional_cpu_request_is_reported_as_shared(node):
 
 @pytest.mark.parametrize("count", [1, 4])
 def test_pinning_again_resizes_without_a_feature_gate(pinned, count):
-    assert pinned.pin(cpu=str(count))[1] == "It is now running on these CPUs"
+    assert pinned.pin(cpu=str(count))[1] == "The workload is now running on these CPUs"
     assert len(CPUSet.parse(pinned.cpus())) == count
     assert (pinned.saved / f"{SLICE}.d/cpus").read_text() == pinned.cpus()
     assert "memory: 1Gi" in (pinned.manifests / "pin-db.yaml").read_text()
@@ -327,7 +327,7 @@ def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
 
 def test_pin_cancels_a_pending_unpin(pinned):
     pinned.unpin()
-    assert pinned.pin(cpu="3", memory="1Gi")[1] == "It is now running on these CPUs"
+    assert pinned.pin(cpu="3", memory="1Gi")[1] == "The workload is now running on these CPUs"
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
 
 
@@ -374,8 +374,12 @@ def test_persisted_cpuset_is_cleared_when_the_cpu_policy_becomes_none(machine):
 
 def test_an_unsupported_node_is_rejected(machine):
     without_systemd = replace(machine.enforcement(), slices=WorkloadSlices(machine.hierarchy, ROOT, None))
-    v1 = Enforcement(enforcer=ObserveOnly(), hierarchy=SimpleNamespace(version=1))
-    cases = ((without_systemd, "through systemd"), (observe_only(), "backend is none"), (v1, "cgroup v1"))
+    v1 = Enforcement(enforcer=NoOpEnforcer(), hierarchy=SimpleNamespace(version=1))
+    cases = (
+        (without_systemd, "through systemd"),
+        (build_observe_only_enforcement(), "backend is none"),
+        (v1, "cgroup v1"),
+    )
     for enforcement, message in cases:
         with machine.agent(enforcement), pytest.raises(AgentError, match=message):
             machine.pin(cpu="1", memory="1Gi")

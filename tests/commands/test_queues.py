@@ -145,7 +145,7 @@ def pod_group(**spec: object) -> dict[str, object]:
 @pytest.mark.parametrize(
     ("documents", "status", "message"),
     [
-        pytest.param([], 2, "no Queue in", id="an empty file"),
+        pytest.param([], 2, "no Queue objects found in", id="an empty file"),
         pytest.param([queue_object("a", parentqueue="b")], 2, "did you mean parentQueue?", id="a misspelt key"),
         pytest.param(
             [queue_object("a"), pod_group(minMembers=2)], 2, "did you mean minMember?", id="a misspelt key of a group"

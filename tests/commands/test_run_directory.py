@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from agent.cli import main
-from agent.commands.found_agent import (
+from agent.commands.agent_discovery import (
     CONTROL_SOCKET,
     PODRESOURCES_SOCKET,
     find_agent_directory,
+    find_control_socket,
     find_podresources_socket,
-    find_socket,
     register_agent_directory,
 )
 from agent.commands.run_directory import write_settings
@@ -96,7 +96,7 @@ def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(monkeypatch: py
         raise PermissionError(13, "Permission denied", path)
 
     monkeypatch.setattr(Path, "exists", raise_permission_error)  # simulated, because root can enter every directory
-    assert (find_socket(), find_podresources_socket()) == (CONTROL_SOCKET, PODRESOURCES_SOCKET)
+    assert (find_control_socket(), find_podresources_socket()) == (CONTROL_SOCKET, PODRESOURCES_SOCKET)
 
 
 def test_user_configuration_overrides_generated_settings(directory: Path) -> None:

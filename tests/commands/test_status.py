@@ -11,7 +11,7 @@ import yaml
 
 from agent.cli import main
 from agent.commands.pods import is_file_argument
-from agent.commands.status import render
+from agent.commands.status import format_node_status
 from agent.formats.documents import MAX_BYTES
 from tests.agents import Agent, pod_text, running
 
@@ -82,9 +82,9 @@ def test_pods_can_be_selected_by_manifest_file(invoke, tmp_path: Path) -> None:
 
 def test_status_shows_allocation_of_a_pod_not_yet_reported_by_any_source(invoke) -> None:
     status = json.loads(invoke("status", "-o", "json")[1])
-    assert "no source" not in "".join(render(status))
+    assert "no source" not in "".join(format_node_status(status))
     status["numa"][0]["held"].append({"pod": "unknown/uid-a", "cpus": "6-7"})
-    assert "unknown/uid-a is allocated CPUs 6-7; no source has listed this pod yet" in render(status)
+    assert "unknown/uid-a is allocated CPUs 6-7; no pod source has reported this pod yet" in format_node_status(status)
 
 
 def test_yaml_output_matches_json_output(invoke) -> None:

@@ -11,10 +11,10 @@ import pytest
 from click.testing import CliRunner
 
 from agent.commands.config import command
-from agent.commands.options import parse_flags
+from agent.commands.options import parse_config_overrides
 from agent.config.load import ConfigError, LoadedConfig, load
 from agent.config.schema import Config
-from agent.daemon.settings import reserved
+from agent.daemon.settings import compute_reserved_resources
 from agent.model.quantity import Quantity
 from tests.nodes import GIB, machine
 from tests.policy.cpu_machines import regular
@@ -31,7 +31,7 @@ def loaded(directory: Path, text: str, *set_flags: str, **drop_ins: str) -> Load
     for name, content in drop_ins.items():
         (directory / "config.d").mkdir(exist_ok=True)
         (directory / "config.d" / f"{name}.yaml").write_text(content)
-    return load(path, parse_flags(set_flags))
+    return load(path, parse_config_overrides(set_flags))
 
 
 def test_drop_ins_are_merged_by_key_including_nested_sections(tmp_path: Path) -> None:
@@ -44,10 +44,10 @@ def test_drop_ins_are_merged_by_key_including_nested_sections(tmp_path: Path) ->
     assert (manifests.path, manifests.periodSeconds) == ("/m", 5.0)
     assert found.config.systemReserved == {"memory": "2Gi"}
     assert found.config.http.port == 1
-    assert found.origin("sources.manifests.path").endswith("config.yaml:1")
-    assert found.origin("sources.manifests.periodSeconds").endswith("a.yaml:1")
+    assert found.find_key_origin("sources.manifests.path").endswith("config.yaml:1")
+    assert found.find_key_origin("sources.manifests.periodSeconds").endswith("a.yaml:1")
     assert "systemReserved.cpu" not in found.origins
-    assert found.origin("state.directory") == "default"
+    assert found.find_key_origin("state.directory") == "default"
 
 
 def test_drop_in_can_disable_a_section(tmp_path: Path) -> None:
@@ -80,13 +80,13 @@ def test_set_flag_is_parsed_according_to_the_type_of_its_key(
     for step in key.split("."):
         have = getattr(have, step)
     assert have if value is None else have == value
-    assert found.origin(flags[-1].partition("=")[0]) == "flag"
+    assert found.find_key_origin(flags[-1].partition("=")[0]) == "flag"
 
 
 @pytest.mark.parametrize("flag", ["node.maxPods", "=1", "a..b=1", "node.maxPods=[1", "node.maxPods=2001-99-99"])
 def test_malformed_set_flag_is_a_usage_error(flag: str) -> None:
     with pytest.raises(click.BadParameter):
-        parse_flags((flag,))
+        parse_config_overrides((flag,))
 
 
 def alias_bomb(link: str) -> str:
@@ -171,7 +171,11 @@ def test_invalid_configuration_is_rejected_with_its_key(tmp_path: Path, text: st
             "config.yaml:1: http: address 0.0.0.0: a non-loopback address requires certificate",
             "docs",
         ),
-        ("enforcement:\n  eviction: {}\n", "config.yaml:2: enforcement.eviction: only a kubelet's pods can be", "docs"),
+        (
+            "enforcement:\n  eviction: {}\n",
+            "config.yaml:2: enforcement.eviction: only kubelet-managed pods can be",
+            "docs",
+        ),
     ],
 )
 def test_errors_are_readable_and_suggest_similar_keys(tmp_path: Path, text: str, said: str, hint: str) -> None:
@@ -205,9 +209,9 @@ def test_eviction_threshold_is_a_quantity_or_a_percentage(threshold: str, expect
     config = Config(evictionHard={"memory.available": threshold})
     if isinstance(expected, str):
         with pytest.raises(ConfigError, match=expected):
-            reserved(machine(regular(8)), config)
+            compute_reserved_resources(machine(regular(8)), config)
         return
-    amounts: Mapping[str, Quantity] = reserved(machine(regular(8)), config)
+    amounts: Mapping[str, Quantity] = compute_reserved_resources(machine(regular(8)), config)
     assert amounts["memory"].number == expected
 
 
@@ -244,7 +248,7 @@ def kubelet_memory(tmp_path: Path, text: str, *drop_ins: str, gib: int = 16) -> 
     (tmp_path / "kubelet.yaml").write_text(KUBELET + text)
     key = f"kubeletConfig: {tmp_path / 'kubelet.yaml'}\n" if text else ""
     config = loaded(tmp_path, f"{key}{'kubeletConfigDir' if text else 'kubeletConfig'}: {directory}\n").config
-    return reserved(machine(regular(8), gib), config)["memory"].value()
+    return compute_reserved_resources(machine(regular(8), gib), config)["memory"].value()
 
 
 @pytest.mark.parametrize(
@@ -289,7 +293,10 @@ def test_reserved_memory_from_kubelet_config_matches_the_kubelet_calculation(
 def test_value_from_kubelet_drop_in_has_file_and_line_as_origin(tmp_path: Path) -> None:
     (tmp_path / "10.conf").write_text(KUBELET + "cpuManagerPolicy: static\n")
     found = loaded(tmp_path, f"kubeletConfig: {tmp_path}\n")
-    assert (found.config.cpuManagerPolicy, found.origin("cpuManagerPolicy")) == ("static", f"{tmp_path / '10.conf'}:3")
+    assert (found.config.cpuManagerPolicy, found.find_key_origin("cpuManagerPolicy")) == (
+        "static",
+        f"{tmp_path / '10.conf'}:3",
+    )
 
 
 def test_empty_kubelet_config_is_rejected(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.inbox import Inbox
-from agent.daemon.loop import Daemon, Inputs, Outputs
+from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe import PodSources
 from agent.daemon.publish import Publisher
 from agent.daemon.state import StateManager
@@ -35,10 +35,10 @@ def looping(
         inbox or Inbox(),
         state_manager,
         enforcement,
-        Inputs(sources=PodSources(sources, health_checks), gate=gate, meter=meter),
-        Outputs(publisher=publisher, health_checks=health_checks, counters=Counters(), **outputs),
+        LoopInputs(sources=PodSources(sources, health_checks), gate=gate, meter=meter),
+        LoopOutputs(publisher=publisher, health_checks=health_checks, counters=Counters(), **outputs),
     )
-    daemon.prepare()
+    daemon.run_first_iteration()
     thread = threading.Thread(target=daemon.run)
     thread.start()
     try:

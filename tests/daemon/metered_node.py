@@ -13,7 +13,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.interference import InterferenceMeter
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.serve.metrics import NodeCollector, NodeMetricsInput, write_metrics
+from agent.serve.metrics import NodeCollector, NodeMetricsInput, format_metrics
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from tests.daemon.loops import looping
@@ -50,7 +50,7 @@ class MeteredNode(Node):
         self.call("look")
 
     def call(self, method, **params):
-        return self.daemon.inbox.call(method, params)
+        return self.daemon.inbox.submit_and_wait(method, params)
 
     def readings(self):
         return {(each["name"], each["container"]): each for each in self.call("status")["interference"]}
@@ -73,7 +73,7 @@ class MeteredNode(Node):
             interference=self.daemon.interference(),
         )
         collector = NodeCollector(lambda: observed, Counters(), dict, kubelet_names=False, pod_names=pod_names)
-        return write_metrics(collector.collect())
+        return format_metrics(collector.collect())
 
 
 @contextmanager

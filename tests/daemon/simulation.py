@@ -22,9 +22,9 @@ import yaml
 from agent.bounded_calls import BoundedCalls
 from agent.config.load import load
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.first_state import resume
-from agent.daemon.inbox import Changed, ControlRequest, Inbox
-from agent.daemon.loop import Daemon, Inputs, Outputs
+from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
+from agent.daemon.initial_state import load_saved_state
+from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe import PodSources
 from agent.daemon.publish import Publisher
 from agent.daemon.report import Reporter
@@ -85,7 +85,7 @@ class Calls(BoundedCalls):
         self._disk = disk
 
     def wait(self, call):
-        while not call.result.done() and len(self._disk.blocked) <= self.late:
+        while not call.result.done() and len(self._disk.blocked) <= self.timed_out_count:
             with suppress(TimeoutError):
                 call.result.exception(0.001)
         return super().wait(call)
@@ -135,7 +135,7 @@ class Simulation:
         self.inbox, self.health, self.views, self.counters = Inbox(), HealthChecks(), NodeSnapshots(), Counters()
         rules = ConfiguredRules(self._load(), self._load)
         self._store = RecordingStore(self.directory, self.disk)
-        self.manager = resume(self._store, rules.rules, calls=Calls(self.disk, write_completed))
+        self.manager = load_saved_state(self._store, rules.rules, calls=Calls(self.disk, write_completed))
         reporter = Reporter(NodeIdentity("node"), (self,), self.counters, now=lambda: 0.0)
         self.answers = []
         publisher = Publisher(
@@ -152,8 +152,8 @@ class Simulation:
             self.inbox,
             self.manager,
             self.enforcement,
-            Inputs(sources=PodSources(self.sources, self.health), rules=rules, unix_clock=lambda: self.now),
-            Outputs(
+            LoopInputs(sources=PodSources(self.sources, self.health), rules=rules, unix_clock=lambda: self.now),
+            LoopOutputs(
                 publisher=publisher,
                 health_checks=self.health,
                 counters=self.counters,
@@ -161,7 +161,7 @@ class Simulation:
                 **self.outputs,
             ),
         )
-        self.daemon.prepare()
+        self.daemon.run_first_iteration()
         self.run()
 
     def build_enforcement(self) -> Enforcement:
@@ -193,7 +193,7 @@ class Simulation:
             self.daemon.run_once()
         return request.response.result()
 
-    def notify(self, changed: Changed = Changed.PODS) -> None:
+    def notify(self, changed: ChangedInput = ChangedInput.PODS) -> None:
         self.inbox.notify(changed)
         self.run()
 
@@ -217,7 +217,7 @@ class Simulation:
 
     def sighup(self, **keys) -> None:
         self.configure(**keys)
-        self.notify(Changed.CONFIGURATION)
+        self.notify(ChangedInput.CONFIGURATION)
 
     def hotplug(self, cpu: int, *, event: bool = True) -> None:
         """Take a CPU offline, or bring it back."""
@@ -227,7 +227,7 @@ class Simulation:
         (cpus / "offline").write_text(f"{ALL_CPUS - self.online}\n")
         (cpus / f"cpu{cpu}/online").write_text(f"{int(cpu in self.online)}\n")
         if event:
-            self.notify(Changed.MACHINE)
+            self.notify(ChangedInput.MACHINE)
 
     def apply(self, name: str, cpu: str = "1", gib: int = 1, hugepages: int = 0) -> None:
         """Create or resize a pod, whose UID is its name. It is Guaranteed unless `cpu` is empty."""
@@ -252,7 +252,7 @@ class Simulation:
         """Start and stop containers to match the admitted pods."""
         if {key.pod for key in self.groups.find()} != self.state.pods.keys():
             self.groups.run(self.state.pods)
-            self.notify(Changed.CGROUPS)
+            self.notify(ChangedInput.CGROUPS)
 
     def complete_writes(self, *, fail: bool = False) -> None:
         """Let the blocked writes finish. The disk stays slow."""
@@ -290,7 +290,7 @@ class Simulation:
 
     def assert_restart_agrees(self) -> None:
         def applied():
-            return self.state, self.manager.mode, self.manager.node, self.manager.rules.policy
+            return self.state, self.manager.mode, self.manager.node_capacity, self.manager.rules.policy
 
         before = applied()
         self.restart()
@@ -303,4 +303,4 @@ class Simulation:
         del self.reports[:-1]
         view = self.views.read()[1]
         assert view.state is self.state
-        assert self.reports[0] == view.report(OccupancyMaker(NodeIdentity("node")), 0.0, self.manager.bound)
+        assert self.reports[0] == view.build_report(OccupancyMaker(NodeIdentity("node")), 0.0, self.manager.bound)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from agent.commands.release import render
+from agent.commands.release import format_release_result
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy
@@ -169,7 +169,7 @@ def test_release_command_unpins_pods_across_restart_and_resume_pins_them_again(b
     assert not plan["applied"]
     settings = [each["settings"] for each in plan["changes"]]
     assert {each["pod"].rpartition("/")[2] for each in plan["changes"]} >= {"web", "db"}
-    assert any(" of " in line and "/db: " in line for line in render(plan))
+    assert any(" of " in line and "/db: " in line for line in format_release_result(plan))
     assert any(each.get("cpus") == "0-1" for each in settings)
     assert any(each.get("quotaMicroseconds") == 100_000 for each in settings)
     assert affinity(pinned) == {1}

@@ -12,7 +12,7 @@ import pytest
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.backends import build_backend
-from agent.daemon.inbox import Changed
+from agent.daemon.inbox import ChangedInput
 from agent.model.pod import QOSClass
 from agent.model.state import PodPhase, ResizeState
 from agent.node.state.store import NAME, StateWriteError
@@ -32,10 +32,10 @@ class Node(Simulation):
         self.configure(enforcement={"cgroupRoot": str(self.kernel.root), "systemd": "none"})
 
     def build_enforcement(self):
-        return build_backend(self._load(), ExitStack(), partial(self.inbox.notify, Changed.CGROUPS)).open()
+        return build_backend(self._load(), ExitStack(), partial(self.inbox.notify, ChangedInput.CGROUPS)).open()
 
     def group(self, name: str = "db") -> Path:
-        return self.kernel.root / self.enforcement.exec_cgroups.group(ContainerCgroup(name, "app"))
+        return self.kernel.root / self.enforcement.exec_cgroups.container_cgroup_path(ContainerCgroup(name, "app"))
 
     def read(self, file: str) -> str:
         return self.kernel.read(self.group() / file)
@@ -45,7 +45,7 @@ class Node(Simulation):
 def node(tmp_path, monkeypatch):
     """A node whose pod `db` has a process on CPU 1."""
     node = Node(tmp_path)
-    monkeypatch.setattr("agent.daemon.backends.KernelFiles", lambda: node.kernel)
+    monkeypatch.setattr("agent.daemon.backends.KernelCgroupFiles", lambda: node.kernel)
     node.start()
     node.apply("db", gib=4)
     grant = node.call(PREPARE, pod="db", container="app")
@@ -149,7 +149,7 @@ def test_restricted_parent_cpuset_fails_readiness_and_is_extended_after_hotplug(
     parent = node.kernel.root / "pinfold"
     node.kernel.write(parent / "cpuset.cpus", "0-5")
     node.call("look")
-    assert "limits its containers to CPUs 0-5" in node.health.ready()["enforcement"].reason
+    assert "limits its containers to CPUs 0-5" in node.health.readiness_results()["enforcement"].reason
     node.hotplug(7)
     assert (node.kernel.read(parent / "cpuset.cpus.effective"), node.health.problems()) == ("0-7", ())
 

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import pytest
 
-from agent.commands.status import render
+from agent.commands.status import format_node_status
 from agent.daemon import run
 from agent.daemon.desired import ChangePendingError
-from agent.daemon.inbox import Changed
+from agent.daemon.inbox import ChangedInput
 from agent.daemon.observe import PodSources
 from agent.errors import AgentError
 from agent.kube.sources.source import SourceView
@@ -35,7 +35,7 @@ from tests.waiting import wait_until
 
 
 def failing_checks(node: Simulation) -> list[str]:
-    return [name for name, check in node.health.ready().items() if not check.ok]
+    return [name for name, check in node.health.readiness_results().items() if not check.ok]
 
 
 def logged_fields(caplog, event: str) -> list[dict]:
@@ -189,10 +189,10 @@ def test_delayed_write_of_kubelet_format_files_is_not_repeated(node):
     node.outputs = {"kubelet_files": SlowFiles(node.directory)}
     node.disk.fault = "slow"
     node.restart()
-    assert "timed out" in node.health.ready()["kubeletFiles"].reason
+    assert "timed out" in node.health.readiness_results()["kubeletFiles"].reason
     node.complete_writes()
     node.run()
-    assert (node.health.ready()["kubeletFiles"].reason, node.disk.blocked) == ("", [])
+    assert (node.health.readiness_results()["kubeletFiles"].reason, node.disk.blocked) == ("", [])
     node.heal()
     node.apply("web")
     assert "web" in (node.directory / "cpu_manager_state").read_text()
@@ -228,7 +228,7 @@ def test_reload_logs_only_sections_that_need_a_restart(node, caplog):
     rules = node.manager.rules
     assert (rules.node.allocatable["pods"].value(), rules.managers.min_shared_cpus) == (5, 2)
     assert (rules.confirm_added, rules.tolerance_bytes, rules.options.resync_seconds) == (True, GIB, 99.0)
-    assert node.manager.snapshot.target.strict_pod_quota
+    assert node.manager.snapshot.enforcement_target.strict_pod_quota
     assert node.views.read()[1].hugepages is not None
     assert logged_fields(caplog, "needs a restart") == []
     for _ in range(2):
@@ -277,7 +277,7 @@ def test_admission_is_suspended_while_configuration_is_invalid_for_the_machine(n
 
 def test_hotplug_event_triggers_topology_rediscovery(node, monkeypatch):
     events = FakeEvents()
-    monkeypatch.setattr(run, "KernelEvents", lambda: events)
+    monkeypatch.setattr(run, "KernelEventSource", lambda: events)
     monkeypatch.setattr(run, "handle_signals", lambda actions: None)  # leave pytest's signal handlers alone
     with ExitStack() as stack:
         run._connect_event_sources_to_inbox(node.inbox, PodSources((), node.health), stack)
@@ -297,7 +297,7 @@ def test_resync_notices_hotplug_without_an_event(node):
 
 def test_idle_node_writes_and_reports_nothing(node):
     before = len(node.writes), len(node.reports), len(node.answers)
-    node.notify(Changed.MACHINE)
+    node.notify(ChangedInput.MACHINE)
     node.call("look")
     node.call("release", apply=False)
     node.call("repair", directory=str(node.directory.resolve()))
@@ -333,7 +333,7 @@ def test_status_of_a_released_node_shows_no_exclusive_container(node):
             "host",
             "0-7",
         )
-        text = "\n".join(render(status))
+        text = "\n".join(format_node_status(status))
         assert "released" in text
         assert "exclusive" not in text
 
@@ -371,10 +371,10 @@ def test_report_generation_increases_after_upgrade_with_unreadable_epoch(node, c
 
 def test_node_service_uses_same_report_generation_as_other_targets(node):
     feed = OccupancyFeed(NodeIdentity("node"))
-    feed.of(node.views.read()[1])
+    feed.get_report(node.views.read()[1])
     node.call("pause", on=True)
     node.call("pause", on=False)
-    assert feed.of(node.views.read()[1]).stamp == node.reports[-1].stamp
+    assert feed.get_report(node.views.read()[1]).stamp == node.reports[-1].stamp
 
 
 # --- adoption and enforcement ---
@@ -455,7 +455,7 @@ def test_drift_is_repaired_every_period_even_if_nothing_can_be_saved(node, fault
 def test_failed_enforcement_is_retried_by_the_next_iteration(node):
     node.groups.observe = crash_once(node.groups.observe)
     set_cpus(node, "db", "0-7")
-    node.notify(Changed.CGROUPS)
+    node.notify(ChangedInput.CGROUPS)
     assert failing_checks(node) == ["enforcement"]
     node.run()
     assert (node.cgroup_cpus("db"), failing_checks(node)) == ("1", [])

@@ -61,7 +61,7 @@ CASES: Mapping[str, Case] = {
     "one ends and another takes its place": Case(lambda state_manager: reconcile(state_manager, B, C)),
     "a pod waits for its containers": Case(lambda state_manager: reconcile(state_manager, B, alive=[("a", "app")])),
     "a pod is resized": Case(lambda state_manager: reconcile(state_manager, GROWN, B)),
-    "a container starts": Case(lambda state_manager: state_manager.started("b", "app")),
+    "a container starts": Case(lambda state_manager: state_manager.record_container_start("b", "app")),
     "more is reserved": Case(
         lambda state_manager: reconcile(state_manager, A, B), under=lambda: rules(managers(T8, reserved="0,7"))
     ),
@@ -90,7 +90,7 @@ def set_up(directory: Path, case: Case) -> Path:
         with started(directory) as state_manager:
             reconcile(state_manager, *case.before)
             reconcile(state_manager, *case.before)  # so that there is a previous generation with the same pods
-            state_manager.started(case.before[0].uid, "app")
+            state_manager.record_container_start(case.before[0].uid, "app")
     case.prepare(directory)
     return directory
 

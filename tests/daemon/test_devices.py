@@ -170,7 +170,10 @@ def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> 
         far = next(index for index, there in enumerate(NODES) if not before <= there)
         node.resources.pods = [holding("a", device(GPU, f"gpu-{far}", numa=far))]
         pod = node.until("a", lambda pod: bool(pod["misaligned"]))
-        assert pod["misaligned"] == f"container main: 1 {GPU} on NUMA node {far}, but its CPUs on NUMA node {1 - far}"
+        assert (
+            pod["misaligned"]
+            == f"container main has 1 {GPU} on NUMA node {far}, but is allocated CPUs on NUMA node {1 - far}"
+        )
         assert cpus(pod) == before
         wait_until(lambda: node.events == [("DevicesElsewhere", "a")], lambda: node.events)
         assert node.metric("pinfold_marked_pods", mark="misaligned") == 1

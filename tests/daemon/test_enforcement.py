@@ -8,14 +8,14 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.daemon.enforcement import Enforcement, Target
+from agent.daemon.enforcement import Enforcement, EnforcementTarget
 from agent.kube.sources.source import SourceView
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.model.state import CPUState, Grants, PodRecord, State
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.errors import CgroupGoneError
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.reconcile.observation import DesiredPod
@@ -57,7 +57,7 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
     kernel = ScriptedV2(tmp_path / "cgroup")
-    hierarchy = detect(kernel.root, kernel)
+    hierarchy = detect_hierarchy(kernel.root, kernel)
     kubelet = KubeletCgroups(hierarchy)
     enforcer = CgroupEnforcer(hierarchy, kubelet.find, time.monotonic)
     return Node(kernel, hierarchy, Enforcement(enforcer=enforcer, hierarchy=hierarchy, kubelet=kubelet))
@@ -89,34 +89,34 @@ def test_pins_a_single_container(node: Node) -> None:
     web = ContainerCgroup("web", "app")
     node.start_container(FIRST)
     node.start_container(SECOND, web)
-    node.enforcement.list_instances({SECOND: web})
-    settings = node.enforcement.pin(Target(HELD, ONLINE), FIRST, KEY)
+    node.enforcement.set_kubelet_containers({SECOND: web})
+    settings = node.enforcement.pin_container(EnforcementTarget(HELD, ONLINE), FIRST, KEY)
     assert (str(settings.cpus), node.cpus(FIRST)) == ("4-5", "4-5")
     assert node.cpus(SECOND, web) == "0-7", "the next period does the others"
     with pytest.raises(CgroupGoneError, match="no cgroup"):
-        node.enforcement.pin(Target(HELD, ONLINE), "d" * 64, KEY)
+        node.enforcement.pin_container(EnforcementTarget(HELD, ONLINE), "d" * 64, KEY)
 
 
 def test_offline_cpus_are_not_written_or_reported_as_drift(node: Node) -> None:
     web = ContainerCgroup("web", "app")
     node.start_container(FIRST)
     node.start_container(SECOND, web)
-    node.enforcement.list_instances({FIRST: KEY, SECOND: web})
+    node.enforcement.set_kubelet_containers({FIRST: KEY, SECOND: web})
     node.kernel.online = CPUSet.parse("0-4,6-7")
-    first = node.enforcement.apply(Target(HELD, OFFLINE))
+    first = node.enforcement.apply(EnforcementTarget(HELD, OFFLINE))
     assert (first.faults, node.cpus(FIRST), node.cpus(SECOND, web)) == ({}, "4", "0-3,6-7")
     node.kernel.writes.clear()
-    again = node.enforcement.apply(Target(HELD, OFFLINE))
+    again = node.enforcement.apply(EnforcementTarget(HELD, OFFLINE))
     assert (again.written, again.drift, again.faults, node.kernel.writes) == (0, (), {}, [])
     node.kernel.online = CPUSet.parse("0-7")
-    node.enforcement.apply(Target(HELD, ONLINE))
+    node.enforcement.apply(EnforcementTarget(HELD, ONLINE))
     assert node.cpus(FIRST) == "4-5"
 
 
 def test_a_container_whose_cpus_are_all_offline_runs_in_the_shared_pool(node: Node) -> None:
     node.start_container(FIRST)
-    node.enforcement.list_instances({FIRST: KEY})
+    node.enforcement.set_kubelet_containers({FIRST: KEY})
     node.kernel.online = CPUSet.parse("0-3,6-7")
     held = replace(HELD, grants=Grants(CPUState(CPUSet.parse("0-3,6-7"), {"db": {"app": CPUSet.parse("4-5")}})))
-    assert not node.enforcement.apply(Target(held, machine({0: "0-3", 1: "6-7"}))).faults
+    assert not node.enforcement.apply(EnforcementTarget(held, machine({0: "0-3", 1: "6-7"}))).faults
     assert node.cpus(FIRST) == "0-3,6-7"

@@ -14,7 +14,7 @@ import pytest
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.policy.cgroups.settings import Settings
 from tests.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
@@ -29,9 +29,9 @@ ROOT = Path("/sys/fs/cgroup")
 def agent(tmp_path: Path) -> Iterator[Agent]:
     parent = PurePosixPath(f"pinfold-test-daemon-{os.getpid()}")
     try:
-        hierarchy: Hierarchy = detect(ROOT)
+        hierarchy: Hierarchy = detect_hierarchy(ROOT)
         hierarchy.create(parent)
-        hierarchy.inherit(parent)
+        hierarchy.inherit_parent_cpuset(parent)
     except AgentError as error:
         pytest.skip(f"cgroups cannot be written here: {error}")
     if len(os.sched_getaffinity(0)) < 2:
@@ -46,7 +46,7 @@ def agent(tmp_path: Path) -> Iterator[Agent]:
     finally:
         end = time.monotonic() + PATIENCE_SECONDS
         while time.monotonic() < end:
-            for pid in hierarchy.processes(parent) if hierarchy.exists(parent) else ():
+            for pid in hierarchy.list_pids(parent) if hierarchy.exists(parent) else ():
                 os.kill(pid, signal.SIGKILL)
             try:
                 hierarchy.remove(parent)
@@ -172,7 +172,7 @@ def test_lost_state_is_rebuilt_from_running_containers_before_admission(agent: A
 def test_agent_is_not_ready_while_parent_cgroup_lacks_some_cpus(tmp_path: Path) -> None:
     with real_parent(frozenset({"cpuset", "cpu", "memory"})) as (hierarchy, outer):
         cpus = need_cpus(2, hierarchy)
-        hierarchy.inherit(outer)
+        hierarchy.inherit_parent_cpuset(outer)
         hierarchy.write(outer, Settings(cpus=CPUSet.of(list(cpus)[:1])))
         section = {"backend": "cgroup", "parent": f"{outer}/inner", "periodSeconds": 0.1}
         with running(tmp_path, node={"root": "/"}, enforcement=section) as agent:
@@ -181,6 +181,6 @@ def test_agent_is_not_ready_while_parent_cgroup_lacks_some_cpus(tmp_path: Path) 
                 f"limits its containers to CPUs {next(iter(cpus))}," in problem for problem in status["problems"]
             )
             hierarchy.write(outer, Settings(cpus=cpus))
-            hierarchy.inherit(outer / "inner")
+            hierarchy.inherit_parent_cpuset(outer / "inner")
             agent.until(lambda status: status["ready"])
             agent.stop()

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from agent.config.load import ConfigError, load
-from agent.daemon.evictions import Evictions
+from agent.daemon.evictions import EvictionScheduler
 from agent.daemon.preflight import config_errors
 from agent.kube.evictor import EvictionOutcome, EvictionResult
 from agent.model.pod import Pod
@@ -38,7 +38,7 @@ class EvictionHarness:
     pods: list[Pod] = field(default_factory=lambda: [pod("a"), pod("b", 5)])
 
     def __post_init__(self) -> None:
-        self.evictions = Evictions(
+        self.evictions = EvictionScheduler(
             EvictionRule(100.0, 10.0),
             lambda each: self.evicted.append(each.name),
             Counters(),
@@ -228,7 +228,7 @@ def test_a_paused_agent_evicts_no_pod(tmp_path: Path) -> None:
 
 
 def test_rejects_eviction_config_when_no_pod_could_be_evicted() -> None:
-    with pytest.raises(ConfigError, match=r"only a kubelet's pods can be evicted: configure sources\.apiserver"):
+    with pytest.raises(ConfigError, match=r"only kubelet-managed pods can be evicted: configure sources\.apiserver"):
         load(None, {"enforcement.eviction": {}})
 
 

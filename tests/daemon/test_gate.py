@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.enforcement import Enforcement, Target
+from agent.daemon.enforcement import Enforcement, EnforcementTarget
 from agent.daemon.gate import GateOptions, StartGate
 from agent.daemon.inbox import Inbox
 from agent.daemon.observe import PodSources
@@ -22,7 +22,7 @@ from agent.formats.nri import NRIError
 from agent.kube.sources.source import SourceView
 from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.cgroups.settings import Settings
@@ -48,8 +48,8 @@ class Cgroups(Enforcement):
 
     pinned: list[str] = field(default_factory=list)
 
-    def pin(self, target: Target, container_id: str, key: ContainerCgroup) -> Settings:
-        settings = super().pin(target, container_id, key)
+    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
+        settings = super().pin_container(target, container_id, key)
         self.pinned.append(f"{key.pod}/{key.container}")
         return settings
 
@@ -84,7 +84,7 @@ class Node:
     def __init__(self, folder: Path, state_manager: StateManager, name: str, wait: float, **options: bool) -> None:
         self.runtime = FakeRuntime(folder / "nri.sock", name=name)
         self.kernel = ScriptedV2(folder / "cgroup")
-        hierarchy = detect(self.kernel.root, self.kernel)
+        hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
         groups = KubeletCgroups(hierarchy)
         enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
         self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups)
@@ -92,7 +92,7 @@ class Node:
         self.requests: list[StartRequest] = []
         self.woken, self.events = 0, []
         settings = GateOptions(socket=self.runtime.path, wait_seconds=wait, **options)
-        find = PodSources([self.kubelet], HealthChecks()).find
+        find = PodSources([self.kubelet], HealthChecks()).find_pod
         self.gate = StartGate(settings, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, find)
 
     def submit(self, start: StartRequest) -> None:
@@ -112,7 +112,7 @@ class Node:
         """Add or replace a pod, and wait for the decision."""
         self.kubelet.fields[listed.uid] = fields
         self.kubelet.pods = [*(each for each in self.kubelet.pods if each.uid != listed.uid), listed]
-        self.inbox.call("look", {})
+        self.inbox.submit_and_wait("look", {})
 
     def create_cgroup(self, uid: str, qos=QOSClass.GUARANTEED, instance=ID) -> Path:
         group = pod_cgroup(Driver.CGROUPFS, qos, uid) / instance
@@ -156,7 +156,7 @@ def gated(
             try:
                 if connect:
                     node.runtime.shake_hands(timeout_millis=60_000)
-                node.inbox.call("status", {})  # the iteration that the handshake caused is over
+                node.inbox.submit_and_wait("status", {})  # the iteration that the handshake caused is over
                 yield node
             finally:
                 node.kubelet.free.set()
@@ -181,7 +181,7 @@ def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
 
 def test_shared_containers_start_without_waiting_if_no_cpu_is_exclusive(node: Node) -> None:
     del node.kubelet.pods[0]
-    node.inbox.call("look", {})
+    node.inbox.submit_and_wait("look", {})
     node.block_loop()
     node.runtime.call("StartContainer", request("web", 0, "/kubepods/besteffort/pod{uid}"))
     node.runtime.call("StartContainer", request("api", 2, "/kubepods/burstable/pod{uid}"))
@@ -218,7 +218,7 @@ def test_cri_backend_creates_shared_container_of_pinned_pod_in_shared_pool(tmp_p
 
 
 def test_containers_start_without_waiting_on_released_node(node: Node) -> None:
-    node.inbox.call("release", {"apply": True})
+    node.inbox.submit_and_wait("release", {"apply": True})
     node.runtime.call("StartContainer", request("db"))
     assert (node.cgroups.pinned, node.started()) == ([], {"shared": 1})
 
@@ -262,10 +262,10 @@ def test_container_of_unlisted_pod_waits_until_the_deadline(tmp_path: Path) -> N
     with gated(tmp_path, wait=0.3) as node:
         node.runtime.call("StartContainer", request("stranger"))
         assert node.started() == {"unknown": 1}
-        node.inbox.call("status", {})
+        node.inbox.submit_and_wait("status", {})
         node.kubelet.pods.append(pod("stranger", cpu="1"))
-        node.inbox.call("look", {})
-        node.inbox.call("status", {})
+        node.inbox.submit_and_wait("look", {})
+        node.inbox.submit_and_wait("status", {})
         assert not node.requests[0].response.done(), "the expired request was dropped"
 
 
@@ -305,7 +305,7 @@ def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) ->
         node.runtime.call("StartContainer", request("db"))
         assert node.cgroups.pinned == ["db/app"]
         assert node.runtime.call("CreateContainer", request("small")).payload == b""
-        node.inbox.call("release", {"apply": True})
+        node.inbox.submit_and_wait("release", {"apply": True})
         assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
 
 
@@ -323,7 +323,7 @@ def test_missing_nri_connection_is_reported_and_logged_once(node: Node, caplog: 
     node.runtime.close()
     wait_until(lambda: "connection refused" in node.gate.problem)
     wait_until(lambda: caplog.text.count("NRI is not connected") == 2)
-    node.gate.disconnected(NRIError(f"{node.runtime.path}: connection refused"))
+    node.gate.on_disconnected(NRIError(f"{node.runtime.path}: connection refused"))
     assert caplog.text.count("NRI is not connected") == 2, "the end of the connection, and why there is no new one"
 
 
@@ -353,7 +353,7 @@ def test_container_created_during_release_dry_run_gets_its_cpuset(tmp_path: Path
             return read(path)
 
         monkeypatch.setattr(node.kernel, "read", create_container_then_read)
-        node.inbox.call("release", {"apply": False})
+        node.inbox.submit_and_wait("release", {"apply": False})
         created = map(nri.CreateContainerResponse.FromString, payloads)
         assert {each.adjust.linux.resources.cpu.cpus for each in created} == {"1"}
 
@@ -386,5 +386,5 @@ def test_container_of_unknown_pod_is_not_pinned_while_state_cannot_be_saved(tmp_
         node.list_pod(pod("other", cpu="1"))
         node.create_cgroup("stranger")
         node.runtime.call("StartContainer", request("stranger"))
-        node.inbox.call("status", {})
+        node.inbox.submit_and_wait("status", {})
         assert node.cgroups.pinned == []

@@ -88,7 +88,7 @@ def test_creation_of_exempt_containers_is_never_blocked(tmp_path, changes, liste
 def test_release_command_unblocks_waiting_containers(tmp_path):
     with gated(tmp_path, unplaced="wait") as node:
         node.list_pod(LARGE)
-        node.inbox.call("release", {"apply": True})
+        node.inbox.submit_and_wait("release", {"apply": True})
         assert create_container(node).code == 0
 
 
@@ -116,7 +116,7 @@ def test_only_known_exclusive_pods_are_blocked_while_awaiting_admission(tmp_path
     ],
 )
 def test_detects_runtimes_that_support_validation(name, version, nri_version, expected):
-    assert Runtime(name, version, nri_version, 2.0).validates is expected
+    assert Runtime(name, version, nri_version, 2.0).supports_validating_plugins is expected
 
 
 def test_required_nri_plugin_subscribes_to_validation_and_sets_cpuset_at_creation(tmp_path):
@@ -133,7 +133,10 @@ def test_required_nri_plugin_subscribes_to_validation_and_sets_cpuset_at_creatio
 def test_status_reports_runtime_too_old_for_required_nri_plugins(tmp_path):
     with gated(tmp_path, required=True) as node:
         assert not node.runtime.events & VALIDATION
-        assert "containerd 2.1.9 does not support required plugins" in node.inbox.call("status", {})["problems"][0]
+        assert (
+            "containerd 2.1.9 does not support required plugins"
+            in node.inbox.submit_and_wait("status", {})["problems"][0]
+        )
 
 
 def test_gate_reconnects_without_validation_if_runtime_rejects_that_event(tmp_path):

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.commands import release
-from agent.commands.status import render
+from agent.commands.status import format_node_status
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon import host_isolation
@@ -93,7 +93,7 @@ def test_host_cpuset_is_updated_when_exclusive_allocations_change(node):
     expected = (
         "host isolation (CPUs 1-3): services isolated; interrupts isolated except IRQ 30 (nvme0q1); workqueues isolated"
     )
-    assert expected in map(click.unstyle, render(status))
+    assert expected in map(click.unstyle, format_node_status(status))
     node.delete("db")
     node.delete("cache")
     node.until_restored()

@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from agent.client import connect
-from agent.kube.access import client_context
+from agent.kube.access import create_tls_client_context
 from agent.proto import node_v1_pb2 as node_v1
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
@@ -163,7 +163,7 @@ def test_unauthenticated_remote_clients_get_only_metrics(tmp_path: Path) -> None
     with running(tmp_path, http={**section, "clientCA": str(ca.certificate)}):
 
         def ask(path: str, *, known: bool) -> int:
-            context = client_context(ca.certificate)
+            context = create_tls_client_context(ca.certificate)
             if known:
                 context.load_cert_chain(client.certificate, client.key)
             connection = http.client.HTTPSConnection("127.0.0.1", number, timeout=PATIENCE_SECONDS, context=context)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.node.machine.hotplug import HotplugError, KernelEvents
+from agent.node.machine.hotplug import HotplugError, KernelEventSource
 from tests.agents import TWO_SOCKETS, Agent, pod_text, running
 
 pytestmark = pytest.mark.real
@@ -41,7 +41,7 @@ class Machine:
 def machine(tmp_path: Path) -> Iterator[Machine]:
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
     try:
-        KernelEvents()
+        KernelEventSource()
         assert trigger is not None
         trigger.write_text("change")
     except (OSError, HotplugError) as error:

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from agent.bounded_calls import BoundedCalls
-from agent.daemon.backends import observe_only
+from agent.daemon.backends import build_observe_only_enforcement
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.state import LoopOptions
-from agent.kube.sources.manifests import Listing, ManifestDirectory
+from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import SourceView
 from agent.model.pod import Pod, QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.files import BoundedFiles
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.files import TimeLimitedCgroupFiles
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
@@ -72,7 +72,7 @@ def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path,
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
-        looping(state_manager, observe_only(), kubelet, inbox=inbox) as daemon,
+        looping(state_manager, build_observe_only_enforcement(), kubelet, inbox=inbox) as daemon,
     ):
         wait_until(lambda: state_manager.state.pods.keys() == {"a"})
         disk.open.clear()
@@ -80,7 +80,7 @@ def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path,
         daemon.inbox.notify()
         assert wait_until(lambda: state_manager.needs_save)
         for _ in range(3):
-            assert [each["uid"] for each in daemon.inbox.call("status", {})["pods"]] == ["a"], (
+            assert [each["uid"] for each in daemon.inbox.submit_and_wait("status", {})["pods"]] == ["a"], (
                 "not stored, so not decided"
             )
         assert daemon.health_checks.is_ready(), "a busy disk is no fault yet"
@@ -101,14 +101,14 @@ def test_hung_disk_fails_readiness_until_it_responds(
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
-        looping(state_manager, observe_only(), kubelet, inbox=inbox) as daemon,
+        looping(state_manager, build_observe_only_enforcement(), kubelet, inbox=inbox) as daemon,
     ):
         disk.open.clear()
         kubelet.pods.append(pod("b"))
         daemon.inbox.notify()
         assert wait_until(lambda: not daemon.health_checks.is_ready())
-        assert "timed out" in daemon.health_checks.ready()["state"].reason
-        assert all(check.ok for check in daemon.health_checks.live().values())
+        assert "timed out" in daemon.health_checks.readiness_results()["state"].reason
+        assert all(check.ok for check in daemon.health_checks.liveness_results().values())
         disk.open.set()
         assert wait_until(daemon.health_checks.is_ready)
         assert state_manager.state.pods.keys() == {"a", "b"}
@@ -125,7 +125,7 @@ def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Pa
         assert len(raised.traceback) < 5, "what is raised again and again keeps no frame of before"
     with pytest.raises(Exception, match="locked by another pinfold"), started(tmp_path):
         pass
-    assert calls.late == 1
+    assert calls.timed_out_count == 1
 
 
 class SlowKernel(ScriptedV2):
@@ -146,8 +146,8 @@ class SlowKernel(ScriptedV2):
 def test_hung_cgroup_write_does_not_block_other_writes_and_is_corrected_later(tmp_path: Path, disk: CallGate) -> None:
     kernel = SlowKernel(tmp_path / "cgroup", disk)
     inbox = Inbox()
-    calls = BoundedCalls(SOON, lambda: inbox.notify(Changed.CGROUPS))
-    hierarchy = detect(kernel.root, BoundedFiles(calls, kernel))
+    calls = BoundedCalls(SOON, lambda: inbox.notify(ChangedInput.CGROUPS))
+    hierarchy = detect_hierarchy(kernel.root, TimeLimitedCgroupFiles(calls, kernel))
     groups = KubeletCgroups(hierarchy)
     enforcement = Enforcement(
         enforcer=CgroupEnforcer(hierarchy, groups.find, time.monotonic), hierarchy=hierarchy, kubelet=groups
@@ -158,7 +158,9 @@ def test_hung_cgroup_write_does_not_block_other_writes_and_is_corrected_later(tm
         made = pod(uid, cpu=cpu) if cpu else pod(uid)
         kubelet.pods = [*kubelet.pods, made]
         group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, uid) / (ident * 64)
-        detect(kernel.root, kernel).create(group)  # the kubelet's writes are not subject to the agent's timeout
+        detect_hierarchy(kernel.root, kernel).create(
+            group
+        )  # the kubelet's writes are not subject to the agent's timeout
         kubelet.instances[ident * 64] = ContainerCgroup(uid, "app")
 
     def cpus(uid: str, ident: str) -> str:
@@ -183,12 +185,12 @@ def test_hung_cgroup_write_does_not_block_other_writes_and_is_corrected_later(tm
         daemon.inbox.notify()
         assert wait_until(lambda: cpus("second", "c") == own("second"))
         assert wait_until(
-            lambda: "timed out waiting for the kernel" in daemon.health_checks.ready()["enforcement"].reason
+            lambda: "timed out waiting for the kernel" in daemon.health_checks.readiness_results()["enforcement"].reason
         )
         disk.open.set()  # the first write comes now, and says what was right before the second pod
         assert wait_until(lambda: cpus("shared", "a") == str(state_manager.state.grants.cpu.default))
         assert wait_until(daemon.health_checks.is_ready)
-        assert calls.late == 0
+        assert calls.timed_out_count == 0
 
 
 class HangingManifests(ManifestDirectory):
@@ -198,9 +200,9 @@ class HangingManifests(ManifestDirectory):
         super().__init__(path)
         self._tap = tap
 
-    def list(self) -> Listing:
+    def list_pods(self) -> ManifestListing:
         self._tap.pass_through()
-        found = super().list()
+        found = super().list_pods()
         self.on_device = False
         return found
 
@@ -214,18 +216,20 @@ def test_hung_manifest_file_system_terminates_no_pod(
     inbox, options = Inbox(), LoopOptions(manifests=tmp_path / "manifests")
     with (
         started(tmp_path / "state", rules(options=options), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
-        looping(state_manager, observe_only(), inbox=inbox) as daemon,
+        looping(state_manager, build_observe_only_enforcement(), inbox=inbox) as daemon,
     ):
 
         def names() -> list[str]:
-            return [each["name"] for each in daemon.inbox.call("status", {})["pods"]]
+            return [each["name"] for each in daemon.inbox.submit_and_wait("status", {})["pods"]]
 
         daemon.inbox.notify()
         assert wait_until(lambda: names() == ["a"])
         disk.open.clear()
         (tmp_path / "manifests" / "b.yaml").write_text(pod_text("b", "2"))
         daemon.inbox.notify()
-        assert wait_until(lambda: any("timed out" in each for each in daemon.inbox.call("status", {})["problems"]))
+        assert wait_until(
+            lambda: any("timed out" in each for each in daemon.inbox.submit_and_wait("status", {})["problems"])
+        )
         assert names() == ["a"]
         disk.open.set()
         assert wait_until(lambda: names() == ["a", "b"])

@@ -7,7 +7,7 @@ import shutil
 import click
 import pytest
 
-from agent.commands.status import render, selected
+from agent.commands.status import filter_status, format_node_status
 from agent.formats.redaction import Redaction
 from agent.model.cpuset import CPUSet
 from agent.node.machine.topology import read_topology
@@ -35,7 +35,7 @@ def interference_metrics(node, **options):
 
 
 def render_status_text(node, **options):
-    return click.unstyle("\n".join(render(node.call("status"), **options)))
+    return click.unstyle("\n".join(format_node_status(node.call("status"), **options)))
 
 
 def test_single_sample_gives_unknown_reading_and_no_metrics(node):
@@ -55,7 +55,7 @@ def test_contention_within_a_container_is_not_reported_as_interference(node):
 def test_shared_container_is_not_measured(node):
     node.elapse()
     assert list(node.readings()) == [("db", "main")]
-    assert selected(node.call("status"), ["web"])["interference"] == []
+    assert filter_status(node.call("status"), ["web"])["interference"] == []
 
 
 def test_redacted_status_contains_no_pod_names(node):
@@ -170,7 +170,7 @@ def test_a_changed_cpuset_restarts_the_measurement(node):
     node.elapse(own=20.0)
     node.hierarchy.write(node.group, Settings(CPUSet.parse("0-7")))
     node.elapse(own=20.0)
-    assert (node.shares(), node.reading()["reason"]) == (UNKNOWN, "its cpuset has just changed")
+    assert (node.shares(), node.reading()["reason"]) == (UNKNOWN, "the cpuset has just changed")
     node.elapse(own=20.0)
     node.elapse(own=20.0)
     assert node.shares() == ("quiet", 0.0, 0.0, 0.0)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from agent.commands.config import summary_lines
-from agent.commands.status import render
+from agent.commands.config import describe_config_effects
+from agent.commands.status import format_node_status
 from agent.config.load import load
-from agent.formats.kubelet_files.handover import NEWEST, export, with_isolated_cpus_shared
+from agent.formats.kubelet_files.handover import NEWEST, add_isolated_cpus_to_shared_pool, export
 from tests.daemon.simulation import Simulation
 
 EXCLUSIVE = {"isolatedCPUs": "exclusive"}
@@ -28,7 +28,10 @@ def status(node):
 
 def test_status_and_config_check_warn_until_isolated_cpus_option_is_set(node):
     def warnings():
-        lines = (*summary_lines(load(node.folder / "config.yaml"), node.folder / "root"), *status(node)["problems"])
+        lines = (
+            *describe_config_effects(load(node.folder / "config.yaml"), node.folder / "root"),
+            *status(node)["problems"],
+        )
         return [line for line in lines if "set node.isolatedCPUs: exclusive" in line]
 
     assert (len(warnings()), status(node)["ready"]) == (2, True)
@@ -43,7 +46,7 @@ def test_reload_keeps_and_warns_about_allocation_mixing_isolated_and_normal_cpus
     node.sighup(node=EXCLUSIVE)
     node.run_containers()
     assert (node.granted(), status(node)["ready"]) == (before, True)
-    assert any("not load-balanced" in line and "recreate the pod" in line for line in render(status(node)))
+    assert any("not load-balanced" in line and "recreate the pod" in line for line in format_node_status(status(node)))
     node.delete("db")
     node.run_containers()
     assert node.cgroup_cpus("web") == "0-3"
@@ -63,6 +66,6 @@ def test_isolated_cpu_that_comes_back_online_is_not_shared(node):
 def test_kubelet_accepts_the_exported_state(node):
     node.sighup(node=EXCLUSIVE)
     node.apply("db")
-    exported = export(with_isolated_cpus_shared(node.state), NEWEST)
+    exported = export(add_isolated_cpus_to_shared_pool(node.state), NEWEST)
     assert (node.granted(), exported.refused) == ({"db": "4"}, ())
     assert b"0-3,5-7" in exported.files["cpu_manager_state"]

@@ -11,8 +11,8 @@ import pytest
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.schema import Config
 from agent.daemon import backends
-from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, kubelet_policy
-from agent.daemon.node_kubelet import node_kubelet
+from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, detect_kubelet_policy
+from agent.daemon.node_kubelet import discover_kubelet
 from tests.kube.servers import Answer, Asked, served
 from tests.shared import SHARED
 
@@ -23,11 +23,11 @@ def read_kubelet_policy(directory, root, file=None):
     if not (root / "kubelet").exists():
         (root / "kubelet").symlink_to(directory)
     values = {"node": {"root": str(root), "kubeletRoot": "/kubelet"}, "kubeletConfig": file and str(file)}
-    return kubelet_policy(locate_kubelet(Config.model_validate(values)))
+    return detect_kubelet_policy(locate_kubelet(Config.model_validate(values)))
 
 
 def conflicts(config):
-    return backends.conflicts(config, node_kubelet(config))
+    return backends.check_kubelet_conflicts(config, discover_kubelet(config))
 
 
 @pytest.mark.parametrize(
@@ -121,11 +121,13 @@ def test_queries_configz_when_kubelet_directory_is_missing(tmp_path: Path, share
 
 def test_detects_kubelet_that_enables_pinning_later(tmp_path: Path) -> None:
     state, watch = tmp_path / "cpu_manager_state", KubeletPolicyWatch(lambda: Kubelet(tmp_path))
-    assert watch.problem() == ""
+    assert watch.describe_conflict() == ""
     state.write_text('{"policyName":"none"}')
-    assert watch.problem() == ""
+    assert watch.describe_conflict() == ""
     state.write_text('{"policyName":"static"}')
     os.utime(state, (1, 1))
-    assert watch.problem().startswith(f"{state}: the kubelet runs with cpuManagerPolicy static and pins the same")
+    assert watch.describe_conflict().startswith(
+        f"{state}: the kubelet runs with cpuManagerPolicy static and pins the same"
+    )
     state.unlink()
-    assert watch.problem() == ""
+    assert watch.describe_conflict() == ""

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from agent.commands.doctor import run_checks
-from agent.config.kubelet.merged import reserved_by_kubelet
+from agent.config.kubelet.merged import count_reserved_cpus
 from agent.config.schema import Config
 from tests.node.machine.sysfs_tree import regular, write_tree
 
@@ -23,7 +23,7 @@ from tests.node.machine.sysfs_tree import regular, write_tree
     ],
 )
 def test_counts_whole_cpus_reserved_by_kubelet(settings, expected):
-    assert reserved_by_kubelet(settings) == expected
+    assert count_reserved_cpus(settings) == expected
 
 
 @pytest.mark.parametrize(

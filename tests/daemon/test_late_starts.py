@@ -8,12 +8,12 @@ from dataclasses import replace
 import click
 import pytest
 
-from agent.commands.status import render
+from agent.commands.status import format_node_status
 from agent.formats.node_pods import decode_node_pod
 from agent.model.cpuset import CPUSet
 from agent.node.state.files import FileOps
 from agent.node.state.late_starts import LateStartsFile
-from agent.policy.cgroups.late import LateStarts, was_never_pinned
+from agent.policy.cgroups.late import LatePinnedContainers, has_inherited_cpuset
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
 from agent.proto import nri_v1alpha1_pb2 as nri
@@ -36,8 +36,8 @@ def connect(node, uid="db", instance=ID, state=RUNNING):
 
 
 def pods_started_unpinned(node):
-    node.inbox.call("look", {})
-    return [each["uid"] for each in node.inbox.call("status", {})["pods"] if each["startedUnpinned"]]
+    node.inbox.submit_and_wait("look", {})
+    return [each["uid"] for each in node.inbox.submit_and_wait("status", {})["pods"] if each["startedUnpinned"]]
 
 
 def test_container_that_started_while_the_agent_was_down_is_reported_until_it_exits(tmp_path):
@@ -46,7 +46,7 @@ def test_container_that_started_while_the_agent_was_down_is_reported_until_it_ex
         assert pods_started_unpinned(node) == pods_started_unpinned(node) == ["db"]
         assert [(each.reason, each.warning, each.pod.uid) for each in node.events] == [("StartedUnpinned", True, "db")]
         assert "started unpinned: container app started before" in click.unstyle(
-            "\n".join(render(node.inbox.call("status", {})))
+            "\n".join(format_node_status(node.inbox.submit_and_wait("status", {})))
         )
         node.runtime.call("StopContainer", request("db"))
         assert pods_started_unpinned(node) == []
@@ -123,11 +123,11 @@ def test_unplaced_container_is_reported_as_late_start_once_allocated_cpus(tmp_pa
 
 def test_release_and_resume_are_not_reported_as_late_starts(tmp_path):
     with gated(tmp_path) as node:
-        node.inbox.call("release", {"apply": True})
+        node.inbox.submit_and_wait("release", {"apply": True})
         node.create_cgroup("db")
         node.runtime.call("StartContainer", request("db"))
-        node.inbox.call("look", {})
-        node.inbox.call("pause", {"on": False})
+        node.inbox.submit_and_wait("look", {})
+        node.inbox.submit_and_wait("pause", {"on": False})
         assert pods_started_unpinned(node) == []
 
 
@@ -148,7 +148,7 @@ def test_detects_unpinned_start_from_kernel_cpuset(container, of_pod, expected):
     observed = {
         each: Observed(effective=CPUSet.parse(text)) for each, text in ((key, container), (PodCgroup("db"), of_pod))
     }
-    assert was_never_pinned(key, CPUSet.parse("2-3"), observed, CPUSet.parse("0")) is expected
+    assert has_inherited_cpuset(key, CPUSet.parse("2-3"), observed, CPUSet.parse("0")) is expected
 
 
 # --- restarts ---
@@ -208,10 +208,12 @@ def test_identifies_containers_that_kubelet_always_restarts(of_pod, of_container
 
 
 def test_late_starts_file_is_ignored_after_reboot(tmp_path):
-    late = LateStarts(frozenset({ContainerCgroup("db", "app", ID)}), frozenset({ContainerCgroup("db", "app")}))
+    late = LatePinnedContainers(
+        frozenset({ContainerCgroup("db", "app", ID)}), frozenset({ContainerCgroup("db", "app")})
+    )
     file = LateStartsFile(tmp_path, FileOps(), "first")
     file.save(late)
-    assert (file.load(), LateStartsFile(tmp_path, FileOps(), "second").load()) == (late, LateStarts())
+    assert (file.load(), LateStartsFile(tmp_path, FileOps(), "second").load()) == (late, LatePinnedContainers())
 
 
 @pytest.mark.parametrize("content", ['{"schema": 1, "boo', "[]"])

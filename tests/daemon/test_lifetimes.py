@@ -43,7 +43,7 @@ def test_pod_lifecycle_from_admission_to_release(tmp_path: Path) -> None:
 
         reconcile(state_manager, A)
         record_step()
-        state_manager.started("a", "app")
+        state_manager.record_container_start("a", "app")
         record_step()
         reconcile(state_manager, alive=[("a", "app")])
         record_step()
@@ -67,7 +67,7 @@ def test_every_pod_phase_survives_agent_restart(tmp_path: Path, phase: str) -> N
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
         if phase != "admitted":
-            state_manager.started("a", "app")
+            state_manager.record_container_start("a", "app")
         reconcile(state_manager, *wanted, alive=alive)
         before = state_manager.state
         assert before.pods["a"].phase == phase
@@ -94,8 +94,8 @@ def test_restarted_container_keeps_allocation_regardless_of_event_order(tmp_path
         before = state_manager.state.grants
         for alive in ([("a", "app")], [], [("a", "app")], []):  # created, stopped, created, stopped
             reconcile(state_manager, A, alive=alive)
-        state_manager.started("a", "app")
-        state_manager.started("a", "app")
+        state_manager.record_container_start("a", "app")
+        state_manager.record_container_start("a", "app")
         assert state_manager.state.grants == before
         cgroups = CgroupRules()
         for instance in ("c1", "c2"):
@@ -106,11 +106,11 @@ def test_restarted_container_keeps_allocation_regardless_of_event_order(tmp_path
 def test_container_crash_loop_causes_no_state_write(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
-        state_manager.started("a", "app")
+        state_manager.record_container_start("a", "app")
         before = state_manager.state
         for _ in range(50):
             reconcile(state_manager, A)
-            state_manager.started("a", "app")
+            state_manager.record_container_start("a", "app")
         assert state_manager.state is before
 
 
@@ -119,8 +119,8 @@ def test_cpus_reused_from_init_container_stay_allocated_until_pod_terminates(tmp
     with started(tmp_path) as state_manager:
         reconcile(state_manager, pod_with_init_container("a"))
         assert cpus_of(state_manager.state, "a") == "init=1 app=1-2"
-        state_manager.started("a", "init")
-        state_manager.started("a", "app")
+        state_manager.record_container_start("a", "init")
+        state_manager.record_container_start("a", "app")
         reconcile(state_manager, pod_with_init_container("a"))
         assert str(state_manager.state.grants.cpu.default) == "0,3-7"
         reconcile(state_manager)
@@ -132,13 +132,13 @@ def test_memory_of_finished_init_container_is_counted_once_across_restarts(tmp_p
     with started(tmp_path, under) as state_manager:
         reconcile(state_manager, pod_with_init_container("a"))
         for name in ("init", "app"):
-            state_manager.started("a", name)
+            state_manager.record_container_start("a", name)
         before = state_manager.state.grants.memory
         assert before.machine[0].memory["memory"].reserved == 2 * GIB
     for _ in range(3):
         with started(tmp_path, under) as state_manager:
             reconcile(state_manager, pod_with_init_container("a"))
-            state_manager.started("a", "app")
+            state_manager.record_container_start("a", "app")
             assert state_manager.state.grants.memory == before
     with started(tmp_path, under) as state_manager:
         reconcile(state_manager)

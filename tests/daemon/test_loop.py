@@ -2,7 +2,7 @@
 
 import threading
 
-from agent.daemon.backends import observe_only
+from agent.daemon.backends import build_observe_only_enforcement
 from agent.kube.sources.source import SourceView
 from agent.worker import Worker
 from tests.daemon.loops import looping
@@ -33,8 +33,8 @@ def test_stalled_loop_fails_liveness_until_it_continues(tmp_path, monkeypatch):
     monkeypatch.setattr("agent.daemon.loop._STALLED_SECONDS", 1.0)
     monkeypatch.setattr("agent.daemon.loop._LONGEST_WAIT_SECONDS", 0.1)
     source = HungSource()
-    with started(tmp_path) as state_manager, looping(state_manager, observe_only(), source) as daemon:
-        live = daemon.health_checks.live
+    with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement(), source) as daemon:
+        live = daemon.health_checks.liveness_results
         assert wait_until(lambda: "loop" in live())
         source.free.clear()
         daemon.inbox.notify()
@@ -47,8 +47,8 @@ def test_stalled_loop_fails_liveness_until_it_continues(tmp_path, monkeypatch):
 def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
     """Wakeups must not queue ahead of requests, because under constant pod churn that backlog would never drain."""
     source = HungSource()
-    with started(tmp_path) as state_manager, looping(state_manager, observe_only(), source) as daemon:
-        assert daemon.inbox.call("status", {})["ready"]
+    with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement(), source) as daemon:
+        assert daemon.inbox.submit_and_wait("status", {})["ready"]
         monkeypatch.setattr(daemon._observer, "is_unchanged", lambda listing: False)  # pods come and go without end
         source.free.clear()
         daemon.inbox.notify()
@@ -66,7 +66,7 @@ def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
 
         monkeypatch.setattr("agent.daemon.control.encode_status", encode_status)
         threading.Timer(0.2, source.free.set).start()  # once the question waits behind all that
-        daemon.inbox.call("status", {})
+        daemon.inbox.submit_and_wait("status", {})
         source.looked = lambda: None
         assert answered[0] < seen + 20
 
@@ -74,8 +74,8 @@ def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
 def test_crashed_worker_fails_readiness(tmp_path):
     done = threading.Event()
     worker = Worker("report-writer", crash_once(done.wait), done.set)
-    with started(tmp_path) as state_manager, looping(state_manager, observe_only()) as daemon:
-        assert daemon.inbox.call("status", {})["ready"]
+    with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement()) as daemon:
+        assert daemon.inbox.submit_and_wait("status", {})["ready"]
         worker.start()
         try:
             (problem,) = wait_until(daemon.health_checks.problems)

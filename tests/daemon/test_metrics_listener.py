@@ -62,5 +62,5 @@ def test_works_with_the_status_page_disabled(tmp_path: Path) -> None:
 
 
 def test_rejects_metrics_port_equal_to_status_page_port() -> None:
-    with pytest.raises(ValidationError, match=r"metrics\.port: 9557 is also http\.port"):
+    with pytest.raises(ValidationError, match=r"metrics\.port: 9557 is already used by http\.port"):
         Config.model_validate({"metrics": {"address": "0.0.0.0", "port": 9557}})

@@ -206,7 +206,9 @@ class NodeModel(RuleBasedStateMachine):
         return (manager.managers.cpu.reserved, manager.managers.machine.topology.all) == (
             self.reserved,
             self.node.online,
-        ) and ({name: amount.number for name, amount in manager.node.allocatable.items()} == self.allocatable())
+        ) and (
+            {name: amount.number for name, amount in manager.node_capacity.allocatable.items()} == self.allocatable()
+        )
 
     @invariant()
     def check(self):

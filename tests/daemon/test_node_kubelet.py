@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.config.load import load
-from agent.daemon.node_kubelet import KubeletWatch, node_kubelet
+from agent.daemon.node_kubelet import KubeletWatch, discover_kubelet
 from tests.agents import pod_text, running
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import Host
@@ -37,7 +37,7 @@ def test_last_kubelet_settings_are_kept_when_they_become_unreadable(tmp_path):
     host, changes = Host(tmp_path), []
     layouts.talos(host)
     config = load(host.file()).config
-    watch = KubeletWatch(config, node_kubelet(config), lambda: changes.append(watch.kubelet.settings))
+    watch = KubeletWatch(config, discover_kubelet(config), lambda: changes.append(watch.kubelet.settings))
     file = host.root / "etc/kubernetes/kubelet.yaml"
     file.unlink()
     watch.locate()

@@ -10,13 +10,13 @@ import pytest
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.inbox import Inbox
-from agent.daemon.loop import Daemon, Inputs, Outputs
-from agent.daemon.observe import DeviceWatch, Observer, PodSources
+from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
+from agent.daemon.observe import DeviceWatch, InputCollector, PodSources
 from agent.daemon.publish import Publisher
-from agent.kube.sources.listed_pods import ListedPods
-from agent.kube.sources.manifests import Listing
-from agent.kube.sources.source import Feed
-from agent.node.cgroups.enforcer import ObserveOnly
+from agent.kube.sources.listed_pods import PodCache
+from agent.kube.sources.manifests import ManifestListing
+from agent.kube.sources.source import PodSourceRunner
+from agent.node.cgroups.enforcer import NoOpEnforcer
 from agent.node.cgroups.errors import CgroupError
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.health import HealthChecks
@@ -31,36 +31,36 @@ from tests.state_managers import started
 class UnreadableEnforcer(Enforcement):
     """An enforcement backend whose cgroups cannot be read."""
 
-    def alive(self, uid: str) -> tuple[str, ...]:
+    def find_running_containers(self, uid: str) -> tuple[str, ...]:
         raise CgroupError(Path("pod") / uid, "cannot be read")
 
 
 def test_failed_observation_is_retried(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         health_checks = HealthChecks()
-        observer = Observer(
+        observer = InputCollector(
             state_manager,
-            UnreadableEnforcer(enforcer=ObserveOnly()),
+            UnreadableEnforcer(enforcer=NoOpEnforcer()),
             PodSources((), health_checks),
             DeviceWatch(state_manager),
             health_checks,
             lambda: 0.0,
             BoundedCalls(),
         )
-        listing = Listing((DesiredPod(named("a", guaranteed("2")), fingerprint="one"),))
+        listing = ManifestListing((DesiredPod(named("a", guaranteed("2")), fingerprint="one"),))
         for _ in range(2):
-            decisions = state_manager.reconcile(observer.observe(listing))
+            decisions = state_manager.reconcile(observer.collect_inputs(listing))
             observer.end_iteration(decided=bool(decisions))
         assert observer.is_unchanged(listing)
         with pytest.raises(CgroupError):
-            observer.observe(Listing())
+            observer.collect_inputs(ManifestListing())
         assert not observer.is_unchanged(listing)
 
 
 def test_only_changed_pods_are_reconciled(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
-        checks, enforcement = HealthChecks(), Enforcement(enforcer=ObserveOnly())
-        observer = Observer(
+        checks, enforcement = HealthChecks(), Enforcement(enforcer=NoOpEnforcer())
+        observer = InputCollector(
             state_manager,
             enforcement,
             PodSources((), checks),
@@ -70,9 +70,9 @@ def test_only_changed_pods_are_reconciled(tmp_path: Path) -> None:
             BoundedCalls(),
         )
         kept, deleted, added = (DesiredPod(named(name, guaranteed("1"))) for name in "abc")
-        state_manager.reconcile(observer.observe(Listing((kept, deleted))))
-        seen = observer.observe(Listing((kept, added)))
-        assert seen.scope.is_for(state_manager.managers, state_manager.state, seen.wanted)
+        state_manager.reconcile(observer.collect_inputs(ManifestListing((kept, deleted))))
+        seen = observer.collect_inputs(ManifestListing((kept, added)))
+        assert seen.scope.is_valid_for_inputs(state_manager.managers, state_manager.state, seen.wanted)
         assert (seen.scope.wanted, seen.scope.uids) == ([added], [deleted.pod.uid])
 
 
@@ -81,15 +81,15 @@ class WatchedNode:
 
     def __init__(self, state_manager) -> None:
         self.state_manager, self.observations = state_manager, 0
-        self.pods, self.feed = ListedPods("apiserver"), Feed("apiserver", lambda: 3600.0, lambda: None)
+        self.pods, self.feed = PodCache("apiserver"), PodSourceRunner("apiserver", lambda: 3600.0, lambda: None)
         checks = HealthChecks()
         publisher = Publisher(state_manager, checks, NodeSnapshots(), lambda answers: None)
         self.daemon = Daemon(
             Inbox(),
             state_manager,
-            Enforcement(enforcer=ObserveOnly()),
-            Inputs(sources=PodSources([self.feed], checks), unix_clock=self._clock),
-            Outputs(publisher=publisher, health_checks=checks, counters=Counters()),
+            Enforcement(enforcer=NoOpEnforcer()),
+            LoopInputs(sources=PodSources([self.feed], checks), unix_clock=self._clock),
+            LoopOutputs(publisher=publisher, health_checks=checks, counters=Counters()),
         )
 
     def _clock(self) -> float:
@@ -99,7 +99,7 @@ class WatchedNode:
     def update_triggers_reconcile(self, obj) -> bool:
         before = self.observations
         self.pods.put(obj)
-        self.feed.publish(self.pods.view(0.0))
+        self.feed.publish(self.pods.build_source_view(0.0))
         self.daemon.run_once()
         return self.observations > before
 
@@ -116,7 +116,7 @@ def watched(tmp_path: Path) -> Iterator[WatchedNode]:
         node.feed.start(node.daemon.inbox.notify)
         try:
             assert node.update_triggers_reconcile(pod("db", cpu="1", status=container()))
-            node.daemon.prepare()
+            node.daemon.run_first_iteration()
             yield node
         finally:
             node.feed.stop()

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.daemon.inbox import Changed, ControlRequest
+from agent.daemon.inbox import ChangedInput, ControlRequest
 from agent.errors import AgentError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
@@ -103,7 +103,7 @@ def test_systemd_is_notified_of_start_reload_watchdog_and_stop(node, monkeypatch
     node.restart()
     node.sighup()
     assert messages == [], "a reload during start-up must not signal readiness"
-    node.inbox.notify(Changed.CONFIGURATION)
+    node.inbox.notify(ChangedInput.CONFIGURATION)
     timeout = threading.Timer(10, node.inbox.stop)
     timeout.start()
     node.daemon.run()

@@ -97,7 +97,7 @@ def test_valid_configuration_passes_and_creates_nothing(place: AgentDirectory) -
         (
             "http",
             {"port": 9557, "certificate": "{dir}/plain", "key": "{dir}/plain"},
-            "not PEM, or the wrong type of PEM file",
+            "a file is not in PEM format, or has the wrong PEM type",
         ),
         ("control", {"socket": "{dir}/node.sock"}, "{dir}/node.sock: two sockets are configured with this path"),
         ("queues", {"enabled": True, "total": "cpu=lots"}, "queues.total: invalid quantity 'lots'"),

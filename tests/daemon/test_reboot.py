@@ -11,7 +11,7 @@ import pytest
 from agent.daemon.enforcement import Enforcement
 from agent.kube.sources.source import SourceView
 from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.policy.reconcile.completeness import SETTLE_SECONDS
 from agent.policy.reconcile.observation import DesiredPod
 from tests.daemon.simulation import Simulation
@@ -57,7 +57,7 @@ class Node(Simulation):
         assert len(self.before) == 4
 
     def build_enforcement(self):
-        hierarchy = detect(self.kernel.root, self.kernel)
+        hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
         return Enforcement(enforcer=CgroupEnforcer(hierarchy, dict, time.monotonic), hierarchy=hierarchy)
 
     def lists(self, *pods, source="", after=0.0, terminal=(), **fields):

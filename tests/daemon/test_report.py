@@ -16,16 +16,16 @@ def observed_report_delays(counters: Counters) -> tuple[int, float]:
 def test_remote_report_delay_is_measured_from_oldest_change() -> None:
     counters, times = Counters(), iter([14.0, 21.0])
     told = DeliveryStatus("kubernetes", counters, lambda: next(times))
-    told.queued(10.0)
-    told.queued(12.0)  # a newer report takes the older one's place before it has arrived
-    told.delivered()
+    told.record_queued(10.0)
+    told.record_queued(12.0)  # a newer report takes the older one's place before it has arrived
+    told.record_delivery()
     assert observed_report_delays(counters) == (1, 4.0)
-    told.queued(20.0)
-    told.delivered()
+    told.record_queued(20.0)
+    told.record_delivery()
     assert observed_report_delays(counters) == (2, 5.0)
 
 
 def test_delivery_without_a_change_records_no_delay() -> None:
     counters = Counters()
-    DeliveryStatus("kubernetes", counters).delivered()  # a resync, or a beat
+    DeliveryStatus("kubernetes", counters).record_delivery()  # a resync, or a beat
     assert observed_report_delays(counters) == (0, 0.0)

@@ -14,14 +14,14 @@ from pathlib import Path, PurePosixPath
 import pytest
 import yaml
 
-from agent.daemon.enforcement import Enforcement, Target
+from agent.daemon.enforcement import Enforcement, EnforcementTarget
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.machine.topology import read_topology
 from agent.node.state.store import StateStore
 from agent.policy.cgroups.names import ContainerCgroup
@@ -68,9 +68,9 @@ def test_running_process_follows_container_scale_up_and_scale_down(
     """The fixture's agent only provides its cgroup; this test decides, saves and applies the resize itself."""
     managers = real_managers()
     parent = PurePosixPath(f"pinfold-test-daemon-{os.getpid()}") / "resize"
-    hierarchy = detect(ROOT)
+    hierarchy = detect_hierarchy(ROOT)
     cgroups = ExecCgroups(hierarchy, parent)
-    cgroups.open()
+    cgroups.ensure_parent_cgroup()
     enforcement = Enforcement(enforcer=CgroupEnforcer(hierarchy, cgroups.find, time.monotonic), exec_cgroups=cgroups)
     pod = named("p", guaranteed("1", "64Mi"))
     with StateStore(tmp_path / "own") as store:
@@ -81,13 +81,15 @@ def test_running_process_follows_container_scale_up_and_scale_down(
 
         def want(desired: Pod) -> list[DecisionKind]:
             done = [each.event for each in state_manager.reconcile(Observation([DesiredPod(desired)]))]
-            outcome = enforcement.apply(Target(state_manager.state, managers.machine))
+            outcome = enforcement.apply(EnforcementTarget(state_manager.state, managers.machine))
             assert not outcome.faults
-            return [*done, *(each.event for each in state_manager.settle(outcome.actuation))]
+            return [*done, *(each.event for each in state_manager.save_resize_results(outcome.actuation))]
 
         want(pod)
         first = set(state_manager.state.grants.cpu.entries["p"]["app"])
-        _, groups = enforcement.prepare(Target(state_manager.state, managers.machine), ContainerCgroup("p", "app"))
+        _, groups = enforcement.prepare_exec_cgroup(
+            EnforcementTarget(state_manager.state, managers.machine), ContainerCgroup("p", "app")
+        )
         for group in groups:
             (group / "cgroup.procs").write_text(str(process.pid))
         assert affinity(process.pid) == first
@@ -104,7 +106,7 @@ def test_running_process_follows_container_scale_up_and_scale_down(
         process.kill()
         process.wait()
         assert state_manager.reconcile(Observation([])) is not None
-        enforcement.apply(Target(state_manager.state, managers.machine))
+        enforcement.apply(EnforcementTarget(state_manager.state, managers.machine))
 
 
 def burstable_manifest(memory: str, cpu: str = "200m") -> str:

@@ -47,7 +47,7 @@ def test_restarts_with_200_running_pods_change_nothing(tmp_path: Path, restarts:
     with started(tmp_path, under) as state_manager:
         reconcile(state_manager, *pods)
         for each in pods:
-            state_manager.started(each.uid, "app")
+            state_manager.record_container_start(each.uid, "app")
         assert len(state_manager.state.pods) == 200
         before = state_manager.state
     stored = (tmp_path / "pinfold_state").read_bytes()

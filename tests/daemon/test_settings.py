@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from agent.commands.config import summary_lines
+from agent.commands.config import describe_config_effects
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.rules import build_rules
 from agent.daemon.settings import node_capacity
-from agent.formats.node_resource_topology import _with_shared_memory
+from agent.formats.node_resource_topology import _zones_with_machine_wide_memory
 from agent.model.machine import Machine
 from agent.model.state import ResizeState, State
 from agent.policy.grants import fresh
@@ -64,7 +64,10 @@ def test_each_numa_zone_subtracts_its_hugepages_from_allocatable_memory() -> Non
     rules = build_rules(replace(DPDK, numa_memory=memory), STATIC)
     state = State(EPOCH, grants=fresh(rules.managers))
     report = OccupancyMaker(NodeIdentity("node")).report(state, rules.managers, rules.node, 0.0)
-    for zones, expected in ((report.zones, [(8, 2, 2), (8, 8, 8)]), (_with_shared_memory(report), [(16, 10, 10)] * 2)):
+    for zones, expected in (
+        (report.zones, [(8, 2, 2), (8, 8, 8)]),
+        (_zones_with_machine_wide_memory(report), [(16, 10, 10)] * 2),
+    ):
         found = [zone.resources["memory"] for zone in zones]
         assert [(each.capacity / GIB, each.allocatable / GIB, each.free / GIB) for each in found] == expected
     assert report.zones[0].resources["hugepages-1Gi"].allocatable == 5 * GIB
@@ -73,7 +76,7 @@ def test_each_numa_zone_subtracts_its_hugepages_from_allocatable_memory() -> Non
 def test_config_check_reports_hugepages(tmp_path: Path) -> None:
     root = sysfs_tree.write_tree(tmp_path / "root", sysfs_tree.regular(2, 1, 2, 2, 2, hugepages={2048: (512, 512)}))
     (tmp_path / "config.yaml").write_text("{}")
-    assert "memory: 2 GiB in hugepages" in "\n".join(summary_lines(load(tmp_path / "config.yaml"), root))
+    assert "memory: 2 GiB in hugepages" in "\n".join(describe_config_effects(load(tmp_path / "config.yaml"), root))
 
 
 def test_pods_on_an_overcommitted_node_survive_and_can_only_shrink(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema import Config, ServerSource
-from agent.daemon.source_settings import accountant_access, probe_sources
+from agent.daemon.source_settings import probe_sources, resolve_accountant_connection
 from tests.certificates import make_ca
 from tests.kube.servers import pod_list, served
 
@@ -44,5 +44,5 @@ def test_accepts_kubelet_certificate_for_node_name(tmp_path: Path) -> None:
 )
 def test_an_accountant_in_the_pods_namespace_is_reached_without_dns(host, address, url, name):
     environment = {"PINFOLD_POD": "p", "PINFOLD_NAMESPACE": "ns", "PINFOLD_QUEUES_SERVICE_HOST": address}
-    found = accountant_access(ServerSource(url=f"https://{host}:9558"), environment)
-    assert (found.url, found.names) == (url, (name,))
+    found = resolve_accountant_connection(ServerSource(url=f"https://{host}:9558"), environment)
+    assert (found.url, found.tls_server_names) == (url, (name,))

@@ -9,13 +9,13 @@ import pytest
 from pydantic import ValidationError
 
 from agent.config.schema import Config
-from agent.fleet.nodes import PublishedTopology, decode_published
-from agent.kube.access import Access
-from agent.kube.client import Server
+from agent.fleet.nodes import PublishedTopology, decode_published_topology
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient
 from agent.kube.report_parts import WriterOptions
 from agent.kube.reports import ReportWriter
 from agent.model.occupancy import STATUS_ANNOTATION
-from agent.policy.cgroups.verification import Verification
+from agent.policy.cgroups.verification import NodeVerification
 from tests.fleet.agents import Worker, small
 from tests.kube.test_reports import Cluster, serving, writing
 from tests.nodes import named
@@ -41,7 +41,7 @@ def worker() -> Worker:
 
 
 def published(cluster: Cluster) -> PublishedTopology:
-    return decode_published(wait_until(lambda: cluster.topologies.get("worker-1")))
+    return decode_published_topology(wait_until(lambda: cluster.topologies.get("worker-1")))
 
 
 def status(cluster: Cluster, pod: str) -> str:
@@ -53,7 +53,7 @@ def test_pod_annotation_is_updated_when_only_verification_result_changes() -> No
     with writing(cluster, status=True, placement=False) as running:
         running.writer.submit(node.reports[-1])
         wait_until(lambda: '"Pinned"' in status(cluster, "db"))
-        node.show(verification=Verification())
+        node.show(verification=NodeVerification())
         running.writer.submit(node.reports[-1])
         wait_until(lambda: '"Pending"' in status(cluster, "db"))
         assert status(cluster, "web") == ""
@@ -64,7 +64,7 @@ def test_idle_agent_renews_heartbeat_and_reports_stalled_loop() -> None:
     with serving(cluster):
         options = WriterOptions(status=True, resync_seconds=0.05, topology_interval_seconds=0.0)
         writer = ReportWriter(
-            Server(Access(cluster.url)), options, errors.append, lambda: None, stalled=lambda: stalled
+            HTTPClient(ConnectionSettings(cluster.url)), options, errors.append, lambda: None, stalled=lambda: stalled
         )
         before = int(time.time())
         writer.worker.start()
@@ -97,7 +97,9 @@ def test_denied_annotation_is_reported_and_retried_and_delays_no_other_pod() -> 
         assert problem.startswith("cannot annotate pods")
         cluster.denied = ()
         wait_until(lambda: status(cluster, "db") and not published(cluster).heartbeat.problems)
-        assert [error.hint for error in running.errors] == [f"allow the annotation {STATUS_ANNOTATION} in that policy"]
+        assert [error.hint for error in running.errors] == [
+            f"allow the annotation {STATUS_ANNOTATION} in the admission policy that denied the update"
+        ]
 
 
 def test_rejects_status_reporting_without_topology_object() -> None:

@@ -11,22 +11,22 @@ from pathlib import PurePosixPath
 import click
 import pytest
 
-from agent.commands.status import render
-from agent.daemon.backends import observe_only
+from agent.commands.status import format_node_status
+from agent.daemon.backends import build_observe_only_enforcement
 from agent.daemon.enforcement import Enforcement
 from agent.formats.node_messages import node_message, pod_message
 from agent.formats.redaction import Redaction
 from agent.formats.status_page import PageContent, render_body
-from agent.kube.sources.listed_pods import ListedPods
+from agent.kube.sources.listed_pods import PodCache
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.node.doctor import Severity, containers
-from agent.policy.cgroups.names import Driver, Kubepods
+from agent.node.doctor import Severity, check_container_enforcement
+from agent.policy.cgroups.names import Driver, KubepodsCgroup
 from agent.policy.cgroups.settings import Settings, quota_of
-from agent.policy.cgroups.verification import Outcome, Verdict
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import ManagerConfig, start
 from tests.daemon.loops import looping
@@ -45,14 +45,14 @@ class Node:
 
     def __init__(self, folder):
         self.folder, self.kernel = folder, ScriptedV2(folder / "cgroup")
-        self.hierarchy = detect(self.kernel.root, self.kernel)
-        self.top = Kubepods.below(Driver.SYSTEMD)
+        self.hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
+        self.top = KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD)
         self.pods, self.fault = {}, ""
 
     def view(self):
-        listed = ListedPods(self.name)
+        listed = PodCache(self.name)
         listed.replace(list(self.pods.values()))
-        return replace(listed.view(1.0), fault=self.fault)
+        return replace(listed.build_source_view(1.0), fault=self.fault)
 
     def list_pod(self, name, **cpus):
         """List a running Guaranteed pod, and return the ids of its containers."""
@@ -76,7 +76,7 @@ class Node:
         return group
 
     def pod_cgroup(self, name, millis=2000):
-        return self.cgroup(self.top.pod(GUARANTEED, name), millis)
+        return self.cgroup(self.top.pod_cgroup_path(GUARANTEED, name), millis)
 
     def run_pod(self, name, **cpus):
         """Run a pod as runc does, and return the cgroups of its containers."""
@@ -107,10 +107,10 @@ class Node:
 
     def status(self):
         """The status after the grace period for missing tasks."""
-        self.daemon.inbox.call("look", {})
+        self.daemon.inbox.submit_and_wait("look", {})
         time.sleep(0.04)
-        self.daemon.inbox.call("look", {})
-        return self.daemon.inbox.call("status", {})
+        self.daemon.inbox.submit_and_wait("look", {})
+        return self.daemon.inbox.submit_and_wait("status", {})
 
     def verdict(self, pod="db", index=0):
         (found,) = (each["containers"][index] for each in self.status()["pods"] if each["name"] == pod)
@@ -125,15 +125,15 @@ def node(tmp_path):
 @pytest.mark.parametrize(
     "top",
     [
-        Kubepods.below(Driver.SYSTEMD).path,
-        Kubepods.below(Driver.SYSTEMD, "/kubelet").path,
-        Kubepods.below(Driver.CGROUPFS, "/a/b").path,
+        KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD).path,
+        KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD, "/kubelet").path,
+        KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS, "/a/b").path,
         "system.slice/docker-1.scope/kubelet.slice/kubelet-kubepods.slice",
     ],
     ids=str,
 )
 def test_containers_are_pinned_and_verified_below_any_cgroup_root(node, top):
-    node.top = Kubepods(PurePosixPath(top))
+    node.top = KubepodsCgroup(PurePosixPath(top))
     (db,), (web,) = node.run_pod("db", main="2"), node.run_pod("web", main="0.5")
     with node.agent():
         assert node.verdict() == node.verdict("web") == ("applied", "")
@@ -154,12 +154,16 @@ def test_container_without_cgroup_is_shown_as_not_applied_in_every_view(node, ca
         status, state = node.status(), node.manager.state
     assert status["ready"]
     assert "no cgroup of its pod was found" in status["pods"][0]["notApplied"]
-    assert "exclusive  0     not applied" in click.unstyle("\n".join(render(status)))
+    assert "exclusive  0     not applied" in click.unstyle("\n".join(format_node_status(status)))
     assert "Allocations not applied" in render_body(PageContent(status, None, {}, {}))
-    assert [each.level for each in containers(status)] == [Severity.FAILURE]
+    assert [each.level for each in check_container_enforcement(status)] == [Severity.FAILURE]
     assert caplog.text.count("allocation checked") == 1
     message = pod_message(
-        state.pods["db"], state.grants, FeatureGates(), None, {"main": Verdict(Outcome.NOT_APPLIED, "why")}
+        state.pods["db"],
+        state.grants,
+        FeatureGates(),
+        None,
+        {"main": ContainerVerdict(EnforcementStatus.NOT_APPLIED, "why")},
     )
     assert (message.containers[0].enforcement, message.containers[0].enforcement_reason) == ("not applied", "why")
 
@@ -174,7 +178,7 @@ def test_support_archive_contains_verification_result_with_names_redacted(node):
 def test_verification_is_unknown_if_container_may_have_just_exited(node):
     node.list_pod("db", main="2")
     with node.agent(resync_seconds=3600):
-        assert node.verdict() == ("unknown", "its tasks were not found; it may have just exited")
+        assert node.verdict() == ("unknown", "the container's tasks were not found; it may have just exited")
 
 
 def test_verification_of_empty_container_is_unknown_while_kubelet_is_unreachable(node):
@@ -195,7 +199,7 @@ def test_tasks_that_leave_their_cgroup_are_noticed(node):
     (db,) = node.run_pod("db", main="2")
     with node.agent():
         assert node.verdict()[0] == node.verdict()[0] == "applied"
-        node.kernel.run(node.cgroup("user.slice"), node.hierarchy.processes(db)[0])
+        node.kernel.run(node.cgroup("user.slice"), node.hierarchy.list_pids(db)[0])
         assert node.verdict()[0] == "not applied"
 
 
@@ -276,7 +280,7 @@ def test_nested_crun_cgroup_is_updated_on_pin_and_release(node):
     with node.agent():
         assert node.verdict() == node.verdict("web") == ("applied", "")
         assert (node.allowed(db), node.allowed(web)) == (("1-2", None), (SHARED, 150_000))
-        assert node.daemon.inbox.call("release", {"apply": True})["failed"] == {}
+        assert node.daemon.inbox.submit_and_wait("release", {"apply": True})["failed"] == {}
         assert (node.allowed(db), node.allowed(web)) == (("0-7", 200_000), ("0-7", 150_000))
 
 
@@ -370,7 +374,7 @@ def test_cpuset_partition_in_container_is_neither_drift_nor_error(node, caplog):
         assert (status["ready"], status["enforcement"]["applied"], node.kernel.writes) == (True, 2, [])
         assert "drift" not in caplog.text
 
-        failed = node.daemon.inbox.call("release", {"apply": True})["failed"]
+        failed = node.daemon.inbox.submit_and_wait("release", {"apply": True})["failed"]
         assert [f"{main} is a cpuset partition with CPUs 1-2" in each for each in failed.values()] == [True]
         assert str(node.hierarchy.observe(proxy).cpus) == SHARED, (
             "its CPUs in a sibling's cpuset invalidate a partition"
@@ -411,7 +415,7 @@ def test_no_cfs_quota_is_written_if_kubelet_disables_quotas(node):
     with node.agent(cfs_quota=False):
         assert node.status()["enforcement"]["applied"] == 2
         assert [node.allowed(each) for each in groups] == [("1-2", None), (SHARED, None)]
-        node.daemon.inbox.call("release", {"apply": True})
+        node.daemon.inbox.submit_and_wait("release", {"apply": True})
         assert [node.allowed(each) for each in groups] == [("0-7", None)] * 2
 
 
@@ -431,13 +435,17 @@ def test_cfs_quotas_are_kept_if_quota_removal_feature_gate_is_off(node):
 )
 def test_every_view_reports_when_enforcement_is_off(node, mode, outcome, text):
     node.run_pod("db", main="2")
-    with node.agent(enforcement=observe_only() if mode == "none" else None):
+    with node.agent(enforcement=build_observe_only_enforcement() if mode == "none" else None):
         if mode != "none":
-            node.daemon.inbox.call(mode, {"on": True, "apply": True})
+            node.daemon.inbox.submit_and_wait(mode, {"on": True, "apply": True})
         status = {**node.status(), "drift": []}
-        (explained,) = node.daemon.inbox.call("explain", {"pod": "db"})["pods"]
+        (explained,) = node.daemon.inbox.submit_and_wait("explain", {"pod": "db"})["pods"]
     assert status["notEnforced"] in explained["text"]
     assert (status["pods"][0]["containers"][0]["enforcement"], text in status["notEnforced"]) == (outcome, True)
-    assert f"not enforced: {status['notEnforced']}" in click.unstyle("\n".join(render(status)))
+    assert f"not enforced: {status['notEnforced']}" in click.unstyle("\n".join(format_node_status(status)))
     assert "Not enforced:" in render_body(PageContent(status, None, {}, {}))
-    assert next(containers(status)).text == node_message(status, "", "", "").not_enforced == status["notEnforced"]
+    assert (
+        next(check_container_enforcement(status)).text
+        == node_message(status, "", "", "").not_enforced
+        == status["notEnforced"]
+    )

@@ -56,10 +56,10 @@ def accountant() -> str:
     """Return the metrics of an accountant with a stale node and a queue above its limit."""
     clock = Clock()
     accounts = service(clock=clock)
-    accounts.take_report(report(1, {"p1": 20.0}))
+    accounts.apply_node_report(report(1, {"p1": 20.0}))
     clock.now += 1000
-    accounts.tick()
-    return QueueMetrics(accounts, Counters(QUEUE_SERIES)).text().decode()
+    accounts.run_periodic_tasks()
+    return QueueMetrics(accounts, Counters(QUEUE_SERIES)).render_metrics().decode()
 
 
 @pytest.fixture(scope="module")

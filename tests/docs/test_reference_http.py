@@ -8,7 +8,7 @@ from contextlib import closing
 
 from agent.accountant.api import QueueAPI
 from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH
-from agent.accountant.questions import QueueQueries
+from agent.accountant.queries import QueueQueries
 from agent.accountant.server import QueueServer
 from agent.accountant.webhook import PATH as WEBHOOK_PATH
 from agent.config.schema import QueuesSection

@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from time import sleep
 
-from agent.kube.client import Server, StatusError
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
 
 ACCESS = read_kubeconfig(Path(os.environ["KUBECONFIG"]))
@@ -52,7 +52,7 @@ def resize(server, name, size):
 
 
 def race(name):
-    server, chance, grown = Server(ACCESS), random.Random(name), False
+    server, chance, grown = HTTPClient(ACCESS), random.Random(name), False
     patch(server, f"{name}/status", {"status": {"phase": "Running"}})
     barrier.wait()
     while grown or not STOP.exists():
@@ -63,7 +63,7 @@ def race(name):
 def peak(listed, until):
     sizes = {each["metadata"]["name"]: cores(each) for each in listed["items"]}
     most, query = sum(sizes.values()), {"watch": "1", "resourceVersion": listed["metadata"]["resourceVersion"]}
-    for line in Server(ACCESS).lines(PODS, query, limit=LIMIT, quiet_seconds=120, on_open=lambda: None):
+    for line in HTTPClient(ACCESS).stream_lines(PODS, query, limit=LIMIT, quiet_seconds=120, on_open=lambda: None):
         pod = json.loads(line)["object"]
         sizes[pod["metadata"]["name"]] = cores(pod)
         most = max(most, sum(sizes.values()))
@@ -72,7 +72,7 @@ def peak(listed, until):
     raise SystemExit("the watch ended early")
 
 
-listed = json.loads(Server(ACCESS).get(PODS, limit=LIMIT))
+listed = json.loads(HTTPClient(ACCESS).get(PODS, limit=LIMIT))
 names = [each["metadata"]["name"] for each in listed["items"]]
 barrier = threading.Barrier(
     len(names), lambda: sleep(1)
@@ -80,5 +80,5 @@ barrier = threading.Barrier(
 with ThreadPoolExecutor(len(names) + 1) as threads:
     watching = threads.submit(peak, listed, STOP.name)
     list(threads.map(race, names))
-    patch(Server(ACCESS), names[0], {"metadata": {"labels": {"race": STOP.name}}})
+    patch(HTTPClient(ACCESS), names[0], {"metadata": {"labels": {"race": STOP.name}}})
     print(json.dumps({"peak": watching.result(), "outcomes": Counter(outcomes)}))

@@ -75,7 +75,7 @@ def test_kubelet_starts_with_exported_state_and_can_be_migrated_again(cluster, n
     with cluster.agent_down():
         cluster.node("stop", "kubelet")
         try:
-            printed = pinfold("export", "--kubelet-version=1.34").partition("then start it:\n")[2]
+            printed = pinfold("export", "--kubelet-version=1.34").partition("then start the kubelet:\n")[2]
             config.write_text(before + textwrap.dedent(printed))
             cluster.node("start", "kubelet")
             wait_until(lambda: "Cpus_allowed" in cluster.kubectl("logs", "db", check=False), "the kubelet", **POLLING)

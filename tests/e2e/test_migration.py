@@ -75,7 +75,11 @@ def wait_for_log(cluster, text):
 
 
 def wait_until_observing(cluster):
-    wait_until(lambda: "pinfold only observes" in cluster.doctor() and cluster.metric("pinfold_ready"), "", **POLLING)
+    wait_until(
+        lambda: "pinfold does not enforce its allocations" in cluster.doctor() and cluster.metric("pinfold_ready"),
+        "",
+        **POLLING,
+    )
 
 
 def assert_isolated(cluster, cpus, probe):

@@ -59,7 +59,7 @@ def test_accountant_keeps_last_node_report_when_disk_is_full(leave_free: LeaveFr
 def test_failed_ledger_compaction_frees_its_space(leave_free: LeaveFree) -> None:
     with AccountantStore(Path("/data")) as store:
         store.load_ledger()
-        fails_then_succeeds(store.rewrite, StoreError, leave_free)
+        fails_then_succeeds(store.rewrite_journal, StoreError, leave_free)
 
 
 def test_support_archive_can_be_retried_with_same_name_after_disk_full_error(leave_free: LeaveFree) -> None:

@@ -11,7 +11,7 @@ from pyfakefs.fake_filesystem import FakeFilesystem
 from agent.accountant.object_files import ObjectFileError, ObjectFiles
 from agent.config.load import ConfigError, load
 from agent.kube.sources.manifests import ManifestDirectory
-from agent.node.doctor import Severity, directories
+from agent.node.doctor import Severity, check_writable_directories
 from agent.node.state.store import StateReadError, StateStore
 from tests.agents import pod_text
 from tests.states import small_state
@@ -45,10 +45,10 @@ def test_unreadable_state_file_is_not_treated_as_corrupt() -> None:
 def test_pod_is_kept_when_its_manifest_becomes_unreadable(disk: FakeFilesystem, name: str, mode: int) -> None:
     disk.create_file("/data/pods/db.yaml", contents=pod_text("db", "2"))
     source = ManifestDirectory(Path("/data/pods"))
-    (pod,) = source.list().pods
+    (pod,) = source.list_pods().pods
     Path("/data", name).chmod(mode)
     for _ in range(3):
-        listing = source.list()
+        listing = source.list_pods()
         assert listing.pods == (pod,)
         assert "Permission denied" in listing.problems[0]
 
@@ -64,6 +64,6 @@ def test_unreadable_queue_objects_are_reported(disk: FakeFilesystem, name: str, 
 def test_doctor_reports_directory_with_inaccessible_parent(disk: FakeFilesystem) -> None:
     disk.create_dir("/data/state")
     Path("/data").chmod(0)
-    (result,) = directories({"state.directory": Path("/data/state")})
+    (result,) = check_writable_directories({"state.directory": Path("/data/state")})
     assert result.level is Severity.FAILURE
     assert "/data is not writable" in str(result)

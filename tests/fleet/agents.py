@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from agent.daemon.report import Reporter
-from agent.fleet.nodes import Fleet, FleetNode, agent_pods, decode_published
+from agent.fleet.nodes import Fleet, FleetNode, decode_published_topology, index_agent_pods_by_node
 from agent.fleet.publish import StatusBuilder
 from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from agent.formats.node_resource_topology import encode_node_resource_topology
@@ -14,7 +14,7 @@ from agent.formats.pods import encode_pod
 from agent.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
 from agent.model.pod import Pod
 from agent.model.state import State
-from agent.policy.cgroups.verification import APPLIED, Verification
+from agent.policy.cgroups.verification import APPLIED, NodeVerification
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.occupancy import NodeIdentity
@@ -62,7 +62,7 @@ class Worker:
         """Publish the agent's state, with these fields of its status overridden."""
         applied = {pod.uid: {each.name: APPLIED for each in pod.containers} for pod in self.pods.values()}
         stamp = self.state.epoch, 10 * self.state.generation + list(Pinning).index(view.get("pinning", Pinning.ON))
-        view = {"verification": Verification(applied), "report_stamp": stamp, **view}
+        view = {"verification": NodeVerification(applied), "report_stamp": stamp, **view}
         self._reporter.update(NodeView(self.state, self.managers, self._capacity, **view), (), 0.0)
 
     def topology(self, heartbeat: Heartbeat | None = None, *, status: bool = True) -> dict[str, Any]:
@@ -130,5 +130,5 @@ def agent_pod(
 
 def node_view(topology: dict[str, Any] | None, pods: list[dict[str, Any]] | None, name: str = "n1") -> FleetNode:
     """Return the plugin's view of a node from its topology object and the agent pods (None if listing them is forbidden)."""
-    published = {} if topology is None else {name: decode_published(topology)}
-    return Fleet(published, None if pods is None else agent_pods(pods), SELECTOR, NOW).node(name)
+    published = {} if topology is None else {name: decode_published_topology(topology)}
+    return Fleet(published, None if pods is None else index_agent_pods_by_node(pods), SELECTOR, NOW).get_node(name)

@@ -16,7 +16,7 @@ from agent.config.schema import Config
 from agent.daemon.rules import read_machine
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs, encode_admission_inputs
-from agent.fleet.fit import NodeFit, WorkloadFit, fit_workload
+from agent.fleet.fit import NodeFit, WorkloadFit, evaluate_workload_fit
 from agent.fleet.nodes import FleetNode
 from agent.fleet.workloads import Workload, decode_workloads
 from agent.formats.heartbeat import Heartbeat
@@ -51,12 +51,12 @@ def workload(document: dict[str, Any]) -> Workload:
 
 
 def fit(document: dict[str, Any], *workers: Worker) -> WorkloadFit:
-    return fit_workload(workload(document), [(decode_node(each.node()), each.node_view()) for each in workers])
+    return evaluate_workload_fit(workload(document), [(decode_node(each.node()), each.node_view()) for each in workers])
 
 
 def fit_on_node(worker: Worker, pod_spec: dict[str, Any], agent: FleetNode | None = None, **node: Any) -> NodeFit:
     nodes = [(decode_node(worker.node(**node)), agent or worker.node_view())]
-    return fit_workload(workload(manifest("Pod", pod_spec)), nodes).nodes[0]
+    return evaluate_workload_fit(workload(manifest("Pod", pod_spec)), nodes).nodes[0]
 
 
 @pytest.mark.parametrize("path", MACHINES, ids=lambda path: path.name)
@@ -93,7 +93,7 @@ def test_exact_result_matches_the_agents_decision(
             f"p{number}", *(guaranteed(str(cpus), size, f"c{index}") for index, (cpus, size) in enumerate(sizes))
         )
         nodes = [(decode_node(worker.node(allocatable={"cpu": "999", "memory": "1Ti"})), worker.node_view())]
-        (predicted,) = fit_workload(Workload("pod/p", pod, 1), nodes).nodes
+        (predicted,) = evaluate_workload_fit(Workload("pod/p", pod, 1), nodes).nodes
         worker.run(pod)
         unplaced = worker.state.pods[pod.uid].unplaced
         assert not predicted.estimate
@@ -105,16 +105,16 @@ def test_exact_result_matches_the_agents_decision(
 
 def test_replicas_consume_node_resources() -> None:
     workers = Worker(name="n1"), Worker(small(), named("db", guaranteed("4")), name="n2")
-    assert fit(manifest("Deployment", spec(), replicas=4), *workers).fits
+    assert fit(manifest("Deployment", spec(), replicas=4), *workers).all_replicas_fit
     result = fit(manifest("Deployment", spec(), replicas=5), *workers)
-    assert (result.fits, result.placed) == (False, 4)
+    assert (result.all_replicas_fit, result.placed) == (False, 4)
 
 
 def test_daemonset_must_fit_on_every_eligible_node() -> None:
     free, full = Worker(name="n1"), Worker(small(), named("db", guaranteed("4")), name="n2")
-    assert not fit(manifest("DaemonSet", spec("4")), free, full).fits
-    assert fit(manifest("DaemonSet", spec("4", nodeName="n1")), free, full).fits
-    assert not fit(manifest("DaemonSet", spec("4", nodeName="absent")), free, full).fits
+    assert not fit(manifest("DaemonSet", spec("4")), free, full).all_replicas_fit
+    assert fit(manifest("DaemonSet", spec("4", nodeName="n1")), free, full).all_replicas_fit
+    assert not fit(manifest("DaemonSet", spec("4", nodeName="absent")), free, full).all_replicas_fit
 
 
 TAINT = {"key": "dedicated", "value": "db", "effect": "NoSchedule"}
@@ -155,7 +155,7 @@ def test_no_fit_without_a_working_agent_or_cpu_policy() -> None:
     worker.show(paused=True, pinning=Pinning.PAUSED)
     assert fit_on_node(worker, spec()).reason.startswith("Paused")
     assert fit_on_node(Worker(small(cpu_policy="none")), spec()).reason.startswith(
-        "it would not be pinned: cpuManagerPolicy is none"
+        "the pod would not be pinned: cpuManagerPolicy is none"
     )
 
 

@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from agent.fleet.output import node_result
+from agent.fleet.output import build_node_output
 from agent.formats.heartbeat import HEARTBEAT, Heartbeat
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
-from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from tests.fleet.agents import NOW, Worker, agent_pod, node_view, small
 from tests.nodes import named
 from tests.pods import guaranteed
 
 
 def cells(worker: Worker, *columns: str) -> list[str]:
-    return [node_result(worker.node_view(), NOW).cells[column] for column in columns]
+    return [build_node_output(worker.node_view(), NOW).cells[column] for column in columns]
 
 
 def test_shows_policies_and_what_is_free_by_numa_node() -> None:
@@ -41,11 +41,16 @@ def test_resources_without_a_policy_are_not_shown_as_free() -> None:
             "<none>",
             "no container is pinned",
         ),
-        ({"verification": Verification(disabled="the kubelet pins")}, "Ready,Observing", "<none>", "the kubelet pins"),
+        (
+            {"verification": NodeVerification(disabled="the kubelet pins")},
+            "Ready,Observing",
+            "<none>",
+            "the kubelet pins",
+        ),
         ({"ready": False, "problems": ("state: disk full",)}, "NotReady", "0:1,1:4", "disk full"),
         ({"problems": ("NRI: not connected",)}, "Degraded", "0:1,1:4", "NRI: not connected"),
         (
-            {"verification": Verification({"db": {"app": Verdict(Outcome.NOT_APPLIED, "x")}})},
+            {"verification": NodeVerification({"db": {"app": ContainerVerdict(EnforcementStatus.NOT_APPLIED, "x")}})},
             "Degraded",
             "0:1,1:4",
             "1 pod",
@@ -64,7 +69,7 @@ def test_mode_and_problems_are_shown(view: dict[str, Any], status: str, free: st
     [
         (Heartbeat(NOW - 151, 60), [agent_pod()], "Stale", "last heartbeat 2m ago"),
         (Heartbeat(NOW - 151, 60), None, "Stale", "last heartbeat"),
-        (Heartbeat(NOW + 3600, 60), [agent_pod()], "Stale", "check the clocks"),
+        (Heartbeat(NOW + 3600, 60), [agent_pod()], "Stale", "synchronize the clocks"),
         (Heartbeat(NOW, 60, ("reconcile loop stalled",)), [agent_pod()], "Stale", "stalled"),
         (Heartbeat(NOW, 60), [agent_pod(ready=False)], "Stale", "kube-system/pinfold-n1 is not ready"),
         (Heartbeat(NOW, 60), [agent_pod(waiting="CrashLoopBackOff")], "Down", "CrashLoopBackOff"),
@@ -75,7 +80,7 @@ def test_mode_and_problems_are_shown(view: dict[str, Any], status: str, free: st
 def test_node_with_a_dead_agent_is_not_shown_as_healthy(
     heartbeat: Heartbeat, pods: Any, health: str, reason: str
 ) -> None:
-    result = node_result(node_view(Worker().topology(heartbeat), pods), NOW)
+    result = build_node_output(node_view(Worker().topology(heartbeat), pods), NOW)
     assert (result.cells["STATUS"], result.cells["FREE-CPUS"], result.value["current"]) == (health, "<unknown>", False)
     assert reason in result.cells["REASON"]
 
@@ -114,6 +119,6 @@ def test_damaged_annotation_is_reported(key: str, value: str | None, reason: str
     topology = Worker().topology()
     topology["metadata"]["annotations"][key] = value
     node = node_view(topology, [agent_pod()])
-    assert (node.health, node.is_current) == ("Unknown", False)
+    assert (node.health, node.has_current_data) == ("Unknown", False)
     assert key in node.reason
     assert reason in node.reason

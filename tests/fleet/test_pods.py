@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from agent.fleet.nodes import FleetNode
-from agent.fleet.output import pod_result
+from agent.fleet.output import build_pod_output
 from agent.fleet.pods import describe_pod
 from agent.formats.heartbeat import Heartbeat
 from agent.formats.node_pods import MIRROR
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
-from agent.policy.cgroups.verification import APPLIED, Outcome, Verdict, Verification
+from agent.policy.cgroups.verification import APPLIED, ContainerVerdict, EnforcementStatus, NodeVerification
 from tests.fleet.agents import NOW, Worker, node_view, small
 from tests.nodes import PODS_ON, named
 from tests.pods import app, guaranteed, init, sized
@@ -23,7 +23,7 @@ RELEASED = {"paused": True, "released": True, "pinning": Pinning.OFF}
 
 
 def row(document: dict[str, Any], node: FleetNode) -> dict[str, str]:
-    return dict(pod_result(describe_pod(document, lambda _: node), with_namespace=False).cells)
+    return dict(build_pod_output(describe_pod(document, lambda _: node), with_namespace=False).cells)
 
 
 def pod_table_row(worker: Worker, name: str) -> dict[str, str]:
@@ -55,13 +55,21 @@ def test_pod_level_allocation_is_pinned() -> None:
     ("view", "status", "reason"),
     [
         (
-            {"verification": Verification({"db": {"app": Verdict(Outcome.NOT_APPLIED, "the CPUs are 0-7")}})},
+            {
+                "verification": NodeVerification(
+                    {"db": {"app": ContainerVerdict(EnforcementStatus.NOT_APPLIED, "the CPUs are 0-7")}}
+                )
+            },
             "NotApplied",
             "container app: the CPUs are 0-7",
         ),
-        ({"verification": Verification({"db": {"app": Verdict(Outcome.UNKNOWN, "gVisor")}})}, "Unverified", "gVisor"),
-        ({"verification": Verification()}, "Pending", "no container"),
-        ({"verification": Verification(disabled="enforcement.backend is none")}, "Unknown", "backend is none"),
+        (
+            {"verification": NodeVerification({"db": {"app": ContainerVerdict(EnforcementStatus.UNKNOWN, "gVisor")}})},
+            "Unverified",
+            "gVisor",
+        ),
+        ({"verification": NodeVerification()}, "Pending", "no container"),
+        ({"verification": NodeVerification(disabled="enforcement.backend is none")}, "Unknown", "backend is none"),
         (RELEASED, "NotPinned", "released"),
         ({"late_starts": {"db": ("app",)}}, "Pinned", "started before its cpuset was applied"),
     ],
@@ -85,7 +93,7 @@ def test_unchanged_status_is_not_published_again() -> None:
 def test_pod_is_pending_while_only_its_shared_pool_init_container_runs() -> None:
     sizes = "cpu=100m memory=1Gi"
     worker = Worker(small(memory_policy="None"), named("db", init(sizes, sizes), guaranteed("2")))
-    worker.show(verification=Verification({"db": {"init": APPLIED}}))
+    worker.show(verification=NodeVerification({"db": {"init": APPLIED}}))
     assert pod_table_row(worker, "db")["STATUS"] == "Pending"
 
 
@@ -100,7 +108,7 @@ def test_pod_is_pending_while_only_its_shared_pool_init_container_runs() -> None
             "Shared",
             "QoS class Burstable: container log has no cpu or memory limit",
         ),
-        ({}, [guaranteed("1500m")], "Pinned", "only its memory is pinned: container app requests 1500m cpu"),
+        ({}, [guaranteed("1500m")], "Pinned", "only the pod's memory is pinned: container app requests 1500m cpu"),
         ({"memory_policy": "None"}, [guaranteed("1500m")], "Shared", "not a whole number"),
         ({"cpu_policy": "none"}, [guaranteed("2")], "NotPinned", "cpuManagerPolicy is none"),
     ],
@@ -116,7 +124,11 @@ def test_pod_without_exclusive_cpus_reports_a_reason(
 def test_shared_pool_pod_is_annotated_only_while_its_cgroup_has_drifted() -> None:
     worker = Worker(small(), named("web", app()))
     assert "annotations" not in worker.pod("web")["metadata"]
-    worker.show(verification=Verification({"web": {"app": Verdict(Outcome.NOT_APPLIED, "the CPUs are 0-7")}}))
+    worker.show(
+        verification=NodeVerification(
+            {"web": {"app": ContainerVerdict(EnforcementStatus.NOT_APPLIED, "the CPUs are 0-7")}}
+        )
+    )
     assert pod_table_row(worker, "web")["STATUS"] == "NotApplied"
 
 

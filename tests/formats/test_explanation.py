@@ -32,7 +32,7 @@ def test_lint_warning_is_not_prefixed_as_note() -> None:
 
 
 def test_explanation_of_burstable_pod_states_that_no_exclusive_cpus_are_needed() -> None:
-    assert "cpu: nothing exclusive to allocate" in explanation_lines(empty_view(), named("web", app("cpu=10")))
+    assert "cpu: no exclusive allocation requested" in explanation_lines(empty_view(), named("web", app("cpu=10")))
 
 
 def test_request_for_one_cpu_is_singular() -> None:

@@ -13,7 +13,7 @@ import yaml
 from agent.accountant.object_files import ObjectFileError, read_objects
 from agent.config.yaml_file import ConfigError, read_yaml
 from agent.formats.documents import read_value
-from agent.formats.invisible import first_invisible
+from agent.formats.invisible import find_invisible_character
 from agent.formats.manifests import decode_manifests
 
 CHARACTERS = "\u00a0\u2003\u202f\u3000\u200b\u200d\u2060\u200e\u202e\u2066\ufeff\u00ad\u3164"
@@ -111,4 +111,4 @@ def test_unrelated_syntax_error_is_not_attributed_to_invisible_character() -> No
 
 def test_detects_every_unicode_space() -> None:
     spaces = [each for each in map(chr, range(128, sys.maxunicode)) if unicodedata.category(each) == "Zs"]
-    assert [first_invisible(each) for each in spaces] == spaces
+    assert [find_invisible_character(each) for each in spaces] == spaces

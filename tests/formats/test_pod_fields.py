@@ -50,7 +50,11 @@ def manifest(
             "resources is a field of a container: check the indentation",
         ),
         (manifest(metadata={"name": "a", "label": {}}), "metadata.label", "did you mean labels?"),
-        (manifest(resources=WHOLE), "spec.resources", "indent resources under the container if they are meant for it"),
+        (
+            manifest(resources=WHOLE),
+            "spec.resources",
+            "to set the container's resources, indent the field under the container",
+        ),
     ],
 )
 def test_reports_unknown_and_misplaced_fields(pod: dict[str, Any], path: str, advice: str) -> None:

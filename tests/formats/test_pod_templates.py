@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from agent.formats.manifests import ManifestError
-from agent.formats.pod_templates import NoPodError, Templates, decode_templates, describe_skipped
+from agent.formats.pod_templates import DecodedTemplateFile, NoPodError, decode_templates, describe_skipped_objects
 
 SPEC = {"containers": [{"name": "main", "resources": {"limits": {"cpu": 2, "memory": "1Gi"}}}]}
 
@@ -24,7 +24,7 @@ def workload(kind: str, metadata: dict[str, Any] | None = None, pod: object = SP
     }
 
 
-def read(*documents: object) -> Templates:
+def read(*documents: object) -> DecodedTemplateFile:
     return decode_templates(yaml.safe_dump_all(documents).encode(), "all.yaml")
 
 
@@ -84,7 +84,7 @@ def test_skipped_objects_are_summarized_in_one_line() -> None:
         {"Pulled": "registry.example/chart:1"},
     )
     assert not found.templates
-    assert describe_skipped(found.skipped) == (
+    assert describe_skipped_objects(found.skipped) == (
         "skipped 1 CustomResourceDefinition, 1 Job, 2 Service, 1 without a kind; "
         "the pod templates of Job default/a are not supported"
     )

@@ -63,7 +63,7 @@ def test_shows_cpus_without_numa_node(tmp_path: Path) -> None:
     (tmp_path / "sys/devices/system/node/node1/cpulist").write_text("4-6\n")
     text = render_text(read_topology(tmp_path))
     assert "no NUMA node  CPUs 7" in text
-    assert "note: listed by no NUMA node: CPUs 7" in text
+    assert "note: some CPUs are listed by no NUMA node: CPUs 7" in text
 
 
 def test_core_lines_fit_output_width(tmp_path: Path) -> None:

@@ -73,6 +73,6 @@ def test_reports_workload_of_unsupported_kind() -> None:
     job = workload("PyTorchJob", "kubeflow.org/v1")
     job["spec"] = {"pytorchReplicaSpecs": {"Worker": {"replicas": 2, "template": job["spec"]["template"]}}}
     (gap,) = decode_objects([job]).gaps
-    assert gap.startswith("PyTorchJob w: its pods are unknown until a cluster creates them")
+    assert gap.startswith("the pods of PyTorchJob w cannot be derived from its manifest")
     job["metadata"]["uid"] = "from a cluster"
     assert decode_objects([job]).gaps == ()

@@ -8,24 +8,24 @@ import json
 
 import pytest
 
-from agent.formats.access_review import Action, decode_token_review
-from agent.kube.access import Access
-from agent.kube.access_reviews import ACCEPTED_SECONDS, REJECTED_SECONDS, AccessReviews
+from agent.formats.access_review import RBACAction, decode_token_review
+from agent.kube.access import ConnectionSettings
+from agent.kube.access_reviews import ACCEPTED_SECONDS, REJECTED_SECONDS, AccessReviewClient
 from tests.accountant.api_server import AUDIENCE, APIServer, token
 from tests.accountant.clusters import Clock
 
-READ = Action("get", "queues.pinfold.dev", "queues")
+READ = RBACAction("get", "queues.pinfold.dev", "queues")
 
 
 @pytest.fixture
 def site():
     with APIServer().running() as api:
         clock = Clock()
-        reviews = AccessReviews(Access(api.part.url), clock)
+        reviews = AccessReviewClient(ConnectionSettings(api.part.url), clock)
 
         async def may_read(bearer):
-            user = await reviews.user_of(bearer, AUDIENCE)
-            return user is not None and await reviews.allows(user, READ)
+            user = await reviews.authenticate_token(bearer, AUDIENCE)
+            return user is not None and await reviews.is_allowed(user, READ)
 
         yield api, clock, lambda bearer: asyncio.run(may_read(bearer))
         reviews.close()

@@ -15,9 +15,9 @@ import pytest
 
 from agent.errors import AgentError
 from agent.kube import accountant_client
-from agent.kube.access import Access
+from agent.kube.access import ConnectionSettings
 from agent.kube.accountant_client import AccountantClient
-from agent.kube.client import Server
+from agent.kube.client import HTTPClient
 from agent.queues.accounting.node_report import ReportedPod, decode_report
 from agent.queues.accounting.sources import Stamp
 from tests.formats.test_occupancy import report_of, small_node
@@ -105,7 +105,7 @@ def running_client(
 ) -> Iterator[tuple[AccountantClient, list[AgentError]]]:
     errors: list[AgentError] = []
     with listening(accountant) as url:
-        client = AccountantClient(Server(Access(url)), errors.append, lambda: None, beat_seconds)
+        client = AccountantClient(HTTPClient(ConnectionSettings(url)), errors.append, lambda: None, beat_seconds)
         client.worker.start()
         try:
             yield client, errors

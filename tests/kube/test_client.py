@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube.access import Access, AccessError, proxy_url
-from agent.kube.client import Server
+from agent.kube.access import AccessError, ConnectionSettings, proxy_url
+from agent.kube.client import HTTPClient
 from tests.certificates import Pair, make_ca, make_pair, sign
 from tests.kube.servers import Answer, Asked, proxy_to, served
 
 
 def send_get(url: str, ca: Path) -> bytes:
-    return Server(Access(url, ca_file=ca)).get("/", limit=100)
+    return HTTPClient(ConnectionSettings(url, ca_file=ca)).get("/", limit=100)
 
 
 def test_intermediate_certificate_is_a_trust_anchor(tmp_path: Path) -> None:
@@ -66,12 +66,14 @@ def test_rejects_invalid_certificate(tmp_path: Path, make: Callable[[Pair, Path]
 def test_accepts_kubelet_certificate_for_node_name(tmp_path: Path) -> None:
     own = self_signed(tmp_path, "node-a")
     with served(lambda asked, to: to.json({}), own) as part:
-        server = Server(Access(part.url, ca_file=own[0], other_name="node-a"))
+        server = HTTPClient(ConnectionSettings(part.url, ca_file=own[0], other_name="node-a"))
         assert server.get("/", limit=100) == server.get("/", limit=100) == b"{}"
         with pytest.raises(AccessError, match="not valid for 'node-b'"):
-            Server(Access(part.url, ca_file=own[0], other_name="node-a", tls_server_name="node-b")).get("/", limit=100)
+            HTTPClient(ConnectionSettings(part.url, ca_file=own[0], other_name="node-a", tls_server_name="node-b")).get(
+                "/", limit=100
+            )
         with pytest.raises(AccessError, match=r"not valid for '127.0.0.1'"):
-            Server(Access(part.url, ca_file=own[0], other_name="node-b")).get("/", limit=100)
+            HTTPClient(ConnectionSettings(part.url, ca_file=own[0], other_name="node-b")).get("/", limit=100)
 
 
 def self_signed(directory: Path, name: str) -> tuple[Path, Path]:
@@ -103,7 +105,7 @@ def self_signed(directory: Path, name: str) -> tuple[Path, Path]:
     ],
 )
 def test_proxy_environment_variables_match_go_behavior(url: str, environment: dict[str, str], proxy: str) -> None:
-    assert proxy_url(Access(url), environment) == proxy
+    assert proxy_url(ConnectionSettings(url), environment) == proxy
 
 
 def test_environment_proxy_is_used_and_named_in_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,9 +126,9 @@ def test_timeout_error_reports_elapsed_timeout(tmp_path: Path) -> None:
         done.wait()
 
     with served(hangs) as part:
-        server = Server(Access(part.url, timeout_seconds=0.2))
+        server = HTTPClient(ConnectionSettings(part.url, timeout_seconds=0.2))
         with pytest.raises(AccessError, match=r"timed out after 0.2 s"):
-            list(server.lines("/", {}, limit=9, quiet_seconds=300.0, on_open=lambda: None))
+            list(server.stream_lines("/", {}, limit=9, quiet_seconds=300.0, on_open=lambda: None))
         done.set()
 
 
@@ -135,6 +137,6 @@ def test_connects_to_ipv6_address(tmp_path: Path) -> None:
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=IP:::1\n")
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part, proxy_to(part) as proxy:
         for url, target in (("https://[::1]:6443", "[::1]:6443"), ("https://[::1]", "[::1]:443")):
-            access = Access(url, ca_file=ca.certificate, proxy=proxy.url)
-            assert Server(access).get("/", limit=100) == b"{}"
+            access = ConnectionSettings(url, ca_file=ca.certificate, proxy=proxy.url)
+            assert HTTPClient(access).get("/", limit=100) == b"{}"
             assert proxy.targets.pop() == target

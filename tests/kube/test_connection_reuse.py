@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from agent.kube.access import Access
-from agent.kube.client import Server, StatusError
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient, StatusError
 from tests.certificates import make_ca, make_pair
 from tests.kube.servers import served
 
@@ -18,7 +18,7 @@ def echo(asked, to):
 
 def test_requests_share_a_connection_until_the_server_closes_it_or_fails():
     with served(echo, keep_alive=True) as part:
-        server = Server(Access(part.url))
+        server = HTTPClient(ConnectionSettings(part.url))
         server.get("/a", limit=100)
         server.send("POST", "/b", b"{}", "application/json", limit=100)
         assert len(part.connections) == 1
@@ -32,7 +32,7 @@ def test_requests_share_a_connection_until_the_server_closes_it_or_fails():
 
 def test_unread_response_body_does_not_leak_into_next_response():
     with served(echo, keep_alive=True) as part:
-        server = Server(Access(part.url))
+        server = HTTPClient(ConnectionSettings(part.url))
         assert server.send("POST", "/a", b"{}", "application/json", limit=2) == b'{"'
         assert server.get("/b", limit=100) == b'{"path": "/b"}'
 
@@ -42,7 +42,7 @@ def test_connection_survives_token_renewal_and_is_reopened_on_certificate_renewa
     own, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "client", "first")
     token = tmp_path / "token"
     with served(echo, (own.certificate, own.key), ca.certificate, keep_alive=True) as part:
-        server = Server(Access(part.url, ca.certificate, token, client.certificate, client.key))
+        server = HTTPClient(ConnectionSettings(part.url, ca.certificate, token, client.certificate, client.key))
         for text in ("one", "two"):
             token.write_text(text)
             server.get("/", limit=100)

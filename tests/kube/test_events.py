@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from agent.errors import AgentError
-from agent.kube.access import Access
-from agent.kube.client import Server
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient
 from agent.kube.events import MAX_WAITING, EventWriter
 from agent.policy.reconcile.events import PodEvent
 from tests.faults import crash_once
@@ -32,7 +32,7 @@ def running_writer(statuses: list[int]) -> Iterator[tuple[EventWriter, RunningHT
         to.json({"message": f"said {status}"}, status)
 
     with served(answer) as part:
-        writer = EventWriter(Server(Access(part.url)), "n1", faults.append, interval_seconds=0.01)
+        writer = EventWriter(HTTPClient(ConnectionSettings(part.url)), "n1", faults.append, interval_seconds=0.01)
         writer.worker.start()
         try:
             yield writer, part, faults
@@ -80,7 +80,7 @@ def test_full_queue_drops_oldest_events() -> None:
         to.json({}, 201)
 
     with served(answer) as part:
-        writer = EventWriter(Server(Access(part.url)), "n1", interval_seconds=0.0)
+        writer = EventWriter(HTTPClient(ConnectionSettings(part.url)), "n1", interval_seconds=0.0)
         for number in range(MAX_WAITING + 50):
             writer.enqueue(pod_event(number))
         writer.worker.start()
@@ -91,7 +91,7 @@ def test_full_queue_drops_oldest_events() -> None:
 
 
 def test_event_that_crashes_the_worker_is_dropped(monkeypatch) -> None:
-    monkeypatch.setattr(Server, "send", crash_once(Server.send))
+    monkeypatch.setattr(HTTPClient, "send", crash_once(HTTPClient.send))
     with running_writer([]) as (writer, part, faults):
         writer.enqueue(pod_event(1))
         writer.enqueue(pod_event(2))

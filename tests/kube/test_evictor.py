@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from agent.kube.access import Access
-from agent.kube.client import Server
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
@@ -33,7 +33,7 @@ def running_evictor(
         to.json({"kind": "Status", "message": f"said {status}"}, status, **(headers or {}))
 
     with served(answer) as part:
-        evictor = Evictor(Server(Access(part.url, timeout_seconds=0.3)), answers.append)
+        evictor = Evictor(HTTPClient(ConnectionSettings(part.url, timeout_seconds=0.3)), answers.append)
         evictor.worker.start()
         try:
             yield evictor, part, answers
@@ -100,7 +100,7 @@ def test_unreachable_server_fails_eviction() -> None:
     with running_evictor(201) as (_, part, _answers):
         away = part.url
     answers: list[EvictionResult] = []
-    evictor = Evictor(Server(Access(away)), answers.append)
+    evictor = Evictor(HTTPClient(ConnectionSettings(away)), answers.append)
     evictor.worker.start()
     evictor.evict(POD)
     wait_until(lambda: bool(answers))
@@ -109,7 +109,7 @@ def test_unreachable_server_fails_eviction() -> None:
 
 
 def test_eviction_that_crashes_the_worker_fails_and_the_next_succeeds(monkeypatch) -> None:
-    monkeypatch.setattr(Server, "send", crash_once(lambda *_, **__: b"{}"))
+    monkeypatch.setattr(HTTPClient, "send", crash_once(lambda *_, **__: b"{}"))
     with running_evictor(201) as (evictor, _, answers):
         evictor.evict(POD)
         evictor.evict(POD)

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.kube.access import Access, AccessConfigError, AccessError
-from agent.kube.client import Server, StatusError
+from agent.kube.access import AccessConfigError, AccessError, ConnectionSettings
+from agent.kube.client import HTTPClient, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
 from tests.certificates import make_ca, make_pair, sign
 from tests.kube.servers import Answer, Asked, certificate, proxy_to, served
@@ -42,7 +42,7 @@ def test_connects_with_inline_ca_and_token(tmp_path: Path) -> None:
             tmp_path, {"server": part.url, "certificate-authority-data": authority}, {"token": "secret"}
         )
         access = read_kubeconfig(path)
-        assert Server(access).get("/api", limit=100) == b"{}"
+        assert HTTPClient(access).get("/api", limit=100) == b"{}"
         assert part.asked[0].token == "secret"
         assert "secret" not in repr(access)
 
@@ -50,7 +50,7 @@ def test_connects_with_inline_ca_and_token(tmp_path: Path) -> None:
 def test_paths_are_relative_to_kubeconfig(tmp_path: Path) -> None:
     user = {"client-certificate": "pki/client.pem", "client-key": "/abs/key.pem"}
     path = write_kubeconfig(tmp_path, {"server": "https://10.0.0.1:6443", "certificate-authority": "ca.crt"}, user)
-    assert read_kubeconfig(path) == Access(
+    assert read_kubeconfig(path) == ConnectionSettings(
         "https://10.0.0.1:6443",
         ca_file=tmp_path / "ca.crt",
         client_certificate=tmp_path / "pki/client.pem",
@@ -120,7 +120,7 @@ def test_rejects_malformed_kubeconfig(tmp_path: Path, content: bytes) -> None:
 
 def test_invalid_ca_certificate_fails_on_first_use() -> None:
     with pytest.raises(AccessError, match=r"cannot load the CA certificate: (?!None)"):
-        Server(Access("https://127.0.0.1:1", ca_data="not a certificate")).get("/", limit=1)
+        HTTPClient(ConnectionSettings("https://127.0.0.1:1", ca_data="not a certificate")).get("/", limit=1)
 
 
 def encode_base64_lines(path: Path) -> str:
@@ -138,7 +138,7 @@ def test_accepts_multiline_inline_certificates(tmp_path: Path) -> None:
     }
     with served(lambda asked, to: to.json({}), (server.certificate, server.key), ca.certificate) as part:
         access = read_kubeconfig(write_kubeconfig(tmp_path, {"server": part.url, **cluster}, user))
-        assert Server(access).get("/api", limit=100) == b"{}"
+        assert HTTPClient(access).get("/api", limit=100) == b"{}"
         assert [asked.peer for asked in part.asked] == ["kubernetes-admin"]
         assert "PRIVATE" not in repr(access)
 
@@ -151,7 +151,7 @@ def test_reports_expired_client_certificate(tmp_path: Path) -> None:
     with served(lambda asked, to: to.json({}, 401), (server.certificate, server.key)) as part:
         path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": ca.certificate.name}, user)
         with pytest.raises(StatusError) as caught:
-            Server(read_kubeconfig(path)).get("/api", limit=100)
+            HTTPClient(read_kubeconfig(path)).get("/api", limit=100)
     assert "old.crt" in caught.value.hint
     assert "certificate has expired" in caught.value.hint
 
@@ -188,7 +188,7 @@ def test_plugin_token_is_cached_until_rejected(tmp_path: Path) -> None:
     user["exec"]["provideClusterInfo"] = True
     with served(answer, tls) as part:
         path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
-        server = Server(read_kubeconfig(path))
+        server = HTTPClient(read_kubeconfig(path))
         for asked in ("/a", "/b", "/late", "/c"):
             server.get(asked, limit=100)
         assert [asked.token for asked in part.asked] == ["t1", "t1", "t1", "t2", "t2"]
@@ -202,7 +202,7 @@ def test_plugin_token_is_renewed_after_expiry(tmp_path: Path) -> None:
     user = plugin(tmp_path, token(', \\"expirationTimestamp\\": \\"2020-01-01T00:00:00Z\\"'))
     with served(lambda asked, to: to.json({}), tls) as part:
         path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
-        server = Server(read_kubeconfig(path))
+        server = HTTPClient(read_kubeconfig(path))
         server.get("/a", limit=100)
         server.get("/b", limit=100)
         assert [asked.token for asked in part.asked] == ["t1", "t2"]
@@ -219,7 +219,7 @@ def test_plugin_token_is_renewed_after_expiry(tmp_path: Path) -> None:
 def test_plugin_failure_is_reported_with_reason(tmp_path: Path, change: dict[str, Any], why: str) -> None:
     user = plugin(tmp_path, token())
     user["exec"] |= change
-    server = Server(read_kubeconfig(write_kubeconfig(tmp_path, {"server": "https://127.0.0.1:1"}, user)))
+    server = HTTPClient(read_kubeconfig(write_kubeconfig(tmp_path, {"server": "https://127.0.0.1:1"}, user)))
     with pytest.raises(AccessError, match=f"user 'u': exec .*{why}") as caught:
         server.get("/", limit=1)
     assert caught.value.hint == change.get("installHint", caught.value.hint)
@@ -237,7 +237,7 @@ def test_connects_through_proxy_url_with_tls_server_name(tmp_path: Path, scheme:
         path = write_kubeconfig(
             tmp_path, {**cluster, "certificate-authority": ca.certificate.name, "proxy-url": proxy.url}, {"token": "t"}
         )
-        assert Server(read_kubeconfig(path)).get("/api", limit=100) == b"{}"
+        assert HTTPClient(read_kubeconfig(path)).get("/api", limit=100) == b"{}"
         assert proxy.targets == ["api.cluster.invalid:6443"]
 
 
@@ -246,7 +246,7 @@ def test_sends_basic_auth_and_impersonation_headers(tmp_path: Path) -> None:
     user = {"username": "u", "password": "p", "as": "jane", "as-groups": ["a", "b"], "as-user-extra": {"x/y": ["1"]}}
     with served(lambda asked, to: to.json({}), tls) as part:
         path = write_kubeconfig(tmp_path, {"server": part.url, "certificate-authority": tls[0].name}, user)
-        Server(read_kubeconfig(path)).get("/api", limit=100)
+        HTTPClient(read_kubeconfig(path)).get("/api", limit=100)
         headers = part.asked[0].headers
         assert ("Authorization", "Basic dTpw") in headers
         assert [value for name, value in headers if name == "Impersonate-Group"] == ["a", "b"]

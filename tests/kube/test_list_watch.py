@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from agent.kube.access import Access
-from agent.kube.client import Server
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient
 from agent.kube.list_watch import ListLimits, ListWatch
 from agent.kube.objects import uid_of
 from agent.kube.sources.listed_pods import pod_list_items
@@ -31,7 +31,14 @@ def test_next_page_is_fetched_after_previous_is_consumed() -> None:
         items = partial(pod_list_items, where=part.url)
         bounds = ListLimits(page=2, page_bytes=1 << 20, pages=5)
         watch = ListWatch(
-            Server(Access(part.url)), part.url, "/pods", items, bounds, replace, lambda kind, obj: None, lambda: None
+            HTTPClient(ConnectionSettings(part.url)),
+            part.url,
+            "/pods",
+            items,
+            bounds,
+            replace,
+            lambda kind, obj: None,
+            lambda: None,
         )
-        watch.follow()
+        watch.list_and_watch()
     assert asked_before == {"uid-a1": 1, "uid-b1": 1, "uid-a2": 2, "uid-b2": 2, "uid-a3": 3, "uid-b3": 3}

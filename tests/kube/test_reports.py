@@ -18,11 +18,11 @@ import pytest
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError
 from agent.formats.occupancy import OBSERVED
-from agent.kube.access import Access
-from agent.kube.client import Server
-from agent.kube.report_parts import ForeignWriterError, WriterOptions
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient
+from agent.kube.report_parts import WriterConflictError, WriterOptions
 from agent.kube.reports import ReportWriter
-from agent.kube.topology_object import TopologyObject
+from agent.kube.topology_object import TopologyObjectWriter
 from agent.model.occupancy import BoundPod, Occupancy
 from tests.faults import crash_once
 from tests.formats.test_occupancy import labelled_pod, report_of, small_node
@@ -172,7 +172,7 @@ class RunningWriter:
         self.mended: list[str] = []
         self.done = 0
         self.past = 0.0
-        server = Server(Access(cluster.url))
+        server = HTTPClient(ConnectionSettings(cluster.url))
         self.writer = ReportWriter(
             server,
             options,
@@ -429,7 +429,7 @@ def test_object_owned_by_another_exporter_is_reported_and_unchanged() -> None:
     with writing(cluster) as running:
         running.show(node)
         assert cluster.topology_owner == "rte"
-        assert isinstance(running.errors[0], ForeignWriterError)
+        assert isinstance(running.errors[0], WriterConflictError)
         assert 'conflict with "rte"' in str(running.errors[0])
         node.want(sizes(labelled_pod(), "cpu=3 memory=1Gi"))
         running.show(node)
@@ -557,9 +557,9 @@ def test_annotation_is_removed_only_from_a_pod_that_still_exists(bound: tuple[Bo
 
 
 def test_report_is_written_after_the_worker_crashed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(TopologyObject, "write", crash_once(TopologyObject.write))
+    monkeypatch.setattr(TopologyObjectWriter, "write", crash_once(TopologyObjectWriter.write))
     cluster = Cluster()
     with writing(cluster) as running:
         running.show(small_node())
-        assert "KeyError" in running.writer.worker.problem
+        assert "KeyError" in running.writer.worker.crash_error
     assert len(cluster.topologies) == 1

@@ -41,36 +41,39 @@ def levels(findings: Iterable[CheckResult]) -> list[Severity]:
 )
 def test_checks_the_kernel_version(tmp_path: Path, version: str, level: Severity) -> None:
     write_file(tmp_path, "proc/sys/kernel/osrelease", f"{version}\n")
-    assert levels(doctor.kernel(tmp_path)) == [level]
+    assert levels(doctor.check_kernel_version(tmp_path)) == [level]
 
 
 def test_fails_without_the_cpuset_controller(tmp_path: Path) -> None:
-    (finding,) = doctor.cgroups(tmp_path, PurePosixPath("pinfold"))
+    (finding,) = doctor.check_cgroup_hierarchy(tmp_path, PurePosixPath("pinfold"))
     assert finding.level is FAILURE
     assert "cpuset" in finding.text
 
 
 def test_passes_with_all_controllers(tmp_path: Path) -> None:
     root = ScriptedV2(tmp_path / "cgroup").root
-    assert levels(doctor.cgroups(root, PurePosixPath("pinfold"))) == [OK, OK]
+    assert levels(doctor.check_cgroup_hierarchy(root, PurePosixPath("pinfold"))) == [OK, OK]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
 def test_fails_if_the_hierarchy_is_not_writable(tmp_path: Path) -> None:
     root = ScriptedV2(tmp_path / "cgroup").root
     root.chmod(0o500)
-    assert levels(doctor.cgroups(root, PurePosixPath("pinfold")))[-1] is FAILURE
+    assert levels(doctor.check_cgroup_hierarchy(root, PurePosixPath("pinfold")))[-1] is FAILURE
 
 
 def test_fails_if_the_runtime_is_unreachable(tmp_path: Path) -> None:
-    (finding,) = doctor.runtime(str(tmp_path / "none.sock"), "")
+    (finding,) = doctor.check_container_runtime(str(tmp_path / "none.sock"), "")
     assert finding.level is FAILURE
     assert "runtimeEndpoint" in finding.hint
 
 
 def test_reports_a_detected_but_unconfigured_runtime() -> None:
-    (finding,) = doctor.runtime("", "/run/containerd/containerd.sock")
-    assert (finding.level, finding.text) == (OK, "not configured; detected /run/containerd/containerd.sock")
+    (finding,) = doctor.check_container_runtime("", "/run/containerd/containerd.sock")
+    assert (finding.level, finding.text) == (
+        OK,
+        "no runtime socket is configured; detected /run/containerd/containerd.sock",
+    )
 
 
 @pytest.mark.parametrize(
@@ -88,12 +91,12 @@ def test_reports_a_detected_but_unconfigured_runtime() -> None:
 def test_reports_services_that_interfere_with_pinning(tmp_path: Path, name: str, level: Severity) -> None:
     write_file(tmp_path, "proc/17/comm", f"{name}\n")
     write_file(tmp_path, "proc/self/comm", "numad\n")  # not a process id
-    assert levels(doctor.services(tmp_path)) == [level]
+    assert levels(doctor.check_conflicting_services(tmp_path)) == [level]
 
 
 @pytest.mark.parametrize(("reserved", "expected"), [("0,4", [OK]), ("0", [WARNING])])
 def test_checks_that_reserved_cpus_are_whole_cores(reserved: str, expected: list[Severity]) -> None:
-    found = list(doctor.reserved_cpus(regular(8, smt=2), CPUSet.parse(reserved)))
+    found = list(doctor.check_reserved_cpus(regular(8, smt=2), CPUSet.parse(reserved)))
     assert levels(found) == expected
     if reserved == "0":
         assert found[0].hint == "reserve whole cores: 0,4"
@@ -104,22 +107,22 @@ def test_checks_the_clock(tmp_path: Path) -> None:
     now = (tmp_path / "state").stat().st_mtime
     source = "sys/devices/system/clocksource/clocksource0/current_clocksource"
     write_file(tmp_path, source, "tsc")
-    assert levels(doctor.clock(tmp_path, now, [tmp_path / "state", tmp_path / "absent"])) == [OK]
-    assert levels(doctor.clock(tmp_path, now - 3600, [tmp_path / "state"])) == [WARNING, OK]
-    assert levels(doctor.clock(tmp_path, 0.0, [])) == [FAILURE]
+    assert levels(doctor.check_system_clock(tmp_path, now, [tmp_path / "state", tmp_path / "absent"])) == [OK]
+    assert levels(doctor.check_system_clock(tmp_path, now - 3600, [tmp_path / "state"])) == [WARNING, OK]
+    assert levels(doctor.check_system_clock(tmp_path, 0.0, [])) == [FAILURE]
     write_file(tmp_path, source, "hpet")
-    assert levels(doctor.clock(tmp_path, now, [])) == [WARNING]
+    assert levels(doctor.check_system_clock(tmp_path, now, [])) == [WARNING]
 
 
 def test_missing_directory_is_checked_through_its_nearest_ancestor(tmp_path: Path) -> None:
-    (finding,) = doctor.directories({"state.directory": tmp_path / "a" / "b"})
+    (finding,) = doctor.check_writable_directories({"state.directory": tmp_path / "a" / "b"})
     assert (finding.level, finding.text) == (OK, f"state.directory: {tmp_path}")
 
 
 def test_reports_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, level in (("GOOD_FREE_BYTES", WARNING), ("MIN_FREE_BYTES", FAILURE)):
         monkeypatch.setattr(doctor, name, 1 << 70)
-        assert levels(doctor.directories({"state.directory": tmp_path})) == [level]
+        assert levels(doctor.check_writable_directories({"state.directory": tmp_path})) == [level]
 
 
 @pytest.mark.parametrize(

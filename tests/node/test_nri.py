@@ -41,20 +41,20 @@ class Recorder:
         self.settings: Settings | None = None
         self.defect: Exception | None = None
 
-    def connected(self, runtime: Runtime) -> Collection[Event]:
+    def on_connected(self, runtime: Runtime) -> Collection[Event]:
         self.told.put(("connected", str(runtime)))
         return (Event.START_CONTAINER, Event.STOP_CONTAINER)
 
-    def listed(self, containers: Sequence[NRIContainer]) -> None:
+    def on_containers_listed(self, containers: Sequence[NRIContainer]) -> None:
         self.told.put(("listed", tuple(each.pod for each in containers)))
 
-    def handle(self, event: ContainerEvent) -> Settings | None:
+    def handle_event(self, event: ContainerEvent) -> Settings | None:
         if self.defect is not None:
             raise self.defect
         self.told.put((event.event.name, event.container and event.container.pod))
         return self.settings
 
-    def disconnected(self, error: NRIError) -> None:
+    def on_disconnected(self, error: NRIError) -> None:
         self.told.put(("disconnected", str(error)))
 
     def next(self) -> tuple[str, object]:
@@ -73,7 +73,7 @@ def recorder(tmp_path: Path) -> Iterator[Recorder]:
     plugin.start()
     yield recorder
     plugin.stop()
-    assert not plugin.running
+    assert not plugin.is_running
 
 
 @pytest.fixture

@@ -32,14 +32,14 @@ def lines(heard: socket.socket) -> list[str]:
 def test_readiness_and_status_arrive_together(tmp_path: Path, abstract: bool) -> None:
     address = f"@pinfold-test-{secrets.token_hex(8)}" if abstract else str(tmp_path / "notify")
     with systemd(address) as heard:
-        ServiceManager.of({"NOTIFY_SOCKET": address}, PID).ready("ready: 2 pods")
+        ServiceManager.from_variables({"NOTIFY_SOCKET": address}, PID).notify_ready("ready: 2 pods")
         assert lines(heard) == ["READY=1", "STATUS=ready: 2 pods"]
 
 
 def test_multiline_status_cannot_inject_another_message(tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with systemd(address) as heard:
-        ServiceManager(address).status("broken\nMAINPID=1")
+        ServiceManager(address).notify_status("broken\nMAINPID=1")
         assert lines(heard) == ["STATUS=broken MAINPID=1"]
 
 
@@ -47,7 +47,7 @@ def test_reload_notification_includes_a_timestamp(tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with systemd(address) as heard:
         before = time.monotonic_ns() // 1000
-        ServiceManager(address).reloading()
+        ServiceManager(address).notify_reloading()
         word, stamp = lines(heard)
         assert word == "RELOADING=1"
         assert before <= int(stamp.removeprefix("MONOTONIC_USEC=")) <= time.monotonic_ns() // 1000
@@ -68,10 +68,10 @@ def test_watchdog_is_notified_only_if_it_is_meant_for_this_pid(
 ) -> None:
     address = str(tmp_path / "notify")
     with systemd(address) as heard:
-        service = ServiceManager.of({"NOTIFY_SOCKET": address, **environment}, PID)
+        service = ServiceManager.from_variables({"NOTIFY_SOCKET": address, **environment}, PID)
         assert service.watchdog_seconds == seconds
-        service.alive()
-        service.stopping()
+        service.notify_watchdog()
+        service.notify_stopping()
         first = lines(heard)
         assert first == (["STOPPING=1"] if seconds is None else ["WATCHDOG=1"])
 
@@ -79,6 +79,6 @@ def test_watchdog_is_notified_only_if_it_is_meant_for_this_pid(
 @pytest.mark.parametrize("address", ["", "/nowhere/notify"])
 def test_notifications_are_harmless_without_a_service_manager(address: str) -> None:
     service = ServiceManager(address, 1.0)
-    service.ready("ready")
-    service.alive()
-    service.stopping()
+    service.notify_ready("ready")
+    service.notify_watchdog()
+    service.notify_stopping()

@@ -113,7 +113,7 @@ def first_instruction() -> Any:
     from agent.node.machine.processes import Process
     from agent.serve.control_client import PREPARE, ExecRequest
 
-    process = Process.of(subprocess.Popen(["sleep", "100000"]).pid)
+    process = Process.from_pid(subprocess.Popen(["sleep", "100000"]).pid)
     manifest("cache", {}, {"main": {"limits": {"cpu": "2", "memory": "64Mi"}}})
     call("look")
     grant = call(PREPARE, **ExecRequest("cache", "main", process.pid, process.started).encode())
@@ -206,7 +206,7 @@ def isolate_until(writes: int) -> int:
     from agent.node.host.isolator import Isolator
     from agent.node.host.settings import HostFiles, HostSettings
     from agent.node.state.host_record import HostRecordFile
-    from agent.policy.host_isolation import Goal, Part, workload_cgroups
+    from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, workload_cgroups
 
     class Files(HostFiles):
         left = writes
@@ -223,7 +223,7 @@ def isolate_until(writes: int) -> int:
             isolator = Isolator(HostSettings(Path("/"), CGROUP, Files()), file)
             nodes, pods = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}, workload_cgroups(PurePosixPath("pinfold"))
             for exclusive in ("2-3", "3-5"):
-                isolator.apply(Goal(frozenset(Part), CPUSet.parse(exclusive), nodes, pods))
+                isolator.apply(DesiredIsolation(frozenset(IsolationTarget), CPUSet.parse(exclusive), nodes, pods))
         finally:
             os._exit(0)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

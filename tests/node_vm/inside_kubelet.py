@@ -376,7 +376,7 @@ def roll_back() -> Any:
     before, (commands,) = running(), guide_blocks("roll back")
     ran = run_block(commands)
     assert ran["code"] == 0, ran
-    edit_kubelet_config(yaml.safe_load(textwrap.dedent(ran["said"].rpartition("then start it:\n")[2])))
+    edit_kubelet_config(yaml.safe_load(textwrap.dedent(ran["said"].rpartition("then start the kubelet:\n")[2])))
     run("systemctl", "start", "kubelet")
     create_pod("native", native=guaranteed("2"))
     now = running_when(

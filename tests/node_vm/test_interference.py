@@ -84,7 +84,9 @@ def test_explain_reports_only_the_noisy_service_as_the_interfering_task(everythi
 
 
 def test_explain_counts_the_containers_own_threads(everything: Seen) -> None:
-    assert causes(everything)["own threads", ""]["message"].startswith("2 of its own threads compete for 1 CPU")
+    assert causes(everything)["own threads", ""]["message"].startswith(
+        "2 of the workload's own threads compete for 1 CPU"
+    )
 
 
 def test_explain_reports_a_busy_smt_sibling(everything: Seen) -> None:
@@ -96,7 +98,7 @@ def test_explain_reports_a_busy_smt_sibling(everything: Seen) -> None:
 def test_explain_reports_an_interrupt_and_its_device(everything: Seen) -> None:
     (found,) = (each for (kind, _), each in causes(everything).items() if kind == "interrupt")
     assert found["name"].startswith(f"IRQ {step(everything, 'busy_service')['irq']} (virtio")
-    assert found["message"].endswith("it is movable")
+    assert found["message"].endswith("the IRQ is movable")
 
 
 def test_explain_reports_remote_numa_memory(everything: Seen) -> None:
@@ -106,4 +108,4 @@ def test_explain_reports_remote_numa_memory(everything: Seen) -> None:
 def test_explain_reports_that_an_unprivileged_user_cannot_see_other_processes(everything: Seen) -> None:
     (finding,) = json.loads(step(everything, "busy_service")["as a user"]["said"])
     assert "unnamed" in [each["kind"] for each in finding["causes"]]
-    assert [each.partition(",")[0] for each in finding["notChecked"]] == ["other processes"]
+    assert [each.partition(",")[0] for each in finding["notChecked"]] == ["interference from other processes"]

@@ -293,7 +293,7 @@ def test_totals_and_stale_totals_always_match_charged_pods(history: list[tuple[s
             case "tick":
                 found.tick(now * 100)
         expected, stale = Totals(found.totals.tree), Totals(found.totals.tree)
-        for place, charge in (each for uid in found.counted() for each in found._charged_claims_of_pod(uid)):
+        for place, charge in (each for uid in found.counted() for each in found._list_pod_charges(uid)):
             expected.add(charge)
             if place in found.stale():
                 stale.add(charge)

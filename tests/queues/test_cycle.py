@@ -121,7 +121,7 @@ def test_ancestor_limit_blocks_job_regardless_of_victims() -> None:
     found = answer(read(node(), queues, job("x", "other", on="n1", cpu=60), job("new", "team", cpu=3)), "new")
     assert found.event is None
     assert found.reason == (
-        "queue dept: cpu limit 2 cores, allocated 0 cores, requested 3 cores; it needs a limit of 3 cores"
+        "queue dept: cpu limit 2 cores, allocated 0 cores, requested 3 cores; the job needs a limit of 3 cores"
     )
 
 
@@ -158,7 +158,7 @@ def with_pod_spec(objects: list[dict[str, Any]], **spec: Any) -> list[dict[str, 
             "uses the scheduler default-scheduler, not kai-scheduler",
             id="another scheduler",
         ),
-        pytest.param(job("new", "team", on="n1", cpu=2), "it has no pending pods", id="already running"),
+        pytest.param(job("new", "team", on="n1", cpu=2), "the job has no pending pods", id="already running"),
     ],
 )
 def test_scheduler_ignores_unschedulable_jobs(new: list[dict[str, Any]], reason: str) -> None:
@@ -251,7 +251,7 @@ def test_preemption_delay_postpones_evictions() -> None:
     made = 1_767_225_600  # 2026-01-01
     early = answer(objects, "new", now=made + 60)
     assert early.event is None
-    assert "its preemption delay expires in 540 s" in early.reason
+    assert "the job's preemption delay expires in 540 s" in early.reason
     assert answer(objects, "new", now=made + 601).event is not None
 
 
@@ -327,7 +327,7 @@ def test_job_can_wait_for_terminating_pods() -> None:
     found = answer(objects, "new")
     assert found.event is not None
     assert (found.event.kind, found.victims) == (EventKind.ALLOCATED, ())
-    assert found.reason == "it starts when the terminating pods on n1 have exited"
+    assert found.reason == "the job starts when the terminating pods on n1 have exited"
 
 
 def test_gang_below_minimum_is_eventually_evicted() -> None:
@@ -353,7 +353,7 @@ def test_topology_domain_includes_all_wider_levels() -> None:
 
     assert near("zone").event is not None
     assert near("shelf").event is None, "n0 and n2 have a rack r0 each, in two zones"
-    assert near("zone", "elsewhere").reason == "its pod group uses topology elsewhere, which does not exist"
+    assert near("zone", "elsewhere").reason == "the job's pod group uses topology elsewhere, which does not exist"
 
 
 def fragmented_cluster(*more: list[dict[str, Any]]) -> QueueObjects:
@@ -422,8 +422,8 @@ def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device:
 @pytest.mark.parametrize(
     ("runs", "new", "reason"),
     [
-        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "it needs a fraction of 0.6 GPUs", id="larger fraction"),
-        pytest.param([("0.5", "a"), ("0.5", "b")], "", "it needs a whole GPU", id="whole GPU"),
+        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "the pod needs a fraction of 0.6 GPUs", id="larger fraction"),
+        pytest.param([("0.5", "a"), ("0.5", "b")], "", "the pod needs a whole GPU", id="whole GPU"),
         pytest.param([("0.5", "a"), ("0.5", "b")], "0.5", "", id="free fraction"),
         pytest.param([("0.5", "a"), ("0.5", "a")], "", "", id="both fractions on one device"),
     ],
@@ -463,16 +463,19 @@ def on(labels: Any = (), spec: Any = (), **allocatable: str) -> dict[str, Any]:
     ("where", "pod", "reason"),
     [
         pytest.param(
-            on({"gpu": "a100"}), {"nodeSelector": {"gpu": "A100"}}, "it does not have the label gpu=A100", id="selector"
+            on({"gpu": "a100"}),
+            {"nodeSelector": {"gpu": "A100"}},
+            "the node does not have the label gpu=A100",
+            id="selector",
         ),
         pytest.param(
             on({"product": "A100"}), {"affinity": WANTS_H200}, "node affinity (product In H200)", id="affinity"
         ),
         pytest.param(on({"product": "H200"}), {"affinity": WANTS_H200}, "", id="matching affinity"),
-        pytest.param(on(spec={"taints": [TAINT]}), {}, "does not tolerate its taint nvidia.com/gpu", id="taint"),
+        pytest.param(on(spec={"taints": [TAINT]}), {}, "does not tolerate the node's taint nvidia.com/gpu", id="taint"),
         pytest.param(on(spec={"taints": [TAINT]}), {"tolerations": [{"operator": "Exists"}]}, "", id="toleration"),
-        pytest.param(on(spec={"unschedulable": True}), {}, "it is cordoned", id="cordoned"),
-        pytest.param(on(pods="0"), {}, "it has reached its pod limit", id="number of pods"),
+        pytest.param(on(spec={"unschedulable": True}), {}, "the node is cordoned", id="cordoned"),
+        pytest.param(on(pods="0"), {}, "the node has reached its pod limit", id="number of pods"),
     ],
 )
 def test_reports_why_nodes_are_ineligible(where: dict[str, Any], pod: dict[str, Any], reason: str) -> None:
@@ -487,7 +490,7 @@ def test_extended_resources_and_pod_count_limit_placement() -> None:
         each["spec"]["containers"][0]["resources"]["requests"]["rdma/ib"] = "1"
     found = play(read(on(rdma_ib="1"), queue("a"), cards))
     assert [event.pods for event in found.events] == [("t/new-0",)]
-    assert found.reasons["t/new"] == "no node is eligible: it has insufficient rdma/ib (1 more needed)"
+    assert found.reasons["t/new"] == "no node is eligible: the node has insufficient rdma/ib (1 more needed)"
 
 
 @st.composite

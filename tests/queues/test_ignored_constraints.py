@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.accountant.grpc import message_from_json
-from agent.accountant.questions import QueueQueries
+from agent.accountant.queries import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.formats.queue_objects import decode_objects
 from agent.proto import queues_v1_pb2
@@ -67,7 +67,7 @@ def test_pod_with_resource_claim_is_not_shown_as_requesting_nothing() -> None:
     documents = [*CLUSTER, pod("w", template(0, **CLAIMS))]
     first, *_, last = run(documents, "reclaim", "--job", "w").stdout.splitlines()
     assert "requests nothing besides its resource claims" in first
-    assert last == "decision: it fits without victims; on n1; not checked: resource claims"
+    assert last == "decision: the job fits without evictions; on n1; not checked: resource claims"
     assert "note: devices of resource claims are not counted; 1 pod has" in run(documents, "status").stdout
 
 
@@ -111,9 +111,9 @@ def test_accountant_reports_ignored_constraints_for_stored_pods_and_over_grpc() 
         "status": {"phase": "Pending"},
     }
     service = AccountantService(AccountantOptions(), Clock())
-    service.take_objects(decode_objects([*CLUSTER, stored]))
-    questions = QueueQueries(service)
-    reclaim = message_from_json(questions.reclaim({"job": "ml/w"}).encoded(), queues_v1_pb2.ReclaimResponse)
-    simulation = message_from_json(questions.simulate({}).encoded(), queues_v1_pb2.SimulateResponse)
+    service.apply_object_changes(decode_objects([*CLUSTER, stored]))
+    queries = QueueQueries(service)
+    reclaim = message_from_json(queries.find_reclaim_victims({"job": "ml/w"}).encoded(), queues_v1_pb2.ReclaimResponse)
+    simulation = message_from_json(queries.simulate_scheduling({}).encoded(), queues_v1_pb2.SimulateResponse)
     for found in (reclaim.ignored_constraints, simulation.ignored_constraints):
         assert [(each.constraint, list(each.jobs)) for each in found] == [("VOLUMES", ["ml/w"])]

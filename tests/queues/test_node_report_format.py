@@ -76,8 +76,8 @@ def test_terminal_pod_is_not_charged() -> None:
 @pytest.mark.parametrize(
     ("body", "why"),
     [
-        (b"{", "not JSON"),
-        (b"[" * 50_000, "not JSON"),
+        (b"{", "invalid JSON"),
+        (b"[" * 50_000, "invalid JSON"),
         (b"[]", "must be an object"),
         (document(schema=2), "schema: 2 is not supported"),
         (document(node="../../etc"), "node: .* is not a valid node name"),

@@ -64,7 +64,7 @@ def test_each_shard_divides_its_own_nodes_among_its_own_queues() -> None:
     assert (list(default.shares), list(large.shares)) == (["a"], ["b"])
     assert (default.total.cpu, large.total.cpu) == (8000, 40000)  # the other shard's pod on n1 belongs to no queue here
     assert (default.room.free["n1"].cpu, large.room.free["n2"].cpu) == (6000, 38000)
-    lost = "no SchedulingShard selects node n3: see the label kai.scheduler/node-pool"
+    lost = "no SchedulingShard selects node n3: correct the label kai.scheduler/node-pool"
     assert lost in default.remarks
     assert lost in large.remarks
 

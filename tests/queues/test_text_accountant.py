@@ -20,7 +20,7 @@ def test_missing_and_stale_nodes_are_listed() -> None:
     report_all_nodes(found)
     found.tick(500)
     lines = list(accountant_lines(view(found, 500)))
-    assert "stale: node n0 has not reported since 00:00:00 UTC; it is still charged" in lines
+    assert "stale: node n0 has not reported since 00:00:00 UTC; its pods still count against their queues" in lines
     assert not any(line.startswith(("missing", "incomplete")) for line in lines)
 
 

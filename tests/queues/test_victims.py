@@ -100,7 +100,7 @@ def test_job_is_skipped_after_smaller_or_equal_job_failed():
         job("wide", "a", priority=75, cpu=100, gpu=1),
         job("new", "a", priority=75, day=2, cpu=1, gpu=2),
     )
-    assert "skips it, because it found no victims for t/wide" in answer(objects, "new").reason
+    assert "skips this job: it found no victims for t/wide" in answer(objects, "new").reason
     assert victims(answer(objects, "new", scheduling_signatures=False)) == ["t/old-0"]
 
 

@@ -66,7 +66,10 @@ def test_resize_request_names_known_pod_or_contains_both_pods() -> None:
     [
         ({"pod": "default/other"}, "pod not found"),
         ({"oldPod": {}, "newPod": 5}, "oldPod"),
-        ({"oldPod": {"metadata": {"name": "p"}, "spec": {"containers": []}}, "newPod": 5}, "newPod: must be a pod"),
+        (
+            {"oldPod": {"metadata": {"name": "p"}, "spec": {"containers": []}}, "newPod": 5},
+            "newPod: must be a Pod object",
+        ),
         ({"oldPod": {"metadata": {"name": "p"}, "spec": {"containers": [{"name": 5}]}}}, "oldPod"),
         ([], "must be an object, not a list"),
     ],

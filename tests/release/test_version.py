@@ -7,13 +7,13 @@ import sys
 from pathlib import Path
 
 from agent import __version__
-from agent.version import commit
+from agent.version import build_commit
 from release.image_tags import files, retag
 
 
 def test_build_reports_its_commit(tmp_path: Path) -> None:
     (tmp_path / "commit.txt").write_text("0123456789ab-dirty\n")
-    assert commit(tmp_path) == "0123456789ab-dirty"
+    assert build_commit(tmp_path) == "0123456789ab-dirty"
 
 
 def test_checkout_reports_its_commit(tmp_path: Path) -> None:
@@ -31,21 +31,21 @@ def test_checkout_reports_its_commit(tmp_path: Path) -> None:
     git("add", ".")
     git("commit", "--quiet", "-m", "first")
     head = git("rev-parse", "--short=12", "HEAD")
-    assert commit(package) == head
+    assert build_commit(package) == head
     (package / "module.py").write_text("first = 2\n")
-    assert commit(package) == f"{head}-dirty"
+    assert build_commit(package) == f"{head}-dirty"
 
 
 def test_commit_is_unknown_outside_builds_and_checkouts(tmp_path: Path) -> None:
     package = tmp_path / "agent"
     package.mkdir()
-    assert commit(package) == "unknown"
+    assert build_commit(package) == "unknown"
 
 
 def test_the_command_prints_release_and_commit() -> None:
     command = [sys.executable, "-m", "agent", "--version"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
-    assert done.stdout == f"pinfold {__version__} (commit {commit()})\n"
+    assert done.stdout == f"pinfold {__version__} (commit {build_commit()})\n"
 
 
 def test_image_tags_follow_the_version() -> None:

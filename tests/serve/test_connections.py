@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from agent.node.state.store import NAME
 from agent.queues.accounting.node_report import encode_report
 from agent.serve.connections import RESERVED, compute_connection_budget
-from agent.serve.http import HTTPServer, Limits
+from agent.serve.http import HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.tls import ServerTLS
 from tests.accountant.clusters import report, upsize
@@ -61,7 +61,7 @@ def idle_clients(*addresses: Path | int, each: int = CLIENTS) -> Iterator[list[s
 
 @given(st.lists(st.integers(1, 2000), max_size=30), st.integers(256, 20_000))
 def test_connection_limits_fit_within_file_descriptor_budget(listeners: list[int], descriptors: int) -> None:
-    allowed = [compute_connection_budget(listeners, descriptors).allowed(usual) for usual in listeners]
+    allowed = [compute_connection_budget(listeners, descriptors).scale_limit(usual) for usual in listeners]
     assert sum(allowed) + len(listeners) + RESERVED <= descriptors
     assert all(1 <= limit <= usual for limit, usual in zip(allowed, listeners, strict=True))
 
@@ -126,7 +126,9 @@ def test_http_connection_limit_applies_to_simultaneous_connections(
     loop: ServingLoop, pairs: tuple[Pair, Pair], secure: bool
 ) -> None:
     tls = ServerTLS(pairs[1].certificate, pairs[1].key) if secure else None
-    server = HTTPServer(loop, "127.0.0.1", 0, {}, Limits(connections=8, request_seconds=300, idle_seconds=300), tls=tls)
+    server = HTTPServer(
+        loop, "127.0.0.1", 0, {}, HTTPLimits(connections=8, request_seconds=300, idle_seconds=300), tls=tls
+    )
     server.start()
     with ExitStack() as stack:
         stack.callback(server.stop)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from agent.serve.health import Check, HealthChecks
+from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.routes import Request, Response, health_routes
 
 
 def health_checks(**ready: bool) -> HealthChecks:
     """A live agent with these readiness checks."""
     made = HealthChecks()
-    made.set("loop", Check(True), live=True)
+    made.set("loop", HealthCheckResult(True), live=True)
     for name, ok in ready.items():
-        made.set(name, Check(ok, "" if ok else "the disk is full"))
+        made.set(name, HealthCheckResult(ok, "" if ok else "the disk is full"))
     return made
 
 
@@ -43,15 +43,15 @@ def test_readiness_only_check_does_not_affect_liveness() -> None:
 def test_updated_check_keeps_its_position() -> None:
     made = health_checks(state=False, sources=True)
     assert not made.is_ready()
-    made.set("state", Check(True))
+    made.set("state", HealthCheckResult(True))
     assert made.is_ready()
-    assert list(made.ready()) == ["loop", "state", "sources"]
+    assert list(made.readiness_results()) == ["loop", "state", "sources"]
 
 
 def test_probe_runs_on_each_health_request() -> None:
     made = HealthChecks()
-    answers = iter([Check(True), Check(False, "stuck for 40 s")])
-    made.watch("loop", lambda: next(answers), live=True)
+    answers = iter([HealthCheckResult(True), HealthCheckResult(False, "stuck for 40 s")])
+    made.register_probe("loop", lambda: next(answers), live=True)
     assert get_health_response(made, "/livez").status == 200
     assert "stuck for 40 s" in str(get_health_response(made, "/livez").body)
 

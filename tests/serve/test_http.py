@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.serve.http import HTTPAddressError, HTTPServer, Limits
+from agent.serve.http import HTTPAddressError, HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.routes import Request, Response
 from tests.waiting import wait_until
@@ -39,7 +39,7 @@ def start(loop: ServingLoop) -> Iterator[Start]:
     started = []
 
     def start(address: str = LOOPBACK, port: int = 0, **limits: float) -> HTTPServer:
-        server = HTTPServer(loop, address, port, ROUTES, Limits(**limits))  # type: ignore[arg-type]
+        server = HTTPServer(loop, address, port, ROUTES, HTTPLimits(**limits))  # type: ignore[arg-type]
         server.start()
         started.append(server)
         return server

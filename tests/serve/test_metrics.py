@@ -31,7 +31,14 @@ from agent.model.state import (
     ResizeState,
     State,
 )
-from agent.serve.metrics import CONTENT_TYPE, NodeCollector, NodeMetricsInput, gauge, metrics_route, write_metrics
+from agent.serve.metrics import (
+    CONTENT_TYPE,
+    NodeCollector,
+    NodeMetricsInput,
+    build_gauge_family,
+    format_metrics,
+    metrics_route,
+)
 from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.routes import Request
 from agent.serve.series import SERIES, Counters
@@ -270,7 +277,7 @@ def test_prometheus_parser_accepts_output() -> None:
 def test_process_metrics_can_be_served_too() -> None:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    text = write_metrics(registry.collect())
+    text = format_metrics(registry.collect())
     assert declared_metrics(text)["process_cpu_seconds_total"][0] == "counter"
     assert value(text, "process_resident_memory_bytes") > 0
 
@@ -294,7 +301,7 @@ def declared_metrics(text: str) -> dict[str, tuple[str, str]]:
 
 @given(st.text(max_size=20), st.text(max_size=20))
 def test_newlines_in_labels_and_help_text_are_escaped(label: str, help_text: str) -> None:
-    text = write_metrics([gauge("x", help_text, [({"l": label}, 1.5)])])
+    text = format_metrics([build_gauge_family("x", help_text, [({"l": label}, 1.5)])])
     (family,) = text_string_to_metric_families(text)
     assert len(re.findall("\n", text)) == 3
     assert [(sample.labels, sample.value) for sample in family.samples] == [({"l": label}, 1.5)]

@@ -22,8 +22,8 @@ def test_retained_changes_are_limited(size: int, kept: int) -> None:
     feed, view = NodeFeed("n1"), empty_view()
     for number in range(KEPT_CHANGES + 20):
         feed.set_view(replace(view, problems=(str(number), "x" * size)))
-        newest = feed.number
-    changes = [feed.after(number) for number in range(newest)]
+        newest = feed.sequence_number
+    changes = [feed.next_change_after(number) for number in range(newest)]
     events = [each.event for each in changes if each is not None]
     assert changes[-1] is not None
     assert events == [each.event for each in changes[-len(events) :] if each is not None], "the newest, without a gap"

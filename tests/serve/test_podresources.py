@@ -182,7 +182,7 @@ def test_each_client_group_has_its_own_socket_and_rate_limit(start: Start, path:
         assert [list_status_code(stub), list_status_code(stub)] == ["OK", "RESOURCE_EXHAUSTED"]
         assert list_status_code(dcgm) == "OK"
         server.publish(pods("new"))
-    calls = {(kind.client_group, kind.code): count for kind, count in server.calls().items() if kind.method == "List"
+    calls = {(kind.client_group, kind.code): count for kind, count in server.call_counts().items() if kind.method == "List"
              and kind.api_version == "v1"}  # fmt: skip
     assert calls == {("default", "OK"): 1, ("default", "RESOURCE_EXHAUSTED"): 1, ("dcgm", "OK"): 1}
 
@@ -195,7 +195,7 @@ def test_calls_are_counted_by_method_version_and_status(start: Start, path: Path
         OldStub(opened).List(v1alpha1.ListPodResourcesRequest(), timeout=SECONDS)
         with pytest.raises(grpc.RpcError):
             stub.Get(v1.GetPodResourcesRequest(pod_name="nope"), timeout=SECONDS)
-    assert {(kind.api_version, kind.method, kind.code): count for kind, count in server.calls().items()} == {
+    assert {(kind.api_version, kind.method, kind.code): count for kind, count in server.call_counts().items()} == {
         ("v1", "List", "OK"): 3,
         ("v1", "GetAllocatableResources", "OK"): 0,
         ("v1", "Get", "OK"): 0,

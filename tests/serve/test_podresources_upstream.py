@@ -20,7 +20,7 @@ from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from agent.proto import podresources_v1alpha1_pb2_grpc as v1alpha1_grpc
 from agent.serve import podresources_upstream
 from agent.serve.loop import ServingLoop
-from agent.serve.podresources_upstream import Upstream, UpstreamAccess, extract_devices, remove_unknown_nodes
+from agent.serve.podresources_upstream import UpstreamAccess, UpstreamPoller, extract_devices, remove_unknown_numa_nodes
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
 from tests.serve.browser import free_port
 from tests.serve.kubelets import Kubelet, serving
@@ -179,12 +179,12 @@ def test_polling_backs_off_while_nothing_changes(tmp_path: Path, monkeypatch: py
     path = tmp_path / "kubelet.sock"
     kubelet = Kubelet(pod("a"))
     with serving(kubelet, path), ServingLoop() as loop:
-        asker = Upstream(loop, UpstreamAccess(path, 3600), frozenset, lambda: None)
+        asker = UpstreamPoller(loop, UpstreamAccess(path, 3600), frozenset, lambda: None)
         began = time.monotonic()
         asker.start()
         wait_for_value(lambda: kubelet.asked >= 6, expected=True)
         assert time.monotonic() - began > 0.05 * (1 + 2 + 4 + 8 + 16)
-        asker.poll()
+        asker.request_poll()
         wait_for_value(lambda: kubelet.asked >= 9, expected=True)  # news of pods: at once, and soon again
         asker.stop()
 
@@ -197,7 +197,7 @@ def test_devices_reported_after_wait_timeout_are_picked_up_soon(
     kubelet, awaited = Kubelet(), [True]
     with serving(kubelet, tmp_path / "kubelet.sock"), ServingLoop() as loop:
         access = UpstreamAccess(tmp_path / "kubelet.sock", 3600)
-        asker = Upstream(loop, access, frozenset[str], lambda: None, lambda: awaited[0])
+        asker = UpstreamPoller(loop, access, frozenset[str], lambda: None, lambda: awaited[0])
         asker.start()
         wait_for_value(lambda: kubelet.asked >= 16, expected=True)
         awaited[0] = False
@@ -223,7 +223,7 @@ def test_undecodable_response_is_an_error_and_is_retried(tmp_path: Path) -> None
     server.add_insecure_port(f"unix:{tmp_path / 'kubelet.sock'}")
     server.start()
     with ServingLoop() as loop:
-        asked = Upstream(loop, UpstreamAccess(tmp_path / "kubelet.sock", 0.05), frozenset[str], lambda: None)
+        asked = UpstreamPoller(loop, UpstreamAccess(tmp_path / "kubelet.sock", 0.05), frozenset[str], lambda: None)
         asked.start()
         try:
             wait_for_value(lambda: asked.is_reachable, False)
@@ -279,6 +279,6 @@ def test_nonexistent_numa_nodes_are_removed_and_counted():
         v1.ContainerDevices(resource_name="gpu", device_ids=["a"], topology=v1.TopologyInfo(nodes=stated)),
         v1.ContainerDevices(resource_name="nic", device_ids=["b"]),
     ]
-    assert remove_unknown_nodes(devices, 0b11) == 3
+    assert remove_unknown_numa_nodes(devices, 0b11) == 3
     assert [[node.ID for node in each.topology.nodes] for each in devices] == [[0, 1], []]
-    assert remove_unknown_nodes(devices, 0b11) == 0
+    assert remove_unknown_numa_nodes(devices, 0b11) == 0

@@ -23,9 +23,9 @@ LISTEN = (
 def serve(file: SocketFile) -> socket.socket:
     """Start a server the way the agent does: claim, listen, expose."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    listener.bind(os.fspath(file.claim()))
+    listener.bind(os.fspath(file.prepare_bind_path()))
     listener.listen()
-    file.expose()
+    file.move_to_final_path()
     return listener
 
 
@@ -86,7 +86,7 @@ def test_group_can_be_given_by_name(path: Path) -> None:
 
 def test_rejects_unknown_group(path: Path) -> None:
     with pytest.raises(SocketPathError, match="no such group: 'no-such-group'") as refusal:
-        SocketFile(SocketAccess(path, group="no-such-group")).claim()
+        SocketFile(SocketAccess(path, group="no-such-group")).prepare_bind_path()
     assert "groupadd" in refusal.value.hint
     assert not path.parent.exists()
 
@@ -101,7 +101,7 @@ def test_replaces_stale_socket_of_dead_process(path: Path, other_process: subpro
 
 def test_socket_in_use_error_names_the_process(path: Path, other_process: subprocess.Popen[str]) -> None:
     with pytest.raises(SocketInUseError, match=rf"kubelet\.sock: in use by process {other_process.pid} \(python"):
-        SocketFile(SocketAccess(path)).claim()
+        SocketFile(SocketAccess(path)).prepare_bind_path()
     assert can_connect(path)
 
 
@@ -118,7 +118,7 @@ def test_rejects_socket_of_unresponsive_process(path: Path) -> None:
             client.setblocking(False)
             client.connect_ex(os.fspath(path))
         with pytest.raises(SocketInUseError):
-            SocketFile(SocketAccess(path)).claim()
+            SocketFile(SocketAccess(path)).prepare_bind_path()
 
 
 @pytest.mark.parametrize("kind", ["file", "symlink"])
@@ -129,14 +129,14 @@ def test_non_socket_file_is_left_unchanged(path: Path, kind: str) -> None:
     else:
         path.symlink_to("elsewhere")
     with pytest.raises(SocketPathError, match="exists and is not a socket"):
-        SocketFile(SocketAccess(path)).claim()
+        SocketFile(SocketAccess(path)).prepare_bind_path()
     assert path.is_symlink() or path.read_text() == "precious"
 
 
 def test_rejects_path_longer_than_kernel_limit(tmp_path: Path) -> None:
     path = tmp_path / ("d" * 100) / "kubelet.sock"
     with pytest.raises(SocketPathError, match="longer than 102 bytes"):
-        SocketFile(SocketAccess(path)).claim()
+        SocketFile(SocketAccess(path)).prepare_bind_path()
     assert not path.parent.exists()
 
 
@@ -144,13 +144,13 @@ def test_reports_why_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "occupied").write_text("")
     path = tmp_path / "occupied" / "kubelet.sock"
     with pytest.raises(SocketPathError, match=r"occupied/kubelet\.sock: .*occupied is not a directory"):
-        SocketFile(SocketAccess(path)).claim()
+        SocketFile(SocketAccess(path)).prepare_bind_path()
 
 
 def test_release_removes_our_socket(path: Path) -> None:
     file = SocketFile(SocketAccess(path))
     with serve(file):
-        file.release()
+        file.remove_if_owned()
     assert list(path.parent.iterdir()) == []
 
 
@@ -158,14 +158,14 @@ def test_release_keeps_socket_replaced_by_another_server(path: Path) -> None:
     ours, successors = SocketFile(SocketAccess(path)), SocketFile(SocketAccess(path))
     serve(ours).close()
     with serve(successors):
-        ours.release()
+        ours.remove_if_owned()
         assert can_connect(path)
 
 
 def test_leftover_temporary_socket_does_not_block_start(path: Path) -> None:
     first = SocketFile(SocketAccess(path))
     listener = socket.socket(socket.AF_UNIX)
-    listener.bind(os.fspath(first.claim()))
+    listener.bind(os.fspath(first.prepare_bind_path()))
     listener.close()
     with serve(SocketFile(SocketAccess(path))):
         assert [one.name for one in path.parent.iterdir()] == ["kubelet.sock"]

@@ -18,24 +18,24 @@ class Clock:
 
 def test_full_bucket_allows_burst_then_rejects() -> None:
     bucket = TokenBucket(RateLimit(100.0, 10), Clock())
-    assert [bucket.take() for _ in range(12)] == [True] * 10 + [False] * 2
+    assert [bucket.try_acquire() for _ in range(12)] == [True] * 10 + [False] * 2
 
 
 def test_tokens_refill_at_configured_rate() -> None:
     clock = Clock()
     bucket = TokenBucket(RateLimit(100.0, 1), clock)
-    assert bucket.take()
+    assert bucket.try_acquire()
     clock.now += 0.009
-    assert not bucket.take()
+    assert not bucket.try_acquire()
     clock.now += 0.002
-    assert bucket.take()
+    assert bucket.try_acquire()
 
 
 def test_idle_bucket_is_capped_at_burst() -> None:
     clock = Clock()
     bucket = TokenBucket(RateLimit(100.0, 3), clock)
     clock.now += 3600
-    assert [bucket.take() for _ in range(5)] == [True, True, True, False, False]
+    assert [bucket.try_acquire() for _ in range(5)] == [True, True, True, False, False]
 
 
 @given(st.lists(st.floats(0, 0.5), max_size=60), st.integers(1, 20), st.floats(0.5, 200))
@@ -45,5 +45,5 @@ def test_calls_never_exceed_burst_plus_rate(pauses: list[float], burst: int, rat
     allowed = 0
     for pause in pauses:
         clock.now += pause
-        allowed += bucket.take()
+        allowed += bucket.try_acquire()
     assert allowed <= burst + rate * sum(pauses) + 1e-6

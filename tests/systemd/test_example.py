@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.config import summary_lines
+from agent.commands.config import describe_config_effects
 from agent.config.load import load
 from tests.agents import TWO_SOCKETS
 from tests.systemd.cache import REPOSITORY
@@ -22,7 +22,7 @@ OFFERED = re.compile(r"#((?! [^ ]).+)")  # a setting; "# " and a word is prose
 def test_example_config_is_valid() -> None:
     loaded = load(EXAMPLE)
     assert loaded.config.cpuManagerPolicy == "static"
-    assert "the configuration is valid" in summary_lines(loaded, TWO_SOCKETS)
+    assert "the configuration is valid" in describe_config_effects(loaded, TWO_SOCKETS)
 
 
 def test_example_config_is_valid_with_optional_settings_uncommented(tmp_path: Path) -> None:
@@ -35,7 +35,7 @@ def test_example_config_is_valid_with_optional_settings_uncommented(tmp_path: Pa
     loaded = load(path)
     assert loaded.config.memoryManagerPolicy == "Static"
     assert loaded.config.cpuManagerPolicyOptions == {"full-pcpus-only": "true"}
-    assert "the configuration is valid" in summary_lines(loaded, TWO_SOCKETS)
+    assert "the configuration is valid" in describe_config_effects(loaded, TWO_SOCKETS)
 
 
 @pytest.mark.parametrize("name", ["pinfold.service", "sysusers.d/pinfold.conf", "tmpfiles.d/pinfold.conf"])

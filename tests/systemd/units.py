@@ -61,7 +61,7 @@ def main() -> None:
     # The child must not inherit our output, or its reader would block if this script fails.
     child = subprocess.Popen(["sleep", "1000"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     bus.start_scope(scope.name, pod.name, child.pid, "A container", properties_of(WANTED))
-    seen: dict[str, Any] = {"version": bus.version(), "top": bus.control_group(), "scope": str(scope)}
+    seen: dict[str, Any] = {"version": bus.version(), "top": bus.get_root_cgroup(), "scope": str(scope)}
     seen["moved"] = wait_until(lambda: group_of(child.pid) == f"/{scope}")
     seen["said"] = [unit_properties(unit) for unit in (pod.name, scope.name)]
     for unit in (pod.name, scope.name):

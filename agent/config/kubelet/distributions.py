@@ -13,7 +13,7 @@ _CONTAINERD = "/run/containerd/containerd.sock"
 _RANCHER_CONTAINERD = "/run/k3s/containerd/containerd.sock"
 
 
-class Launcher(Enum):
+class KubeletLaunchMethod(Enum):
     """The mechanism that passes command-line flags to the kubelet."""
 
     DIRECT = auto()  # the flags are on the kubelet's own command line
@@ -23,12 +23,12 @@ class Launcher(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Distribution:
+class KubernetesDistribution:
     """The kubelet defaults of one Kubernetes distribution. Paths refer to the host, and kubelet flags override them."""
 
     name: str
     source: str
-    launcher: Launcher = Launcher.DIRECT
+    launcher: KubeletLaunchMethod = KubeletLaunchMethod.DIRECT
     processes: tuple[str, ...] = ()  # process names (`comm`) of programs that embed a kubelet
     units: tuple[str, ...] = ("kubelet.service",)  # glob patterns
     config: str = ""  # the path of the kubelet's --config file
@@ -39,74 +39,74 @@ class Distribution:
 
 
 DISTRIBUTIONS = (
-    Distribution(
+    KubernetesDistribution(
         name="kubeadm or kind",
         source="kubernetes/release, cmd/krel/templates/latest/kubeadm; kubernetes-sigs/kind, images/base/files",
         config=f"{DEFAULT_ROOT}/config.yaml",
     ),
-    Distribution(
+    KubernetesDistribution(
         name="EKS",
         source="awslabs/amazon-eks-ami, nodeadm/internal/kubelet",
         config="/etc/kubernetes/kubelet/config.json",
     ),
-    Distribution(
+    KubernetesDistribution(
         name="EKS on Amazon Linux 2",
         source="awslabs/amazon-eks-ami, templates/al2/runtime",
         config="/etc/kubernetes/kubelet/kubelet-config.json",
     ),
-    Distribution(
+    KubernetesDistribution(
         name="GKE",
         source="kubernetes/kubernetes, cluster/gce/gci/configure-helper.sh",
         config="/home/kubernetes/kubelet-config.yaml",
     ),
-    Distribution(
+    KubernetesDistribution(
         name="AKS",
         source="Azure/AgentBaker, parts/linux/cloud-init/artifacts",
         config="/etc/default/kubeletconfig.json",
     ),
-    Distribution(
+    KubernetesDistribution(
         name="Bottlerocket",
         source="bottlerocket-os/bottlerocket-core-kit, packages/kubernetes-1.31",
         config="/etc/kubernetes/kubelet/config",
     ),
-    Distribution(
+    KubernetesDistribution(
         name="Talos",
         source="siderolabs/talos, internal/app/machined/pkg/system/services/kubelet.go",
         units=(),
         config="/etc/kubernetes/kubelet.yaml",
         generated=True,
     ),
-    Distribution(
+    KubernetesDistribution(
         name="k3s",
         source="k3s-io/k3s, pkg/configfilearg and pkg/daemons/agent",
-        launcher=Launcher.RANCHER,
+        launcher=KubeletLaunchMethod.RANCHER,
         processes=("k3s-server", "k3s-agent"),
         units=("k3s*.service",),
         data="/var/lib/rancher/k3s",
         runtime=_RANCHER_CONTAINERD,
     ),
-    Distribution(
+    KubernetesDistribution(
         name="RKE2",
         source="rancher/rke2, pkg/executor/staticpod and bundle/lib/systemd/system",
-        launcher=Launcher.RANCHER,
+        launcher=KubeletLaunchMethod.RANCHER,
         units=("rke2-server.service", "rke2-agent.service"),
         data="/var/lib/rancher/rke2",
         runtime=_RANCHER_CONTAINERD,
     ),
-    Distribution(
+    KubernetesDistribution(
         name="k0s",
         source="k0sproject/k0s, pkg/component/worker/kubelet.go and pkg/config/cfgvars.go",
-        launcher=Launcher.K0S,
+        launcher=KubeletLaunchMethod.K0S,
         units=("k0sworker.service", "k0scontroller.service"),
         config="/run/k0s/kubelet/config.yaml",
         generated=True,
         data="/var/lib/k0s",
         runtime="/run/k0s/containerd.sock",
     ),
-    Distribution(
+    KubernetesDistribution(
         name="MicroK8s",
         source="canonical/microk8s, microk8s-resources and the Kubelite patch",
-        launcher=Launcher.KUBELITE,
+        launcher=KubeletLaunchMethod.KUBELITE,
         processes=("kubelite",),
         units=("snap.microk8s.daemon-kubelite.service",),
         data="/var/snap/microk8s",

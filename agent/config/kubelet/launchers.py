@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any, assert_never
 
-from agent.config.kubelet.distributions import Distribution, Launcher
+from agent.config.kubelet.distributions import KubeletLaunchMethod, KubernetesDistribution
 from agent.config.kubelet.units import path_exists, read_text
 from agent.config.yaml_file import ConfigError, read_yaml
 
@@ -28,8 +28,8 @@ class LaunchArguments:
     originals: Mapping[str, str] = field(default_factory=dict)
 
 
-def kubelet_launch_arguments(
-    distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
+def resolve_kubelet_arguments(
+    distribution: KubernetesDistribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
 ) -> LaunchArguments | None:
     """Return the kubelet's arguments; None if the command starts no kubelet.
 
@@ -40,14 +40,14 @@ def kubelet_launch_arguments(
     Raises ConfigError.
     """
     match distribution.launcher:
-        case Launcher.DIRECT:
+        case KubeletLaunchMethod.DIRECT:
             program = next((at for at, word in enumerate(command) if word.rpartition("/")[2] == "kubelet"), None)
             return None if program is None else LaunchArguments(tuple(command[program + 1 :]))
-        case Launcher.RANCHER:
+        case KubeletLaunchMethod.RANCHER:
             return _read_rancher_kubelet_args(distribution, root, command, environment)
-        case Launcher.K0S:
+        case KubeletLaunchMethod.K0S:
             return _build_k0s_kubelet_args(distribution, root, command)
-        case Launcher.KUBELITE:
+        case KubeletLaunchMethod.KUBELITE:
             return _read_microk8s_kubelet_args(distribution, root, command)
     assert_never(distribution.launcher)
 
@@ -71,7 +71,7 @@ def _resolve_host_path(root: Path, path: str) -> Path:
 
 
 def _read_rancher_kubelet_args(
-    distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
+    distribution: KubernetesDistribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
 ) -> LaunchArguments:
     program = PurePosixPath(distribution.data).name
     file = environment.get(f"{program.upper()}_CONFIG_FILE") or next(
@@ -131,7 +131,9 @@ def _list_rancher_config_files(file: Path, *, required: bool) -> Iterator[Path]:
     yield from (each for each in drop_ins if each.suffix.lower() in (".yaml", ".yml"))
 
 
-def _build_k0s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments | None:
+def _build_k0s_kubelet_args(
+    distribution: KubernetesDistribution, root: Path, command: Sequence[str]
+) -> LaunchArguments | None:
     has_worker = any(word.removesuffix("=true") in ("worker", "--enable-worker", "--single") for word in command)
     if not has_worker:
         return None
@@ -145,7 +147,9 @@ def _build_k0s_kubelet_args(distribution: Distribution, root: Path, command: Seq
     return LaunchArguments((*own, *_get_last_flag_value(command, "--kubelet-extra-args").split()))
 
 
-def _read_microk8s_kubelet_args(distribution: Distribution, root: Path, command: Sequence[str]) -> LaunchArguments:
+def _read_microk8s_kubelet_args(
+    distribution: KubernetesDistribution, root: Path, command: Sequence[str]
+) -> LaunchArguments:
     """Parse MicroK8s' kubelet arguments file as kubelite does: remove quotes, split at spaces, then expand snap variables."""
     variables = {
         "SNAP": "/snap/microk8s/current",

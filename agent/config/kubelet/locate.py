@@ -37,7 +37,7 @@ class Kubelet:
     socket: str = ""  # a container runtime socket found at a well-known path
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the kubelet is running."""
         return self.live is not None or (self.start is not None and self.start.runs)
 
@@ -52,7 +52,7 @@ class Kubelet:
         return self.live or (None if self.problem else self.on_disk)
 
     @property
-    def runtime(self) -> str:
+    def runtime_endpoint(self) -> str:
         """The kubelet's container runtime socket, or else the distribution's default; "" if unknown."""
         found = self.live or self.on_disk
         configured = str(found.node.get("containerRuntimeEndpoint", "")) if found is not None else ""
@@ -99,7 +99,7 @@ def _explain_missing_flags(start: KubeletCommandLine) -> str:
     """Return why the kubelet's flags or drop-ins may be incomplete, or "" if they are complete."""
     if start.gap or start.flags is None:
         return start.gap or f"the command line of {start.origin} cannot be read"
-    if start.flags.config_dir and not path_exists(drop_ins := start.path(start.flags.config_dir)):
+    if start.flags.config_dir and not path_exists(drop_ins := start.resolve_path(start.flags.config_dir)):
         return f"the kubelet's --config-dir {drop_ins} cannot be read"
     return ""
 
@@ -112,7 +112,7 @@ def _resolve_root_directory(configured: Path, start: KubeletCommandLine | None, 
     """
     if start is None or start.flags is None:
         return configured
-    own = start.path(start.root_dir)
+    own = start.resolve_path(start.root_dir)
     if path_exists(own) and path_exists(configured) and own.samefile(configured):
         return configured
     if not path_exists(own) or (
@@ -129,7 +129,7 @@ def _resolve_config_paths(
     flags, usual = start.flags if start is not None else None, directory / "config.yaml"
     file, drop_ins = (None if each is None else Path(each) for each in (config.kubeletConfig, config.kubeletConfigDir))
     if start is not None and flags is not None and flags.config:
-        named = start.path(flags.config)
+        named = start.resolve_path(flags.config)
         if path_exists(named):
             return named, drop_ins
         # a file in the kubelet's root directory is accessible under `directory`

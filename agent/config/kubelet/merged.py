@@ -92,12 +92,12 @@ def _find_config_dir(start: KubeletCommandLine | None) -> Path | None:
     """Return the kubelet's --config-dir, if it exists."""
     if start is None or start.flags is None or not start.flags.config_dir:
         return None
-    named = start.path(start.flags.config_dir)
+    named = start.resolve_path(start.flags.config_dir)
     return named if path_exists(named) and named.is_dir() else None
 
 
 def _resolve_drop_in_sources(start: KubeletCommandLine | None) -> Mapping[str, Path]:
-    return {} if start is None else {name: start.path(text) for name, text in start.originals.items()}
+    return {} if start is None else {name: start.resolve_path(text) for name, text in start.originals.items()}
 
 
 def _read_main_config(file: Path | None) -> _Merged:
@@ -212,7 +212,7 @@ def _apply_merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> di
     return merged
 
 
-def reserved_by_kubelet(settings: Mapping[str, Any]) -> int | None:
+def count_reserved_cpus(settings: Mapping[str, Any]) -> int | None:
     """Return the number of whole CPUs that a KubeletConfiguration reserves; None if it is invalid.
 
     A fraction is rounded up, because the remainder of that CPU cannot be allocated exclusively.

@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from agent.config.kubelet.distributions import DEFAULT_ROOT, DISTRIBUTIONS, Distribution, Launcher
+from agent.config.kubelet.distributions import DEFAULT_ROOT, DISTRIBUTIONS, KubeletLaunchMethod, KubernetesDistribution
 from agent.config.kubelet.flags import KubeletFlags, parse_kubelet_flags
-from agent.config.kubelet.launchers import kubelet_launch_arguments
-from agent.config.kubelet.units import find_units, is_enabled, path_exists, read_text
+from agent.config.kubelet.launchers import resolve_kubelet_arguments
+from agent.config.kubelet.units import find_units, is_unit_enabled, path_exists, read_text
 from agent.config.yaml_file import ConfigError
 
 _KUBELET = "kubelet"
@@ -30,11 +30,11 @@ class KubeletCommandLine:
     runs: bool
     flags: KubeletFlags | None = None  # None if the flags are unknown
     gap: str = ""  # why some flags may be missing
-    distribution: Distribution | None = None  # None if the distribution is not recognized
+    distribution: KubernetesDistribution | None = None  # None if the distribution is not recognized
     originals: Mapping[str, str] = field(default_factory=dict)  # see `LaunchArguments`
 
     @property
-    def complete(self) -> bool:
+    def has_all_flags(self) -> bool:
         """Whether all of the kubelet's flags are known."""
         return self.flags is not None and not self.gap
 
@@ -43,7 +43,7 @@ class KubeletCommandLine:
         """The kubelet's --root-dir."""
         return (self.flags.root_dir if self.flags is not None else "") or DEFAULT_ROOT
 
-    def path(self, text: str) -> Path:
+    def resolve_path(self, text: str) -> Path:
         """Translate a path from the kubelet's command line into one that this process can open."""
         return self.root / text.lstrip("/") if text.startswith("/") else self.cwd / text
 
@@ -87,8 +87,8 @@ def find_installed_kubelet(root: Path, directory: Path) -> KubeletCommandLine | 
     return min(
         found,
         key=lambda start: (
-            not is_enabled(root, start.origin),
-            not _is_same_file(start.path(start.root_dir), directory),
+            not is_unit_enabled(root, start.origin),
+            not _is_same_file(start.resolve_path(start.root_dir), directory),
         ),
         default=None,
     )
@@ -131,23 +131,25 @@ def _read_process_command_line(process: Path, name: str) -> KubeletCommandLine:
         flags = parse_kubelet_flags(command[1:]) if any(command) else None
         return replace(start, flags=flags, distribution=_detect_distribution(flags) if flags is not None else None)
     distribution = _EMBEDDING_PROCESSES[name]
-    if distribution.launcher is Launcher.RANCHER:  # k3s overwrites its command line, to hide the token
-        units = sorted(_read_unit_command_lines(distribution, root), key=lambda each: not is_enabled(root, each.origin))
+    if distribution.launcher is KubeletLaunchMethod.RANCHER:  # k3s overwrites its command line, to hide the token
+        units = sorted(
+            _read_unit_command_lines(distribution, root), key=lambda each: not is_unit_enabled(root, each.origin)
+        )
         if units:
             return replace(units[0], origin=f"{start.origin}, {units[0].origin}", runs=True)
         start = replace(start, gap=f"{distribution.name} hides its command line, and no systemd unit was found")
     return _add_distribution_flags(start, distribution, command, {}) or start
 
 
-def _deduplicate_distributions_by_unit() -> Iterator[Distribution]:
+def _deduplicate_distributions_by_unit() -> Iterator[KubernetesDistribution]:
     """Yield the distributions, deduplicated by systemd unit names (many share kubelet.service)."""
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 
-def _read_unit_command_lines(distribution: Distribution, root: Path) -> Iterator[KubeletCommandLine]:
+def _read_unit_command_lines(distribution: KubernetesDistribution, root: Path) -> Iterator[KubeletCommandLine]:
     for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
         start = KubeletCommandLine(unit.name, root, root, False)
-        if distribution.launcher is not Launcher.DIRECT:
+        if distribution.launcher is not KubeletLaunchMethod.DIRECT:
             program = distribution.data.rpartition("/")[2]
             if any(program in word.rpartition("/")[2] for word in unit.command):
                 yield from filter(None, [_add_distribution_flags(start, distribution, unit.command, unit.environment)])
@@ -160,10 +162,13 @@ def _read_unit_command_lines(distribution: Distribution, root: Path) -> Iterator
 
 
 def _add_distribution_flags(
-    start: KubeletCommandLine, distribution: Distribution, command: Sequence[str], environment: Mapping[str, str]
+    start: KubeletCommandLine,
+    distribution: KubernetesDistribution,
+    command: Sequence[str],
+    environment: Mapping[str, str],
 ) -> KubeletCommandLine | None:
     try:
-        launch = kubelet_launch_arguments(distribution, start.root, command, environment)
+        launch = resolve_kubelet_arguments(distribution, start.root, command, environment)
     except ConfigError as error:
         return replace(start, gap=str(error), distribution=distribution)
     if launch is None:
@@ -172,7 +177,7 @@ def _add_distribution_flags(
     return replace(start, flags=flags, distribution=distribution, originals=launch.originals)
 
 
-def _detect_distribution(flags: KubeletFlags) -> Distribution | None:
+def _detect_distribution(flags: KubeletFlags) -> KubernetesDistribution | None:
     """Recognize a distribution by the paths in its kubelet's command line."""
     paths = (flags.config, flags.config_dir, flags.root_dir)
     for each in DISTRIBUTIONS:

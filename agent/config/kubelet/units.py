@@ -43,7 +43,7 @@ def find_units(root: Path, pattern: str) -> Iterator[SystemdUnit]:
     yield from filter(None, (read_unit(root, name) for name in sorted(names)))
 
 
-def is_enabled(root: Path, unit: str) -> bool:
+def is_unit_enabled(root: Path, unit: str) -> bool:
     """Return whether the systemd unit is enabled, that is, wanted or required by a target."""
     links = (root / unit_dir for unit_dir in _UNIT_DIRECTORIES)
     wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))

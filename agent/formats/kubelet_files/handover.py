@@ -44,7 +44,7 @@ from agent.model.state import (
     ResizeState,
     State,
 )
-from agent.model.versions import minor_of
+from agent.model.versions import parse_minor_version
 from agent.policy.cpumanager.options import FULL_PCPUS_ONLY, STRICT_RESERVATION
 from agent.policy.go_text import parse_bool
 from agent.policy.memorymanager.static import MachineState
@@ -74,7 +74,7 @@ def forms_for(kubelet_version: str, *, pod_level_managers: bool) -> Forms:
 
     Raises CheckpointError for an invalid version, and for 1.17 and older, which identify containers only by ID.
     """
-    minor = minor_of(kubelet_version)
+    minor = parse_minor_version(kubelet_version)
     if minor is None:
         raise CheckpointError(
             f"{kubelet_version!r} is not a kubelet version", hint="use a version such as 1.36 or v1.36.2"
@@ -126,7 +126,7 @@ def export(state: State, forms: Forms) -> Export:
     )
 
 
-def with_isolated_cpus_shared(state: State) -> State:
+def add_isolated_cpus_to_shared_pool(state: State) -> State:
     """Return the state with the unallocated `isolcpus=` CPUs added to the shared pool.
 
     The kubelet requires these CPUs in its checkpoint. They are identified as the CPUs outside both the shared pool
@@ -266,7 +266,7 @@ def read_files(
     )
     cpu_policy = cpu.content()["policyName"] if cpu is not None else "none"
     memory_policy = memory.content()["policyName"] if memory is not None else "None"
-    notes = [*_collect_file_warnings(readings), *_checkpoint_mismatch_warnings(grants, cpu_policy, memory_policy)]
+    notes = [*_collect_file_warnings(readings), *_find_checkpoint_mismatches(grants, cpu_policy, memory_policy)]
     notes += [
         f"{name}: {newer}, which will be ignored"
         for name, data in files.items()
@@ -323,7 +323,7 @@ def _collect_file_warnings(readings: Mapping[str, Reading]) -> Iterator[str]:
             yield f"{name}: the fields for older kubelets differ from `data`; using `data`"
 
 
-def _checkpoint_mismatch_warnings(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator[str]:
+def _find_checkpoint_mismatches(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator[str]:
     """Yield warnings if the CPU and memory checkpoints appear to be from different times or nodes."""
     if cpu_policy != "static" or memory_policy != "Static":
         return

@@ -6,12 +6,12 @@ import time
 from collections.abc import Iterator, Mapping
 from functools import partial
 
-from agent.kube.access import Access
-from agent.kube.client import Server
+from agent.kube.access import ConnectionSettings
+from agent.kube.client import HTTPClient
 from agent.kube.list_watch import ListLimits, ListWatch, WatchTimeouts
 from agent.kube.objects import uid_of
-from agent.kube.sources.listed_pods import ListedPods, pod_list_items
-from agent.kube.sources.source import Feed
+from agent.kube.sources.listed_pods import PodCache, pod_list_items
+from agent.kube.sources.source import PodSourceRunner
 
 NAME = "apiserver"
 PATH = "/api/v1/pods"
@@ -22,11 +22,11 @@ _BOUNDS = ListLimits(page=250, page_bytes=MAX_PAGE_BYTES, pages=20)  # one page 
 class APIServerSource:
     """A pod source for the pods that the API server has bound to one node."""
 
-    def __init__(self, access: Access, node_name: str, pace: WatchTimeouts | None = None) -> None:
-        server = Server(access)
+    def __init__(self, access: ConnectionSettings, node_name: str, pace: WatchTimeouts | None = None) -> None:
+        server = HTTPClient(access)
         where = f"{access.url.rstrip('/')}{PATH}"
         selection = {"fieldSelector": f"spec.nodeName={node_name}"}
-        self._pods = ListedPods(NAME, node_name)
+        self._pods = PodCache(NAME, node_name)
         items = partial(pod_list_items, where=where)
         objects = ListWatch(
             server,
@@ -40,7 +40,7 @@ class APIServerSource:
             selection,
             pace,
         )
-        self.feed = Feed(NAME, objects.follow, server.abort)
+        self.feed = PodSourceRunner(NAME, objects.list_and_watch, server.abort)
 
     def _replace_pods(self, objects: Iterator[object]) -> None:
         self._pods.replace(list(objects))
@@ -48,7 +48,7 @@ class APIServerSource:
 
     def _apply_watch_event(self, kind: str, obj: Mapping[str, object]) -> None:
         if kind == "DELETED":
-            self._pods.drop(uid_of(obj))
+            self._pods.mark_deleted(uid_of(obj))
         else:
             self._pods.put(obj)
         self._publish()
@@ -57,4 +57,4 @@ class APIServerSource:
         self.feed.record_contact()
 
     def _publish(self) -> None:
-        self.feed.publish(self._pods.view(time.monotonic()))
+        self.feed.publish(self._pods.build_source_view(time.monotonic()))

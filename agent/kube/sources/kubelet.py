@@ -9,11 +9,11 @@ from __future__ import annotations
 import hashlib
 import time
 
-from agent.kube.access import Access, AccessError
-from agent.kube.client import Server
+from agent.kube.access import AccessError, ConnectionSettings
+from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json
-from agent.kube.sources.listed_pods import ListedPods, pod_list_items
-from agent.kube.sources.source import Feed
+from agent.kube.sources.listed_pods import PodCache, pod_list_items
+from agent.kube.sources.source import PodSourceRunner
 
 NAME = "kubelet"
 MAX_BYTES = 64 << 20  # 500 pods have about 5 MiB
@@ -25,14 +25,14 @@ class KubeletSource:
     period_seconds: the delay between the end of one request and the start of the next.
     """
 
-    def __init__(self, access: Access, period_seconds: float = 5.0) -> None:
-        self._server = Server(access)
+    def __init__(self, access: ConnectionSettings, period_seconds: float = 5.0) -> None:
+        self._server = HTTPClient(access)
         self._where = f"{access.url.rstrip('/')}/pods"
         self._period = period_seconds
-        self._pods = ListedPods(NAME)
+        self._pods = PodCache(NAME)
         self._seen = b""
         self._node = ""  # the node that the listed pods are bound to
-        self.feed = Feed(NAME, self._poll, self._server.abort, local=True)
+        self.feed = PodSourceRunner(NAME, self._poll, self._server.abort, local=True)
 
     def _poll(self) -> float:
         body = self._server.get("/pods", limit=MAX_BYTES)
@@ -44,7 +44,7 @@ class KubeletSource:
         self._check_node_name_unchanged(items)
         self._pods.replace(items)
         self._seen = digest
-        self.feed.publish(self._pods.view(time.monotonic()))
+        self.feed.publish(self._pods.build_source_view(time.monotonic()))
         return self._period
 
     def _check_node_name_unchanged(self, items: list[object]) -> None:

@@ -75,7 +75,7 @@ def _sort_key(key: str, found: NodePod) -> tuple[str, str, str]:
 
 
 @dataclass(slots=True)
-class ListedPods:
+class PodCache:
     """The pods that one pod source currently lists, by UID."""
 
     source: str  # the source's name, stored in the pod records
@@ -98,14 +98,14 @@ class ListedPods:
         """Return whether a pod with this UID is listed."""
         return uid in self._entries
 
-    def unreadable(self, error: AgentError) -> None:
+    def record_decode_error(self, error: AgentError) -> None:
         """Record that a message from the source could not be decoded.
 
         No pod is changed. The error is reported until the next `replace`.
         """
         self._store_or_remove_entry("", _PodEntry(problem=f"{error}; known pods keep their last valid version"))
 
-    def drop(self, uid: str) -> None:
+    def mark_deleted(self, uid: str) -> None:
         """Remove a pod and record that it was explicitly deleted, not merely missing from a list."""
         self._store_or_remove_entry(uid, None)
         self._deleted = (*self._deleted[1 - MAX_DELETED :], uid)
@@ -130,9 +130,9 @@ class ListedPods:
                 self._store_or_remove_entry(uid, _decode_pod_entry(obj, self._entries.get(uid), self.node))
                 self._digests[uid] = digest
         for error in unreadable:
-            self.unreadable(error)
+            self.record_decode_error(error)
 
-    def view(self, heard: float) -> SourceView:
+    def build_source_view(self, heard: float) -> SourceView:
         """Return the current view, with pods in creation order, the order in which a restarted kubelet admits them."""
         instances, running = self._index.containers_and_running_pods()
         return SourceView(

@@ -29,7 +29,7 @@ _READ_AGAIN: _Signature = (-1, -1, -1, -1)
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class ManifestListing:
     """The pods and problems found in the manifest directory."""
 
     pods: tuple[DesiredPod, ...] = ()
@@ -56,13 +56,13 @@ class ManifestDirectory:
     gates: FeatureGates = field(default_factory=FeatureGates)  # for defaulting
     on_device: bool = False  # whether it was last seen on a local block device, not on a network file system
     _files: dict[str, _CachedManifestFile] = field(default_factory=dict)
-    _last: Listing = field(default_factory=Listing)
+    _last: ManifestListing = field(default_factory=ManifestListing)
     _skipped: tuple[str, ...] = ()
     _ignored: tuple[str, ...] = ()  # files that contain pods but are ignored because of their names
     # for other files: whether each contains a pod
     _others: dict[str, tuple[_Signature, bool]] = field(default_factory=dict)
 
-    def list(self) -> Listing:
+    def list_pods(self) -> ManifestListing:
         """Return the directory's pods in file name order. A bad file is reported as a problem and never raises."""
         passed_over, ignored = self._skipped, self._ignored
         try:
@@ -72,7 +72,7 @@ class ManifestDirectory:
             problem = (
                 f"{_display_path(self.path)}: {error.strerror}{make}; pods from this directory keep their allocations"
             )
-            return Listing(self._last.pods, (problem,), readable=False)
+            return ManifestListing(self._last.pods, (problem,), readable=False)
         changed = found.keys() != self._files.keys() or any(
             self._files[name].signature != signature for name, signature in found.items()
         )
@@ -82,7 +82,7 @@ class ManifestDirectory:
         self._files = {name: self._read(name, signature) for name, signature in found.items()}
         files = self._files.values()
         problems = [text for file in files for text in file.problems]
-        self._last = Listing(
+        self._last = ManifestListing(
             tuple(pod for file in files for pod in file.pods),
             (*problems, *self._skipped, *self._duplicate_pod_errors()),
             (*self._ignored_field_warnings(), *self._ignored),

@@ -32,8 +32,8 @@ from agent.formats.pod_messages import PodMessageError, decode_pod_message
 from agent.formats.pods import JSONObject, describe
 from agent.kube.access import AccessError
 from agent.kube.objects import uid_of
-from agent.kube.sources.listed_pods import MAX_PODS, ListedPods
-from agent.kube.sources.source import Feed
+from agent.kube.sources.listed_pods import MAX_PODS, PodCache
+from agent.kube.sources.source import PodSourceRunner
 from agent.policy.pods.requests import RESIZE_PENDING
 from agent.proto import pods_v1alpha1_pb2 as v1alpha1
 from agent.proto.pods_v1alpha1_pb2_grpc import PodsStub
@@ -105,7 +105,7 @@ def _convert_rpc_error(path: Path, error: grpc.RpcError) -> PodsError:
     return PodsError(f"{path}: {code.name}: {(error.details() or '')[:300]}", hint=_HINTS.get(code))
 
 
-def probe(path: Path, timeout_seconds: float) -> int:
+def probe_pods_api(path: Path, timeout_seconds: float) -> int:
     """Call ListPods once, for `pinfold doctor`, and return the number of pods. Raises PodsError."""
     _check_socket(path)
     with grpc.insecure_channel(f"unix:{quote(str(path))}", options=_channel_options(_MAX_LIST_BYTES)) as channel:
@@ -125,7 +125,7 @@ class EventLoop(Protocol):
     def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine on the loop and wait for its result."""
 
-    def call(self, function: Callable[[], object]) -> None:
+    def call_soon(self, function: Callable[[], object]) -> None:
         """Schedule `function` on the loop without waiting for it."""
 
 
@@ -168,7 +168,7 @@ class _PodsStream:
         """Cancel the stream, which unblocks `next_event`. Thread-safe and idempotent."""
         call = self._call
         if call is not None:
-            self._loop.call(call.cancel)
+            self._loop.call_soon(call.cancel)
 
     def _run_on_loop(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         try:
@@ -192,25 +192,25 @@ class _PodsStream:
 
 
 @dataclass(frozen=True, slots=True)
-class PodsAccess:
+class PodsAPISettings:
     """The connection settings for the kubelet's Pods API."""
 
     path: Path  # the socket path
     timeout_seconds: float = 10.0  # timeout of the initial pod list and of each GetPod call
 
 
-class PodsSource:
+class PodsAPISource:
     """A pod source that watches the kubelet's Pods API.
 
     loop: the event loop that runs the stream.
     """
 
-    def __init__(self, access: PodsAccess, loop: EventLoop) -> None:
+    def __init__(self, access: PodsAPISettings, loop: EventLoop) -> None:
         self._access = access
         self._loop = loop
-        self._pods = ListedPods(_NAME)
+        self._pods = PodCache(_NAME)
         self._stream: _PodsStream | None = None
-        self.feed = Feed(_NAME, self._watch_pods, self._cancel_stream, local=True)
+        self.feed = PodSourceRunner(_NAME, self._watch_pods, self._cancel_stream, local=True)
 
     def _cancel_stream(self) -> None:
         stream = self._stream
@@ -225,7 +225,7 @@ class PodsSource:
             self._stream = stream
             try:
                 self._read_initial_list(stream)
-                with self.feed.watching():
+                with self.feed.track_open_watch():
                     while (event := stream.next_event()) is not None:
                         self._apply_event(event, stream)
             except grpc.RpcError as error:
@@ -272,12 +272,12 @@ class PodsSource:
         try:
             obj = self._decode_pod(event)
         except PodMessageError as error:
-            self._pods.unreadable(error)
+            self._pods.record_decode_error(error)
             self._publish()
             return
         uid = uid_of(obj)
         if event.type == v1alpha1.DELETED:
-            self._pods.drop(uid)
+            self._pods.mark_deleted(uid)
         elif (event.type == v1alpha1.ADDED or uid in self._pods) and not _is_resize_pending(obj):
             self._pods.put(obj)
         else:  # MODIFIED may also arrive before ADDED or after DELETED
@@ -299,13 +299,13 @@ class PodsSource:
             response = stream.fetch_pod(uid, self._access.timeout_seconds)
             self._pods.put(decode_pod_message(response.pod))
         except PodMessageError as error:
-            self._pods.unreadable(error)
+            self._pods.record_decode_error(error)
         except grpc.RpcError as error:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
 
     def _publish(self) -> None:
-        self.feed.publish(self._pods.view(time.monotonic()))
+        self.feed.publish(self._pods.build_source_view(time.monotonic()))
 
 
 def _is_resize_pending(obj: JSONObject) -> bool:

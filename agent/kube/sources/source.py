@@ -40,7 +40,7 @@ class SourceView:
         return not self.synced or bool(self.fault)
 
 
-class Feed:
+class PodSourceRunner:
     """Runs a pod source's `work` repeatedly in a thread, and stores the view that it publishes.
 
     An AgentError from `work` means that the source is unreachable. Any other exception is logged as a bug.
@@ -82,7 +82,7 @@ class Feed:
         self.publish(replace(self._view, fault="", heard=time.monotonic()))
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
+    def track_open_watch(self) -> Iterator[None]:
         """Return a context manager that marks the source as up to date while a watch is open.
 
         An open watch proves that the server is reachable.
@@ -104,7 +104,7 @@ class Feed:
 
         A kubelet source also skips its retry backoff, which can grow long while the node boots.
         """
-        self._follower.refresh()
+        self._follower.run_now()
 
     def stop(self) -> None:
         """Stop the worker thread."""

@@ -84,11 +84,11 @@ class Enforcer(Protocol):
     def memory_usage(self, keys: Iterable[CgroupKey]) -> Mapping[CgroupKey, int]:
         """Return the memory usage of these cgroups in bytes, omitting those that were removed or do not report it."""
 
-    def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
+    def mark_converged(self, settings: Mapping[CgroupKey, Settings]) -> None:
         """Mark these cgroups as converged, so that any later change counts as drift."""
 
 
-class ObserveOnly:
+class NoOpEnforcer:
     """The enforcement backend `none`, which neither reads nor writes cgroups."""
 
     name = "none"
@@ -105,7 +105,7 @@ class ObserveOnly:
     def memory_usage(self, keys: Iterable[CgroupKey]) -> Mapping[CgroupKey, int]:
         return {}
 
-    def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
+    def mark_converged(self, settings: Mapping[CgroupKey, Settings]) -> None:
         return
 
 
@@ -222,7 +222,7 @@ class CgroupEnforcer:
                 used[key] = usage
         return used
 
-    def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
+    def mark_converged(self, settings: Mapping[CgroupKey, Settings]) -> None:
         self._written.update(settings)
         if self._on_settled is not None:
             self._on_settled({self._groups[key]: each for key, each in settings.items() if key in self._groups})

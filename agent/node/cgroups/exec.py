@@ -49,7 +49,9 @@ class ExecUnits:
         self._bus = bus
         self.writer = writer
 
-    def prepare(self, group: PurePosixPath, pod: Settings, container: Settings, process: Process | None) -> None:
+    def ensure_slice_and_scope(
+        self, group: PurePosixPath, pod: Settings, container: Settings, process: Process | None
+    ) -> None:
         """Ensure that the scope `group` and its slice exist and have these settings.
 
         process: the process with which to start the scope, if it is not running yet.
@@ -89,7 +91,7 @@ class ExecUnits:
 
     def _list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         try:
-            return self._hierarchy.processes(group)
+            return self._hierarchy.list_pids(group)
         except CgroupGoneError:
             return ()
 
@@ -114,16 +116,16 @@ class ExecCgroups:
         # LRU cache would retain terminated pods.
         self._known: Mapping[CgroupKey, PurePosixPath] = {}
 
-    def open(self) -> None:
+    def ensure_parent_cgroup(self) -> None:
         """Create the parent cgroup, or refresh the cpuset that it inherits. Called at startup and after CPU hotplug.
 
         Raises CgroupError.
         """
         if self._units is None or self._hierarchy.exists(self._parent):
             self._hierarchy.create(self._parent)
-            self._hierarchy.inherit(self._parent)
+            self._hierarchy.inherit_parent_cpuset(self._parent)
 
-    def set_weight(self, allocatable_millis: int) -> None:
+    def set_parent_cpu_weight(self, allocatable_millis: int) -> None:
         """Set the parent's CPU weight to match the node's allocatable CPUs. Raises CgroupError."""
         wanted = Settings(shares=cpu_shares_for_pods_parent_cgroup(allocatable_millis, self._hierarchy.version))
         for parent in (self._parent, self._slice):
@@ -132,11 +134,11 @@ class ExecCgroups:
                 if shares_differ(writer.observe(parent, wanted), wanted.shares):
                     writer.write(parent, wanted)
 
-    def parent_cpuset_error(self, cpus: CPUSet) -> CgroupError | None:
+    def check_parent_cpuset(self, cpus: CPUSet) -> CgroupError | None:
         """Return an error if the parent cgroup lacks some of these CPUs; None if it has them all or does not exist."""
         parent = self._parent if self._units is None or self._slice is None else self._slice
         try:
-            has, _ = self._hierarchy.bounds(parent)
+            has, _ = self._hierarchy.read_effective_cpuset(parent)
         except CgroupGoneError:
             return None
         if cpus <= has or cpus <= has | self._hierarchy.partition_cpus():
@@ -144,7 +146,7 @@ class ExecCgroups:
         what = f"this cgroup limits its containers to CPUs {has}, which excludes {cpus - has}"
         return OutsideParentError(self._hierarchy.directories(parent)[0], what)
 
-    def prepare(
+    def create_container_cgroup(
         self, key: ContainerCgroup, pod: Settings, container: Settings, process: Process | None = None
     ) -> tuple[Path, ...]:
         """Create a container's cgroup with its settings, and return the cgroup directories that a process must join.
@@ -155,9 +157,9 @@ class ExecCgroups:
 
         Raises CgroupError, CgroupNameError or TaskError.
         """
-        group = self.group(key)
+        group = self.container_cgroup_path(key)
         if self._units is not None and self._is_systemd_unit(group):
-            self._units.prepare(group, pod, container, process)
+            self._units.ensure_slice_and_scope(group, pod, container, process)
             return self._hierarchy.directories(group)
         self._hierarchy.create(group.parent)
         if pod:
@@ -167,30 +169,30 @@ class ExecCgroups:
             self._hierarchy.write(group, container)
         return self._hierarchy.directories(group)
 
-    def label(self, uid: str, text: str) -> None:
+    def write_pod_label(self, uid: str, text: str) -> None:
         """Label the pod's cgroup, so that the pod can be identified if the state is lost."""
         write_label(self._hierarchy.directories(self._pod_cgroup_path(uid)), text)
 
-    def labelled(self, uid: str) -> str:
+    def read_pod_label(self, uid: str) -> str:
         """Return the label of the pod's cgroup; "" if it has none."""
         return read_label(self._hierarchy.directories(self._pod_cgroup_path(uid)))
 
-    def group(self, key: ContainerCgroup) -> PurePosixPath:
+    def container_cgroup_path(self, key: ContainerCgroup) -> PurePosixPath:
         """Return the container's cgroup. Raises CgroupNameError if its UID or name is not a valid path component."""
         if self._slice is not None and self._is_systemd_unit(self._pod_cgroup_path(key.pod)):
             return container_scope(self._slice, key.pod, key.container)
         return self._cgroupfs_path(key)
 
-    def processes(self, key: ContainerCgroup) -> tuple[int, ...]:
+    def list_pids(self, key: ContainerCgroup) -> tuple[int, ...]:
         """Return the container's PIDs in ascending order; empty if it has no cgroup."""
         try:
-            return self._hierarchy.processes(self.group(key))
+            return self._hierarchy.list_pids(self.container_cgroup_path(key))
         except CgroupGoneError:
             return ()
 
-    def alive(self, key: ContainerCgroup) -> bool:
+    def has_processes(self, key: ContainerCgroup) -> bool:
         """Return whether the container has any processes."""
-        return bool(self.processes(key))
+        return bool(self.list_pids(key))
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         """Return all pod and container cgroups, including those of pods that are missing from the state.
@@ -209,22 +211,22 @@ class ExecCgroups:
         self._known = plain
         return found | plain
 
-    def running(self, uid: str) -> tuple[str, ...]:
+    def list_running_containers(self, uid: str) -> tuple[str, ...]:
         """Return the names of the pod's containers that have processes."""
         keys = (
             key
             for key in self._find_container_cgroups(uid, self._pod_cgroup_path(uid))
             if isinstance(key, ContainerCgroup)
         )
-        return tuple(key.container for key in keys if self.processes(key))
+        return tuple(key.container for key in keys if self.list_pids(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:
         """Remove a cgroup and its children if they have no tasks. Return whether the cgroup is gone."""
-        group = self.group(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup_path(key.pod)
+        group = self.container_cgroup_path(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup_path(key.pod)
         try:
             if self._units is None or not self._is_systemd_unit(group):
                 self._hierarchy.remove(group)
-            elif self._hierarchy.processes(group):
+            elif self._hierarchy.list_pids(group):
                 return False
             elif isinstance(key, PodCgroup):
                 self._units.stop_slice(group)

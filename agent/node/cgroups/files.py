@@ -39,7 +39,7 @@ class CgroupFiles(Protocol):
         """Return the sorted names of the direct child cgroups."""
 
 
-class KernelFiles:
+class KernelCgroupFiles:
     """Cgroup file operations that make the real system calls."""
 
     def read(self, path: str) -> str:
@@ -74,7 +74,7 @@ class KernelFiles:
             return sorted([entry.name for entry in entries if entry.is_dir(follow_symlinks=False)])
 
 
-class BoundedFiles:
+class TimeLimitedCgroupFiles:
     """Cgroup file operations with a timeout on writes.
 
     A write can block while the kernel migrates or reclaims memory, or waits for another program's write. On timeout,
@@ -92,13 +92,13 @@ class BoundedFiles:
         self.read = files.read
         self.children = files.children
 
-    def is_migrating(self) -> bool:
+    def is_migrating_memory(self) -> bool:
         """Return whether a `cpuset.mems` write is in progress, during which the kernel may be migrating pages."""
-        return any(name.endswith(_MEMS) for name in self._calls.names())
+        return any(name.endswith(_MEMS) for name in self._calls.running_call_names())
 
     def write(self, path: str, text: str) -> None:
-        call = self._calls.begin(path, partial(self._files.write, path, text))
-        if path.endswith(_MEMS) or (path.endswith(_CPUS) and self.is_migrating()):
+        call = self._calls.start_call(path, partial(self._files.write, path, text))
+        if path.endswith(_MEMS) or (path.endswith(_CPUS) and self.is_migrating_memory()):
             self._calls.wait_for_effect(call, partial(self._is_value_effective, path, text))
         else:
             self._calls.wait(call)
@@ -128,7 +128,7 @@ def parse_cpuset_cached(text: str) -> CPUSet:
 MAX_DEPTH = 32  # limits the walk of the nested cgroups that a workload can create
 
 
-def directory(mount: str, group: PurePosixPath) -> str:
+def cgroup_directory(mount: str, group: PurePosixPath) -> str:
     """Return the cgroup's directory under the mount point.
 
     Raises CgroupNameError if the path is absolute or contains "..", since it would escape the mount point.

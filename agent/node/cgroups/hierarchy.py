@@ -11,8 +11,8 @@ from pathlib import Path, PurePosixPath
 from typing import Protocol
 
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.errors import Action, NoControllerError, explain
-from agent.node.cgroups.files import CgroupFiles, KernelFiles
+from agent.node.cgroups.errors import CgroupAction, NoControllerError, translate_os_error
+from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
 from agent.node.cgroups.v1 import CgroupV1
 from agent.node.cgroups.v2 import CgroupV2
 from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
@@ -45,7 +45,7 @@ class Hierarchy(Protocol):
     def memory_usage(self, group: PurePosixPath) -> int | None:
         """Return the cgroup's memory usage in bytes, including page cache; None without the memory controller."""
 
-    def bounds(self, group: PurePosixPath) -> tuple[CPUSet, int]:
+    def read_effective_cpuset(self, group: PurePosixPath) -> tuple[CPUSet, int]:
         """Return the cgroup's effective CPUs and memory nodes (as a mask)."""
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
@@ -57,10 +57,10 @@ class Hierarchy(Protocol):
     def create(self, group: PurePosixPath) -> None:
         """Create the cgroup and any missing ancestors, each with the CPUs and memory nodes of its parent."""
 
-    def inherit(self, group: PurePosixPath) -> None:
+    def inherit_parent_cpuset(self, group: PurePosixPath) -> None:
         """Reset the cgroup's CPUs and memory nodes to those of its parent, for example after hotplug."""
 
-    def processes(self, group: PurePosixPath) -> tuple[int, ...]:
+    def list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         """Return the PIDs in the cgroup and its descendants, in ascending order."""
 
     def has_own_tasks(self, group: PurePosixPath) -> bool:
@@ -81,7 +81,7 @@ _V1_PROBE_FILES = {
 }
 
 
-def detect(
+def detect_hierarchy(
     root: Path, files: CgroupFiles | None = None, *, controllers: frozenset[str] = frozenset(_V1_PROBE_FILES)
 ) -> Hierarchy:
     """Return the hierarchy under `root` (normally /sys/fs/cgroup) that has the cpuset controller.
@@ -90,7 +90,7 @@ def detect(
 
     Raises NoControllerError if no hierarchy has the cpuset controller.
     """
-    files = files or KernelFiles()
+    files = files or KernelCgroupFiles()
     for unified in (root, root / "unified"):
         available = _read_v2_controllers(unified, files)
         if "cpuset" in available:
@@ -113,7 +113,7 @@ def _find_v1_mounts(root: Path, files: CgroupFiles) -> Mapping[str, Path]:
     try:
         names = files.children(str(root))
     except OSError as error:
-        raise explain(0, Action.READ, root, error) from error
+        raise translate_os_error(0, CgroupAction.READ, root, error) from error
     mounts: dict[str, Path] = {}
     for name in names:
         for controller in name.split(","):

@@ -23,11 +23,11 @@ from agent.policy.cgroups.names import (
     CgroupNameError,
     ContainerCgroup,
     Driver,
-    Kubepods,
+    KubepodsCgroup,
     ParsedCgroup,
     PodCgroup,
     QOSCgroup,
-    is_kubepods,
+    is_kubepods_name,
     parse_cgroup,
 )
 
@@ -36,24 +36,26 @@ _SEARCH_DEPTH = 6
 
 
 def locate_kubepods(
-    hierarchy: Hierarchy, cgroup_root: str = "/", uids: Collection[str] = (), last: Kubepods | None = None
-) -> Kubepods | None:
+    hierarchy: Hierarchy, cgroup_root: str = "/", uids: Collection[str] = (), last: KubepodsCgroup | None = None
+) -> KubepodsCgroup | None:
     """Return the kubelet's top-level (kubepods) cgroup; None if the kubelet has not created it.
 
     cgroup_root: the kubelet's `cgroupRoot`. With "/", the hierarchy is searched if no pod is found at the default path.
     uids: sample pod UIDs, used to rule out the cgroups of other kubelets or of a previous cgroup driver.
     last: the previous result, which is tried first to avoid a search.
     """
-    candidates = (last, *(Kubepods.below(driver, cgroup_root) for driver in Driver))
+    candidates = (last, *(KubepodsCgroup.from_cgroup_root(driver, cgroup_root) for driver in Driver))
     expected = [top for top in dict.fromkeys(candidates) if top is not None and hierarchy.exists(top.path)]
-    searched = (Kubepods(group) for group in cgroups_outside_kubepods(hierarchy) if is_kubepods(group.name))
+    searched = (
+        KubepodsCgroup(group) for group in walk_cgroups_outside_kubepods(hierarchy) if is_kubepods_name(group.name)
+    )
     for top in chain(expected, searched if uids and not cgroup_root.strip("/") else ()):
         if any(_find_pod_cgroup(hierarchy, top, uid) for uid in uids):
             return top
     return max(expected, key=lambda top: len(_list_child_names(hierarchy, top.path)), default=None)
 
 
-def cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
+def walk_cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
     """Yield the cgroups in the top levels of the hierarchy, breadth first, without descending into kubepods."""
     level = [PurePosixPath()]
     for _ in range(_SEARCH_DEPTH):
@@ -62,7 +64,7 @@ def cgroups_outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
             with contextlib.suppress(CgroupError):  # removed, or owned by another user
                 level += [parent / name for name in hierarchy.children(parent)]
         yield from level
-        level = [group for group in level if not is_kubepods(group.name)]
+        level = [group for group in level if not is_kubepods_name(group.name)]
 
 
 _Children = tuple[tuple[PurePosixPath, ParsedCgroup], ...]
@@ -76,7 +78,7 @@ class KubepodsScan:
     """
 
     def __init__(
-        self, hierarchy: Hierarchy, top: Kubepods, before: KubepodsScan | None = None, *, complete: bool = False
+        self, hierarchy: Hierarchy, top: KubepodsCgroup, before: KubepodsScan | None = None, *, complete: bool = False
     ) -> None:
         self._complete = complete
         self._found_before = before._found if before is not None else {}
@@ -86,7 +88,7 @@ class KubepodsScan:
         self._earlier = before._listed if before is not None else {}
         self._listed: dict[PurePosixPath, tuple[list[str], _Children]] = {}
 
-    def all(self, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
+    def find_all_cgroups(self, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
         """Return every QoS and pod cgroup, and the container cgroups whose ID is in `ids` (ID -> container).
 
         Both instances of a restarting container are returned, each with its ID as `instance`. Unknown IDs are skipped: the
@@ -97,7 +99,7 @@ class KubepodsScan:
         for instance, key in ids.items():
             by_pod.setdefault(key.pod, set()).add(instance)
         for qos in _CLASSES:
-            parent = self._top.qos(qos)
+            parent = self._top.qos_cgroup_path(qos)
             if qos is not QOSClass.GUARANTEED and self._hierarchy.exists(parent):
                 found[QOSCgroup(qos)] = parent
             for group, parsed in self._list_child_cgroups(parent):
@@ -106,7 +108,7 @@ class KubepodsScan:
                     found.update(self._cached_container_cgroups(group, by_pod.get(parsed.uid, set()), ids))
         return found
 
-    def pod(self, uid: str, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
+    def find_pod_cgroups(self, uid: str, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
         """Return the pod and container cgroups of one pod, without reading those of other pods."""
         group = _find_pod_cgroup(self._hierarchy, self._top, uid)
         return {} if group is None else {PodCgroup(uid): group, **dict(self._find_container_cgroups(group, ids))}
@@ -150,27 +152,27 @@ class KubepodsScan:
         return listed[1]
 
 
-def find_kubepods(
-    hierarchy: Hierarchy, top: Kubepods, ids: Mapping[str, ContainerCgroup]
+def scan_kubepods_cgroups(
+    hierarchy: Hierarchy, top: KubepodsCgroup, ids: Mapping[str, ContainerCgroup]
 ) -> Mapping[CgroupKey, PurePosixPath]:
     """Scan the kubelet's cgroups once, and return the QoS, pod and known container cgroups."""
-    return KubepodsScan(hierarchy, top).all(ids)
+    return KubepodsScan(hierarchy, top).find_all_cgroups(ids)
 
 
-def pod_processes(
-    hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", last: Kubepods | None = None
+def list_pod_pids(
+    hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", last: KubepodsCgroup | None = None
 ) -> tuple[int, ...]:
     """Return the PIDs of a kubelet-managed pod, including the pause container's. Raises CgroupError."""
     top = locate_kubepods(hierarchy, cgroup_root, (uid,), last)
     if top is not None and (group := _find_pod_cgroup(hierarchy, top, uid)) is not None:
         with contextlib.suppress(CgroupGoneError):
-            return hierarchy.processes(group)
+            return hierarchy.list_pids(group)
     return ()
 
 
-def _find_pod_cgroup(hierarchy: Hierarchy, top: Kubepods, uid: str) -> PurePosixPath | None:
+def _find_pod_cgroup(hierarchy: Hierarchy, top: KubepodsCgroup, uid: str) -> PurePosixPath | None:
     with contextlib.suppress(CgroupNameError):  # no kubelet creates a cgroup for such a UID
-        return next((group for qos in _CLASSES if hierarchy.exists(group := top.pod(qos, uid))), None)
+        return next((group for qos in _CLASSES if hierarchy.exists(group := top.pod_cgroup_path(qos, uid))), None)
     return None
 
 
@@ -237,7 +239,7 @@ class KubeletCgroups:
         ] = {}  # unknown container ID -> time of the first successful query for it
         self.listed: Instances = {}
         self.pods: Collection[str] = ()  # the UIDs of the kubelet's pods, set by the loop
-        self.top: Kubepods | None = None  # the kubepods cgroup from the last scan
+        self.top: KubepodsCgroup | None = None  # the kubepods cgroup from the last scan
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         """Return the QoS, pod and known container cgroups. Raises CgroupError if the hierarchy cannot be read."""
@@ -247,9 +249,9 @@ class KubeletCgroups:
         if top is None:
             return {}
         if self._only is not None:
-            return KubepodsScan(self._hierarchy, top).pod(self._only, self._known_containers_by_id())
+            return KubepodsScan(self._hierarchy, top).find_pod_cgroups(self._only, self._known_containers_by_id())
         scan = self._scan = KubepodsScan(self._hierarchy, top, self._scan, complete=self._query_runtime is not None)
-        found = scan.all(self._known_containers_by_id())
+        found = scan.find_all_cgroups(self._known_containers_by_id())
         if self._query_runtime is None or not self._should_query_runtime(scan):
             return found
         try:
@@ -258,10 +260,10 @@ class KubeletCgroups:
             # a runtime keeps its containers across a restart, so its last response stays valid
             self._unknown_since = {}
             return found
-        return scan.all(self._known_containers_by_id())
+        return scan.find_all_cgroups(self._known_containers_by_id())
 
     @contextmanager
-    def only(self, uid: str) -> Iterator[None]:
+    def restrict_to_pod(self, uid: str) -> Iterator[None]:
         """Restrict `find` to one pod within the `with` block.
 
         `find` then does not query the container runtime, which is blocked waiting for the agent.

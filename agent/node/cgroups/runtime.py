@@ -74,7 +74,7 @@ class CRIClient:
         response = self._call(self._stub.Version, cri.VersionRequest(version="v1"))
         return f"{response.runtime_name} {response.runtime_version}"
 
-    def instances(self) -> Mapping[str, ContainerCgroup]:
+    def list_containers(self) -> Mapping[str, ContainerCgroup]:
         """Return the created and running containers by ID, identified by the kubelet's labels.
 
         Sandboxes are listed after the containers, so that a sandbox created between the two calls is not missed.
@@ -91,7 +91,7 @@ class CRIClient:
                 found[each.id] = ContainerCgroup(uid, name)
         return found
 
-    def stored_cpus(self, container_id: str) -> CPUSet:
+    def get_container_cpuset(self, container_id: str) -> CPUSet:
         """Return the cpuset that the runtime has stored for the container; empty if none. Raises the same errors as `update`."""
         response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
         return CPUSet.parse(response.status.resources.linux.cpuset_cpus)
@@ -193,7 +193,7 @@ class RuntimeWriter:
                 failures.append(error)
         if failures:
             # for an exited container, CRI-O returns UNKNOWN and containerd "cannot update a stopped container"
-            if not self._hierarchy.exists(group) or not self._hierarchy.processes(group):
+            if not self._hierarchy.exists(group) or not self._hierarchy.list_pids(group):
                 raise CgroupGoneError(str(group), f"the container has exited: {failures[0]}")
             raise failures[0]
 
@@ -210,7 +210,7 @@ class RuntimeWriter:
 
     def _verify_applied(self, group: PurePosixPath, settings: Settings) -> None:
         seen = self._hierarchy.observe(group)
-        if settings.cpus is not None and not seen.has_cpus(settings.cpus):
+        if settings.cpus is not None and not seen.matches_cpuset(settings.cpus):
             found = f"{seen.effective} (configured: {str(seen.cpus)!r})"
             if seen.effective and seen.effective <= self._hierarchy.partition_cpus():
                 raise PartitionError(str(group), f"the cgroup is in a cpuset partition, so its tasks keep CPUs {found}")
@@ -225,7 +225,7 @@ class RuntimeWriter:
             )
 
 
-class StoredCpusets:
+class RuntimeCpusetSyncer:
     """Keeps the cpusets stored in the container runtime up to date, for backend `cgroup` on cgroup v1.
 
     The runtime stores any cpuset that the kubelet's static policy or backend `cri` has set through the CRI, and
@@ -237,7 +237,7 @@ class StoredCpusets:
         self._client = client
         self._stored: dict[str, CPUSet] = {}
 
-    def hold(self, settings: Mapping[PurePosixPath, Settings]) -> None:
+    def update_stale_cpusets(self, settings: Mapping[PurePosixPath, Settings]) -> None:
         """Update stale cpusets in the runtime. A stored cpuset is stale if it is not a subset of the cgroup's CPUs.
 
         A failed update is retried on the next call.
@@ -251,18 +251,18 @@ class StoredCpusets:
                 stored[parsed.container_id] = self._sync_stored_cpus(parsed.container_id, each.cpus)
         self._stored = stored
 
-    def replace(self, container_id: str, cpus: CPUSet) -> None:
+    def replace_stored_cpuset(self, container_id: str, cpus: CPUSet) -> None:
         """Set the cpuset that the runtime stores for a container to `cpus`. Do nothing if no cpuset is stored.
 
         Raises CgroupError.
         """
-        if self._client.stored_cpus(container_id) not in (CPUSet(), cpus):
+        if self._client.get_container_cpuset(container_id) not in (CPUSet(), cpus):
             self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))
 
     def _sync_stored_cpus(self, container_id: str, cpus: CPUSet) -> CPUSet:
         known = self._stored.get(container_id)
         if known is None:
-            known = self._client.stored_cpus(container_id)
+            known = self._client.get_container_cpuset(container_id)
         if known <= cpus:
             return known
         self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))

@@ -24,7 +24,7 @@ from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Observed
 from agent.policy.cgroups.systemd_units import Property, cleared_cpuset_properties, properties_of
-from agent.policy.cgroups.tasks import TaskLocation, Tasks
+from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation
 from agent.policy.cgroups.verification import describe_service_outside_slice, describe_unit_restrictions
 from agent.policy.pods.host_workloads import (
     CONTAINER,
@@ -60,29 +60,29 @@ class WorkloadSlices:
         self._started: dict[str, tuple[Property, ...]] = {}
 
     @property
-    def can_start(self) -> bool:
+    def can_create_slices(self) -> bool:
         """Whether new slices can be created."""
         return self._bus is not None
 
-    def retry_now(self) -> None:
+    def reset_backoff(self) -> None:
         """Cancel the backoff after a systemd timeout, which can occur during a daemon-reload."""
         if self._bus is not None:
-            self._bus.retry_now()
+            self._bus.reset_backoff()
 
-    def group(self, uid: str) -> PurePosixPath:
+    def slice_path(self, uid: str) -> PurePosixPath:
         """Return a pod's slice."""
         return workload_slice(self._root, uid)
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         """Return the slices that have a cgroup, including those of pods that are missing from the state."""
         return {
-            ContainerCgroup(uid, CONTAINER): self.group(uid)
+            ContainerCgroup(uid, CONTAINER): self.slice_path(uid)
             for uid in self._pod_uids_of_slices(self._list_child_cgroups(self._root))
         }
 
     def is_running(self, uid: str) -> bool:
         """Return whether the pod has a slice with processes. Raises CgroupError."""
-        return is_host_workload(uid) and bool(self._list_pids(self.group(uid)))
+        return is_host_workload(uid) and bool(self._list_pids(self.slice_path(uid)))
 
     def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
         """Start the missing slices of these pods with their settings, and return the failures.
@@ -92,7 +92,7 @@ class WorkloadSlices:
         faults: dict[CgroupKey, CgroupError] = {}
         known, self._started = self._started, {}
         for uid in filter(is_host_workload, uids):
-            key, group = ContainerCgroup(uid, CONTAINER), self.group(uid)
+            key, group = ContainerCgroup(uid, CONTAINER), self.slice_path(uid)
             settings = intents.of(key).settings
             # A cpuset from an earlier policy would otherwise persist forever.
             unset = cleared_cpuset_properties(settings, keep_cpus=bool(intents.exclusive))
@@ -108,7 +108,7 @@ class WorkloadSlices:
                 faults[key] = error
         return faults
 
-    def sweep(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
+    def remove_unused_slices(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
         """Remove unused slices and their persistent properties, except for the pods in `uids`. Return the failures."""
         faults: dict[CgroupKey, CgroupError] = {}
         saved = (each.stem for each in self._properties.glob("*.slice.d"))  # left over if the machine was rebooted
@@ -117,38 +117,38 @@ class WorkloadSlices:
             *self._pod_uids_of_slices(saved),
         }.difference(uids):
             try:
-                self._remove_if_unused(self.group(uid))
+                self._remove_if_unused(self.slice_path(uid))
             except CgroupError as error:
                 faults[ContainerCgroup(uid, CONTAINER)] = error
         return faults
 
-    def locate(self, records: Mapping[str, PodRecord]) -> Mapping[ContainerCgroup, Tasks]:
+    def locate_workload_tasks(self, records: Mapping[str, PodRecord]) -> Mapping[ContainerCgroup, ContainerTasks]:
         """Return the tasks of the running workloads, whether or not they are in their slices."""
-        found: dict[ContainerCgroup, Tasks] = {}
+        found: dict[ContainerCgroup, ContainerTasks] = {}
         for uid in filter(is_host_workload, records):
             key, record = ContainerCgroup(uid, CONTAINER), records[uid]
             service = "" if record.phase is PodPhase.TERMINATING else systemd_service_of(record.pod)
             try:
                 with suppress(CgroupGoneError):
-                    if tasks := self._locate_tasks(self.group(uid), service):
+                    if tasks := self._locate_tasks(self.slice_path(uid), service):
                         found[key] = tasks
             except CgroupError as error:
-                found[key] = Tasks(TaskLocation.UNREADABLE, error=str(error))
+                found[key] = ContainerTasks(TaskLocation.UNREADABLE, error=str(error))
         return found
 
     def _remove_if_unused(self, group: PurePosixPath) -> None:
         if self._bus is None or self._list_pids(group):
             return
-        is_active = self._bus.unit_property(group.name, "Unit", "ActiveState") == "active"
-        if is_active and self._bus.unit_property(group.name, "Unit", "RequiredBy"):
+        is_active = self._bus.get_unit_property(group.name, "Unit", "ActiveState") == "active"
+        if is_active and self._bus.get_unit_property(group.name, "Unit", "RequiredBy"):
             return  # stopping the slice would stop a service that is just restarting in it
-        self._bus.revert(group.name)
+        self._bus.revert_unit_files(group.name)
         if is_active:
             self._bus.stop(group.name)
         elif self._hierarchy.exists(group):
             self._hierarchy.remove(group)
 
-    def _locate_tasks(self, group: PurePosixPath, service: str) -> Tasks | None:
+    def _locate_tasks(self, group: PurePosixPath, service: str) -> ContainerTasks | None:
         members = [name for name in self._list_child_cgroups(group) if self._list_pids(group / name)]
         # systemd prefixes "_" to a unit name that could collide with a cgroup file name
         if (
@@ -160,34 +160,36 @@ class WorkloadSlices:
         if not members:
             return None
         if (own := self._read_settings(group)) is None:
-            return Tasks(TaskLocation.OWN)  # verification reports that the slice has no cpuset
+            return ContainerTasks(TaskLocation.OWN)  # verification reports that the slice has no cpuset
         for name in members:
             member = group / name
             affinity = _read_combined_affinity(self._list_pids(member), own.effective)
             if problem := describe_unit_restrictions(name, own, self._read_settings(member), affinity):
-                return Tasks(TaskLocation.OWN, problem=problem)
-        return Tasks(TaskLocation.OWN)
+                return ContainerTasks(TaskLocation.OWN, problem=problem)
+        return ContainerTasks(TaskLocation.OWN)
 
-    def _find_tasks_outside_slice(self, group: PurePosixPath, service: str) -> Tasks | None:
+    def _find_tasks_outside_slice(self, group: PurePosixPath, service: str) -> ContainerTasks | None:
         """Return the tasks of a service that is running outside its slice; None if the service is not running."""
         if self._bus is None:
-            return Tasks(
+            return ContainerTasks(
                 TaskLocation.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried"
             )
-        path = self._bus.unit_property(service, "Service", "ControlGroup").lstrip("/")
+        path = self._bus.get_unit_property(service, "Service", "ControlGroup").lstrip("/")
         if not path:
             return None
         has_tasks, is_inside = bool(self._list_pids(PurePosixPath(path))), PurePosixPath(path).parent == group
         if has_tasks and is_inside:
-            return Tasks(TaskLocation.OWN)  # the service has just started
-        if not has_tasks and not self._bus.unit_property(service, "Service", "MainPID"):
+            return ContainerTasks(TaskLocation.OWN)  # the service has just started
+        if not has_tasks and not self._bus.get_unit_property(service, "Service", "MainPID"):
             return None
-        configured, kill_mode = (self._bus.unit_property(service, "Service", name) for name in ("Slice", "KillMode"))
+        configured, kill_mode = (
+            self._bus.get_unit_property(service, "Service", name) for name in ("Slice", "KillMode")
+        )
         problem = describe_service_outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
-        return Tasks(TaskLocation.ELSEWHERE, path, problem=problem)
+        return ContainerTasks(TaskLocation.ELSEWHERE, path, problem=problem)
 
     def _pod_uids_of_slices(self, units: Iterable[str]) -> Iterator[str]:
-        return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.group(uid).name == unit)
+        return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.slice_path(uid).name == unit)
 
     def _read_settings(self, group: PurePosixPath) -> Observed | None:
         """Read a cgroup's settings; None if it has no cpuset of its own."""
@@ -197,7 +199,7 @@ class WorkloadSlices:
 
     def _list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         with suppress(CgroupGoneError):
-            return self._hierarchy.processes(group)
+            return self._hierarchy.list_pids(group)
         return ()
 
     def _list_child_cgroups(self, group: PurePosixPath) -> list[str]:

@@ -97,7 +97,7 @@ class SystemdBus:
         """Return whether systemd's private socket or the system bus socket exists."""
         return any(path.is_socket() for path in self._sockets)
 
-    def retry_now(self) -> None:
+    def reset_backoff(self) -> None:
         """Cancel the backoff after a timeout, so that an administrator's request is tried immediately."""
         self._backoff = None
 
@@ -106,7 +106,7 @@ class SystemdBus:
         found = re.match(r"\d+", self._get_manager_property("Version"))
         return int(found[0]) if found else 0
 
-    def control_group(self) -> str:
+    def get_root_cgroup(self) -> str:
         """Return the cgroup under which systemd creates its units; "" for the root. Raises SystemdError."""
         return self._get_manager_property("ControlGroup").rstrip("/")
 
@@ -133,7 +133,7 @@ class SystemdBus:
         ]
         self._start_transient_unit(unit, [*what, *properties])
 
-    def unit_property(self, unit: str, interface: str, name: str) -> Any:
+    def get_unit_property(self, unit: str, interface: str, name: str) -> Any:
         """Return a property of a unit, which systemd loads if necessary. Raises SystemdError.
 
         interface: "Unit", or the unit's type such as "Service".
@@ -147,7 +147,7 @@ class SystemdBus:
         """Ask systemd to start a unit. Raises SystemdError, also if a queued job such as a shutdown conflicts."""
         self._call(unit, _MANAGER, "StartUnit", "ss", (unit, "fail"))
 
-    def revert(self, unit: str) -> None:
+    def revert_unit_files(self, unit: str) -> None:
         """Remove the drop-ins of a unit, including its persistent properties. Raises SystemdError."""
         self._call(unit, _MANAGER, "RevertUnitFiles", "as", ([unit],))
 

@@ -11,12 +11,12 @@ from pathlib import PurePosixPath
 from agent.model.cpuset import union
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.kubepods import cgroups_outside_kubepods
+from agent.node.cgroups.kubepods import walk_cgroups_outside_kubepods
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
-from agent.policy.cgroups.tasks import TaskLocation, Tasks
+from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation
 
-_OWN, _NOWHERE = Tasks(TaskLocation.OWN), Tasks(TaskLocation.NOWHERE)
+_OWN, _NOWHERE = ContainerTasks(TaskLocation.OWN), ContainerTasks(TaskLocation.NOWHERE)
 _LONG_ID = re.compile(r"([0-9a-f]{12})[0-9a-f]{52}")
 _MONITOR = "conmon-"  # the cgroup name of CRI-O's monitor also contains the container ID
 
@@ -33,13 +33,13 @@ class TaskFinder:
 
     def locate(
         self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
-    ) -> Mapping[ContainerCgroup, Tasks]:
+    ) -> Mapping[ContainerCgroup, ContainerTasks]:
         """Return the location of the tasks of each container that has tasks or is listed in `running`.
 
         groups: the cgroups that pinfold writes.
         running: the containers that are running according to the pod status.
         """
-        found: dict[ContainerCgroup, Tasks] = {}
+        found: dict[ContainerCgroup, ContainerTasks] = {}
         for key, group in groups.items():
             if not isinstance(key, ContainerCgroup):
                 continue
@@ -49,7 +49,7 @@ class TaskFinder:
                     if tasks := self._find_tasks_in_cgroup(key, group, groups):
                         found[container] = tasks
                 except CgroupError as error:
-                    found[container] = Tasks(TaskLocation.UNREADABLE, error=str(error))
+                    found[container] = ContainerTasks(TaskLocation.UNREADABLE, error=str(error))
         missing = [key for key in running if key not in found]
         if ids := {key.instance for key in missing if key not in groups} - {""}:
             self._search_outside_kubepods(ids)
@@ -58,49 +58,51 @@ class TaskFinder:
             try:
                 found[key] = self._find_tasks_outside_cgroup(key, groups.get(PodCgroup(key.pod)), known)
             except CgroupError as error:
-                found[key] = Tasks(TaskLocation.UNREADABLE, error=str(error))
+                found[key] = ContainerTasks(TaskLocation.UNREADABLE, error=str(error))
         return found
 
     def _find_tasks_in_cgroup(
         self, key: ContainerCgroup, group: PurePosixPath, groups: Mapping[CgroupKey, PurePosixPath]
-    ) -> Tasks | None:
+    ) -> ContainerTasks | None:
         with suppress(CgroupGoneError):
             if self._hierarchy.has_own_tasks(group):
                 return _OWN
-            if not self._hierarchy.processes(group):
+            if not self._hierarchy.list_pids(group):
                 return None
             children = self._hierarchy.children(group)
             if key.inner or len(children) != 1 or replace(key, inner=True) in groups:
                 return _OWN
-            return Tasks(TaskLocation.SUBGROUP, str(group / children[0]), self._read_settings(group / children[0]))
+            return ContainerTasks(
+                TaskLocation.SUBGROUP, str(group / children[0]), self._read_settings(group / children[0])
+            )
         return None
 
     def _search_outside_kubepods(self, ids: set[str]) -> None:
         new = ids - self._elsewhere.keys()
         self._elsewhere = {each: self._elsewhere.get(each) for each in ids}
-        for group in cgroups_outside_kubepods(self._hierarchy) if new else ():
+        for group in walk_cgroups_outside_kubepods(self._hierarchy) if new else ():
             if _MONITOR not in group.name:
                 self._elsewhere.update((each, group) for each in new if each in group.name)
 
     def _find_tasks_outside_cgroup(
         self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]
-    ) -> Tasks:
+    ) -> ContainerTasks:
         with suppress(CgroupGoneError):
-            if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.processes(group):
-                return Tasks(TaskLocation.ELSEWHERE, str(group), self._read_settings(group))
+            if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.list_pids(group):
+                return ContainerTasks(TaskLocation.ELSEWHERE, str(group), self._read_settings(group))
         with suppress(CgroupGoneError):
             if pod is not None:
                 return self._find_sandbox_tasks(pod, known)
         return _NOWHERE
 
-    def _find_sandbox_tasks(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> Tasks:
+    def _find_sandbox_tasks(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> ContainerTasks:
         """Return the pod's sandbox tasks (tasks outside any container cgroup), with the union of their effective CPUs."""
         children = (pod / name for name in self._hierarchy.children(pod) if _MONITOR not in name)
         holders = [pod] if self._hierarchy.has_own_tasks(pod) else []
         holders += [
             group
             for group in children
-            if group not in known and (self._hierarchy.has_own_tasks(group) or self._hierarchy.processes(group))
+            if group not in known and (self._hierarchy.has_own_tasks(group) or self._hierarchy.list_pids(group))
         ]
         if not holders:
             return _NOWHERE
@@ -110,7 +112,9 @@ class TaskFinder:
         merged = (
             replace(seen[0], effective=union(each.effective for each in seen)) if len(seen) == len(holders) else None
         )
-        return Tasks(TaskLocation.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged)
+        return ContainerTasks(
+            TaskLocation.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged
+        )
 
     def _read_settings(self, group: PurePosixPath) -> Observed | None:
         """Read a cgroup's settings; None if its cpuset controller is disabled, so that the parent's settings apply."""

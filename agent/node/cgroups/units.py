@@ -76,7 +76,7 @@ class UnitWriter:
             settings = left
         self._hierarchy.write(group, settings)
 
-    def hold(self, settings: Mapping[PurePosixPath, Settings]) -> None:
+    def persist_as_properties(self, settings: Mapping[PurePosixPath, Settings]) -> None:
         """Store the current settings of these cgroups as systemd unit properties, unless they are already stored."""
         for group, exact in settings.items():
             unit, wanted = unit_of(group), whole_percents(exact)
@@ -88,7 +88,7 @@ class UnitWriter:
         self._properties = {group: stored for group, stored in self._properties.items() if group in here}
         self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
 
-    def forget(self, cpus: CPUSet, earlier: Iterable[PurePosixPath] = ()) -> None:
+    def clear_cpuset_properties(self, cpus: CPUSet, earlier: Iterable[PurePosixPath] = ()) -> None:
         """Clear the CPU and memory node properties that pinfold has set on systemd units.
 
         cpus: the CPUs that each cgroup must have afterwards. They are written directly if systemd does not restore them.
@@ -107,7 +107,7 @@ class UnitWriter:
                     self._hierarchy.write(group, Settings(cpus=cpus))
         self._properties = {}
 
-    def problems(self) -> tuple[str, ...]:
+    def list_warnings(self) -> tuple[str, ...]:
         """Return a warning if any cgroups were written directly, because a daemon-reload would briefly revert them."""
         if not self._not_persisted:
             return ()
@@ -129,7 +129,7 @@ class UnitWriter:
 
 
 @dataclass(frozen=True, slots=True)
-class Manager:
+class SystemdDetection:
     """The result of detecting systemd.
 
     bus: the systemd client; None if cgroups are written directly.
@@ -142,25 +142,27 @@ class Manager:
     odd: bool = False
 
 
-def detect_systemd(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> Manager:
+def detect_systemd(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> SystemdDetection:
     """Detect whether cgroups can be written through systemd. Changes nothing and never raises.
 
     mount: `enforcement.cgroupRoot`.
     """
     if not bus.is_listening():
         if hierarchy.version == 2 and hierarchy.exists(PurePosixPath("init.scope")):  # a pod without /run/systemd
-            return Manager(None, f"systemd manages the cgroups, but /{PRIVATE_SOCKET} does not exist", odd=True)
-        return Manager(None, "systemd is not running")
+            return SystemdDetection(
+                None, f"systemd manages the cgroups, but /{PRIVATE_SOCKET} does not exist", odd=True
+            )
+        return SystemdDetection(None, "systemd is not running")
     if hierarchy.version != 2 or hierarchy.directories(PurePosixPath()) != (mount,):
-        return Manager(None, "systemd does not manage cpusets on cgroup v1 or hybrid")
+        return SystemdDetection(None, "systemd does not manage cpusets on cgroup v1 or hybrid")
     try:
-        version, top = bus.version(), bus.control_group()
+        version, top = bus.version(), bus.get_root_cgroup()
     except SystemdError as error:
-        return Manager(None, str(error), odd=True)
+        return SystemdDetection(None, str(error), odd=True)
     if version < OLDEST_VERSION:
-        return Manager(
+        return SystemdDetection(
             None, f"systemd {version} does not support AllowedCPUs, which requires {OLDEST_VERSION}", odd=True
         )
     if top:
-        return Manager(None, f"systemd's own cgroup is {top}, not the root of {mount}", odd=True)
-    return Manager(bus, f"systemd {version}")
+        return SystemdDetection(None, f"systemd's own cgroup is {top}, not the root of {mount}", odd=True)
+    return SystemdDetection(bus, f"systemd {version}")

@@ -10,11 +10,11 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 
-from agent.node.cgroups.files import KernelFiles
+from agent.node.cgroups.files import KernelCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.policy.cgroups.interference import CgroupTimes
 
-_FILES = KernelFiles()
+_FILES = KernelCgroupFiles()
 _NANOSECONDS = re.compile(r"\A(\d{1,20})\Z")
 _USAGE = re.compile(r"^usage_usec (\d{1,20})$", re.MULTILINE)
 _THROTTLED = re.compile(r"^nr_throttled (\d{1,20})$", re.MULTILINE)
@@ -22,7 +22,9 @@ _FULL = re.compile(r"^full .* total=(\d{1,20})$", re.MULTILINE)
 _ANONYMOUS = re.compile(r"^(?:anon|hierarchical_anon=\d+)((?: N\d{1,4}=\d{1,20})+)$", re.MULTILINE)
 
 
-def read_times(hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[PurePosixPath] = ()) -> CgroupTimes | None:
+def read_cpu_counters(
+    hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[PurePosixPath] = ()
+) -> CgroupTimes | None:
     """Return the CPU counters of a cgroup; None if it does not exist.
 
     limited: other cgroups whose throttled periods are added.

@@ -11,20 +11,20 @@ from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet, NodeMask
 from agent.node.cgroups.errors import (
-    Action,
+    CgroupAction,
     CgroupBusyError,
     CgroupError,
     CgroupGoneError,
     CgroupPermissionError,
     OutsideParentError,
-    explain,
     run_all_writes,
+    translate_os_error,
 )
 from agent.node.cgroups.files import (
     CgroupFiles,
     cgroup_and_ancestors,
     cgroup_and_descendants,
-    directory,
+    cgroup_directory,
     parse_cpuset_cached,
 )
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings
@@ -50,7 +50,7 @@ class CgroupV1:
         return frozenset(self._mounts)
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
-        return tuple(Path(directory(mount, group)) for mount in dict.fromkeys(self._mounts.values()))
+        return tuple(Path(cgroup_directory(mount, group)) for mount in dict.fromkeys(self._mounts.values()))
 
     def directory(self, controller: str, group: PurePosixPath) -> str | None:
         return self._directory_path(controller, group) if controller in self._mounts else None
@@ -63,7 +63,7 @@ class CgroupV1:
         try:
             return self._files.children(path)
         except OSError as error:
-            raise explain(1, Action.READ, path, error) from error
+            raise translate_os_error(1, CgroupAction.READ, path, error) from error
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         cpus = parse_cpuset_cached(self._read("cpuset", group, "cpuset.cpus"))
@@ -80,7 +80,7 @@ class CgroupV1:
     def memory_usage(self, group: PurePosixPath) -> int | None:
         return self._read_int("memory", group, "memory.usage_in_bytes")
 
-    def bounds(self, group: PurePosixPath) -> tuple[CPUSet, NodeMask]:
+    def read_effective_cpuset(self, group: PurePosixPath) -> tuple[CPUSet, NodeMask]:
         return (
             CPUSet.parse(self._read("cpuset", group, "cpuset.effective_cpus")),
             CPUSet.parse(self._read("cpuset", group, "cpuset.effective_mems")).mask,
@@ -93,16 +93,16 @@ class CgroupV1:
         writes: list[Callable[[], None]] = []
         if wanted.mems is not None:
             mems = CPUSet(wanted.mems)
-            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, Action.MEMS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, CgroupAction.MEMS))
         if wanted.cpus is not None:
             cpus = wanted.cpus
-            writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, Action.CPUS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, CgroupAction.CPUS))
         if wanted.memory_bytes is not None and "memory" in self._mounts:
             limit = str(wanted.memory_bytes)
-            writes.append(lambda: self._write("memory", group, "memory.limit_in_bytes", limit, Action.MEMORY))
+            writes.append(lambda: self._write("memory", group, "memory.limit_in_bytes", limit, CgroupAction.MEMORY))
         if wanted.shares is not None and "cpu" in self._mounts:
             shares = str(wanted.shares)
-            writes.append(lambda: self._write("cpu", group, "cpu.shares", shares, Action.SHARES))
+            writes.append(lambda: self._write("cpu", group, "cpu.shares", shares, CgroupAction.SHARES))
         if wanted.quota_us is not None and "cpu" in self._mounts:
             quota = wanted.quota_us
             writes.append(lambda: self._write_quota(group, quota))
@@ -111,21 +111,21 @@ class CgroupV1:
     def create(self, group: PurePosixPath) -> None:
         for controller, mount in self._mounts.items():
             for level in cgroup_and_ancestors(group)[1:]:
-                made = self._mkdir(directory(mount, level))
+                made = self._mkdir(cgroup_directory(mount, level))
                 if controller == "cpuset" and (made or not self._read("cpuset", level, "cpuset.cpus")):
-                    self.inherit(level)
+                    self.inherit_parent_cpuset(level)
 
-    def inherit(self, group: PurePosixPath) -> None:
-        cpus, mems = self.bounds(group.parent)
+    def inherit_parent_cpuset(self, group: PurePosixPath) -> None:
+        cpus, mems = self.read_effective_cpuset(group.parent)
         self.write(group, Settings(cpus=cpus, mems=mems))
 
-    def processes(self, group: PurePosixPath) -> tuple[int, ...]:
+    def list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         found: set[int] = set()
         for path in cgroup_and_descendants(self._directory_path("cpuset", group), self._files):
             try:
                 found.update(int(line) for line in self._files.read(f"{path}/cgroup.procs").split())
             except OSError as error:
-                gone = explain(1, Action.READ, path, error)
+                gone = translate_os_error(1, CgroupAction.READ, path, error)
                 if not isinstance(gone, CgroupGoneError) or path == self._directory_path("cpuset", group):
                     raise gone from error
         return tuple(sorted(found))
@@ -138,16 +138,16 @@ class CgroupV1:
 
     def remove(self, group: PurePosixPath) -> None:
         for mount in self._mounts.values():
-            for path in reversed(cgroup_and_descendants(directory(mount, group), self._files)):
+            for path in reversed(cgroup_and_descendants(cgroup_directory(mount, group), self._files)):
                 try:
                     self._files.rmdir(path)
                 except OSError as error:
-                    failed = explain(1, Action.REMOVE, path, error)
+                    failed = translate_os_error(1, CgroupAction.REMOVE, path, error)
                     if not isinstance(failed, CgroupGoneError):
                         raise failed from error
 
     def _directory_path(self, controller: str, group: PurePosixPath) -> str:
-        return directory(self._mounts[controller], group)
+        return cgroup_directory(self._mounts[controller], group)
 
     def _mkdir(self, path: str) -> bool:
         try:
@@ -155,7 +155,7 @@ class CgroupV1:
         except FileExistsError:
             return False
         except OSError as error:
-            raise explain(1, Action.CREATE, path, error) from error
+            raise translate_os_error(1, CgroupAction.CREATE, path, error) from error
         return True
 
     def _read(self, controller: str, group: PurePosixPath, name: str) -> str:
@@ -165,16 +165,16 @@ class CgroupV1:
         try:
             return self._files.read(path)
         except OSError as error:
-            raise explain(1, Action.READ, path, error) from error
+            raise translate_os_error(1, CgroupAction.READ, path, error) from error
 
-    def _write(self, controller: str, group: PurePosixPath, name: str, value: str, action: Action) -> None:
+    def _write(self, controller: str, group: PurePosixPath, name: str, value: str, action: CgroupAction) -> None:
         path = f"{self._directory_path(controller, group)}/{name}"
         try:
             self._files.write(path, value)
         except OSError as error:
-            raise explain(1, action, path, error, value) from error
+            raise translate_os_error(1, action, path, error, value) from error
 
-    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
+    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: CgroupAction) -> None:
         if not wanted:
             raise ValueError(f"{group}/{name}: cannot write an empty set")
         try:
@@ -196,7 +196,7 @@ class CgroupV1:
         why = f"the parent cgroup has only {str(parent)!r}"
         return OutsideParentError(path, f"cannot write {str(wanted)!r}: {why} (EACCES)", number=error.errno)
 
-    def _shrink_descendants(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
+    def _shrink_descendants(self, group: PurePosixPath, name: str, wanted: CPUSet, action: CgroupAction) -> None:
         """Shrink the cpusets of all descendant cgroups to fit `wanted`, deepest first.
 
         This is needed because the planned writes do not include pause containers or nested cgroups.
@@ -207,7 +207,7 @@ class CgroupV1:
                 if not held <= wanted:
                     self._files.write(f"{path}/{name}", str(held & wanted or wanted))
             except OSError as error:
-                failed = explain(1, action, f"{path}/{name}", error)
+                failed = translate_os_error(1, action, f"{path}/{name}", error)
                 if not isinstance(failed, CgroupGoneError):
                     raise failed from error
 
@@ -221,9 +221,9 @@ class CgroupV1:
     def _write_quota(self, group: PurePosixPath, quota: int) -> None:
         if quota != NO_LIMIT and self._read_int("cpu", group, "cpu.cfs_period_us") != CFS_PERIOD_US:
             # the kernel may reject a new period under the old quota
-            self._write("cpu", group, "cpu.cfs_quota_us", str(NO_LIMIT), Action.QUOTA)
-            self._write("cpu", group, "cpu.cfs_period_us", str(CFS_PERIOD_US), Action.QUOTA)
-        self._write("cpu", group, "cpu.cfs_quota_us", str(quota), Action.QUOTA)
+            self._write("cpu", group, "cpu.cfs_quota_us", str(NO_LIMIT), CgroupAction.QUOTA)
+            self._write("cpu", group, "cpu.cfs_period_us", str(CFS_PERIOD_US), CgroupAction.QUOTA)
+        self._write("cpu", group, "cpu.cfs_quota_us", str(quota), CgroupAction.QUOTA)
 
     def _read_memory_limit(self, group: PurePosixPath) -> int | None:
         limit = self._read_int("memory", group, "memory.limit_in_bytes")

@@ -19,21 +19,21 @@ from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.node.cgroups.errors import (
-    Action,
+    CgroupAction,
     CgroupError,
     CgroupGoneError,
     NoControllerError,
     NotEffectiveError,
     PartitionError,
-    explain,
     run_all_writes,
+    translate_os_error,
 )
 from agent.node.cgroups.files import (
     MAX_DEPTH,
     CgroupFiles,
     cgroup_and_ancestors,
     cgroup_and_descendants,
-    directory,
+    cgroup_directory,
     parse_cpuset_cached,
 )
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, weight_of
@@ -77,7 +77,7 @@ class CgroupV2:
         try:
             return self._files.children(path)
         except OSError as error:
-            raise explain(2, Action.READ, path, error) from error
+            raise translate_os_error(2, CgroupAction.READ, path, error) from error
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         cpus = parse_cpuset_cached(self._read_optional(group, "cpuset.cpus") or "")
@@ -129,7 +129,7 @@ class CgroupV2:
         usage = self._read_optional(group, "memory.current")
         return None if usage is None else int(usage)
 
-    def bounds(self, group: PurePosixPath) -> tuple[CPUSet, NodeMask]:
+    def read_effective_cpuset(self, group: PurePosixPath) -> tuple[CPUSet, NodeMask]:
         return (
             CPUSet.parse(self._read(group, "cpuset.cpus.effective")),
             CPUSet.parse(self._read(group, "cpuset.mems.effective")).mask,
@@ -142,20 +142,20 @@ class CgroupV2:
         writes: list[Callable[[], None]] = []
         if wanted.mems is not None:
             mems = CPUSet(wanted.mems)
-            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, Action.MEMS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, CgroupAction.MEMS))
         if wanted.cpus is not None:
             cpus = wanted.cpus
-            writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, Action.CPUS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, CgroupAction.CPUS))
         if wanted.memory_bytes is not None and "memory" in self._controllers:
             limit = _MAX if wanted.memory_bytes == NO_LIMIT else str(wanted.memory_bytes)
-            writes.append(lambda: self._write(group, "memory.max", limit, Action.MEMORY))
+            writes.append(lambda: self._write(group, "memory.max", limit, CgroupAction.MEMORY))
         if "cpu" in self._controllers:
             if wanted.shares is not None:
                 weight = str(weight_of(wanted.shares))
-                writes.append(lambda: self._write(group, "cpu.weight", weight, Action.SHARES))
+                writes.append(lambda: self._write(group, "cpu.weight", weight, CgroupAction.SHARES))
             if wanted.quota_us is not None:
                 quota = _MAX if wanted.quota_us == NO_LIMIT else str(wanted.quota_us)
-                writes.append(lambda: self._write(group, "cpu.max", f"{quota} {CFS_PERIOD_US}", Action.QUOTA))
+                writes.append(lambda: self._write(group, "cpu.max", f"{quota} {CFS_PERIOD_US}", CgroupAction.QUOTA))
         return writes
 
     def create(self, group: PurePosixPath) -> None:
@@ -165,18 +165,18 @@ class CgroupV2:
             if level != group:
                 self._enable_controllers(level)
 
-    def inherit(self, group: PurePosixPath) -> None:
-        for name, action in (("cpuset.cpus", Action.CPUS), ("cpuset.mems", Action.MEMS)):
+    def inherit_parent_cpuset(self, group: PurePosixPath) -> None:
+        for name, action in (("cpuset.cpus", CgroupAction.CPUS), ("cpuset.mems", CgroupAction.MEMS)):
             if self._read(group, name):
                 self._write(group, name, "\n", action)  # on v2, an empty set means "inherit from the parent"
 
-    def processes(self, group: PurePosixPath) -> tuple[int, ...]:
+    def list_pids(self, group: PurePosixPath) -> tuple[int, ...]:
         found: set[int] = set()
         for path in cgroup_and_descendants(self._directory_path(group), self._files):
             try:
                 found.update(int(line) for line in self._files.read(f"{path}/cgroup.procs").split())
             except OSError as error:
-                failed = explain(2, Action.READ, path, error)
+                failed = translate_os_error(2, CgroupAction.READ, path, error)
                 # EOPNOTSUPP: a threaded cgroup; its processes are listed in the parent
                 if error.errno == errno.EOPNOTSUPP or (
                     isinstance(failed, CgroupGoneError) and path != self._directory_path(group)
@@ -198,12 +198,12 @@ class CgroupV2:
             try:
                 self._files.rmdir(path)
             except OSError as error:
-                failed = explain(2, Action.REMOVE, path, error)
+                failed = translate_os_error(2, CgroupAction.REMOVE, path, error)
                 if not isinstance(failed, CgroupGoneError):
                     raise failed from error
 
     def _directory_path(self, group: PurePosixPath) -> str:
-        return directory(self._root, group)
+        return cgroup_directory(self._root, group)
 
     def _mkdir(self, path: str) -> None:
         try:
@@ -211,21 +211,21 @@ class CgroupV2:
         except FileExistsError:
             return
         except OSError as error:
-            raise explain(2, Action.CREATE, path, error) from error
+            raise translate_os_error(2, CgroupAction.CREATE, path, error) from error
 
     def _enable_controllers(self, group: PurePosixPath) -> None:
         """Enable the controllers for the cgroup's children."""
         missing = self._controllers - set(self._read(group, "cgroup.subtree_control").split())
         if missing:
             text = " ".join(f"+{controller}" for controller in sorted(missing))
-            self._write(group, "cgroup.subtree_control", text, Action.CONTROL)
+            self._write(group, "cgroup.subtree_control", text, CgroupAction.CONTROL)
 
     def _read(self, group: PurePosixPath, name: str) -> str:
         path = f"{self._directory_path(group)}/{name}"
         try:
             return self._files.read(path)
         except OSError as error:
-            raise self._to_cgroup_error(Action.READ, path, error) from error
+            raise self._to_cgroup_error(CgroupAction.READ, path, error) from error
 
     def _read_optional(self, group: PurePosixPath, name: str) -> str | None:
         """Read a cgroup file; None if it is missing, as in the root cgroup or for a disabled controller."""
@@ -235,25 +235,25 @@ class CgroupV2:
         except OSError as error:
             if error.errno == errno.ENOENT:
                 return None
-            raise self._to_cgroup_error(Action.READ, path, error) from error
+            raise self._to_cgroup_error(CgroupAction.READ, path, error) from error
 
-    def _write(self, group: PurePosixPath, name: str, value: str, action: Action) -> None:
+    def _write(self, group: PurePosixPath, name: str, value: str, action: CgroupAction) -> None:
         path = f"{self._directory_path(group)}/{name}"
         try:
             self._files.write(path, value)
         except OSError as error:
             raise self._to_cgroup_error(action, path, error, value) from error
 
-    def _to_cgroup_error(self, action: Action, path: str, error: OSError, value: str = "") -> CgroupError:
+    def _to_cgroup_error(self, action: CgroupAction, path: str, error: OSError, value: str = "") -> CgroupError:
         file = Path(path)
         if error.errno == errno.ENOENT and file.parent.is_dir() and not file.exists():
             controller = file.name.partition(".")[0]
             return NoControllerError(
                 path, f"the {controller} controller is not enabled for this cgroup", number=errno.ENOENT
             )
-        return explain(2, action, path, error, value)
+        return translate_os_error(2, action, path, error, value)
 
-    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
+    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: CgroupAction) -> None:
         if not wanted:
             raise ValueError(f"{group}/{name}: cannot write an empty set")
         try:
@@ -262,7 +262,7 @@ class CgroupV2:
             # With the mount option nsdelegate, a process cannot write the root cgroup of its own cgroup namespace
             # (cgroup-v2.rst, "Delegation"). This affects an agent in an unprivileged container. If that cgroup's cpuset
             # is empty, it inherits the pod's cpuset.
-            if error.errno != errno.EPERM or self._read(group, name) or os.getpid() not in self.processes(group):
+            if error.errno != errno.EPERM or self._read(group, name) or os.getpid() not in self.list_pids(group):
                 raise
             self._own = group
             return
@@ -273,7 +273,7 @@ class CgroupV2:
             f"{self._directory_path(group)}/{name}",
             f"{str(wanted)!r} was accepted, but the effective set is {str(effective)!r}",
         )
-        if action is Action.CPUS:
+        if action is CgroupAction.CPUS:
             if effective == wanted - self.partition_cpus():
                 return
             for partition, cpus in reversed(list(self._find_partitions().items())):

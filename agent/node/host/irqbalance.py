@@ -27,7 +27,7 @@ class IrqbalanceBusyError(HostSettingError):
     hint = "wait for irqbalance to finish its balancing interval, 10 s by default"
 
 
-class Irqbalance:
+class IrqbalanceClient:
     """A client of the irqbalance processes of one machine.
 
     directory: the host's /run/irqbalance.
@@ -40,7 +40,7 @@ class Irqbalance:
         # A query stays open until the response arrives: closing it would raise SIGPIPE in irqbalance.
         self._queries: dict[int, socket.socket] = {}
 
-    def pids(self) -> list[int]:
+    def list_pids(self) -> list[int]:
         """Return the PIDs of the running irqbalance processes that have a control socket."""
         names = []
         with suppress(OSError):  # the directory exists only while irqbalance runs
@@ -54,7 +54,7 @@ class Irqbalance:
         except OSError:
             return False
 
-    def banned(self, pid: int) -> CPUSet:
+    def get_banned_cpus(self, pid: int) -> CPUSet:
         """Return the CPUs that are banned in this irqbalance process. Raises HostSettingError."""
         peer = self._queries.pop(pid, None) or self._send(pid, "setup")
         peer.settimeout(_RESPONSE_SECONDS)
@@ -74,7 +74,7 @@ class Irqbalance:
                 return parse_mask(found[1].decode())
         raise HostSettingError(f"{self._socket_path(pid)}: unexpected response {response[:80]!r}")
 
-    def ban(self, pid: int, cpus: CPUSet) -> None:
+    def set_banned_cpus(self, pid: int, cpus: CPUSet) -> None:
         """Replace the banned CPUs. An empty set restores irqbalance's own configuration. Raises HostSettingError."""
         request = f"settings cpus {cpus or 'NULL'}"
         if len(request) > _MAX_REQUEST_BYTES:

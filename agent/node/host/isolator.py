@@ -10,10 +10,19 @@ from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.node.host.irqbalance import Irqbalance
+from agent.node.host.irqbalance import IrqbalanceClient
 from agent.node.host.settings import HostSettingError, HostSettings, NoCpusetError, UnmovableIRQError
 from agent.node.state.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
-from agent.policy.host_isolation import Goal, Key, Part, Record, Setting, Write, describe, plan_writes
+from agent.policy.host_isolation import (
+    AffinitySetting,
+    AffinityWrite,
+    DesiredIsolation,
+    IsolationTarget,
+    Key,
+    RestoreRecord,
+    describe_setting,
+    plan_affinity_writes,
+)
 
 IRQBALANCE, RECORD = "irqbalance", "record"  # the keys of failures that concern no single setting or host part
 
@@ -22,18 +31,20 @@ IRQBALANCE, RECORD = "irqbalance", "record"  # the keys of failures that concern
 class HostPartResult:
     """The state of one part of the host (services, IRQs or workqueues) after the writes."""
 
-    isolated: list[Setting] = field(default_factory=list)  # the settings without exclusive CPUs
+    isolated: list[AffinitySetting] = field(default_factory=list)  # the settings without exclusive CPUs
     # the settings that include exclusive CPUs, but are unmovable or belong to pods
-    exempt: list[Setting] = field(default_factory=list)
+    exempt: list[AffinitySetting] = field(default_factory=list)
     failed: dict[str, AgentError] = field(default_factory=dict)  # by subject
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class IsolationResult:
     """The outcome of one host isolation pass."""
 
-    parts: Mapping[Part, HostPartResult] = field(default_factory=dict)  # the parts that were isolated or restored
-    written: Sequence[Write] = ()
+    parts: Mapping[IsolationTarget, HostPartResult] = field(
+        default_factory=dict
+    )  # the parts that were isolated or restored
+    written: Sequence[AffinityWrite] = ()
     record_error: HostRecordError | None = None
 
 
@@ -43,22 +54,24 @@ class Isolator:
     def __init__(self, settings: HostSettings, file: HostRecordFile) -> None:
         self.settings = settings
         self.file = file
-        self.irqbalance = Irqbalance(settings.host_path("run") / "irqbalance", settings.root / "proc")
-        self._record: Record | None = None  # the saved record; None until it is loaded
+        self.irqbalance = IrqbalanceClient(settings.host_path("run") / "irqbalance", settings.root / "proc")
+        self._record: RestoreRecord | None = None  # the saved record; None until it is loaded
         self._damage: DamagedHostRecordError | None = None
         self._unmovable: set[tuple[Key, tuple[str, ...]]] = set()
         self._sent: dict[int, CPUSet] = {}  # the banned CPUs last sent, by irqbalance's PID
 
-    def apply(self, goal: Goal, *, dry_run: bool = False) -> Result:
+    def apply(self, goal: DesiredIsolation, *, dry_run: bool = False) -> IsolationResult:
         """Write the host CPU settings that differ from `goal`. Failures are returned in the result, not raised."""
         try:
             record = self._load_record()
         except HostRecordError as error:
-            return Result({part: HostPartResult(failed={RECORD: error}) for part in goal.parts}, record_error=error)
+            return IsolationResult(
+                {part: HostPartResult(failed={RECORD: error}) for part in goal.parts}, record_error=error
+            )
         parts, settings, unknown = self._read_settings(record, goal)
-        planned, writes = plan_writes(record, list(settings.values()), goal, unknown)
+        planned, writes = plan_affinity_writes(record, list(settings.values()), goal, unknown)
         if dry_run:
-            return Result(parts, writes, self._damage)
+            return IsolationResult(parts, writes, self._damage)
         unsaved = self._save_record(planned)
         written = []
         for write in writes:
@@ -71,17 +84,17 @@ class Isolator:
                 parts[write.setting.key[0]].failed[str(write.setting)] = error
         if writes and unsaved is None:  # forget the replaced values, which an administrator may set later
             current = [each for each in settings.values() if not self._is_unmovable_irq(each)]
-            unsaved = self._save_record(plan_writes(planned, current, goal, unknown)[0])
+            unsaved = self._save_record(plan_affinity_writes(planned, current, goal, unknown)[0])
         for setting in settings.values():
             if setting.key[0] in goal.parts:
                 self._record_isolation_status(setting, goal, parts[setting.key[0]])
-        return Result(parts, written, unsaved or self._damage)
+        return IsolationResult(parts, written, unsaved or self._damage)
 
-    def update_irqbalance_bans(self, goal: Goal) -> AgentError | None:
+    def update_irqbalance_bans(self, goal: DesiredIsolation) -> AgentError | None:
         """Add the exclusive CPUs to irqbalance's own list of banned CPUs. Return the error, if any."""
-        exclusive = goal.exclusive if Part.INTERRUPTS in goal.parts else CPUSet()
+        exclusive = goal.exclusive if IsolationTarget.INTERRUPTS in goal.parts else CPUSet()
         try:
-            for pid in {*self._load_record().bans, *(self.irqbalance.pids() if exclusive else ())}:
+            for pid in {*self._load_record().bans, *(self.irqbalance.list_pids() if exclusive else ())}:
                 self._update_banned_cpus(pid, exclusive)
         except AgentError as error:
             return error
@@ -95,31 +108,31 @@ class Isolator:
         """
         record, is_running = self._load_record(), self.irqbalance.is_running(pid)
         if is_running and pid not in record.bans:
-            record = replace(record, bans={**record.bans, pid: self.irqbalance.banned(pid)})
+            record = replace(record, bans={**record.bans, pid: self.irqbalance.get_banned_cpus(pid)})
             if error := self._save_record(record):
                 raise error
         if is_running and self._sent.get(pid) != (wanted := record.bans[pid] | exclusive):
-            self.irqbalance.ban(pid, wanted)
+            self.irqbalance.set_banned_cpus(pid, wanted)
             self._sent[pid] = wanted
         if not (is_running and exclusive):
             self._sent.pop(pid, None)
             if error := self._save_record(replace(record, bans={k: v for k, v in record.bans.items() if k != pid})):
                 raise error
 
-    def _load_record(self) -> Record:
+    def _load_record(self) -> RestoreRecord:
         if self._record is None:
             try:
                 self._record = self.file.load()
             except DamagedHostRecordError as error:
-                self._record, self._damage = Record(), error
+                self._record, self._damage = RestoreRecord(), error
         return self._record
 
-    def _save_record(self, record: Record) -> HostRecordError | None:
+    def _save_record(self, record: RestoreRecord) -> HostRecordError | None:
         """Save the record unless the file is already up to date. Return the error, if any.
 
         The file may be out of date because it was deleted or was written before the last boot.
         """
-        if record != self._record or self.file.exists() != (record != Record()):
+        if record != self._record or self.file.exists() != (record != RestoreRecord()):
             try:
                 self.file.save(record)
             except HostRecordError as error:
@@ -128,16 +141,16 @@ class Isolator:
         return None
 
     def _read_settings(
-        self, record: Record, goal: Goal
-    ) -> tuple[dict[Part, HostPartResult], dict[Key, Setting], list[Key]]:
+        self, record: RestoreRecord, goal: DesiredIsolation
+    ) -> tuple[dict[IsolationTarget, HostPartResult], dict[Key, AffinitySetting], list[Key]]:
         """Read the host's current CPU settings.
 
         Return the read errors for each part of the host, the settings by key, and the keys that could not be read.
         """
-        parts: dict[Part, HostPartResult] = {}
-        settings: dict[Key, Setting] = {}
+        parts: dict[IsolationTarget, HostPartResult] = {}
+        settings: dict[Key, AffinitySetting] = {}
         unknown: list[Key] = []
-        for part in Part:
+        for part in IsolationTarget:
             saved = [name for each, name in record.saved if each is part]
             if part not in goal.parts and not saved:
                 continue
@@ -145,12 +158,14 @@ class Isolator:
             parts[part] = HostPartResult()
             if reading.error is not None:
                 parts[part].failed[part] = reading.error
-                unknown += [(part, name) for name in (*saved, *(record.irqs if part is Part.INTERRUPTS else ()))]
+                unknown += [
+                    (part, name) for name in (*saved, *(record.irqs if part is IsolationTarget.INTERRUPTS else ()))
+                ]
             for key, error in reading.unreadable.items():
                 if may_be_restricted := not isinstance(error, NoCpusetError):
                     unknown.append(key)
                 if part in goal.parts or (may_be_restricted and key in record.saved):
-                    parts[part].failed[describe(key)] = error
+                    parts[part].failed[describe_setting(key)] = error
             for each in reading.settings:
                 if not self._is_unmovable_irq(each):
                     settings[each.key] = each
@@ -158,7 +173,7 @@ class Isolator:
                     self._record_isolation_status(each, goal, parts[part])
         return parts, settings, unknown
 
-    def _write_setting(self, write: Write, settings: dict[Key, Setting]) -> bool:
+    def _write_setting(self, write: AffinityWrite, settings: dict[Key, AffinitySetting]) -> bool:
         """Write one setting and read it back into `settings`; return whether it changed. Raises HostSettingError."""
         setting = write.setting
         try:
@@ -174,10 +189,12 @@ class Isolator:
             raise HostSettingError(f"the kernel accepted {str(write.cpus)!r}, but kept {str(after.cpus)!r}")
         return True
 
-    def _is_unmovable_irq(self, setting: Setting) -> bool:
+    def _is_unmovable_irq(self, setting: AffinitySetting) -> bool:
         return (setting.key, setting.handlers) in self._unmovable
 
-    def _record_isolation_status(self, setting: Setting, goal: Goal, result: HostPartResult) -> None:
+    def _record_isolation_status(
+        self, setting: AffinitySetting, goal: DesiredIsolation, result: HostPartResult
+    ) -> None:
         if not (shared := setting.effective & goal.exclusive):
             result.isolated.append(setting)
         elif setting.exempt or self._is_unmovable_irq(setting):

@@ -15,10 +15,17 @@ from pathlib import Path, PurePosixPath
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUListError, CPUSet
-from agent.node.cgroups.files import CgroupFiles, KernelFiles
+from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
 from agent.node.machine.sysfs import parse_mask
 from agent.own_pod import hint_for_deployment
-from agent.policy.host_isolation import DEFAULT_IRQ, Key, Part, Setting, contains_workload_cgroup, is_workload
+from agent.policy.host_isolation import (
+    DEFAULT_IRQ,
+    AffinitySetting,
+    IsolationTarget,
+    Key,
+    contains_workload_cgroup,
+    is_workload_cgroup,
+)
 
 # The unit and the chart mount the host's directories here, because the usual paths are read-only for the agent.
 HOST_MOUNTS = "run/pinfold-host"
@@ -43,7 +50,7 @@ class NoCpusetError(HostSettingError):
     hint = "enable the cpuset controller in the parent's cgroup.subtree_control, as Delegate= in pinfold.service does"
 
 
-class HostFiles(KernelFiles):
+class HostFiles(KernelCgroupFiles):
     """File operations on the host's CPU settings. Writes truncate the file, so they also work on a copy of sysfs or procfs."""
 
     def write(self, path: str, text: str) -> None:
@@ -58,7 +65,7 @@ class HostFiles(KernelFiles):
 class HostPartSettings:
     """The current settings of one part of the host (services, IRQs or workqueues)."""
 
-    settings: list[Setting] = field(default_factory=list)
+    settings: list[AffinitySetting] = field(default_factory=list)
     unreadable: dict[Key, HostSettingError] = field(default_factory=dict)
     error: HostSettingError | None = None  # set if the settings cannot be listed
 
@@ -84,7 +91,9 @@ class HostSettings:
                 return mounted
         return self.root / name
 
-    def read(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> HostPartSettings:
+    def read(
+        self, part: IsolationTarget, workloads: Collection[PurePosixPath], saved: Collection[str]
+    ) -> HostPartSettings:
         """Read all CPU settings of one part of the host (services, IRQs or workqueues).
 
         saved: cgroups to include even if they now contain pods.
@@ -101,28 +110,36 @@ class HostSettings:
             reading.error = error
         return reading
 
-    def read_setting(self, key: Key) -> Setting | None:
+    def read_setting(self, key: Key) -> AffinitySetting | None:
         """Read one setting; None if its cgroup or IRQ no longer exists. Raises HostSettingError."""
         part, path = key[0], self._setting_path(key)
-        if part is Part.WORKQUEUES or key == (Part.INTERRUPTS, DEFAULT_IRQ):
+        if part is IsolationTarget.WORKQUEUES or key == (IsolationTarget.INTERRUPTS, DEFAULT_IRQ):
             # Since Linux 6.8, the workqueues' `cpumask` lacks the CPUs of isolated partitions, whatever was written.
             requested, effective = path.with_name("cpumask_requested"), self._read_cpus(path, parse_mask)
-            return Setting(key, self._read_cpus(requested, parse_mask) if requested.exists() else effective, effective)
+            return AffinitySetting(
+                key, self._read_cpus(requested, parse_mask) if requested.exists() else effective, effective
+            )
         try:
-            return self._read_cgroup_cpuset(key, path) if part is Part.SERVICES else self._read_irq_affinity(key, path)
+            return (
+                self._read_cgroup_cpuset(key, path)
+                if part is IsolationTarget.SERVICES
+                else self._read_irq_affinity(key, path)
+            )
         except HostSettingError as error:
             if not path.parent.is_dir():
                 return None
-            if part is Part.SERVICES and not path.exists():
+            if part is IsolationTarget.SERVICES and not path.exists():
                 raise NoCpusetError("the cpuset controller is not enabled") from error
             raise
 
-    def write(self, setting: Setting, cpus: CPUSet) -> None:
+    def write(self, setting: AffinitySetting, cpus: CPUSet) -> None:
         """Write one setting, unless it no longer exists. Raises HostSettingError."""
         part, name = setting.key
-        path, is_irq = self._setting_path(setting.key), part is Part.INTERRUPTS and name != DEFAULT_IRQ
+        path, is_irq = self._setting_path(setting.key), part is IsolationTarget.INTERRUPTS and name != DEFAULT_IRQ
         try:
-            self._files.write(str(path), f"{cpus if is_irq or part is Part.SERVICES else _format_cpu_mask(cpus)}\n")
+            self._files.write(
+                str(path), f"{cpus if is_irq or part is IsolationTarget.SERVICES else _format_cpu_mask(cpus)}\n"
+            )
         except OSError as error:
             if error.errno == errno.ENOSPC and not cpus:  # a cgroup with tasks cannot return to an empty cpuset
                 self.write(setting, self._read_cpus_outside_partitions())
@@ -141,26 +158,26 @@ class HostSettings:
 
     def _setting_path(self, key: Key) -> Path:
         part, name = key
-        if part is Part.SERVICES:
+        if part is IsolationTarget.SERVICES:
             return self._cgroups / name / "cpuset.cpus"
-        if part is Part.WORKQUEUES:
+        if part is IsolationTarget.WORKQUEUES:
             return self._workqueues / "cpumask"
         return self._irqs / ("default_smp_affinity" if name == DEFAULT_IRQ else f"{name}/smp_affinity_list")
 
     def _list_setting_names(
-        self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]
+        self, part: IsolationTarget, workloads: Collection[PurePosixPath], saved: Collection[str]
     ) -> dict[str, bool]:
         """List the CPU settings of the host's services, IRQs or workqueues.
 
         The result maps each setting's name to True if the setting is exempt from isolation.
         """
-        if part is Part.WORKQUEUES:
+        if part is IsolationTarget.WORKQUEUES:
             return {"": False}
-        if part is Part.INTERRUPTS:
+        if part is IsolationTarget.INTERRUPTS:
             with _translate_read_errors(self._irqs):
                 numbers = [name for name in self._files.children(str(self._irqs)) if name.isdecimal()]
             return dict.fromkeys((DEFAULT_IRQ, *sorted(numbers, key=int)), False)
-        if (error := service_isolation_error(self._cgroups)) is not None:
+        if (error := check_service_isolation_support(self._cgroups)) is not None:
             raise error
         top = PurePosixPath()
         found = {*workloads, *self._find_workload_cgroups(top, workloads)}
@@ -170,7 +187,7 @@ class HostSettings:
         self, parent: PurePosixPath, known: Collection[PurePosixPath]
     ) -> Iterator[PurePosixPath]:
         for name in self._list_child_cgroups(parent):
-            if is_workload(group := parent / name, known):
+            if is_workload_cgroup(group := parent / name, known):
                 yield group
             elif len(group.parts) < _SEARCH_DEPTH:
                 yield from self._find_workload_cgroups(group, known)
@@ -200,14 +217,14 @@ class HostSettings:
                 return []
             raise _to_setting_error(path, error) from error
 
-    def _read_cgroup_cpuset(self, key: Key, path: Path) -> Setting:
+    def _read_cgroup_cpuset(self, key: Key, path: Path) -> AffinitySetting:
         is_partition = False
         with suppress(OSError):
             is_partition = self._files.read(f"{path}.partition") != "member"
         effective, inherited = (self._read_cpus(each / "cpuset.cpus.effective") for each in path.parents[:2])
-        return Setting(key, self._read_cpus(path), effective, inherited, exempt=is_partition)
+        return AffinitySetting(key, self._read_cpus(path), effective, inherited, exempt=is_partition)
 
-    def _read_irq_affinity(self, key: Key, path: Path) -> Setting:
+    def _read_irq_affinity(self, key: Key, path: Path) -> AffinitySetting:
         cpus, local = self._read_cpus(path), CPUSet()
         with _translate_read_errors(path.parent):
             handlers = tuple(self._files.children(str(path.parent)))
@@ -215,7 +232,7 @@ class HostSettings:
             if (node := int(self._files.read(f"{path.parent}/node"))) >= 0:
                 local = self._read_cpus(self.root / f"sys/devices/system/node/node{node}/cpulist")
         is_passed_through = any(name.startswith("vfio") for name in handlers)
-        return Setting(key, cpus, cpus, handlers=handlers, local=local, exempt=is_passed_through)
+        return AffinitySetting(key, cpus, cpus, handlers=handlers, local=local, exempt=is_passed_through)
 
     def _read_cpus_outside_partitions(self) -> CPUSet:
         """Return all CPUs, including offline ones, except those in cpuset partitions.
@@ -232,7 +249,7 @@ class HostSettings:
             return parse(self._files.read(str(path)))
 
 
-def service_isolation_error(cgroups: Path) -> HostSettingError | None:
+def check_service_isolation_support(cgroups: Path) -> HostSettingError | None:
     """Return an error if services cannot be isolated under this cgroup mount, as on cgroup v1; otherwise None."""
     if (cgroups / "cpuset.cpus.effective").exists():
         return None

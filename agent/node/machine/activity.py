@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.model.cpuset import CPUSet
-from agent.policy.cgroups.causes import Interrupt, Thread
+from agent.policy.cgroups.causes import InterruptSnapshot, ThreadSnapshot
 from agent.policy.cgroups.interference import CPUTimes
 
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -23,7 +23,7 @@ _STATE, _FLAGS, _UTIME, _STIME, _PROCESSOR = (field - 3 for field in (3, 9, 14, 
 _PF_KTHREAD = 0x00200000
 
 
-def is_virtual(root: Path) -> bool:
+def is_virtual_machine(root: Path) -> bool:
     """Return whether this is a virtual machine, according to the CPU's hypervisor flag (x86 only)."""
     with suppress(OSError), (root / "proc/cpuinfo").open("rb", buffering=0) as file:
         return _HYPERVISOR.search(file.read(_FIRST_CPU_BYTES)) is not None
@@ -46,7 +46,7 @@ def read_cpu_times(root: Path, *, virtual: bool) -> Mapping[int, CPUTimes]:
     }
 
 
-def read_threads(root: Path) -> Mapping[int, Thread]:
+def read_threads(root: Path) -> Mapping[int, ThreadSnapshot]:
     """Return every thread that can be read, by thread id."""
     threads = {}
     for pid in _list_numeric_entries(root / "proc"):
@@ -55,7 +55,7 @@ def read_threads(root: Path) -> Mapping[int, Thread]:
             with suppress(OSError, ValueError, IndexError):  # the thread has exited, or is hidden from this user
                 head, _, tail = (tasks / f"{tid}/stat").read_text(errors="replace").rpartition(")")
                 fields = tail.split()
-                threads[tid] = Thread(
+                threads[tid] = ThreadSnapshot(
                     pid,
                     name=head.partition("(")[2],
                     cpu=int(fields[_PROCESSOR]),
@@ -66,7 +66,7 @@ def read_threads(root: Path) -> Mapping[int, Thread]:
     return threads
 
 
-def read_cgroup(root: Path, pid: int) -> str:
+def read_process_cgroup(root: Path, pid: int) -> str:
     """Return a process's cgroup in systemd's hierarchy, relative to the caller's cgroup namespace; "" if it has exited."""
     try:
         lines = (root / f"proc/{pid}/cgroup").read_text(errors="replace").splitlines()
@@ -76,7 +76,7 @@ def read_cgroup(root: Path, pid: int) -> str:
     return paths.get("name=systemd") or paths.get("", "")
 
 
-def read_interrupts(root: Path) -> Mapping[int, Interrupt]:
+def read_interrupts(root: Path) -> Mapping[int, InterruptSnapshot]:
     """Return the device interrupts by IRQ number; empty if they cannot be read.
 
     They are read from sysfs, because container runtimes mask /proc/interrupts.
@@ -97,7 +97,7 @@ def read_interrupts(root: Path) -> Mapping[int, Interrupt]:
             is_legacy = "IO-APIC" in chip and number != 0  # only MSI vectors are managed; 0 is the timer
             movable = is_writable if marks_fixed or is_legacy else None
             fired = {cpu: int(count) for cpu, count in zip(possible, counts.split(","), strict=True) if count != "0"}
-            found[number] = Interrupt(devices, fired, movable)
+            found[number] = InterruptSnapshot(devices, fired, movable)
     return found
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from agent.model.cpuset import CPUSet
 from agent.model.topology import Cache
 from agent.node.machine.cpus import CPU_DIR
-from agent.node.machine.partition import map_to_lowest_cpu, partition, split_groups_by_key
+from agent.node.machine.partition import build_sibling_groups, map_to_lowest_cpu, split_groups_by_key
 from agent.node.machine.sysfs import Sysfs
 
 SHARED_SETS = ("shared_cpu_list", "shared_cpu_map")
@@ -30,7 +30,7 @@ class _CacheEntry:
     type: str | None
 
 
-def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[Cache, ...]:
+def read_last_level_caches(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[Cache, ...]:
     """Return the last-level caches, ordered by lowest CPU.
 
     If the CPUs disagree about which of them share a cache, the next lower cache level is used. CPUs without a usable
@@ -56,7 +56,7 @@ def _read_cpu_caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
     """Return the CPU's Data or Unified cache at each level."""
     directory = f"{CPU_DIR}/cpu{cpu}/cache"
     caches: dict[int, _CacheEntry] = {}
-    for index in sysfs.numbered_entries(directory, "index"):
+    for index in sysfs.list_numbered_entries(directory, "index"):
         level = sysfs.read_int(f"{directory}/index{index}/level")
         if level is None or level < 1:
             continue
@@ -73,7 +73,7 @@ def _group_by_shared_cache(
     """Group the CPUs by shared cache, using the sysfs file `name`. Return the groups and the ungrouped CPUs."""
     sets = {cpu: sysfs.read_cpu_set(f"{index.directory}/{name}") for cpu, index in indexes.items()}
     claims = {cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}
-    groups, left = partition(claims, rest)
+    groups, left = build_sibling_groups(claims, rest)
     if inconsistent := left & CPUSet.of(claims):
         level = indexes[min(inconsistent)].level
         sysfs.notes.add(f"{name} of the level {level} cache is inconsistent and was ignored", inconsistent)
@@ -98,6 +98,6 @@ def _read_size_kib(sysfs: Sysfs, name: str) -> int | None:
         return None
     match = _SIZE.fullmatch(text)
     if match is None:
-        sysfs.note_invalid(name, "is not a cache size")
+        sysfs.warn_invalid_file(name, "is not a cache size")
         return None
     return int(match[1]) * _KIB[match[2]]

@@ -135,7 +135,7 @@ _SEARCHED_DIRECTORIES = re.compile(
 )
 
 
-def capture(root: Path) -> Iterator[tuple[str, bytes]]:
+def capture_topology_files(root: Path) -> Iterator[tuple[str, bytes]]:
     """Yield the relative path and content of each topology file under `root`. A symbolic link has empty content.
 
     Unreadable files are skipped.

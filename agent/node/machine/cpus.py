@@ -15,7 +15,7 @@ from itertools import pairwise
 
 from agent.model.cpuset import MAX_CPUS, CPUSet, union
 from agent.model.topology import CPULists, Hybrid
-from agent.node.machine.partition import map_to_lowest_cpu, partition, split_groups_by_key
+from agent.node.machine.partition import build_sibling_groups, map_to_lowest_cpu, split_groups_by_key
 from agent.node.machine.sysfs import Sysfs, SysfsError
 
 CPU_DIR = "sys/devices/system/cpu"
@@ -50,7 +50,7 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
 
     Raises SysfsError if no CPU is online, or if `cpu/online` is truncated.
     """
-    numbers = sysfs.numbered_entries(CPU_DIR, "cpu")
+    numbers = sysfs.list_numbered_entries(CPU_DIR, "cpu")
     if numbers and numbers[-1] >= MAX_CPUS:
         raise SysfsError(f"{sysfs.root}/{CPU_DIR}/cpu{numbers[-1]}: CPU numbers must be less than {MAX_CPUS}")
     directories = CPUSet.of(numbers)
@@ -141,7 +141,7 @@ def read_sibling_groups(
         if not asked:
             continue
         sets = {cpu: sysfs.read_cpu_set(f"{CPU_DIR}/cpu{cpu}/topology/{name}") for cpu in asked}
-        found, left = partition({cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}, rest)
+        found, left = build_sibling_groups({cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}, rest)
         groups += found
         if inconsistent := left & CPUSet.of(asked):
             sysfs.notes.add(f"topology/{name} is inconsistent and was ignored", inconsistent)

@@ -29,7 +29,7 @@ class HotplugError(AgentError):
     hint = "run `pinfold config reload` or restart the agent after a CPU or memory hotplug"
 
 
-class Events(Protocol):
+class HotplugEventSource(Protocol):
     """A source of hotplug events."""
 
     def next(self, timeout_seconds: float | None) -> str | None:
@@ -47,7 +47,7 @@ class Events(Protocol):
         """Release the resources of the event source."""
 
 
-class KernelEvents:
+class KernelEventSource:
     """The kernel's hotplug events. Raises HotplugError if they are unavailable."""
 
     def __init__(self) -> None:
@@ -82,10 +82,10 @@ class KernelEvents:
         os.close(self._woken)
 
 
-class Hotplug:
+class HotplugWatcher:
     """A thread that calls `changed` once for each burst of hotplug events, with a summary of them."""
 
-    def __init__(self, events: Events, changed: Callable[[str], None]) -> None:
+    def __init__(self, events: HotplugEventSource, changed: Callable[[str], None]) -> None:
         self._events = events
         self._changed = changed
         self._worker = Worker("hotplug", self._run)
@@ -100,7 +100,7 @@ class Hotplug:
         self._events.close()
 
     def _run(self) -> None:
-        if self._worker.problem:
+        if self._worker.crash_error:
             self._changed("events were lost")
         while not self._worker.stopping.is_set():
             first = self._wait_for_event(None)

@@ -19,13 +19,13 @@ _HUGEPAGES = re.compile(r"hugepages-(\d{1,12})kB", re.ASCII)
 _STATES = ("possible", "online", "has_cpu", "has_memory", "has_normal_memory", "has_generic_initiator")
 
 
-def read_numa(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
+def read_numa_nodes(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
     """Return all NUMA nodes, sorted by ID.
 
     For a kernel without NUMA support, return a single node 0 of kind FALLBACK with all online CPUs, all memory, and
     distance 10.
     """
-    ids = [node for node in sysfs.numbered_entries(NODE_DIR, "node") if node < MAX_NODES]
+    ids = [node for node in sysfs.list_numbered_entries(NODE_DIR, "node") if node < MAX_NODES]
     if not ids:
         memory = _read_memory_bytes(sysfs, "proc/meminfo")
         pages = _read_hugepage_counts(sysfs, "sys/kernel/mm/hugepages")
@@ -40,7 +40,7 @@ def read_numa(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
     return tuple(replace(node, local_cpus=_find_nearest_cpus(sysfs, node, nodes)) for node in nodes)
 
 
-def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
+def read_total_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
     """Return MemTotal of /proc/meminfo, which the kubelet uses as the memory capacity.
 
     In a system container (LXC with lxcfs), MemTotal is the container's memory, but the NUMA nodes report the host's
@@ -58,7 +58,7 @@ def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
 
 def read_hugepages(sysfs: Sysfs) -> dict[int, tuple[HugePages, ...]]:
     """Return the current huge page counts of each NUMA node. This is fast enough to call during pod admission."""
-    ids = [node for node in sysfs.numbered_entries(NODE_DIR, "node") if node < MAX_NODES]
+    ids = [node for node in sysfs.list_numbered_entries(NODE_DIR, "node") if node < MAX_NODES]
     if not ids:
         return {0: _read_hugepage_counts(sysfs, "sys/kernel/mm/hugepages")}
     return {node: _read_hugepage_counts(sysfs, f"{NODE_DIR}/node{node}/hugepages") for node in ids}
@@ -81,7 +81,7 @@ def map_cpus_to_numa_nodes(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUS
 
 def read_node_states(sysfs: Sysfs) -> tuple[tuple[str, NodeMask], ...] | None:
     """Return the node mask of each available state file (online, has_memory, ...); None without node directories."""
-    if not sysfs.numbered_entries(NODE_DIR, "node"):
+    if not sysfs.list_numbered_entries(NODE_DIR, "node"):
         return None
     states = ((name, sysfs.read_cpu_list(f"{NODE_DIR}/{name}")) for name in _STATES)
     return tuple((name, nodes.mask) for name, nodes in states if nodes is not None)
@@ -111,7 +111,7 @@ def _read_node_cpus(sysfs: Sysfs, directory: str) -> CPUSet:
     for name in ("cpulist", "cpumap"):
         if (listed := sysfs.read_cpu_set(f"{directory}/{name}")) is not None:
             return listed
-    links = CPUSet.of(sysfs.numbered_entries(directory, "cpu"))
+    links = CPUSet.of(sysfs.list_numbered_entries(directory, "cpu"))
     if links:
         sysfs.notes.add(f"{directory} has no usable cpulist or cpumap; its cpuN links are used")
     return links
@@ -131,7 +131,7 @@ def _read_memory_bytes(sysfs: Sysfs, name: str) -> int | None:
         return None
     match = _MEM_TOTAL.search(text)
     if match is None:
-        sysfs.note_invalid(name, "has no MemTotal line; the memory size is unknown")
+        sysfs.warn_invalid_file(name, "has no MemTotal line; the memory size is unknown")
         return None
     return int(match[1]) * 1024
 
@@ -141,7 +141,7 @@ def _read_distances(sysfs: Sysfs, name: str) -> tuple[int, ...] | None:
     if not text:
         return None
     if not re.fullmatch(r"\d{1,9}( +\d{1,9})*", text, re.ASCII):
-        sysfs.note_invalid(name, "is not a row of distances")
+        sysfs.warn_invalid_file(name, "is not a row of distances")
         return None
     return tuple(int(column) for column in text.split())
 
@@ -170,7 +170,7 @@ def _find_nearest_cpus(sysfs: Sysfs, node: NUMANode, nodes: Sequence[NUMANode]) 
         return node.cpus
     near: list[NUMANode] = []
     for access in ("access0", "access1"):  # the nearest initiators of any kind, then the nearest CPUs
-        initiators = set(sysfs.numbered_entries(f"{NODE_DIR}/node{node.id}/{access}/initiators", "node"))
+        initiators = set(sysfs.list_numbered_entries(f"{NODE_DIR}/node{node.id}/{access}/initiators", "node"))
         near = near or [other for other in nodes if other.cpus and other.id in initiators]
     if not near and node.distances is not None and len(node.distances) == len(nodes):
         columns = [(distance, other) for distance, other in zip(node.distances, nodes, strict=True) if other.cpus]

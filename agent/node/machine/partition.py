@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from agent.model.cpuset import CPUSet
 
 
-def partition(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet, ...], CPUSet]:
+def build_sibling_groups(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Split `cpus` into disjoint sibling groups. Return the groups, ordered by lowest CPU, and the ungrouped CPUs.
 
     Kernels and edited dumps can report inconsistent sibling sets, so sets are accepted in two passes:

@@ -35,7 +35,7 @@ class Process:
     started: int
 
     @classmethod
-    def of(cls, pid: int, proc: Path = Path("/proc")) -> Process:
+    def from_pid(cls, pid: int, proc: Path = Path("/proc")) -> Process:
         """Return the process that currently has this PID. Raises TaskError."""
         try:
             stat = (proc / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
@@ -45,12 +45,12 @@ class Process:
 
     def ensure_running(self, proc: Path = Path("/proc")) -> None:
         """Raise TaskError unless this process is still running in the PID namespace of `proc`."""
-        if Process.of(self.pid, proc) != self:
+        if Process.from_pid(self.pid, proc) != self:
             hint = "run the command on the node itself, outside containers"
             raise TaskError(f"PID {self.pid} on this node is not the process that sent the request", hint=hint)
 
 
-def affinity(pid: int) -> CPUSet:
+def read_cpu_affinity(pid: int) -> CPUSet:
     """Return the current CPU affinity of a process. Raises TaskError."""
     try:
         return CPUSet.of(psutil.Process(pid).cpu_affinity())
@@ -58,7 +58,7 @@ def affinity(pid: int) -> CPUSet:
         raise TaskError(f"process {pid}: {error}") from error
 
 
-def host_processes_on_cpus(exclusive: CPUSet, owners: Collection[int]) -> Iterator[psutil.Process]:
+def find_host_processes_on_cpus(exclusive: CPUSet, owners: Collection[int]) -> Iterator[psutil.Process]:
     """Yield the non-container processes whose affinity includes an exclusive CPU.
 
     Kernel threads are skipped, because most are bound to their CPU and cannot be moved.
@@ -69,5 +69,5 @@ def host_processes_on_cpus(exclusive: CPUSet, owners: Collection[int]) -> Iterat
         if process.pid in owners or _KTHREADD in (process.pid, process.info["ppid"]):
             continue
         with contextlib.suppress(TaskError):  # the process has exited
-            if affinity(process.pid) & exclusive:
+            if read_cpu_affinity(process.pid) & exclusive:
                 yield process

@@ -95,7 +95,7 @@ class Sysfs:
         text = data.strip(b"\0 \n\t").decode("latin-1")
         if text and b"\n" not in data[-2:]:
             self.unterminated.add(name)
-            self.note_invalid(name, "does not end with a newline: truncated or edited manually")
+            self.warn_invalid_file(name, "does not end with a newline: truncated or edited manually")
         return text
 
     def list_directory(self, directory: str) -> frozenset[str]:
@@ -108,7 +108,7 @@ class Sysfs:
                 return frozenset()
             raise SysfsError(f"{path}: {error.strerror}") from error
 
-    def numbered_entries(self, directory: str, prefix: str) -> tuple[int, ...]:
+    def list_numbered_entries(self, directory: str, prefix: str) -> tuple[int, ...]:
         """Return the numbers n of a directory's entries named `<prefix>n`, in numeric order."""
         rests = (name[len(prefix) :] for name in self.list_directory(directory) if name.startswith(prefix))
         return tuple(sorted({int(rest) for rest in rests if rest.isascii() and rest.isdigit() and len(rest) < 10}))
@@ -119,7 +119,7 @@ class Sysfs:
         if not text:
             return None
         if not _NUMBER.fullmatch(text):
-            self.note_invalid(name, "is not a number")
+            self.warn_invalid_file(name, "is not a number")
             return None
         return int(text)
 
@@ -135,7 +135,7 @@ class Sysfs:
         """Read a CPU set: in list format if the file name ends with "list", otherwise in mask format."""
         return self.read_cpu_list(name) if name.endswith("list") else self.read_cpu_mask(name)
 
-    def note_invalid(self, name: str, what: str) -> None:
+    def warn_invalid_file(self, name: str, what: str) -> None:
         """Add a warning about an invalid file, merged with the same warning for other CPUs."""
         match = _CPU_IN_PATH.search(name)
         if match and int(match[1]) < MAX_CPUS:
@@ -156,7 +156,7 @@ class Sysfs:
                 found = error
             self._lists[key] = found
         if isinstance(found, CPUListError):
-            self.note_invalid(name, f"is not a CPU set ({text[:40]!r})")
+            self.warn_invalid_file(name, f"is not a CPU set ({text[:40]!r})")
             return None
         return found
 

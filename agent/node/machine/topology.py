@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from agent.model.topology import CPU, Cache, Package, Topology
-from agent.node.machine.caches import read_llc
+from agent.node.machine.caches import read_last_level_caches
 from agent.node.machine.cpus import (
     CPU_DIR,
     CPUGroups,
@@ -16,7 +16,13 @@ from agent.node.machine.cpus import (
     read_cpu_lists,
     read_topology_ids,
 )
-from agent.node.machine.numa import NODE_DIR, map_cpus_to_numa_nodes, read_memory, read_node_states, read_numa
+from agent.node.machine.numa import (
+    NODE_DIR,
+    map_cpus_to_numa_nodes,
+    read_node_states,
+    read_numa_nodes,
+    read_total_memory,
+)
 from agent.node.machine.partition import map_to_lowest_cpu
 from agent.node.machine.sysfs import Sysfs, SysfsError
 
@@ -54,12 +60,12 @@ def _read_online_files(root: Path) -> tuple[str | None, str | None]:
 def _read_topology_once(sysfs: Sysfs) -> Topology:
     lists = read_cpu_lists(sysfs)
     stated = {cpu: read_topology_ids(sysfs, cpu) for cpu in lists.online}
-    numa = read_numa(sysfs, lists.online)
+    numa = read_numa_nodes(sysfs, lists.online)
     groups = read_cpu_groups(sysfs, stated, [node.cpus for node in numa if node.cpus])
-    llc = read_llc(sysfs, lists.online, groups.packages)
+    llc = read_last_level_caches(sysfs, lists.online, groups.packages)
     node_of = map_cpus_to_numa_nodes(sysfs, numa, lists.online)
     _warn_about_cross_socket_caches(sysfs, llc, groups)
-    memory = read_memory(sysfs, numa)
+    memory = read_total_memory(sysfs, numa)
     return Topology(
         lists=lists,
         cpus=_build_cpu_records(stated, groups, llc, node_of),

@@ -14,8 +14,8 @@ from agent.formats.decision_record import (
     SnapshotEncoder,
     can_follow,
     decision_record,
+    find_pods_with_changed_records,
     is_complete,
-    replay_differences,
     topology_record,
 )
 from agent.formats.json_text import compact
@@ -102,7 +102,7 @@ class DecisionLog:
             return ""
         state, last_managers, last_node, ident = self._last
         same = last_managers is managers and last_node == node and state.grants == before.grants
-        return ident if same and not replay_differences(state, before) else ""
+        return ident if same and not find_pods_with_changed_records(state, before) else ""
 
     def _truncate_partial_line(self) -> None:
         """Truncate the file after its last complete line. The next record repeats the topology and the state."""

@@ -80,7 +80,7 @@ def sync_directory(files: FileOps, directory: Path) -> None:
         files.close(fd)
 
 
-def read_up_to(files: FileOps, path: Path, limit: int) -> bytes:
+def read_first_bytes(files: FileOps, path: Path, limit: int) -> bytes:
     """Return the first `limit` bytes of a file. Raises OSError, with ELOOP for a symbolic link."""
     fd = files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
     try:

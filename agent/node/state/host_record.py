@@ -8,8 +8,8 @@ from typing import Any
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.node.state.files import FileOps, read_up_to, replace_file, sync_directory
-from agent.policy.host_isolation import Key, Part, Record, Saved
+from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
+from agent.policy.host_isolation import IsolationTarget, Key, RestoreRecord, SavedAffinity
 
 NAME = "host_isolation"
 _SCHEMA = 1
@@ -39,15 +39,15 @@ class HostRecordFile:
     def exists(self) -> bool:
         return self._files.exists(self.path)
 
-    def load(self) -> Record:
+    def load(self) -> RestoreRecord:
         """Return the record; an empty one if the file is missing or from another boot. Raises HostRecordError."""
         try:
-            found = json.loads(read_up_to(self._files, self.path, _MAX_BYTES))
+            found = json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES))
             is_current, schema = found["bootId"] == self._boot_id, found["schema"]
             if not is_current or schema == _SCHEMA:
-                return _decode_record(found) if is_current else Record()
+                return _decode_record(found) if is_current else RestoreRecord()
         except FileNotFoundError:
-            return Record()
+            return RestoreRecord()
         except OSError as error:
             raise HostRecordError(f"{self.path}: {error.strerror}") from error
         except (AgentError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
@@ -55,10 +55,10 @@ class HostRecordFile:
         hint = "use the pinfold version that wrote this file, or reboot"
         raise HostRecordError(f"{self.path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
 
-    def save(self, record: Record) -> None:
+    def save(self, record: RestoreRecord) -> None:
         """Save the record durably. Raises HostRecordError; the file then has the old or the new record."""
         try:
-            if record != Record():
+            if record != RestoreRecord():
                 replace_file(self._files, self.path, json.dumps(self._encode(record)).encode())
             elif self.exists():
                 self._files.unlink(self.path)
@@ -66,7 +66,7 @@ class HostRecordFile:
         except OSError as error:
             raise HostRecordError(f"{self.path}: {error.strerror}") from error
 
-    def _encode(self, record: Record) -> dict[str, Any]:
+    def _encode(self, record: RestoreRecord) -> dict[str, Any]:
         saved = [
             {"part": part, "name": name, "original": str(each.original), "written": sorted(map(str, each.written))}
             for (part, name), each in record.saved.items()
@@ -75,10 +75,12 @@ class HostRecordFile:
         return {"schema": _SCHEMA, "bootId": self._boot_id, "saved": saved, "irqs": record.irqs, "bans": bans}
 
 
-def _decode_record(found: Any) -> Record:
-    return Record(
+def _decode_record(found: Any) -> RestoreRecord:
+    return RestoreRecord(
         {
-            _decode_key(each): Saved(CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"])))
+            _decode_key(each): SavedAffinity(
+                CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"]))
+            )
             for each in found["saved"]
         },
         {name: tuple(map(str, handlers)) for name, handlers in found["irqs"].items()},
@@ -90,4 +92,4 @@ def _decode_key(entry: Any) -> Key:
     path = PurePosixPath(entry["name"])
     if path.is_absolute() or ".." in path.parts:
         raise ValueError("the setting name must be a relative path without '..'")
-    return Part(entry["part"]), entry["name"]
+    return IsolationTarget(entry["part"]), entry["name"]

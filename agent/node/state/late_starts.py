@@ -9,8 +9,8 @@ import json
 from pathlib import Path
 
 from agent.errors import AgentError
-from agent.node.state.files import FileOps, read_up_to, replace_file
-from agent.policy.cgroups.late import LateStarts
+from agent.node.state.files import FileOps, read_first_bytes, replace_file
+from agent.policy.cgroups.late import LatePinnedContainers
 from agent.policy.cgroups.names import ContainerCgroup
 
 _SCHEMA = 1
@@ -31,28 +31,28 @@ class LateStartsFile:
         self._files = files
         self._boot_id = boot_id
 
-    def load(self) -> LateStarts:
+    def load(self) -> LatePinnedContainers:
         """Return the recorded containers; empty if the file is missing or from another boot. Raises LateStartsError."""
         try:
-            found = json.loads(read_up_to(self._files, self.path, _MAX_BYTES))
+            found = json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES))
             if found["bootId"] != self._boot_id:
-                return LateStarts()
+                return LatePinnedContainers()
             if found["schema"] != _SCHEMA:
                 raise LateStartsError(f"{self.path}: has schema {found['schema']!r:.20}, expected {_SCHEMA}")
-            return LateStarts(
+            return LatePinnedContainers(
                 frozenset(
                     ContainerCgroup(str(uid), str(name), str(instance)) for uid, name, instance in found["running"]
                 ),
                 frozenset(ContainerCgroup(str(uid), str(name)) for uid, name in found["restarted"]),
             )
         except FileNotFoundError:
-            return LateStarts()
+            return LatePinnedContainers()
         except OSError as error:
             raise LateStartsError(f"{self.path}: {error.strerror}") from error
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             raise LateStartsError(f"{self.path}: file is damaged") from error
 
-    def save(self, late: LateStarts) -> None:
+    def save(self, late: LatePinnedContainers) -> None:
         """Replace the file atomically. Raises OSError."""
         content = {
             "schema": _SCHEMA,

@@ -6,7 +6,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from agent.errors import AgentError
-from agent.node.state.files import FileOps, read_up_to, replace_file, sync_directory
+from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
 
 
 class Mode(StrEnum):
@@ -30,7 +30,7 @@ class ModeFile:
         self.path = path
         self._files = files or FileOps()
 
-    def set(self, mode: Mode) -> None:
+    def save_from_cli(self, mode: Mode) -> None:
         """Save the mode on behalf of a CLI command while the agent is not running. Raises ModeFileError."""
         try:
             self.write(mode)
@@ -49,7 +49,7 @@ class ModeFile:
     def mode(self) -> Mode:
         """The saved mode. An unreadable file counts as `paused`, because the file exists only after a pause or release."""
         try:
-            text = read_up_to(self._files, self.path, 64).decode("ascii", "replace").strip()
+            text = read_first_bytes(self._files, self.path, 64).decode("ascii", "replace").strip()
         except FileNotFoundError:
             return Mode.RUNNING
         except OSError:

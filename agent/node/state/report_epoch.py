@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.model.state import Epoch, EpochError
-from agent.node.state.files import FileOps, read_up_to, sync_directory, write_all
+from agent.node.state.files import FileOps, read_first_bytes, sync_directory, write_all
 
 
 class ReportEpoch:
@@ -26,7 +26,7 @@ class ReportEpoch:
         self._files = files
         previous = state_epoch
         with suppress(OSError, EpochError):
-            saved = read_up_to(files, self._path, len(str(state_epoch)))
+            saved = read_first_bytes(files, self._path, len(str(state_epoch)))
             previous = max(previous, Epoch.parse(saved.decode("ascii", "replace")))
         self.epoch = Epoch.after(previous, now_millis=int(now_seconds * 1000), nonce=secrets.token_hex(8))
         self.saved = False

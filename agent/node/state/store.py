@@ -35,7 +35,7 @@ from agent.formats.state import (
     decode,
 )
 from agent.model.state import State
-from agent.node.state.files import FileOps, read_up_to, write_all
+from agent.node.state.files import FileOps, read_first_bytes, write_all
 
 _LOW_SPACE_BYTES = 8 << 20
 _ADVICE = {
@@ -115,7 +115,7 @@ NAME = "pinfold_state"
 _NO_HARD_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
 
 
-class LoadedFrom(StrEnum):
+class StateOrigin(StrEnum):
     """The source of a loaded state."""
 
     CURRENT = "current"
@@ -144,7 +144,7 @@ class LoadedState:
     """
 
     state: State | None
-    origin: LoadedFrom
+    origin: StateOrigin
     set_aside: tuple[DamagedFile, ...] = ()
 
 
@@ -157,7 +157,7 @@ def check_directory(directory: Path) -> None:
         )
 
 
-def storage_problem(directory: Path) -> str:
+def detect_storage_problem(directory: Path) -> str:
     """Return why the next save in this directory is likely to fail, or "". Writes nothing."""
     try:
         free, files = _read_free_space(directory)
@@ -252,9 +252,9 @@ class StateStore:
         Raises NewerStateFileError, which later calls of `save` raise too, and StateReadError if access is denied.
         """
         aside: list[DamagedFile] = []
-        for path, origin in ((self.path, LoadedFrom.CURRENT), (self.previous_path, LoadedFrom.PREVIOUS)):
+        for path, origin in ((self.path, StateOrigin.CURRENT), (self.previous_path, StateOrigin.PREVIOUS)):
             try:
-                state = decode(read_up_to(self._files, path, MAX_BYTES + 1))
+                state = decode(read_first_bytes(self._files, path, MAX_BYTES + 1))
             except FileNotFoundError:
                 continue
             except NewerStateError as newer:
@@ -270,7 +270,7 @@ class StateStore:
                 self._loaded = True
                 return LoadedState(state, origin, tuple(aside))
         self._loaded = True
-        return LoadedState(None, LoadedFrom.LOST if aside else LoadedFrom.FRESH, tuple(aside))
+        return LoadedState(None, StateOrigin.LOST if aside else StateOrigin.FRESH, tuple(aside))
 
     def save(self, state: State) -> None:
         """Save the state atomically and durably. On failure, the previous state stays in place.

@@ -101,9 +101,9 @@ def _largest_admitted_cpu_count(
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:
         return 0
     ((name, count),) = asked.cpus.items()
-    step, sizes = managers.cpu.step, set[int]()
-    for kind in managers.cpu.kinds:
-        free = (managers.cpu.free(state.grants.cpu) - managers.cpu.reserved) & kind
+    step, sizes = managers.cpu.allocation_granularity, set[int]()
+    for kind in managers.cpu.ordinary_and_isolated_pools:
+        free = (managers.cpu.unallocated_cpus(state.grants.cpu) - managers.cpu.reserved) & kind
         widest = max((free.mask & mask).bit_count() for mask in managers.machine.topology.numa_masks.values())
         sizes |= {len(free) // step * step, widest // step * step}
     for most in sorted(sizes, reverse=True):

@@ -44,11 +44,11 @@ class AdmissionDraft:
     kinds: Mapping[str, CPUSet] = field(default_factory=dict)
 
     @property
-    def pool(self) -> CPUSet:
+    def shared_pool(self) -> CPUSet:
         """The CPUs that remain in the shared pool."""
-        return self.shared - self.managers.isolated
+        return self.shared - self.managers.online_isolated_cpus
 
-    def eligible_cpus(self, cpus: CPUSet, container: str) -> CPUSet:
+    def filter_by_cpu_kind(self, cpus: CPUSet, container: str) -> CPUSet:
         """Filter `cpus` to the CPU kind (ordinary or isolated) chosen for the container.
 
         container: its name, or "" for the whole pod.
@@ -68,7 +68,7 @@ class AdmissionDraft:
             parts = [
                 (kind, self._peak_request_for_cpu_kind(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
             ]
-        free, reusable = self.shared - manager.reserved, self.eligible_cpus(self.cpu_reuse, container)
+        free, reusable = self.shared - manager.reserved, self.filter_by_cpu_kind(self.cpu_reuse, container)
         by_socket = manager.options.align_by_socket
         return {"cpu": cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)}
 
@@ -98,7 +98,7 @@ class AdmissionDraft:
         self.merges.append(MergeStep(container, tuple(providers), merged))
         if not merged.admit:
             reserved = managers.cpu.reserved if managers.cpu is not None else CPUSet()
-            free, reusable = self.shared - reserved, self.eligible_cpus(self.cpu_reuse, container)
+            free, reusable = self.shared - reserved, self.filter_by_cpu_kind(self.cpu_reuse, container)
             if self.kinds:
                 free &= self.kinds.get(container) or union(self.kinds.values())
             now = Situation(asked, free, reusable, self.machine, anchors(self.pod.containers, self.cpus, reusable))
@@ -113,7 +113,10 @@ class AdmissionDraft:
         Raises AllocationError or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
-        free, reusable = self.eligible_cpus(self.shared, container), self.eligible_cpus(self.cpu_reuse, container)
+        free, reusable = (
+            self.filter_by_cpu_kind(self.shared, container),
+            self.filter_by_cpu_kind(self.cpu_reuse, container),
+        )
         cpu_static.check_physical_cpus(self.managers.cpu, free, count)
         forced = affinity.affinity.bit_count() if affinity.affinity and devices else 0
         try:
@@ -128,7 +131,7 @@ class AdmissionDraft:
         cpu, memory, uid = grants.cpu, grants.memory, self.pod.uid
         return Grants(
             CPUState(
-                self.pool,
+                self.shared_pool,
                 {**cpu.entries, uid: self.cpus} if self.cpus else cpu.entries,
                 {**cpu.pod_entries, uid: self.pod_cpus} if self.pod_cpus else cpu.pod_entries,
             ),

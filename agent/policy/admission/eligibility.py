@@ -47,7 +47,7 @@ def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
     return ExclusiveRequests(qos, cpus, memory, True, exclusive_cpus(whole), container_request(whole))
 
 
-def requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveRequests:
+def exclusive_requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveRequests:
     """Return the pod's requests for exclusive CPUs and pinned memory under the node's topologyManagerScope.
 
     With container scope, pod-level requests are ignored.

@@ -12,9 +12,9 @@ from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.pod import Container, Pod, most_at_once, page_bytes
 from agent.model.quantity import Quantity
 from agent.model.state import Grants, PodRecord
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests, requests_in_scope
+from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from agent.policy.admission.result import AdmissionResult, MergeStep
-from agent.policy.admission.sharing import SharingReason, why_shared
+from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
 from agent.policy.available import available
 from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
 from agent.policy.grants import holds, remove
@@ -120,14 +120,16 @@ def derive(
         verdict.exact,
         rule=verdict.rule or _describe_admission_rule(managers, grants, pod, verdict),
         cpu_nodes=_numa_nodes_by_container(managers, pod, verdict),
-        shared=why_shared(pod, managers),
+        shared=find_sharing_reasons(pod, managers),
     )
     if verdict.admitted:
         return derivation
     anyone = pods_in_the_way(managers, grants, pod, owners, judge)
     return replace(
         derivation,
-        nearest=nearest_fit(grants, pod, asked, judge, 1 if managers.cpu is None else managers.cpu.step),
+        nearest=nearest_fit(
+            grants, pod, asked, judge, 1 if managers.cpu is None else managers.cpu.allocation_granularity
+        ),
         pods_in_the_way=anyone,
         all_in_the_way=() if anyone else all_in_the_way(managers, grants, pod, owners, judge),
     )
@@ -161,7 +163,7 @@ def _describe_admission_rule(managers: Managers, grants: Grants, pod: Pod, verdi
 
 def asked_amounts(managers: Managers, pod: Pod) -> Mapping[str, int]:
     """Return the pod's peak request to the enabled resource managers, in CPUs or bytes by resource."""
-    asked = requests_in_scope(managers, pod)
+    asked = exclusive_requests_in_scope(managers, pod)
     amounts: dict[str, int] = {}
     if managers.cpu is not None:
         counts = [(c.kind, asked.cpus.get(c.name, 0)) for c in pod.containers]

@@ -30,16 +30,16 @@ from agent.policy.admission.result import AdmissionResult
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.isolated import (
     POD,
-    all_ordinary_or_all_isolated_choices,
     describe_free_ordinary_and_isolated_cpus,
-    ordinary_or_isolated_choices,
+    generate_cpu_pool_assignments,
+    generate_single_pool_assignments,
 )
 from agent.policy.grants import free_again, hold_back, holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
 from agent.policy.memorymanager.placement import allocate_memory
-from agent.policy.pods.charge import charged
+from agent.policy.pods.charge import pod_at_charged_size
 from agent.policy.pods.validation import InvalidPodError, require_valid
 from agent.policy.refusal import AllocationError, Refusal
 from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints, device_hints
@@ -87,14 +87,15 @@ def admit_pod(
         return verdict
     try:
         if node is not None:
-            check_node_fit(node, map(charged, state.pods.values()), pod, amounts)
+            check_node_fit(node, map(pod_at_charged_size, state.pods.values()), pod, amounts)
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
     except OutOfResource as refusal:
         refused = AdmissionResult.refused(state.grants, verdict.claims, refusal)
         return replace(
             refused,
-            message=refused.message + describe_resize_reservations(refusal.resource, state.pods.values(), charged),
+            message=refused.message
+            + describe_resize_reservations(refusal.resource, state.pods.values(), pod_at_charged_size),
         )
     except Refusal as refusal:
         return AdmissionResult.refused(state.grants, verdict.claims, refusal)
@@ -145,13 +146,13 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
         return _try_admit(
             AdmissionDraft(managers, pod, grants.cpu.default, grants.memory.machine), grants, asked, devices
         )
-    free, results = manager.free(grants.cpu), []
+    free, results = manager.unallocated_cpus(grants.cpu), []
     preferred = list(
-        islice(ordinary_or_isolated_choices(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES)
+        islice(generate_cpu_pool_assignments(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES)
     )
     for kinds in (
         *preferred,
-        *(each for each in all_ordinary_or_all_isolated_choices(manager, pod, counts) if each not in preferred),
+        *(each for each in generate_single_pool_assignments(manager, pod, counts) if each not in preferred),
     ):
         draft = AdmissionDraft(managers, pod, free, grants.memory.machine, kinds=kinds)
         results.append(_try_admit(draft, grants, asked, devices))
@@ -172,7 +173,7 @@ def _try_admit(
             _admit_in_pod_scope(draft, asked, devices)
         else:
             _admit_containers(draft, asked, devices)
-        check_minimum_shared_pool(managers, grants.cpu.default, draft.pool, pod)
+        check_minimum_shared_pool(managers, grants.cpu.default, draft.shared_pool, pod)
     except Refusal as refusal:
         return AdmissionResult.refused(grants, asked, refusal, tuple(draft.merges))
     return AdmissionResult(True, draft.commit(grants), asked, affinities=draft.affinities, merges=tuple(draft.merges))

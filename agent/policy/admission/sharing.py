@@ -1,6 +1,6 @@
 """Explains why a container has no exclusive CPUs, and which field or setting to change.
 
-`explain`, `status` and the kubectl plugin all report the result of `why_shared`. Each reason is the first obstacle:
+`explain`, `status` and the kubectl plugin all report the result of `find_sharing_reasons`. Each reason is the first obstacle:
 once it is fixed, the container either gets exclusive CPUs or has another reason. Whether enough CPUs are free is
 checked by admission, not here.
 """
@@ -56,7 +56,7 @@ class SharingCause(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class SuggestedChange:
     """A suggested change to one pod field or configuration key."""
 
     field: str  # "spec.containers[0].resources.limits[cpu]", "topologyManagerScope"
@@ -70,7 +70,7 @@ class SharingReason:
     cause: SharingCause
     message: str
     advice: str = ""  # a description of `changes`; "" if nothing can be changed
-    changes: tuple[Change, ...] = ()
+    changes: tuple[SuggestedChange, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.message}; {self.advice}" if self.advice else self.message
@@ -86,7 +86,7 @@ class _SpecResourcesField:
     least: ResourceList  # the smallest amounts that are valid
 
 
-def why_shared(
+def find_sharing_reasons(
     pod: Pod, managers: Managers | None = None, running: tuple[PodRecord, Grants] | None = None
 ) -> dict[str, SharingReason]:
     """Return, by container name, why each container without exclusive CPUs runs in a shared pool.
@@ -145,28 +145,28 @@ def _node_config_reason(managers: Managers) -> SharingReason | None:
     if not (message := why_nothing_is_pinned(managers)):
         return None
     config, cpus = managers.config, managers.machine.topology.all
-    reserve = Change("reservedSystemCPUs", str(min(cpus)))
+    reserve = SuggestedChange("reservedSystemCPUs", str(min(cpus)))
     if managers.cpu is not None:
         return _build_reason_with_config_fix(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
     missing = [] if config.reserved_cpus or config.reserved_cpu_millis else [reserve]
     return _build_reason_with_config_fix(
-        SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing
+        SharingCause.CPU_POLICY, message, SuggestedChange("cpuManagerPolicy", "static"), *missing
     )
 
 
 def _disabled_gates_reason(*names: str) -> SharingReason:
     message = f"the pod has pod-level resources, and the feature gate {names[0]} is off"
     return _build_reason_with_config_fix(
-        SharingCause.FEATURE_GATE, message, *(Change(f"featureGates.{name}", "true") for name in names)
+        SharingCause.FEATURE_GATE, message, *(SuggestedChange(f"featureGates.{name}", "true") for name in names)
     )
 
 
-def _build_reason_with_config_fix(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
+def _build_reason_with_config_fix(cause: SharingCause, message: str, *changes: SuggestedChange) -> SharingReason:
     settings = " and ".join(map(_format_setting_as_yaml, changes))
     return SharingReason(cause, message, f"set {settings} in the node's configuration" if changes else "", changes)
 
 
-def _format_setting_as_yaml(change: Change) -> str:
+def _format_setting_as_yaml(change: SuggestedChange) -> str:
     """Return a setting as it is written in the configuration file."""
     section, dot, key = change.field.rpartition(".")
     setting = f'{key}: "{change.value}"' if str(change.value).isdigit() else f"{key}: {change.value}"
@@ -190,7 +190,7 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
     if gates.pod_level_resources and pod.resources is not None:
         message = head + "spec.resources is empty, and overrides the containers' resources"
         return _same_reason_for_all_containers(
-            pod, SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),))
+            pod, SharingReason(cause, message, "remove spec.resources", (SuggestedChange("spec.resources", ""),))
         )
     own = {
         each.name: _unequal_request_and_limit_reason(cause, head + "{name} {facts}", holder)
@@ -234,9 +234,9 @@ def _container_scope_reason(managers: Managers) -> SharingReason:
     if managers.config.topology_scope == TopologyScope.POD:
         obstacle = "topologyManagerPolicy: none, which ignores topologyManagerScope"
     else:
-        changes.append(Change("topologyManagerScope", str(TopologyScope.POD)))
+        changes.append(SuggestedChange("topologyManagerScope", str(TopologyScope.POD)))
     if not managers.aligned:
-        changes.append(Change("topologyManagerPolicy", "best-effort"))
+        changes.append(SuggestedChange("topologyManagerPolicy", "best-effort"))
     return _build_reason_with_config_fix(
         SharingCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
     )
@@ -249,7 +249,7 @@ def _fractional_cpu_reason(holder: _SpecResourcesField) -> SharingReason:
         SharingCause.FRACTIONAL_CPU,
         f"{name} requests {_cpu_request(resources)} cpu, which is not a whole number",
         f"set its cpu request and limit to {whole}",
-        tuple(Change(f"{path}.{listed}[{CPU}]", whole) for listed in ("requests", "limits")),
+        tuple(SuggestedChange(f"{path}.{listed}[{CPU}]", whole) for listed in ("requests", "limits")),
     )
 
 
@@ -259,7 +259,7 @@ def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder:
     message: a format string with the fields `name` and `facts`.
     """
     name, path, resources = holder.name, holder.path, holder.resources
-    facts, steps, changes = list[str](), list[str](), list[Change]()
+    facts, steps, changes = list[str](), list[str](), list[SuggestedChange]()
     unlimited = [each for each in (CPU, MEMORY) if not resources.limits.get(each)]
     if unlimited:
         facts.append(f"has no {' or '.join(unlimited)} limit")
@@ -272,7 +272,7 @@ def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder:
         amount = max(limit, request, holder.least.get(resource, ZERO))
         value = str(amount) if amount else None
         steps.append(f"{resource} request and limit to {value or 'the same amount'}")
-        changes += [Change(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
+        changes += [SuggestedChange(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
     advice = f"set its {' and its '.join(steps)}"
     if changes[2:] and not any(each.value for each in changes):
         advice = "set cpu and memory limits, and requests equal to them"

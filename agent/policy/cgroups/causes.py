@@ -14,7 +14,7 @@ from enum import StrEnum
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.policy.cgroups.interference import CPUTimes
-from agent.policy.host_isolation import Part
+from agent.policy.host_isolation import IsolationTarget
 
 _MIN_CPU_SHARE = 0.02  # a fraction of one CPU; the kernel counts a thread's time in hundredths of a second
 _MIN_UNNAMED_SHARE = 0.10  # a fraction of each CPU
@@ -29,7 +29,7 @@ _MOVABLE = {
 }
 
 
-class Kind(StrEnum):
+class CauseKind(StrEnum):
     """The kind of an interference source."""
 
     UNIT = "unit"
@@ -45,7 +45,7 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Thread:
+class ThreadSnapshot:
     """A snapshot of one thread.
 
     cpu: the CPU on which it last ran.
@@ -61,7 +61,7 @@ class Thread:
 
 
 @dataclass(frozen=True, slots=True)
-class Interrupt:
+class InterruptSnapshot:
     """A snapshot of one IRQ.
 
     counts: interrupts by CPU since boot.
@@ -74,33 +74,33 @@ class Interrupt:
 
 
 @dataclass(frozen=True, slots=True)
-class Activity:
+class ActivitySnapshot:
     """A snapshot of the machine's CPU times, threads and interrupts."""
 
     seconds: float  # monotonic
     times: Mapping[int, CPUTimes] = field(default_factory=dict)
-    threads: Mapping[int, Thread] = field(default_factory=dict)
-    interrupts: Mapping[int, Interrupt] = field(default_factory=dict)
+    threads: Mapping[int, ThreadSnapshot] = field(default_factory=dict)
+    interrupts: Mapping[int, InterruptSnapshot] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class MachineSamples:
     """Two snapshots of the machine, with the containers and cgroups of the processes that ran between them."""
 
-    before: Activity
-    after: Activity
+    before: ActivitySnapshot
+    after: ActivitySnapshot
     containers: Mapping[int, str] = field(default_factory=dict)  # PID -> "namespace/pod/container"
     cgroups: Mapping[int, str] = field(default_factory=dict)  # PID -> its cgroup in systemd's hierarchy
     cgroup_version: int = 2
     isolated: Collection[str] = ()  # the enabled parts of enforcement.hostIsolation
 
     @property
-    def seconds(self) -> float:
+    def elapsed_seconds(self) -> float:
         return self.after.seconds - self.before.seconds
 
 
 @dataclass(frozen=True, slots=True)
-class Victim:
+class DiagnosedWorkload:
     """The container or pod whose exclusive CPUs are being diagnosed."""
 
     cpus: CPUSet
@@ -112,19 +112,21 @@ class Victim:
 
 
 @dataclass(frozen=True, slots=True)
-class Cause:
+class InterferenceCause:
     """One source of interference, with its remedy.
 
     name: the unit, container, thread, IRQ, CPU or NUMA nodes, if any.
     """
 
-    kind: Kind
+    kind: CauseKind
     name: str
     message: str
     remedy: str
 
 
-def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tuple[int, ...], float]]:
+def find_busy_threads(
+    before: ActivitySnapshot, after: ActivitySnapshot
+) -> Iterator[tuple[ThreadSnapshot, tuple[int, ...], float]]:
     """Yield (thread, CPUs on which it was seen, CPU seconds used) for each thread that ran between two snapshots."""
     for tid, thread in after.threads.items():
         earlier = before.threads.get(tid)
@@ -133,7 +135,7 @@ def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tu
             yield thread, (earlier.cpu, thread.cpu) if earlier and earlier.is_runnable else (thread.cpu,), used
 
 
-def find_causes(scene: MachineSamples, victim: Victim) -> tuple[Cause, ...]:
+def find_interference_sources(scene: MachineSamples, victim: DiagnosedWorkload) -> tuple[InterferenceCause, ...]:
     """Return the sources of interference on a container's or pod's exclusive CPUs, starting with those that take CPU time."""
     return (
         *_find_competing_tasks(scene, victim),
@@ -147,15 +149,15 @@ def find_causes(scene: MachineSamples, victim: Victim) -> tuple[Cause, ...]:
 
 def _rank_other_cpu_consumers(
     scene: MachineSamples, cpus: CPUSet, own: Collection[int]
-) -> list[tuple[Kind, str, float, CPUSet, str]]:
+) -> list[tuple[CauseKind, str, float, CPUSet, str]]:
     """Return the other consumers of these CPUs, busiest first, as (kind, name, CPU usage, CPUs, busiest thread)."""
-    shares: dict[tuple[Kind, str], dict[Thread, float]] = {}
-    places: dict[tuple[Kind, str], CPUSet] = {}
-    for thread, seen_on, used in busy_threads(scene.before, scene.after):
+    shares: dict[tuple[CauseKind, str], dict[ThreadSnapshot, float]] = {}
+    places: dict[tuple[CauseKind, str], CPUSet] = {}
+    for thread, seen_on, used in find_busy_threads(scene.before, scene.after):
         if thread.pid not in own and (hits := [cpu for cpu in seen_on if cpu in cpus]):
             key = _identify_thread_owner(scene, thread)
             of_user = shares.setdefault(key, {})
-            of_user[thread] = of_user.get(thread, 0.0) + used / scene.seconds * len(hits) / len(seen_on)
+            of_user[thread] = of_user.get(thread, 0.0) + used / scene.elapsed_seconds * len(hits) / len(seen_on)
             places[key] = places.get(key, CPUSet()) | CPUSet.of(hits)
     found = []
     for key, threads in shares.items():
@@ -164,57 +166,59 @@ def _rank_other_cpu_consumers(
     return sorted(found, key=lambda each: -each[2])
 
 
-def _identify_thread_owner(scene: MachineSamples, thread: Thread) -> tuple[Kind, str]:
+def _identify_thread_owner(scene: MachineSamples, thread: ThreadSnapshot) -> tuple[CauseKind, str]:
     if thread.is_kernel:
-        return Kind.KERNEL_THREAD, thread.name
+        return CauseKind.KERNEL_THREAD, thread.name
     if thread.pid in scene.containers:
-        return Kind.CONTAINER, scene.containers[thread.pid]
+        return CauseKind.CONTAINER, scene.containers[thread.pid]
     parts = scene.cgroups.get(thread.pid, "").split("/")
     unit = next((each for each in reversed(parts) if each.endswith((".service", ".scope"))), None)
     if any(each.startswith("kubepods") for each in parts):  # a pause container, or a container that no pod source lists
-        return Kind.CONTAINER, unit or parts[-1]
-    return (Kind.UNIT, unit) if unit else (Kind.PROCESS, thread.name)
+        return CauseKind.CONTAINER, unit or parts[-1]
+    return (CauseKind.UNIT, unit) if unit else (CauseKind.PROCESS, thread.name)
 
 
-def _find_competing_tasks(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _find_competing_tasks(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     users = _rank_other_cpu_consumers(scene, victim.cpus, victim.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
             message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {format_cpus(cpus)}"
-            yield Cause(kind, name, message, _remedy_for_competing_task(scene, kind, name))
+            yield InterferenceCause(kind, name, message, _remedy_for_competing_task(scene, kind, name))
     unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
         message = (
             f"interrupt handlers, or tasks that exited, moved or are not visible, used {unnamed:.0%} of the CPU time"
         )
-        yield Cause(Kind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`")
+        yield InterferenceCause(
+            CauseKind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`"
+        )
 
 
-def _host_isolation_remedy(scene: MachineSamples, part: Part, what: str) -> str:
+def _host_isolation_remedy(scene: MachineSamples, part: IsolationTarget, what: str) -> str:
     if part in scene.isolated:
         return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that were not moved"
     return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
 
 
-def _remedy_for_competing_task(scene: MachineSamples, kind: Kind, name: str) -> str:
-    if kind is Kind.CONTAINER:
+def _remedy_for_competing_task(scene: MachineSamples, kind: CauseKind, name: str) -> str:
+    if kind is CauseKind.CONTAINER:
         return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
-    if kind is Kind.KERNEL_THREAD:
+    if kind is CauseKind.KERNEL_THREAD:
         if name.startswith("kworker/u"):
-            return _host_isolation_remedy(scene, Part.WORKQUEUES, "unbound workqueues")
+            return _host_isolation_remedy(scene, IsolationTarget.WORKQUEUES, "unbound workqueues")
         if name.startswith(("ksoftirqd/", "irq/")):
-            return _host_isolation_remedy(scene, Part.INTERRUPTS, "movable interrupts")
+            return _host_isolation_remedy(scene, IsolationTarget.INTERRUPTS, "movable interrupts")
         return "pinfold does not move kernel threads; see the boot options nohz_full and rcu_nocbs"
-    if kind is Kind.PROCESS:
+    if kind is CauseKind.PROCESS:
         return "the process is not in a systemd unit; restrict it to the reserved CPUs with taskset"
     if scene.cgroup_version == 1:
         return (
             "set CPUAffinity= of the unit to the reserved CPUs; enforcement.hostIsolation moves units only on cgroup v2"
         )
-    return _host_isolation_remedy(scene, Part.SERVICES, "host services")
+    return _host_isolation_remedy(scene, IsolationTarget.SERVICES, "host services")
 
 
-def _find_frequent_interrupts(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _find_frequent_interrupts(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     fired: dict[int, dict[int, int]] = {}
     for number, now in scene.after.interrupts.items():
         if (earlier := scene.before.interrupts.get(number)) is not None:
@@ -223,17 +227,17 @@ def _find_frequent_interrupts(scene: MachineSamples, victim: Victim) -> Iterator
     for number, count in Counter({number: sum(each.values()) for number, each in fired.items()}).most_common(
         _MAX_LISTED
     ):
-        if (rate := count / scene.seconds) >= _MIN_INTERRUPTS_PER_SECOND:
+        if (rate := count / scene.elapsed_seconds) >= _MIN_INTERRUPTS_PER_SECOND:
             irq = scene.after.interrupts[number]
             movable, remedy = (
                 _MOVABLE[irq.movable],
-                _host_isolation_remedy(scene, Part.INTERRUPTS, "movable interrupts"),
+                _host_isolation_remedy(scene, IsolationTarget.INTERRUPTS, "movable interrupts"),
             )
             if irq.movable is False:
                 remedy = "the kernel routes this IRQ to the CPUs that submit the I/O; submit the I/O from other CPUs"
             what = f"IRQ {number} ({irq.devices or 'no device'})"
             message = f"{what} fired {rate:.0f} times a second on {format_cpus(CPUSet.of(fired[number]))}; {movable}"
-            yield Cause(Kind.INTERRUPT, what, message, remedy)
+            yield InterferenceCause(CauseKind.INTERRUPT, what, message, remedy)
 
 
 def _busy_and_steal_fractions(scene: MachineSamples, cpu: int) -> tuple[float, float]:
@@ -241,18 +245,18 @@ def _busy_and_steal_fractions(scene: MachineSamples, cpu: int) -> tuple[float, f
     before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
     if before is None or after is None:
         return 0.0, 0.0
-    steal = ((after.steal or 0.0) - (before.steal or 0.0)) / scene.seconds
-    return min(1 - (after.idle - before.idle) / scene.seconds - steal, 1.0), steal
+    steal = ((after.steal or 0.0) - (before.steal or 0.0)) / scene.elapsed_seconds
+    return min(1 - (after.idle - before.idle) / scene.elapsed_seconds - steal, 1.0), steal
 
 
-def _detect_cpu_steal(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _detect_cpu_steal(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     share = sum(_busy_and_steal_fractions(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
     if share >= _MIN_CPU_SHARE:
         remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
-        yield Cause(Kind.STEAL, "", f"the hypervisor took {share:.0%} of the CPU time", remedy)
+        yield InterferenceCause(CauseKind.STEAL, "", f"the hypervisor took {share:.0%} of the CPU time", remedy)
 
 
-def _find_busy_smt_siblings(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _find_busy_smt_siblings(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     remedy = "request whole cores, and set full-pcpus-only in cpuManagerPolicyOptions"
     for cpu in victim.siblings:
         if (share := _busy_and_steal_fractions(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
@@ -263,10 +267,10 @@ def _find_busy_smt_siblings(scene: MachineSamples, victim: Victim) -> Iterator[C
             ]
             who = f", mostly with {users[0][0]} {users[0][1]}" if users else ""
             message = f"CPU {cpu}, an SMT sibling of an exclusive CPU, was {share:.0%} busy{who}"
-            yield Cause(Kind.SIBLING, str(cpu), message, remedy)
+            yield InterferenceCause(CauseKind.SIBLING, str(cpu), message, remedy)
 
 
-def _detect_remote_numa_memory(victim: Victim) -> Iterator[Cause]:
+def _detect_remote_numa_memory(victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     remote = {node: size for node, size in victim.memory.items() if size and node not in victim.nodes}
     size, total = sum(remote.values()), sum(victim.memory.values())
     if victim.nodes and size >= max(_MIN_REMOTE_BYTES, _MIN_REMOTE_SHARE * total):
@@ -276,10 +280,10 @@ def _detect_remote_numa_memory(victim: Victim) -> Iterator[Cause]:
             f"but its CPUs are on node {CPUSet.of(victim.nodes)}"
         )
         remedy = "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod"
-        yield Cause(Kind.REMOTE_MEMORY, nodes, message, remedy)
+        yield InterferenceCause(CauseKind.REMOTE_MEMORY, nodes, message, remedy)
 
 
-def _detect_thread_oversubscription(scene: MachineSamples, victim: Victim) -> Iterator[Cause]:
+def _detect_thread_oversubscription(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     earlier = scene.before.threads
     busy = sum(
         thread.pid in victim.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable
@@ -289,4 +293,6 @@ def _detect_thread_oversubscription(scene: MachineSamples, victim: Victim) -> It
         message = (
             f"{busy} of the workload's own threads compete for {format_count(count, 'CPU')}; this is not interference"
         )
-        yield Cause(Kind.OWN_THREADS, "", message, f"request more CPUs, or limit the number of busy threads to {count}")
+        yield InterferenceCause(
+            CauseKind.OWN_THREADS, "", message, f"request more CPUs, or limit the number of busy threads to {count}"
+        )

@@ -55,7 +55,7 @@ def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Ob
 
 def _detect_cgroup_drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
     found: list[Drift] = []
-    if wrote.cpus is not None and not seen.has_cpus(wrote.cpus):
+    if wrote.cpus is not None and not seen.matches_cpuset(wrote.cpus):
         shown = str(seen.effective) if seen.cpus else f"{seen.effective} (inherited)"
         found.append(Drift(key, "cpus", str(wrote.cpus), shown, _guess_who_changed_cpuset(wrote.cpus, seen)))
     if wrote.mems is not None and seen.mems != wrote.mems:

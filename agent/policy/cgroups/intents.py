@@ -120,7 +120,7 @@ class Intents:
             found = self._cache[key] = intent(key, self._grants, self._pods, self._rules)
         return found
 
-    def overridden(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
+    def with_overrides(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
         """Return a copy in which `changes` override the desired settings of some cgroups."""
         if not changes:
             return self

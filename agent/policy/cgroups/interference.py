@@ -21,8 +21,8 @@ from agent.model.state import CPUState, State
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Observed
-from agent.policy.cgroups.tasks import Tasks
-from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.cgroups.tasks import ContainerTasks
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 
 WINDOW_SECONDS = 60.0
 WHOLE_POD = ""  # used as the container name to refer to all CPUs of a pod-level allocation
@@ -44,7 +44,7 @@ _RESET = "the kernel's counters were reset"
 Owner: TypeAlias = tuple[str, str]  # pod UID, and container name or WHOLE_POD
 
 
-class Level(StrEnum):
+class InterferenceLevel(StrEnum):
     """The overall interference level of a reading."""
 
     QUIET = "quiet"
@@ -52,7 +52,7 @@ class Level(StrEnum):
     UNKNOWN = "unknown"
 
 
-class Amounts(NamedTuple):
+class InterferenceMeasures(NamedTuple):
     """The three interference measures (lost, others, steal), in seconds or as fractions.
 
     In seconds, `others` and `steal` are summed over the CPUs.
@@ -79,7 +79,7 @@ class CgroupTimes(NamedTuple):
     throttled_periods: int | None = 0  # summed over every CFS quota that applies to any of the cgroup's tasks
 
 
-class Sample(NamedTuple):
+class CounterSample(NamedTuple):
     """One sample of a container's or pod's CPU counters. `cpus` is the sum over its exclusive CPUs."""
 
     seconds: float  # monotonic
@@ -97,48 +97,48 @@ class MeasurementTarget:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class InterferenceReading:
     """The measured interference of one container or pod. `reason` explains any measure that is None."""
 
     cpus: CPUSet = field(default_factory=CPUSet)
-    shares: Amounts = field(default_factory=Amounts)  # from 0 to 1, over the last `seconds`
-    totals: Amounts = field(default_factory=Amounts)  # seconds since the measurement began
+    shares: InterferenceMeasures = field(default_factory=InterferenceMeasures)  # from 0 to 1, over the last `seconds`
+    totals: InterferenceMeasures = field(default_factory=InterferenceMeasures)  # seconds since the measurement began
     seconds: float = 0.0
     reason: str = ""
 
     @property
-    def excess(self) -> str:
+    def exceeded_measure(self) -> str:
         """The name of the first interference measure (lost, others, steal) that reaches its threshold; "" if none does."""
         lost = max(min(_LOST_SHARE, _LOST_CPUS / max(len(self.cpus), 1)), _MIN_LOST_SHARE)
-        rows = zip(Amounts._fields, self.shares, (lost, _OTHERS_SHARE, _STEAL_SHARE), strict=True)
+        rows = zip(InterferenceMeasures._fields, self.shares, (lost, _OTHERS_SHARE, _STEAL_SHARE), strict=True)
         return next((name for name, fraction, threshold in rows if fraction is not None and fraction >= threshold), "")
 
     @property
-    def level(self) -> Level:
+    def level(self) -> InterferenceLevel:
         """The overall interference level.
 
         QUIET requires only the `others` measure to be available, because CPU time can be lost only to other tasks.
         """
-        if self.excess:
-            return Level.DISTURBED
-        return Level.UNKNOWN if self.shares.others is None else Level.QUIET
+        if self.exceeded_measure:
+            return InterferenceLevel.DISTURBED
+        return InterferenceLevel.UNKNOWN if self.shares.others is None else InterferenceLevel.QUIET
 
 
 class MeasurementHistory(NamedTuple):
     """The measurement history of one container or pod. A change of cgroup or CPUs resets the history."""
 
     subject: MeasurementTarget
-    last: Sample | None = None
-    intervals: tuple[tuple[float, Amounts], ...] = ()  # (length, amounts) in seconds, oldest first
+    last: CounterSample | None = None
+    intervals: tuple[tuple[float, InterferenceMeasures], ...] = ()  # (length, amounts) in seconds, oldest first
     totals: tuple[float, float, float] = (0.0, 0.0, 0.0)
     lag_seconds: float = 0.0  # usage that exceeded the busy time; carried over to the next interval
     reason: str = NOT_MEASURED
 
-    def reading(self) -> Reading:
+    def summarize(self) -> InterferenceReading:
         """Summarize the recent measurements. A measure that is missing from the newest interval is reported as None."""
         cpus = self.subject.cpus
         if not self.intervals:
-            return Reading(cpus, reason=self.reason)
+            return InterferenceReading(cpus, reason=self.reason)
 
         def fraction(index: int, divisor: int) -> float:
             known = [(length, value) for length, each in self.intervals if (value := each[index]) is not None]
@@ -150,7 +150,9 @@ class MeasurementHistory(NamedTuple):
         )
         totals = (total if known else None for total, known in zip(self.totals, is_known, strict=True))
         seconds = sum(length for length, _ in self.intervals)
-        return Reading(cpus, Amounts(*shares), Amounts(*totals), seconds, self.reason)
+        return InterferenceReading(
+            cpus, InterferenceMeasures(*shares), InterferenceMeasures(*totals), seconds, self.reason
+        )
 
 
 def sum_cpu_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
@@ -163,7 +165,7 @@ def sum_cpu_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | Non
     return CPUTimes(idle, steal if has_steal else None)
 
 
-def advance(track: MeasurementHistory, sample: Sample) -> MeasurementHistory:
+def add_sample(track: MeasurementHistory, sample: CounterSample) -> MeasurementHistory:
     """Add a new sample to the measurement history. If the kernel's counters were reset, start a new history."""
     last = track.last
     if last is None:
@@ -193,7 +195,7 @@ def advance(track: MeasurementHistory, sample: Sample) -> MeasurementHistory:
         if lost is not None:  # a CFS quota that the workload sets in a child cgroup also increases `full` pressure
             lost = min(lost, others + (steal or 0.0))
     totals = (track.totals[0] + (lost or 0.0), track.totals[1] + (others or 0.0), track.totals[2] + (steal or 0.0))
-    intervals = (*track.intervals, (length, Amounts(lost, others, steal)))
+    intervals = (*track.intervals, (length, InterferenceMeasures(lost, others, steal)))
     while sum([each[0] for each in intervals[1:]]) >= WINDOW_SECONDS:
         intervals = intervals[1:]
     return MeasurementHistory(track.subject, sample, intervals, totals, lag, "; ".join(reasons))
@@ -203,7 +205,7 @@ def _counter_delta(before: float | None, after: float | None) -> float | None:
     return None if before is None or after is None else after - before
 
 
-def exclusive_cpus(cpu: CPUState, pod: Pod) -> Iterator[tuple[str, CPUSet]]:
+def exclusive_cpus_by_owner(cpu: CPUState, pod: Pod) -> Iterator[tuple[str, CPUSet]]:
     """Yield (container name, exclusive CPUs) for a pod's containers, and (WHOLE_POD, CPUs) for a pod-level allocation."""
     if pod_cpus := cpu.pod_entries.get(pod.uid):
         yield WHOLE_POD, pod_cpus
@@ -216,8 +218,8 @@ def find_measurement_targets(
     online: CPUSet,
     paths: Mapping[CgroupKey, PurePosixPath],
     observed: Mapping[CgroupKey, Observed],
-    tasks: Mapping[ContainerCgroup, Tasks],
-    verdicts: Mapping[ContainerCgroup, Verdict],
+    tasks: Mapping[ContainerCgroup, ContainerTasks],
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict],
 ) -> Mapping[Owner, MeasurementTarget | str]:
     """Return the CPUs and cgroup to measure for each running container or pod with exclusive CPUs.
 
@@ -236,7 +238,7 @@ def find_measurement_targets(
     ) -> MeasurementTarget | str:
         if not cpus:
             return "the exclusive CPUs are offline"
-        if any(verdicts[each].outcome is Outcome.NOT_APPLIED for each in members):
+        if any(verdicts[each].outcome is EnforcementStatus.NOT_APPLIED for each in members):
             return "the CPU allocation is not applied"
         if name != WHOLE_POD and len(members) > 1:
             return "two instances of the container are running"
@@ -253,13 +255,13 @@ def find_measurement_targets(
     return {
         (uid, name): build_target(name, cpus & online, PodCgroup(uid), members)
         for uid, keys in running.items()
-        for name, cpus in exclusive_cpus(cpu, state.pods[uid].pod)
+        for name, cpus in exclusive_cpus_by_owner(cpu, state.pods[uid].pod)
         if (members := [each for each in keys if name in (WHOLE_POD, each.container)])
     }
 
 
 @dataclass(frozen=True, slots=True)
-class Interference:
+class NodeInterference:
     """The interference measurements of a node.
 
     tracks: for each owner of exclusive CPUs, its history or the reason why it is not measured.
@@ -267,11 +269,17 @@ class Interference:
 
     tracks: Mapping[Owner, MeasurementHistory | str] = field(default_factory=dict)
 
-    def readings(self, state: State, verification: Verification) -> Iterator[tuple[Pod, str, Reading]]:
+    def iter_readings(
+        self, state: State, verification: NodeVerification
+    ) -> Iterator[tuple[Pod, str, InterferenceReading]]:
         """Yield (pod, container name, interference reading) for every running container or pod with exclusive CPUs."""
         for pod in (record.pod for record in state.pods.values()):
-            running = verification.of_pod(pod)
-            for name, cpus in exclusive_cpus(state.grants.cpu, pod) if running else ():
+            running = verification.verdicts_for_pod(pod)
+            for name, cpus in exclusive_cpus_by_owner(state.grants.cpu, pod) if running else ():
                 if name == WHOLE_POD or name in running:
                     track = self.tracks.get((pod.uid, name), verification.disabled or NOT_MEASURED)
-                    yield pod, name, Reading(cpus, reason=track) if isinstance(track, str) else track.reading()
+                    yield (
+                        pod,
+                        name,
+                        InterferenceReading(cpus, reason=track) if isinstance(track, str) else track.summarize(),
+                    )

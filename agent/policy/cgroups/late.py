@@ -16,7 +16,7 @@ from agent.policy.reconcile.observation import DesiredPod
 
 
 @dataclass(frozen=True, slots=True)
-class LateStarts:
+class LatePinnedContainers:
     """The containers that started before their cpuset was applied, since the last boot."""
 
     # each key includes the runtime's container id
@@ -24,30 +24,30 @@ class LateStarts:
     # containers that pinfold has restarted once and never restarts again; the keys have no container id
     restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)
 
-    def by_pod(self) -> Mapping[str, tuple[str, ...]]:
+    def container_names_by_pod(self) -> Mapping[str, tuple[str, ...]]:
         """Return the names of the running containers that started unpinned, by pod UID."""
         names: dict[str, tuple[str, ...]] = {}
         for key in sorted(self.running, key=str):
             names[key.pod] = (*names.get(key.pod, ()), key.container)
         return names
 
-    def may_restart(self, key: ContainerCgroup, listed: DesiredPod | None) -> bool:
+    def can_restart_container(self, key: ContainerCgroup, listed: DesiredPod | None) -> bool:
         """Return whether pinfold may restart the container: at most once, and only if the kubelet would recreate it."""
         if listed is None or replace(key, instance="") in self.restarted:
             return False
         return key.container in listed.restartable and not (listed.terminal or listed.pod.terminating)
 
 
-def assume_all_containers_restarted(state: State) -> LateStarts:
+def disable_restarts_for_all_containers(state: State) -> LatePinnedContainers:
     """Treat every container as already restarted once, so that none is restarted again.
 
     This is the fallback if the saved list of restarted containers is lost.
     """
     keys = (ContainerCgroup(uid, each.name) for uid, record in state.pods.items() for each in record.pod.containers)
-    return LateStarts(restarted=frozenset(keys))
+    return LatePinnedContainers(restarted=frozenset(keys))
 
 
-def was_never_pinned(
+def has_inherited_cpuset(
     key: ContainerCgroup, own: CPUSet, observed: Mapping[CgroupKey, Observed], reserved: CPUSet
 ) -> bool:
     """Return whether a container still has its inherited cpuset instead of its exclusive CPUs (`own`).
@@ -59,7 +59,7 @@ def was_never_pinned(
     return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))
 
 
-def describe_late_start(containers: tuple[str, ...]) -> str:
+def describe_unpinned_start(containers: tuple[str, ...]) -> str:
     """Describe a pod's containers that started unpinned; "" if there are none."""
     if not containers:
         return ""

@@ -138,21 +138,21 @@ def _split_cgroup_root(cgroup_root: str) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Kubepods:
+class KubepodsCgroup:
     """The parent cgroup of all pods of one kubelet, relative to the hierarchy root. Its name identifies the driver."""
 
     path: PurePosixPath
 
     @classmethod
-    def below(cls, driver: Driver, cgroup_root: str = "/") -> Kubepods:
+    def from_cgroup_root(cls, driver: Driver, cgroup_root: str = "/") -> KubepodsCgroup:
         """Return the kubepods cgroup of a kubelet with this driver and `cgroupRoot`. Raises CgroupNameError."""
         return cls(_build_cgroup_path(driver, [*_split_cgroup_root(cgroup_root), "kubepods"]))
 
-    def qos(self, qos: QOSClass) -> PurePosixPath:
+    def qos_cgroup_path(self, qos: QOSClass) -> PurePosixPath:
         """Return the parent cgroup for pods of a QoS class. For Guaranteed pods, this is kubepods itself."""
         return self.path if qos is QOSClass.GUARANTEED else self._child_cgroup_path(self.path, qos.lower())
 
-    def pod(self, qos: QOSClass, uid: str) -> PurePosixPath:
+    def pod_cgroup_path(self, qos: QOSClass, uid: str) -> PurePosixPath:
         """Return a pod's cgroup. Raises CgroupNameError if the UID is invalid.
 
         uid: for static pods the config hash, as in the kubelet's /pods. The systemd driver writes '-' as '_', and
@@ -160,7 +160,7 @@ class Kubepods:
         """
         if self.path.suffix == ".slice" and "_" in uid:
             raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' is not allowed with the systemd cgroup driver")
-        return self._child_cgroup_path(self.qos(qos), f"pod{checked_uid(uid)}")
+        return self._child_cgroup_path(self.qos_cgroup_path(qos), f"pod{checked_uid(uid)}")
 
     def _child_cgroup_path(self, parent: PurePosixPath, name: str) -> PurePosixPath:
         if self.path.suffix != ".slice":
@@ -170,12 +170,12 @@ class Kubepods:
 
 def qos_cgroup(driver: Driver, qos: QOSClass, cgroup_root: str = "/") -> PurePosixPath:
     """Return the cgroup path of a QoS class, for a kubelet with this cgroup driver and `cgroupRoot`."""
-    return Kubepods.below(driver, cgroup_root).qos(qos)
+    return KubepodsCgroup.from_cgroup_root(driver, cgroup_root).qos_cgroup_path(qos)
 
 
 def pod_cgroup(driver: Driver, qos: QOSClass, uid: str, cgroup_root: str = "/") -> PurePosixPath:
     """Return the cgroup path of a pod, for a kubelet with this cgroup driver and `cgroupRoot`."""
-    return Kubepods.below(driver, cgroup_root).pod(qos, uid)
+    return KubepodsCgroup.from_cgroup_root(driver, cgroup_root).pod_cgroup_path(qos, uid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +194,7 @@ def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
     CRI-O's monitor (`crio-conmon-<id>`) is not a container, so it also returns None; pinfold does not manage its CPUs.
     """
     parts = list(path.parts)
-    start = next((at for at, part in enumerate(parts) if is_kubepods(part)), None)
+    start = next((at for at, part in enumerate(parts) if is_kubepods_name(part)), None)
     if start is None:
         return None
     systemd = parts[start].endswith(".slice")
@@ -215,6 +215,6 @@ def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
     return ParsedCgroup(qos, uid, container[1], inner=len(rest) > 2) if container else None
 
 
-def is_kubepods(part: str) -> bool:
+def is_kubepods_name(part: str) -> bool:
     """Return whether this path component is the kubelet's `kubepods` cgroup, with either cgroup driver."""
     return part == "kubepods" or part == "kubepods.slice" or part.endswith("-kubepods.slice")

@@ -116,7 +116,7 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
     An exclusive cgroup drops only the CPUs that its pod loses, and moves in the GRANT step.
     """
     final = wanted.settings.cpus
-    if final is None or seen.has_cpus(final):
+    if final is None or seen.matches_cpuset(final):
         return []
     stays = seen.effective & final
     if wanted.own:

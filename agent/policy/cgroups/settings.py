@@ -85,7 +85,7 @@ class Observed:
     effective_mems: NodeMask | None = None
     withheld: CPUSet = field(default_factory=CPUSet)  # configured CPUs that another cgroup's cpuset partition has taken
 
-    def has_cpus(self, cpus: CPUSet) -> bool:
+    def matches_cpuset(self, cpus: CPUSet) -> bool:
         """Return whether both the configured and the effective cpuset equal `cpus`.
 
         CPUs in other cgroups' partitions are ignored.
@@ -105,7 +105,7 @@ def shares_differ(seen: Observed, shares: int | None) -> bool:
 def lacking(seen: Observed, wanted: Settings) -> Settings:
     """Return the desired settings that differ from the observed ones. Settings without a cgroup file are ignored."""
     return Settings(
-        cpus=wanted.cpus if wanted.cpus is not None and not seen.has_cpus(wanted.cpus) else None,
+        cpus=wanted.cpus if wanted.cpus is not None and not seen.matches_cpuset(wanted.cpus) else None,
         mems=wanted.mems if wanted.mems is not None and seen.mems != wanted.mems else None,
         quota_us=wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None,
         shares=wanted.shares if shares_differ(seen, wanted.shares) else None,

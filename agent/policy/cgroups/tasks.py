@@ -30,7 +30,7 @@ class TaskLocation(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Tasks:
+class ContainerTasks:
     """The location of a container's tasks. `path` and `seen` are set only for cgroups that pinfold does not write."""
 
     place: TaskLocation
@@ -45,14 +45,14 @@ class Tasks:
         return self.place in (TaskLocation.OWN, TaskLocation.SUBGROUP)
 
 
-def adjust_intents(
-    intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
+def adjust_settings_for_task_locations(
+    intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, ContainerTasks]
 ) -> Intents:
     """Adjust the desired cgroup settings for sandboxed pods and cpuset partitions, so that they are safe to write.
 
     tasks: the task location of every running container.
     """
-    by_pod: dict[str, list[Tasks]] = {}
+    by_pod: dict[str, list[ContainerTasks]] = {}
     for key, found in tasks.items():
         by_pod.setdefault(key.pod, []).append(found)
     changes: dict[CgroupKey, Intent] = {}
@@ -65,10 +65,10 @@ def adjust_intents(
                 changes[pod] = replace(wanted, settings=replace(wanted.settings, quota_us=quota))
             if seen.withheld:
                 changes.update(_exclude_sibling_partition_cpus(pod.pod, seen.withheld, intents, observed))
-    return intents.overridden(changes)
+    return intents.with_overrides(changes)
 
 
-def _can_remove_quota(tasks: Collection[Tasks], own: CPUSet) -> bool:
+def _can_remove_quota(tasks: Collection[ContainerTasks], own: CPUSet) -> bool:
     """Return whether a pod's CFS quota can be removed safely.
 
     A sandboxed pod needs the quota, which is its only limit on the host. If any container's tasks are in that

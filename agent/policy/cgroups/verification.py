@@ -17,10 +17,10 @@ from agent.model.state import State
 from agent.policy.cgroups.intents import Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
-from agent.policy.cgroups.tasks import TaskLocation, Tasks
+from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation
 
 
-class Outcome(StrEnum):
+class EnforcementStatus(StrEnum):
     """Whether the kernel enforces a container's allocation, from best to worst."""
 
     APPLIED = "applied"
@@ -29,60 +29,66 @@ class Outcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ContainerVerdict:
     """The verification outcome for one container, with a reason unless it is `applied`."""
 
-    outcome: Outcome
+    outcome: EnforcementStatus
     reason: str = ""
     may_have_exited: bool = False  # the tasks may be missing because the container exited after its last status update
 
 
-APPLIED = Verdict(Outcome.APPLIED)
-UNCHECKED = Verdict(Outcome.UNKNOWN, "the container's cgroup has not been checked yet")
-_EXITED = Verdict(Outcome.UNKNOWN, "the container's tasks were not found; it may have just exited")
-_RELEASED = Verdict(Outcome.NOT_APPLIED, "the node is released; `pinfold pause --off` pins the container again")
-_RANK = {outcome: rank for rank, outcome in enumerate(Outcome)}
+APPLIED = ContainerVerdict(EnforcementStatus.APPLIED)
+UNCHECKED = ContainerVerdict(EnforcementStatus.UNKNOWN, "the container's cgroup has not been checked yet")
+_EXITED = ContainerVerdict(EnforcementStatus.UNKNOWN, "the container's tasks were not found; it may have just exited")
+_RELEASED = ContainerVerdict(
+    EnforcementStatus.NOT_APPLIED, "the node is released; `pinfold pause --off` pins the container again"
+)
+_RANK = {outcome: rank for rank, outcome in enumerate(EnforcementStatus)}
 
 
 @dataclass(frozen=True, slots=True)
-class Verification:
+class NodeVerification:
     """The verification results of all containers on a node."""
 
     # by pod UID and container name; running containers only
-    by_pod: Mapping[str, Mapping[str, Verdict]] = field(default_factory=dict)
+    by_pod: Mapping[str, Mapping[str, ContainerVerdict]] = field(default_factory=dict)
     disabled: str = ""  # the reason why cgroup access is disabled; "" if it is enabled
 
     @classmethod
-    def of(cls, verdicts: Mapping[ContainerCgroup, Verdict]) -> Verification:
+    def from_verdicts(cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> NodeVerification:
         """Group verdicts by pod. If a container has two instances, the worse verdict counts."""
-        by_pod: dict[str, dict[str, Verdict]] = {}
+        by_pod: dict[str, dict[str, ContainerVerdict]] = {}
         for key, verdict in verdicts.items():
             own = by_pod.setdefault(key.pod, {})
             if key.container not in own or _RANK[verdict.outcome] > _RANK[own[key.container].outcome]:
                 own[key.container] = verdict
         return cls(by_pod)
 
-    def of_pod(self, pod: Pod) -> Mapping[str, Verdict]:
+    def verdicts_for_pod(self, pod: Pod) -> Mapping[str, ContainerVerdict]:
         """Return the verification results of a pod's running containers, by name.
 
         If cgroup access is disabled, every container is listed as `unknown`.
         """
         if self.disabled:
-            return dict.fromkeys((each.name for each in pod.containers), Verdict(Outcome.UNKNOWN, self.disabled))
+            return dict.fromkeys(
+                (each.name for each in pod.containers), ContainerVerdict(EnforcementStatus.UNKNOWN, self.disabled)
+            )
         return self.by_pod.get(pod.uid, {})
 
-    def counts(self, state: State) -> Counter[Outcome]:
+    def count_by_outcome(self, state: State) -> Counter[EnforcementStatus]:
         """Return the number of containers with each outcome."""
-        return Counter(each.outcome for record in state.pods.values() for each in self.of_pod(record.pod).values())
+        return Counter(
+            each.outcome for record in state.pods.values() for each in self.verdicts_for_pod(record.pod).values()
+        )
 
-    def notes(self, pod: Pod, *, paused: bool, released: bool) -> tuple[str, ...]:
+    def enforcement_notes(self, pod: Pod, *, paused: bool, released: bool) -> tuple[str, ...]:
         """Return notes for `explain` about the parts of this pod's allocation that the kernel may not enforce."""
-        node = self.not_enforced(paused=paused, released=released)
+        node = self.not_enforced_reason(paused=paused, released=released)
         verdicts = self.by_pod.get(pod.uid, {}).items()
         own = (f"container {name}: {each.outcome}: {each.reason}" for name, each in verdicts if each.reason)
         return (*([f"not enforced: {node}"] if node else []), *own)
 
-    def not_enforced(self, *, paused: bool, released: bool) -> str:
+    def not_enforced_reason(self, *, paused: bool, released: bool) -> str:
         """Return why allocations are not enforced on this node (disabled, released or paused); "" if they are."""
         if self.disabled:
             return f"{self.disabled}: the agent neither pins nor verifies containers"
@@ -93,13 +99,13 @@ class Verification:
         )
 
 
-def verify(
+def verify_container(
     key: ContainerCgroup,
-    tasks: Tasks,
+    tasks: ContainerTasks,
     intents: Intents,
     observed: Mapping[CgroupKey, Observed],
     errors: Mapping[CgroupKey, str],
-) -> Verdict:
+) -> ContainerVerdict:
     """Verify that the kernel enforces one running container's allocation.
 
     observed: the cgroups that pinfold manages, read after the last write.
@@ -107,25 +113,29 @@ def verify(
     """
     wanted = intents.of(key)
     if wanted.settings.cpus is None and intents.exclusive:
-        return Verdict(Outcome.NOT_APPLIED, "the shared pool is empty, so the container keeps its previous CPUs")
+        return ContainerVerdict(
+            EnforcementStatus.NOT_APPLIED, "the shared pool is empty, so the container keeps its previous CPUs"
+        )
     if tasks.problem:
-        return Verdict(Outcome.NOT_APPLIED, tasks.problem)
+        return ContainerVerdict(EnforcementStatus.NOT_APPLIED, tasks.problem)
     if tasks.is_managed:
         return _verify_managed_cgroup(key, tasks, intents, observed, errors)
     if tasks.place is TaskLocation.UNREADABLE:
-        return Verdict(Outcome.UNKNOWN, f"the container's cgroup cannot be read: {tasks.error}")
+        return ContainerVerdict(EnforcementStatus.UNKNOWN, f"the container's cgroup cannot be read: {tasks.error}")
     if not wanted.settings:  # the CPU and memory manager policies are none
-        return Verdict(Outcome.UNKNOWN, "the container has no allocation to enforce, and its cgroup contains no tasks")
+        return ContainerVerdict(
+            EnforcementStatus.UNKNOWN, "the container has no allocation to enforce, and its cgroup contains no tasks"
+        )
     return _verify_unmanaged_cgroup(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
 
 
 def _verify_managed_cgroup(
     key: ContainerCgroup,
-    tasks: Tasks,
+    tasks: ContainerTasks,
     intents: Intents,
     observed: Mapping[CgroupKey, Observed],
     errors: Mapping[CgroupKey, str],
-) -> Verdict:
+) -> ContainerVerdict:
     wanted, inner, pod = (
         intents.of(key),
         ContainerCgroup(key.pod, key.container, key.instance, inner=True),
@@ -134,7 +144,7 @@ def _verify_managed_cgroup(
     leaf = inner if inner in observed or inner in errors else key
     if leaf not in observed:
         return (
-            Verdict(Outcome.UNKNOWN, f"the container's cgroup cannot be read: {errors[leaf]}")
+            ContainerVerdict(EnforcementStatus.UNKNOWN, f"the container's cgroup cannot be read: {errors[leaf]}")
             if leaf in errors
             else _EXITED
         )
@@ -145,10 +155,10 @@ def _verify_managed_cgroup(
         found += _describe_quota_mismatch("pod's ", intents.of(pod).settings, observed[pod])
     if found:
         cause = next((f" ({errors[each]})" for each in (leaf, key, pod) if each in errors), "")
-        return Verdict(Outcome.NOT_APPLIED, f"{'; '.join(found)}{cause}")
+        return ContainerVerdict(EnforcementStatus.NOT_APPLIED, f"{'; '.join(found)}{cause}")
     if tasks.seen is not None and (narrower := _describe_child_cgroup_restrictions(observed[leaf], tasks.seen)):
         where = f"the container's tasks are in {tasks.path}, which the workload manages"
-        return Verdict(Outcome.UNKNOWN, f"{where}; in that cgroup {narrower}")
+        return ContainerVerdict(EnforcementStatus.UNKNOWN, f"{where}; in that cgroup {narrower}")
     return APPLIED
 
 
@@ -196,7 +206,7 @@ def describe_service_outside_slice(service: str, path: str, configured: str, wan
     return f"{service} still runs in /{path}; run `systemctl restart {shlex.quote(service)}`{leftovers}"
 
 
-def _verify_unmanaged_cgroup(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict:
+def _verify_unmanaged_cgroup(tasks: ContainerTasks, wanted: Intent, *, has_pod: bool) -> ContainerVerdict:
     match tasks.place:
         case TaskLocation.ELSEWHERE:
             found = (
@@ -211,20 +221,26 @@ def _verify_unmanaged_cgroup(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> 
                 "cgroupsPerQOS is enabled"
             )
             where = f"the container's tasks are in {tasks.path}, which pinfold does not manage"
-            return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}; {remedy}") if found else APPLIED
+            return (
+                ContainerVerdict(EnforcementStatus.NOT_APPLIED, f"{where}: {'; '.join(found)}; {remedy}")
+                if found
+                else APPLIED
+            )
         case TaskLocation.SANDBOX:
             sets = Intent(Settings(wanted.settings.cpus, wanted.settings.mems), wanted.own)
             where = (
                 f"the container has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
             )
             if tasks.seen is not None and (found := list(_describe_setting_mismatches(sets, tasks.seen))):
-                return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True)
-            return Verdict(Outcome.UNKNOWN, where)  # the tasks may be only the pause container's
+                return ContainerVerdict(
+                    EnforcementStatus.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True
+                )
+            return ContainerVerdict(EnforcementStatus.UNKNOWN, where)  # the tasks may be only the pause container's
         case _:
             missing = "no cgroup with its tasks" if has_pod else "no cgroup of its pod"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
             reason = f"the container is listed as running, but {missing} was found; {remedy}"
-            return Verdict(Outcome.NOT_APPLIED, reason, may_have_exited=True)
+            return ContainerVerdict(EnforcementStatus.NOT_APPLIED, reason, may_have_exited=True)
 
 
 def _describe_setting_mismatches(wanted: Intent, seen: Observed) -> Iterator[str]:
@@ -254,8 +270,8 @@ def _format_quota(quota_us: int | None) -> str:
 
 
 def mark_unenforced_on_released_node(
-    verdicts: Mapping[ContainerCgroup, Verdict], allocated: Intents
-) -> Mapping[ContainerCgroup, Verdict]:
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict], allocated: Intents
+) -> Mapping[ContainerCgroup, ContainerVerdict]:
     """Mark containers with exclusive CPUs or pinned memory as not enforced, because pinning is removed from the node.
 
     verdicts: the results of verifying the unpinned settings. Failures keep their original reason.
@@ -269,12 +285,12 @@ def mark_unenforced_on_released_node(
 
 
 def apply_grace_period(
-    verdicts: Mapping[ContainerCgroup, Verdict],
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict],
     missing_since: Mapping[ContainerCgroup, float],
     now: float,
     grace_seconds: float,
     outdated: Collection[str] = (),
-) -> tuple[Mapping[ContainerCgroup, Verdict], Mapping[ContainerCgroup, float]]:
+) -> tuple[Mapping[ContainerCgroup, ContainerVerdict], Mapping[ContainerCgroup, float]]:
     """Report containers with missing tasks as `unknown` during a grace period, in case they have just exited.
 
     Returns the updated verdicts and the next `missing_since`.

@@ -26,7 +26,7 @@ Rules and their sources (kubelet cm/cpumanager, KEP-3570):
 * Packing is the default: whole sockets and NUMA nodes first, then whole cores, then single threads. Among several that
   fit, the one with the fewest free CPUs is chosen, so that large free ones are not fragmented.
 * `full-pcpus-only` (KEP-2625) is implemented by two methods of `CPUManager`: `usable` returns the free CPUs that can be
-  allocated, and `allows` checks the count (a multiple of `step`).
+  allocated, and `allows` checks the count (a multiple of `allocation_granularity`).
 * Cores, sockets and caches are sized by their actual CPUs. The kubelet uses averages (kubernetes/kubernetes#140495).
 * A resize keeps the CPUs of the initial allocation (KEP-5554).
 

@@ -60,11 +60,11 @@ def take_cpus(
     if free.bit_count() < n:
         raise NotEnoughCPUs(n, free.bit_count())
     if options.distribute_across_numa:
-        return CPUSet(_pick_distributed(topology, free, n, options, min_numa_nodes))
-    return CPUSet(_pick_packed(topology, free, n, options))
+        return CPUSet(_select_cpus_across_numa_nodes(topology, free, n, options, min_numa_nodes))
+    return CPUSet(_select_packed_cpus(topology, free, n, options))
 
 
-def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptions) -> int:
+def _select_packed_cpus(topology: CPUTopology, free: int, need: int, options: PickOptions) -> int:
     """Select `need` CPUs as close together as possible: whole sockets, NUMA nodes and cores first, then single CPUs.
 
     `free` must have enough CPUs.
@@ -205,7 +205,7 @@ def _take_cpus_from_one_uncore_cache(cores: Iterable[int], free: int, need: int)
 # CPU groups are ordered by fewest free CPUs first, so that large free groups are not fragmented.
 
 
-def _best_fit(masks: Iterable[int], free: int, within: int = -1) -> list[int]:
+def _sort_by_fewest_free_cpus(masks: Iterable[int], free: int, within: int = -1) -> list[int]:
     """Sort CPU groups (sockets, NUMA nodes, caches or cores) by their number of free CPUs, fewest first.
 
     Ties keep their order (ascending id).
@@ -216,7 +216,7 @@ def _best_fit(masks: Iterable[int], free: int, within: int = -1) -> list[int]:
 
 
 def _sort_first_topology_level(topology: CPUTopology, free: int) -> list[int]:
-    return _best_fit(topology.outer_masks, free)
+    return _sort_by_fewest_free_cpus(topology.outer_masks, free)
 
 
 def _sort_second_topology_level(topology: CPUTopology, free: int) -> list[int]:
@@ -224,11 +224,11 @@ def _sort_second_topology_level(topology: CPUTopology, free: int) -> list[int]:
     return [
         inner
         for outer in _sort_first_topology_level(topology, free)
-        for inner in _best_fit(inner_of[outer], free, outer)
+        for inner in _sort_by_fewest_free_cpus(inner_of[outer], free, outer)
     ]
 
 
-def _numa_order(topology: CPUTopology, free: int) -> list[int]:
+def _sort_available_numa_nodes(topology: CPUTopology, free: int) -> list[int]:
     return (
         _sort_first_topology_level(topology, free)
         if topology.numa_is_outer
@@ -249,16 +249,22 @@ def _sort_available_cores(topology: CPUTopology, free: int) -> Iterable[int]:
     return (
         core
         for inner in _sort_second_topology_level(topology, free)
-        for core in _best_fit(cores_of[inner], free, inner)
+        for core in _sort_by_fewest_free_cpus(cores_of[inner], free, inner)
     )
 
 
 def _sort_available_uncore_caches(topology: CPUTopology, free: int) -> list[int]:
     uncores_of = topology.uncores_of
-    return [uncore for numa in _numa_order(topology, free) for uncore in _best_fit(uncores_of[numa], free, numa)]
+    return [
+        uncore
+        for numa in _sort_available_numa_nodes(topology, free)
+        for uncore in _sort_by_fewest_free_cpus(uncores_of[numa], free, numa)
+    ]
 
 
-def _pick_distributed(topology: CPUTopology, free: int, need: int, options: PickOptions, min_numa_nodes: int) -> int:
+def _select_cpus_across_numa_nodes(
+    topology: CPUTopology, free: int, need: int, options: PickOptions, min_numa_nodes: int
+) -> int:
     """Distribute `need` CPUs evenly across as few NUMA nodes as possible, in whole CPU groups.
 
     Falls back to packed selection if `need` is not a multiple of the group size, or if no even split exists.
@@ -269,14 +275,16 @@ def _pick_distributed(topology: CPUTopology, free: int, need: int, options: Pick
     group_size = options.cpu_group_size
     if need % group_size == 0:
         groups = need // group_size
-        nodes = list(dict.fromkeys(_numa_order(topology, free)))  # a node that spans two sockets is listed for both
+        nodes = list(
+            dict.fromkeys(_sort_available_numa_nodes(topology, free))
+        )  # a node that spans two sockets is listed for both
         counts = [(node & free).bit_count() for node in nodes]
         for width in _numa_node_counts_to_try(topology, len(nodes), groups, group_size, min_numa_nodes):
             split = best_split(counts, width, groups, group_size)
             if split is not None:
                 per_node = zip(nodes, split, strict=True)
                 return _take_cpus_from_each_numa_node(topology, free, per_node, groups // width, options)
-    return _pick_packed(topology, free, need, options)
+    return _select_packed_cpus(topology, free, need, options)
 
 
 def _numa_node_counts_to_try(
@@ -307,7 +315,7 @@ def _take_cpus_from_each_numa_node(
             continue
         rest = node & free
         for count in (share, *[1] * (groups - share)):
-            cpus = _pick_packed(topology, rest, count * options.cpu_group_size, options)
+            cpus = _select_packed_cpus(topology, rest, count * options.cpu_group_size, options)
             rest &= ~cpus
             taken |= cpus
     return taken

@@ -6,8 +6,9 @@ every subset of the members that have a spare group: large subsets first, and in
 The split with the lowest standard deviation of the remaining free CPUs wins; on a tie, the first one found.
 
 This module finds the same result by branch and bound. `_NUMACombinationSearch` visits the combinations in the same order
-and prunes those that cannot win, and `_Remainder` does the same for the remainder. Adjacent nodes with equal counts are
-interchangeable, so only the first is tried. The result is exact within MAX_WORK, which machines of up to 12 nodes
+and prunes those that cannot win, and `_RemainderDistributionSearch` does the same for the remainder.
+Adjacent nodes with equal counts are interchangeable, so only the first is tried.
+The result is exact within MAX_WORK, which machines of up to 12 nodes
 never reach, and larger ones only with very irregular free counts. Beyond that limit, the result is the best split so
 far, which is at least as good as that of the `width` nodes with the most free CPUs.
 
@@ -145,15 +146,17 @@ class _NUMACombinationSearch:
     def _cost_lower_bound(self, counts: Sequence[int]) -> int:
         """Return a lower bound for the balance cost of any distribution over NUMA nodes with these free CPU counts."""
         taken = self._share * self._size
-        return self._even_split_cost(counts) + _greedy_cost_bound(
+        return self._even_split_cost(counts) + _remainder_cost_lower_bound(
             [count - taken for count in counts], self._left, self._size
         )
 
-    def _create_remainder_search(self, chosen: Sequence[int]) -> tuple[list[int], _Remainder]:
+    def _create_remainder_search(self, chosen: Sequence[int]) -> tuple[list[int], _RemainderDistributionSearch]:
         """Return the NUMA nodes that can provide more than the even share, and a search that assigns the remainder to them."""
         taken = self._share * self._size
         able = [index for index in chosen if self._counts[index] - taken >= self._size]
-        return able, _Remainder([self._counts[index] - taken for index in able], self._left, self._size)
+        return able, _RemainderDistributionSearch(
+            [self._counts[index] - taken for index in able], self._left, self._size
+        )
 
     def _min_combination_cost(self, chosen: Sequence[int]) -> int:
         """Return the lowest balance cost of distributing the CPUs over these NUMA nodes, up to the kubelet's rounding."""
@@ -177,7 +180,7 @@ class _NUMACombinationSearch:
         return dict(zip(able, remainder.first(self._scale.max_cost_with_same_score(cost) - base), strict=True))
 
 
-def _greedy_cost_bound(spare: Sequence[int], left: int, group_size: int) -> int:
+def _remainder_cost_lower_bound(spare: Sequence[int], left: int, group_size: int) -> int:
     """Return a greedy lower bound for the remainder's cost: take each CPU group from the node with the most free CPUs."""
     if not left:
         return 0
@@ -193,7 +196,7 @@ def _greedy_cost_bound(spare: Sequence[int], left: int, group_size: int) -> int:
     return cost
 
 
-class _Remainder:
+class _RemainderDistributionSearch:
     """A search for the most balanced distribution of the remainder, after CPU groups are split evenly over NUMA nodes.
 
     spare: the free CPUs of every node that has at least one whole group, in selection order.

@@ -1,7 +1,7 @@
 """Decides which containers get the CPUs of the boot option `isolcpus=`, with `node.isolatedCPUs: exclusive`.
 
 The kernel does not balance threads across isolated CPUs, so they are never in the shared pool, and a container gets
-either isolated or ordinary CPUs. These are the two *kinds*; `CPUManager.kinds` has their CPUs. The order of
+either isolated or ordinary CPUs. These are the two *kinds*; `CPUManager.ordinary_and_isolated_pools` has their CPUs. The order of
 preference is that of nri-plugins' topology-aware policy.
 """
 
@@ -42,7 +42,7 @@ def requests_isolated_cpus(pod: Pod, container: str) -> bool | None:
     return True if balancing == "disable" else None
 
 
-def ordinary_or_isolated_choices(
+def generate_cpu_pool_assignments(
     manager: CPUManager, pod: Pod, counts: Mapping[str, int], free: CPUSet, min_shared: int
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield the ways to assign ordinary or isolated CPUs to each container, in order of preference.
@@ -51,10 +51,10 @@ def ordinary_or_isolated_choices(
     gets the kind with more free CPUs, so that the rejection reports the larger number.
 
     counts: exclusive CPUs by container, or by `POD`.
-    free: see `CPUManager.free`.
+    free: see `CPUManager.unallocated_cpus`.
     min_shared: the number of CPUs that must stay in the shared pool.
     """
-    ordinary, isolated = manager.kinds
+    ordinary, isolated = manager.ordinary_and_isolated_pools
     requests = _exclusive_cpu_requests(manager, pod, counts)
     room = {kind: len(manager.usable((free - manager.reserved) & kind)) for kind in (ordinary, isolated)}
     spare = {**room, ordinary: min(room[ordinary], len(free - manager.isolated) - min_shared)}
@@ -79,12 +79,12 @@ def ordinary_or_isolated_choices(
         yield {each.name: max(each.kinds, key=room.__getitem__) for each in requests}
 
 
-def all_ordinary_or_all_isolated_choices(
+def generate_single_pool_assignments(
     manager: CPUManager, pod: Pod, counts: Mapping[str, int]
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield two fallback choices: ordinary CPUs for all containers, then isolated CPUs for all that accept them."""
     requests = _exclusive_cpu_requests(manager, pod, counts)
-    for kind in manager.kinds:
+    for kind in manager.ordinary_and_isolated_pools:
         yield {each.name: kind if kind in each.kinds else each.kinds[0] for each in requests}
 
 
@@ -93,7 +93,7 @@ def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, 
 
     By default, a single-CPU init container prefers an isolated CPU only if a later container prefers one too.
     """
-    ordinary, isolated = manager.kinds
+    ordinary, isolated = manager.ordinary_and_isolated_pools
 
     def cpu_pools_by_preference(wish: bool | None, by_default: bool) -> tuple[CPUSet, ...]:
         if wish is False:
@@ -117,7 +117,7 @@ def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, 
     return requests
 
 
-def ordinary_and_isolated_cpu_needs(
+def peak_cpu_demand_by_pool(
     manager: CPUManager, sets: Iterable[tuple[ContainerKind, CPUSet, int]]
 ) -> Sequence[tuple[CPUSet, int]]:
     """Return the peak number of CPUs of each kind (ordinary, isolated) that a pod needs after a resize.
@@ -127,17 +127,17 @@ def ordinary_and_isolated_cpu_needs(
     sets = list(sets)
 
     def cpus_needed_from_pool(kind: CPUSet, held: CPUSet, total: int) -> int:
-        return len(held & kind) + (total - len(held) if manager.kind_of(held) == kind else 0)
+        return len(held & kind) + (total - len(held) if manager.cpu_pool_for_resize(held) == kind else 0)
 
     return [
         (kind, most_at_once((life, cpus_needed_from_pool(kind, held, total)) for life, held, total in sets))
-        for kind in manager.kinds
+        for kind in manager.ordinary_and_isolated_pools
     ]
 
 
 def describe_free_ordinary_and_isolated_cpus(manager: CPUManager, free: CPUSet) -> str:
     """Return a rejection message suffix with the number of free ordinary and isolated CPUs."""
-    ordinary, isolated = (len((free - manager.reserved) & kind) for kind in manager.kinds)
+    ordinary, isolated = (len((free - manager.reserved) & kind) for kind in manager.ordinary_and_isolated_pools)
     return (
         "; a container gets either ordinary or isolated CPUs (node.isolatedCPUs: exclusive), "
         f"and {ordinary} ordinary and {isolated} isolated CPUs are free"

@@ -38,12 +38,12 @@ class CPUManager:
     # isolated CPUs are never in the shared pool (see isolated.py); may include offline CPUs
     isolated: CPUSet = field(default_factory=CPUSet)
 
-    def free(self, cpu: CPUState) -> CPUSet:
+    def unallocated_cpus(self, cpu: CPUState) -> CPUSet:
         """Return the shared pool, plus the assignable isolated CPUs that are not allocated."""
         return cpu.default | ((self.isolated & self.allocatable) - cpu.held) if self.isolated else cpu.default
 
     @property
-    def kinds(self) -> tuple[CPUSet, ...]:
+    def ordinary_and_isolated_pools(self) -> tuple[CPUSet, ...]:
         """The CPU sets that a container can be allocated from: (ordinary, isolated), or (all,) without isolated CPUs.
 
         An allocation never mixes the two. With full-pcpus-only, a core with both ordinary and isolated threads is in neither.
@@ -53,20 +53,20 @@ class CPUManager:
             return (online,)
         return self.usable(online - self.isolated), self.usable(online & self.isolated)
 
-    def kind_of(self, held: CPUSet) -> CPUSet:
+    def cpu_pool_for_resize(self, held: CPUSet) -> CPUSet:
         """Return the CPU pool to grow `held` from: the isolated CPUs if `held` is fully isolated, else the ordinary CPUs."""
-        return self.kinds[-1 if held and held <= self.isolated else 0]
+        return self.ordinary_and_isolated_pools[-1 if held and held <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
         """Return the free CPUs that can be allocated exclusively. With full-pcpus-only, only whole free cores qualify."""
-        return _whole_cores(self.topology, free) if self.options.full_pcpus_only else free
+        return _filter_to_whole_cores(self.topology, free) if self.options.full_pcpus_only else free
 
     def allows(self, count: int) -> bool:
         """Return whether `count` is a valid number of exclusive CPUs: with full-pcpus-only, a multiple of the SMT width."""
-        return count % self.step == 0
+        return count % self.allocation_granularity == 0
 
     @property
-    def step(self) -> int:
+    def allocation_granularity(self) -> int:
         """The allocation granularity for exclusive CPUs: the SMT width with full-pcpus-only, otherwise 1."""
         return self.pick.cpu_group_size
 
@@ -219,7 +219,7 @@ def numa_nodes_of(topology: CPUTopology, cpus: CPUSet) -> NodeMask | None:
     return node_mask(found) if found else None
 
 
-def _whole_cores(topology: CPUTopology, cpus: CPUSet) -> CPUSet:
+def _filter_to_whole_cores(topology: CPUTopology, cpus: CPUSet) -> CPUSet:
     """Return the CPUs of the cores that are entirely within `cpus`."""
     return CPUSet(sum(core for core in topology.core_masks.values() if not core & ~cpus.mask))
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from agent.model.cpuset import NodeMask, node_ids, node_mask, union_of
-from agent.model.derived import Derived
+from agent.model.derived import IncrementalCache
 from agent.model.state import Blocks, MemoryState, NUMANodeState, nodes_of
 from agent.policy.memorymanager.static import MachineState
 
@@ -137,18 +137,18 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
     }
 
 
-class PodMemoryByNUMANode:
+class PodNUMAMemoryCache:
     """An incremental cache of each pod's memory per NUMA node (`pod_splits`). Unchanged entries are reused.
 
     Pods affect each other's results only on NUMA nodes that belong to a multi-node allocation.
     """
 
     def __init__(self) -> None:
-        self._nodes: Derived[str, NodeMask] = Derived()
-        self._splits: Derived[str, dict[str, Split]] = Derived()
+        self._nodes: IncrementalCache[str, NodeMask] = IncrementalCache()
+        self._splits: IncrementalCache[str, dict[str, Split]] = IncrementalCache()
         self._shared: Mapping[str, dict[str, Split]] = {}
 
-    def of(self, memory: MemoryState, order: Iterable[str]) -> Mapping[str, Mapping[str, Split]]:
+    def bytes_by_pod(self, memory: MemoryState, order: Iterable[str]) -> Mapping[str, Mapping[str, Split]]:
         """Return the bytes per NUMA node by pod UID and container.
 
         order: pod UIDs in admission order.

@@ -11,12 +11,14 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 _WITHOUT_OVERHEAD = SizingOptions(exclude_overhead=True)
 
 
-def charged(record: PodRecord) -> Pod:
+def pod_at_charged_size(record: PodRecord) -> Pod:
     """Return the pod with the requests that count when new pods are admitted. A deferred resize counts at its desired size."""
-    return effective(record) if record.resize.state is ResizeState.DEFERRED else occupied(record)
+    return (
+        pod_at_effective_size(record) if record.resize.state is ResizeState.DEFERRED else pod_at_occupied_size(record)
+    )
 
 
-def effective(record: PodRecord) -> Pod:
+def pod_at_effective_size(record: PodRecord) -> Pod:
     """Return the pod with its effective resources, as schedulers count them: max(desired, allocated, actual).
 
     The desired resources are ignored if the resize is infeasible.
@@ -26,7 +28,7 @@ def effective(record: PodRecord) -> Pod:
     return held if resize.desired is None or resize.state is ResizeState.INFEASIBLE else largest(held, resize.desired)
 
 
-def occupied(record: PodRecord) -> Pod:
+def pod_at_occupied_size(record: PodRecord) -> Pod:
     """Return the pod with the resources that it currently occupies: its allocation, plus memory not yet released.
 
     Other pods' resizes are checked against this size. Desired sizes are ignored, so that two deferred resizes cannot

@@ -19,7 +19,7 @@ _OWNERS = {
 }
 
 
-def ignored_annotations(pod: Pod) -> Iterator[str]:
+def describe_ignored_annotations(pod: Pod) -> Iterator[str]:
     """Yield a note for each CPU tuning annotation that pinfold ignores. A key may end with "/" and a container or scope."""
     for key in sorted(pod.annotations):
         if owner := _OWNERS.get(key.partition("/")[0]):

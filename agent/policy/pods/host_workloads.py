@@ -62,7 +62,7 @@ def uid_of_workload_slice(unit: str) -> str:
     return uid if unit.endswith(".slice") and is_host_workload(uid) else ""
 
 
-def container_engine(command: Sequence[str]) -> str:
+def detect_container_engine(command: Sequence[str]) -> str:
     """Return the container engine (such as docker) if this command starts a container in a separate cgroup; otherwise ""."""
     text = " ".join(command)
     words = [PurePosixPath(word).name for word in text.split()]

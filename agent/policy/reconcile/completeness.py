@@ -31,12 +31,12 @@ class UnconfirmedPods:
     grew_at: float = inf  # when a pod was last added to the pod list
 
     @classmethod
-    def at_start(cls, state: State) -> UnconfirmedPods:
+    def from_initial_state(cls, state: State) -> UnconfirmedPods:
         """Return the initial value, in which every kubelet-managed pod of the state is unconfirmed."""
         of_kubelet = (uid for uid, each in state.pods.items() if admitted_by_kubelet(each.source))
         return cls(frozenset((*without_record(state), *of_kubelet)))
 
-    def updated(
+    def apply_pod_list(
         self,
         state: State,
         wanted: Sequence[DesiredPod],

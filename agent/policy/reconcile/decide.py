@@ -39,8 +39,8 @@ def decide(
     amounts: a cache to reuse between calls, so that only new pods' requests are computed.
     """
     scope = seen.scope
-    if scope is None or not scope.is_for(managers, state, seen.wanted):
-        scope = Scope.whole(managers, state, seen.wanted)
+    if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):
+        scope = Scope.for_all_pods(managers, state, seen.wanted)
     run = Reconciliation(managers, node, state, seen, state, amounts or PodAmounts(), uids=scope.uids)
     waiting = {key: each.pod for key, each in refused.items() if each.pod.uid not in state.pods}
     known = with_uids(state, scope.wanted)  # new pods do not need a UID yet

@@ -40,7 +40,7 @@ def ending(
 
 def without_record(state: State) -> list[str]:
     """Return the UIDs that have an allocation but no pod record."""
-    return list(dict.fromkeys(uid for held in state.grants.by_pod for uid in held if uid not in state.pods))
+    return list(dict.fromkeys(uid for held in state.grants.allocation_maps for uid in held if uid not in state.pods))
 
 
 def with_uids(

@@ -13,7 +13,7 @@ from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import DeviceNodes, NodeDevices
 from agent.model.state import Grants, PodProblem, PodRecord, State, nodes_of
-from agent.policy.admission.eligibility import requests_in_scope
+from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 
 DEVICES_AWAITED = "DevicesAwaited"  # the unplaced reason while the kubelet has not reported the pod's devices
@@ -60,7 +60,7 @@ def is_awaiting(mark: PodProblem | None) -> bool:
 
 def asks_for_a_place(managers: Managers, pod: Pod) -> bool:
     """Return whether this pod requests exclusive CPUs or pinned memory."""
-    asked = requests_in_scope(managers, pod)
+    asked = exclusive_requests_in_scope(managers, pod)
     cpus = managers.cpu is not None and bool(asked.cpus or asked.pod_cpus)
     return cpus or (managers.memory is not None and bool(asked.memory or asked.pod_memory))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from agent.model.derived import changed_keys
+from agent.model.derived import find_changed_keys
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -61,7 +61,7 @@ class PodEvents:
 
         created: UIDs of pods for which the runtime has begun to create a container.
         """
-        due = dict.fromkeys((*changed_keys(self._pods, state.pods), *(created - self._created), *self._repeat))
+        due = dict.fromkeys((*find_changed_keys(self._pods, state.pods), *(created - self._created), *self._repeat))
         repeat, self._repeat, self._pods, self._created = self._repeat, [], state.pods, created
         events: list[PodEvent] = []
         for uid in due:

@@ -17,7 +17,7 @@ SHARE, WAIT = "share", "wait"
 _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
 
 
-def may_hold(qos: QOSClass | None, managers: Managers) -> bool:
+def can_get_exclusive_resources(qos: QOSClass | None, managers: Managers) -> bool:
     """Return whether pods of this QoS class can get exclusive CPUs or pinned memory, and so must wait for admission.
 
     The runtime knows the QoS class before the pod is listed. A single container's CPU request is not checked,
@@ -31,7 +31,7 @@ def may_hold(qos: QOSClass | None, managers: Managers) -> bool:
 def needs_cpuset_before_start(qos: QOSClass | None, managers: Managers, grants: Grants) -> bool:
     """Return whether a container of this QoS class may need its cgroup written before it starts."""
     narrowed = managers.cpu is not None and grants.cpu.default != managers.machine.topology.all
-    return qos is not None and (narrowed or may_hold(qos, managers))
+    return qos is not None and (narrowed or can_get_exclusive_resources(qos, managers))
 
 
 def container_start_delay_reason(

@@ -118,11 +118,11 @@ class Scope:
     uids: Sequence[str]  # a subsequence of `state.pods`
 
     @classmethod
-    def whole(cls, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> Scope:
+    def for_all_pods(cls, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> Scope:
         """Return the scope that includes every pod."""
         return cls(managers, state, listed, listed, list(state.pods))
 
-    def is_for(self, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> bool:
+    def is_valid_for_inputs(self, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> bool:
         """Return whether this cached scope is still valid for these inputs, compared by identity."""
         return self.managers is managers and self.state is state and self.listed is listed
 

@@ -9,7 +9,7 @@ from agent.model.pod import Pod
 from agent.model.state import Grants, PodRecord, Resize, ResizeState, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
-from agent.policy.pods.charge import occupied
+from agent.policy.pods.charge import pod_at_occupied_size
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE, admitted_by_kubelet
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import goes_on
@@ -60,7 +60,9 @@ def preview_resize(
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)
-        verdict = decide_resize(kubelet, node, Grants(), map(occupied, state.pods.values()), record, desired)
+        verdict = decide_resize(
+            kubelet, node, Grants(), map(pod_at_occupied_size, state.pods.values()), record, desired
+        )
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
             return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
@@ -79,10 +81,10 @@ def _preview_pending_resize(state: State, resize: Resize) -> ResizePreview:
     if resize.state is ResizeState.PENDING:
         return ResizePreview(ResizeOutcome.DEFERRED, state, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
     outcome = ResizeOutcome.DEFERRED if resize.state is ResizeState.DEFERRED else ResizeOutcome.INFEASIBLE
-    return ResizePreview(outcome, state, resize.reason, resize.message, resize_hint(resize))
+    return ResizePreview(outcome, state, resize.reason, resize.message, hint_for_infeasible_resize(resize))
 
 
-def resize_hint(resize: Resize) -> str:
+def hint_for_infeasible_resize(resize: Resize) -> str:
     """Return the setting that would allow an infeasible resize; "" if there is none."""
     if resize.reason in _NEED_EXCLUSIVE_RESIZE:
         return "set resize.exclusive: true in the node's configuration, or recreate the pod"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from agent.model.derived import Derived
+from agent.model.derived import IncrementalCache
 from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.managers import Managers
@@ -20,13 +20,13 @@ from agent.policy.reconcile.steps import Reconciliation, follow_known
 _ANY_NODE = NodeCapacity({}, {})  # a placeholder: `follow_known` admits no pods, so node capacity is unused
 
 
-class SteadyPods:
+class UnchangedPodTracker:
     """A tracker of the pods that a reconciliation can skip. It rechecks only pods whose record, allocation or spec changed."""
 
     def __init__(self) -> None:
-        self._names: Derived[str, str] = Derived()  # UID -> "namespace/name" of a steady pod, else ""
+        self._names: IncrementalCache[str, str] = IncrementalCache()  # UID -> "namespace/name" of a steady pod, else ""
 
-    def scope(self, managers: Managers, state: State, wanted: Sequence[DesiredPod]) -> Scope:
+    def select_pods_to_reconcile(self, managers: Managers, state: State, wanted: Sequence[DesiredPod]) -> Scope:
         """Return the pods that the next reconciliation must process: those that have changed or are waiting for something."""
         listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in wanted}
 
@@ -35,7 +35,9 @@ class SteadyPods:
             steady = each is not None and _can_skip_pod(managers, state, record, each)
             return record.pod.namespaced_name if steady else ""
 
-        names = self._names.update(pod_name_if_unchanged, state.pods, listed, *state.grants.by_pod, context=managers)
+        names = self._names.update(
+            pod_name_if_unchanged, state.pods, listed, *state.grants.allocation_maps, context=managers
+        )
         uids = [uid for uid, name in names.items() if not name]
         rest = [each for uid, each in listed.items() if not names.get(uid)]
         taken = set(names.values())
@@ -46,7 +48,7 @@ class SteadyPods:
             or len(taken) + len(uids) < len(names)
             or any(pod.namespaced_name in taken for pod in others)
         ):
-            return Scope.whole(managers, state, wanted)  # pods that share a UID or a name affect each other
+            return Scope.for_all_pods(managers, state, wanted)  # pods that share a UID or a name affect each other
         return Scope(managers, state, wanted, rest, uids)
 
 

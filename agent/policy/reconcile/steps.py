@@ -20,7 +20,7 @@ from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
-from agent.policy.pods.charge import occupied
+from agent.policy.pods.charge import pod_at_occupied_size
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
@@ -66,7 +66,7 @@ class Reconciliation:
     accepted: dict[str, Pod] = field(default_factory=dict)  # UID -> the pod before the resize that its kubelet accepted
     uids: Sequence[str] | None = None  # the existing pods to process; None for all
 
-    def records(self) -> Mapping[str, PodRecord]:
+    def pod_records_in_scope(self) -> Mapping[str, PodRecord]:
         """Return the current records of the pods to process, in admission order."""
         pods = self.state.pods
         return pods if self.uids is None else {uid: pods[uid] for uid in self.uids if uid in pods}
@@ -122,7 +122,7 @@ class Reconciliation:
 def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
     """Update the admitted pods from their sources, and release those that have terminated."""
     by_uid = speakers(run.state, wanted)
-    for uid, record in run.records().items():
+    for uid, record in run.pod_records_in_scope().items():
         each = by_uid.get(uid)
         if _is_pod_source_unavailable(run, record):
             if each is not None and each.source not in run.seen.silent_sources:
@@ -265,7 +265,7 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
     _apply_kubelet_resizes(run, retry=retry or run.released or run.resized)
     gates = run.managers.gates
     freed = "pod_terminated" if run.released else "periodic_retry"
-    ours = [record for record in run.records().values() if not admitted_by_kubelet(record.source)]
+    ours = [record for record in run.pod_records_in_scope().values() if not admitted_by_kubelet(record.source)]
     for record in retry_order(ours, pod_level_resources=gates.pod_level_resources):
         waiting = record.resize.state
         quiet = waiting is ResizeState.DEFERRED and run.state is run.before
@@ -282,7 +282,7 @@ def _apply_kubelet_resizes(run: Reconciliation, *, retry: bool) -> None:
 
     retry: also retry the pods whose new size did not fit before.
     """
-    for uid, record in run.records().items():
+    for uid, record in run.pod_records_in_scope().items():
         short = record.degraded is not None and record.degraded.reason == RESIZE_SHORT
         old = run.accepted.get(uid, record.pod if short and retry else None)
         if old is None or record.unplaced is not None or record.phase is PodPhase.TERMINATING:
@@ -314,12 +314,14 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, old: Pod) -> N
 def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     desired, resize = record.resize.desired, record.resize
     assert desired is not None
-    running = map(occupied, run.state.pods.values())
+    running = map(pod_at_occupied_size, run.state.pods.values())
     free = run.free_for(record)
     verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
     if verdict.reason == "OutOfmemory":
         others = (each for each in run.state.pods.values() if each is not record)
-        verdict = replace(verdict, message=verdict.message + describe_resize_reservations("memory", others, occupied))
+        verdict = replace(
+            verdict, message=verdict.message + describe_resize_reservations("memory", others, pod_at_occupied_size)
+        )
     if (why := run.seen.over_queue.get(desired.namespaced_name)) is not None:
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)
@@ -347,7 +349,7 @@ def place(run: Reconciliation, *, retry: bool) -> None:
 
     Pods that wait for their devices are tried once the devices are known, or the wait has timed out.
     """
-    for uid, record in run.records().items():
+    for uid, record in run.pod_records_in_scope().items():
         waited = is_awaiting(record.unplaced)
         if record.unplaced is None or record.phase is PodPhase.TERMINATING or not (retry or waited):
             continue
@@ -368,8 +370,8 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
 
     before: the previously rejected pods.
     """
-    names = {record.pod.namespaced_name: record for record in run.records().values()}
-    here = (record.pod for record in run.records().values() if record.phase is not PodPhase.TERMINATING)
+    names = {record.pod.namespaced_name: record for record in run.pod_records_in_scope().values()}
+    here = (record.pod for record in run.pod_records_in_scope().values() if record.phase is not PodPhase.TERMINATING)
     seen_uids = {pod.uid: pod.namespaced_name for pod in here}
     for each in wanted:
         if each.terminal:

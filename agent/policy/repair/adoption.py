@@ -150,7 +150,7 @@ def _reserve_cpus_of_unlisted_pods(
         sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
         mine = union(sets.values())
         others = _cpus_of_pinned_containers(managers, (each for other, each in unlisted.items() if other != uid))
-        free = managers.cpu.free(cpu) & managers.cpu.allocatable
+        free = managers.cpu.unallocated_cpus(cpu) & managers.cpu.allocatable
         if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
         grants = Grants(CPUState(cpu.default - mine, {**cpu.entries, uid: sets}, cpu.pod_entries), grants.memory)
@@ -213,7 +213,7 @@ def _recover_cpu_allocation(
     """Return the CPUs recovered from a pod's cgroups: the sets by container, and the pod-level allocation."""
     if manager is None:
         return {}, CPUSet()
-    free = (manager.free(cpu) & manager.allocatable) - others
+    free = (manager.unallocated_cpus(cpu) & manager.allocatable) - others
     seen = {name: observed.cpus for name, observed in running.containers.items()}
     if pod_level:
         whole = union(seen.values())

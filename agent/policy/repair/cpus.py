@@ -223,11 +223,11 @@ def _map_lost_cpus_to_replacements(
     Isolated CPUs replace isolated ones, and ordinary CPUs ordinary ones. A pod that loses all of one kind may get the other.
     """
     swap: dict[int, int | None] = {}
-    free, nodes = manager.free(state), numa_nodes_of(manager.topology, held)
+    free, nodes = manager.unallocated_cpus(state), numa_nodes_of(manager.topology, held)
     for part in filter(None, (lost - manager.isolated, lost & manager.isolated)):
-        own = manager.kind_of(part)
+        own = manager.cpu_pool_for_resize(part)
         is_whole = part in (held - manager.isolated, held & manager.isolated)
-        kinds = dict.fromkeys((own, *manager.kinds) if is_whole else (own,))
+        kinds = dict.fromkeys((own, *manager.ordinary_and_isolated_pools) if is_whole else (own,))
         gained = max(
             (_pick_replacement_cpus(manager, free, kind, len(part), nodes, min_shared_cpus) for kind in kinds), key=len
         )

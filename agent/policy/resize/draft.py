@@ -12,7 +12,7 @@ from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_o
 from agent.policy.admission.eligibility import ExclusiveRequests
 from agent.policy.admission.pod import NO_LOCALITY, UNALIGNED
 from agent.policy.cpumanager.growth import grow, shrink
-from agent.policy.cpumanager.isolated import ordinary_and_isolated_cpu_needs
+from agent.policy.cpumanager.isolated import peak_cpu_demand_by_pool
 from agent.policy.cpumanager.static import check_physical_cpus
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
@@ -47,7 +47,7 @@ class ResizeDraft:
             pod,
             asked,
             floor,
-            grants.cpu.default if managers.cpu is None else managers.cpu.free(grants.cpu),
+            grants.cpu.default if managers.cpu is None else managers.cpu.unallocated_cpus(grants.cpu),
             grants.memory.machine,
             dict(grants.cpu.entries.get(uid, {})),
             dict(grants.memory.entries.get(uid, {})),
@@ -56,9 +56,9 @@ class ResizeDraft:
         )
 
     @property
-    def pool(self) -> CPUSet:
+    def shared_cpu_pool(self) -> CPUSet:
         """The current shared pool."""
-        return self.shared - self.managers.isolated
+        return self.shared - self.managers.online_isolated_cpus
 
     @property
     def idle(self) -> CPUSet:
@@ -90,7 +90,7 @@ class ResizeDraft:
         Raises NotEnoughCPUs or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
-        free = (self.shared | self.idle) & self.managers.cpu.kind_of(held)
+        free = (self.shared | self.idle) & self.managers.cpu.cpu_pool_for_resize(held)
         check_physical_cpus(self.managers.cpu, free, total - len(held))
         result = grow(self.managers.cpu, free, held, total - len(held), affinity.affinity)
         self.shared -= result
@@ -132,9 +132,7 @@ class ResizeDraft:
         parts = []
         if manager.isolated:
             sets = self._current_and_desired_cpus() if of_containers else [(ContainerKind.APP, held, total)]
-            parts = [
-                (kind, max(count, len(held & kind))) for kind, count in ordinary_and_isolated_cpu_needs(manager, sets)
-            ]
+            parts = [(kind, max(count, len(held & kind))) for kind, count in peak_cpu_demand_by_pool(manager, sets)]
             if any(count > len(held & kind) for kind, count in parts):
                 free = (self.shared | self.idle) - manager.reserved - held
         by_socket = manager.options.align_by_socket

@@ -45,7 +45,7 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
         draft.give_back(held)
         return
     if manager.isolated:
-        reusable &= manager.kind_of(held)
+        reusable &= manager.cpu_pool_for_resize(held)
     draft.cpus[name] = held = grow(manager, reusable, held, min(total - len(held), len(reusable - held)), None)
     if total > len(held):
         draft.cpus[name] = draft.grown(held, total, align(container))

@@ -72,7 +72,7 @@ def resize_pinned(
     except (Refusal, NotEnoughCPUs) as refusal:
         note = ""
         if managers.cpu is not None and managers.cpu.isolated and (asked.cpus or asked.pod_cpus):
-            note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.free(grants.cpu))
+            note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.unallocated_cpus(grants.cpu))
         try:
             _try_resize(managers, alone(managers, grants, new.uid), floor, asked, new)
         except (Refusal, NotEnoughCPUs) as never:
@@ -132,7 +132,7 @@ def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
     )
 
 
-def _resizable_containers(pod: Pod) -> list[Container]:
+def _app_and_sidecar_containers(pod: Pod) -> list[Container]:
     """Return the pod's app containers and sidecars, which keep their initial allocation in a resize."""
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
@@ -152,7 +152,7 @@ def _check_against_initial_allocation(
             _validate_cpu_resize(
                 managers.cpu, f"pod {pod.name}", asked.pod_cpus, pod_cpus or CPUSet(), floor.pod_cpus or CPUSet()
             )
-        for container in _resizable_containers(pod) if pod_cpus or not pod_level else ():
+        for container in _app_and_sidecar_containers(pod) if pod_cpus or not pod_level else ():
             name = container.name
             held = entries.get(name, CPUSet()) if pod_cpus is None or name in was.cpus else CPUSet()
             target = asked.cpus.get(name, 0)
@@ -163,7 +163,7 @@ def _check_against_initial_allocation(
     if managers.memory is not None:
         if pod.uid in grants.memory.pod_entries:
             _validate_memory_resize(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
-        for container in _resizable_containers(pod):
+        for container in _app_and_sidecar_containers(pod):
             if container.name in was.memory:
                 wanted = asked.memory.get(container.name, {})
                 _validate_memory_resize(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))
@@ -235,13 +235,13 @@ def _try_resize(
     else:
         _resize_containers(draft)
         resize_init_containers(draft, lambda container: _init_container_numa_affinity(draft, container))
-    check_minimum_shared_pool(managers, grants.cpu.default, draft.pool, pod)
+    check_minimum_shared_pool(managers, grants.cpu.default, draft.shared_cpu_pool, pod)
     return PinnedResize(_commit_resize(grants, draft), draft.affinities)
 
 
 def _commit_resize(grants: Grants, draft: ResizeDraft) -> Grants:
     uid = draft.pod.uid
-    cpu = replace(grants.cpu, default=draft.pool)
+    cpu = replace(grants.cpu, default=draft.shared_cpu_pool)
     memory = replace(grants.memory, machine=draft.machine)
     if draft.cpus:
         cpu = replace(cpu, entries={**cpu.entries, uid: draft.cpus})

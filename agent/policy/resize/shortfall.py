@@ -42,8 +42,8 @@ def _compute_cpu_shortfalls(
     manager = managers.cpu
     if manager is None:
         return
-    for kind in dict.fromkeys(manager.kinds):
-        free = manager.usable((manager.free(grants.cpu) - manager.reserved) & kind)
+    for kind in dict.fromkeys(manager.ordinary_and_isolated_pools):
+        free = manager.usable((manager.unallocated_cpus(grants.cpu) - manager.reserved) & kind)
         units = _current_and_desired_cpus(managers, grants, pod, asked, kind)
         spare = len(free) if kind <= manager.isolated else max(len(grants.cpu.default) - managers.min_shared_cpus, 0)
         yield from _compute_cpu_pool_shortfalls(managers, manager, units, free, spare)
@@ -78,7 +78,7 @@ def _current_and_desired_cpus(
     kind: the ordinary or the isolated CPUs; only allocations that grow within them are included.
     """
     assert managers.cpu is not None
-    kind_of = managers.cpu.kind_of
+    kind_of = managers.cpu.cpu_pool_for_resize
     if (pod_cpus := grants.cpu.pod_entries.get(pod.uid)) is not None:
         return [(pod_cpus, asked.pod_cpus)] if kind_of(pod_cpus) == kind else []
     entries = {name: cpus for name, cpus in grants.cpu.entries.get(pod.uid, {}).items() if kind_of(cpus) == kind}

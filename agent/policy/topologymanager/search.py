@@ -67,7 +67,7 @@ def narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
 
 def narrowest_size(hints: CapacityHints) -> tuple[int, bool]:
     """Return the number of nodes in the narrowest hint (0 if there is none), and whether that number is exact."""
-    size, exact = _search_narrowest_size(hints, Budget())
+    size, exact = _search_min_numa_node_count(hints, Budget())
     nodes = _numa_nodes_in_any_hint([MergeHints(hints)], 0)
     if not exact and nodes.bit_count() <= MOST_TABLE_NODES:
         universe = Universe.of(nodes)
@@ -93,7 +93,7 @@ def search_narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult
 
 
 def _find_narrowest_fitting_mask(hints: CapacityHints, containing: NodeMask, budget: Budget) -> SearchResult:
-    slack = _slack_of((hints,), hints.nodes, containing)
+    slack = _compute_spare_capacity((hints,), hints.nodes, containing)
     if slack is None:
         return SearchResult(None)
     some = _select_numa_nodes_greedily(hints, containing)
@@ -107,7 +107,7 @@ def _find_narrowest_fitting_mask(hints: CapacityHints, containing: NodeMask, bud
     return SearchResult(some, exact)
 
 
-def _search_narrowest_size(hints: CapacityHints, budget: Budget) -> tuple[int, bool]:
+def _search_min_numa_node_count(hints: CapacityHints, budget: Budget) -> tuple[int, bool]:
     """Find the number of nodes in the narrowest hint (0 if there is none) by bin packing, and whether it is exact."""
     listed = min((mask.bit_count() for mask in hints.others), default=0)
     if not hints.is_open():
@@ -117,7 +117,7 @@ def _search_narrowest_size(hints: CapacityHints, budget: Budget) -> tuple[int, b
     most = min(most, listed) if listed else most
     if least >= most:
         return most, True
-    slack = _slack_of((hints,), hints.nodes)
+    slack = _compute_spare_capacity((hints,), hints.nodes)
     packing = Packing(hints.nodes, (slack,) if slack is not None else (), budget)
     exact = True
     for size in range(least, most):
@@ -158,7 +158,7 @@ def least_size(hints: CapacityHints) -> int:
     return least
 
 
-def _slack_of(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeMask = 0) -> Slack | None:
+def _compute_spare_capacity(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeMask = 0) -> Slack | None:
     """Return the spare capacity of `nodes` after meeting these hints' requirements; None if the capacity is insufficient."""
     needs: list[Requirement] = []
     for family in families:
@@ -231,7 +231,7 @@ class _HintIntersectionSearch:
     def _min_node_count(self, offer: MergeHints) -> int:
         if not isinstance(offer.hints, CapacityHints):
             return min(mask.bit_count() for mask in offer.listed)
-        size, exact = _search_narrowest_size(offer.hints, self._budget)
+        size, exact = _search_min_numa_node_count(offer.hints, self._budget)
         self._exact &= exact
         return size
 
@@ -259,7 +259,7 @@ class _HintIntersectionSearch:
                     if nodes & offer.hints.nodes:
                         longer[nodes & offer.hints.nodes, tuple(sorted((*chosen, rule)))] = None
             ways = longer
-        slacks = [_slack_of((rule,), rule.nodes) for rule in rules]
+        slacks = [_compute_spare_capacity((rule,), rule.nodes) for rule in rules]
         return [
             _CandidateNUMANodes(nodes, tuple(slack for rank in chosen if (slack := slacks[rank]) is not None))
             for nodes, chosen in ways
@@ -368,7 +368,7 @@ class _PreferredHintSearch:
         found = []
         for part, touching in _socket_combinations(by_socket, nodes):
             self._budget.spend(part.bit_count())
-            slack = _slack_of([*families, *touching], part)
+            slack = _compute_spare_capacity([*families, *touching], part)
             if slack is not None and size <= part.bit_count():
                 found.append(best_of_size(Packing(part, (slack,), self._budget), size, self._distances))
         self._exact &= all(result.exact for result in found)

@@ -26,7 +26,7 @@ from agent.queues.accounting.sources import Accounting, Taken
 from agent.queues.rules.charge import (
     ChargeOptions,
     PodCharge,
-    capacity_of,
+    node_capacity,
     with_core,
 )
 from agent.queues.rules.options import Profile, QueueOptions
@@ -148,7 +148,7 @@ class Accountant:
         knew_pods, self.pods_known = self.pods_known, self.pods_known or pods is not None or bool(changes.pods)
         if pods is not None and not self.pods_followed:
             self.pods_followed = True
-            self.accounting.watch_pods(now)
+            self.accounting.mark_pods_watched(now)
         changed_pods = {**changes.pods, **(pods or {})}
         touched = self._pod_groups_to_recheck(changed_pods)
         self._update_observed_pods(changed_pods, changes.groups, gpu_changed, now)
@@ -172,7 +172,7 @@ class Accountant:
         old = {node.name: node for node in before}
         for node in self.known.objects.nodes:
             if old.pop(node.name, None) is not node:
-                self.accounting.set_capacity(node.name, capacity_of(node.allocatable), now)
+                self.accounting.set_capacity(node.name, node_capacity(node.allocatable), now)
         for name in old:
             self.accounting.set_capacity(name, None, now)
 
@@ -346,7 +346,7 @@ class Accountant:
 
     def heartbeat_seconds(self) -> float:
         """Return the heartbeat interval for agents: longer in a large cluster, but at most a third of the stale timeout."""
-        return min(self.reports.count() / _HEARTBEATS_PER_SECOND, self.options.silent_seconds / 3)
+        return min(self.reports.count_nodes() / _HEARTBEATS_PER_SECOND, self.options.silent_seconds / 3)
 
     def mark_alive(self, node: str, now: float) -> None:
         """Record a heartbeat from the node."""

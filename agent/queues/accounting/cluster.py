@@ -13,7 +13,7 @@ from agent.model.pod import Pod, ResourceList
 from agent.model.queue import POD_GROUP_ANNOTATION, ZERO, ClusterNode, ResourceQuantities
 from agent.queues.accounting.known_objects import PodChanges
 from agent.queues.accounting.node_report import NodeReport, ReportedPod
-from agent.queues.accounting.sources import UNPLACED, discard
+from agent.queues.accounting.sources import UNPLACED, remove_from_index
 from agent.queues.rules.charge import ChargeOptions, PodCharge, pod_charge, quantities_of, with_core
 from agent.queues.rules.workloads import Directory, GroupKey
 
@@ -45,9 +45,9 @@ class ObservedPods:
     def _remove_from_indexes(self, uid: str, pod: Pod) -> None:
         if self._names.get((pod.namespace, pod.name)) == uid:
             del self._names[pod.namespace, pod.name]
-        discard(self._of_node, pod.node_name, uid)
+        remove_from_index(self._of_node, pod.node_name, uid)
         if group := pod.annotations.get(POD_GROUP_ANNOTATION):
-            discard(self._of_group, (pod.namespace, group), uid)
+            remove_from_index(self._of_group, (pod.namespace, group), uid)
 
     def named(self, namespace: str, name: str) -> Pod | None:
         """Return the newest pod with this namespace and name, or None."""
@@ -101,7 +101,7 @@ class ReportedNodes:
         """Return the node's reports merged into one full report, or None if it has not reported."""
         return self._reports.get(node)
 
-    def count(self) -> int:
+    def count_nodes(self) -> int:
         """Return the number of nodes that have reported."""
         return len(self._reports)
 

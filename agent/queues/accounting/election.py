@@ -131,7 +131,7 @@ def release(standing: Standing, options: ElectionOptions, wall: float) -> LeaseR
     return LeaseRecord("", RELEASED_SECONDS, found.acquired, renewed, found.transitions, found.version)
 
 
-def identity_of(name: str, address: str) -> str:
+def format_identity(name: str, address: str) -> str:
     """Return a candidate's identity.
 
     address: the HOST:PORT at which other replicas reach it, or "" if they do not.
@@ -139,12 +139,12 @@ def identity_of(name: str, address: str) -> str:
     return f"{name}@{address}" if address else name
 
 
-def address_of(identity: str) -> str:
+def address_from_identity(identity: str) -> str:
     """Return the HOST:PORT in an identity; empty if it has none."""
     return identity.partition("@")[2]
 
 
-def predecessor(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
+def find_previous_leader(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
     """Return the identity of the previous leader if it released the Lease cleanly.
 
     held: the last record with a holder that the candidate has seen.

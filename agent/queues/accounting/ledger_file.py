@@ -158,7 +158,7 @@ def _apply_entry(text: bytes, found: dict[str, Reservation]) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Handover:
+class LedgerHandover:
     """The reservations and watch position that a previous leader passes to its successor."""
 
     reservations: Mapping[str, Reservation]
@@ -169,13 +169,13 @@ class HandoverError(AgentError):
     """A ledger handover cannot be decoded."""
 
 
-def encode_handover(handover: Handover) -> bytes:
+def encode_handover(handover: LedgerHandover) -> bytes:
     """Encode a ledger handover: one line with the last pod resourceVersion, followed by the reservations as a journal."""
     lines = [encode_line(uid, each) for uid, each in handover.reservations.items()]
     return b"".join([b"%d\n" % handover.pod_event, encode_head(len(lines)), *lines])
 
 
-def decode_handover(data: bytes) -> Handover:
+def decode_handover(data: bytes) -> LedgerHandover:
     """Decode the output of `encode_handover`. Raises HandoverError if it is damaged or too new."""
     event, _, journal = data.partition(b"\n")
     content = read_journal(journal)
@@ -183,4 +183,4 @@ def decode_handover(data: bytes) -> Handover:
         raise HandoverError(f"the ledger has schema {content.newer_schema}; this version reads up to {SCHEMA}")
     if content.damage or not event.isdigit():
         raise HandoverError(f"the ledger handover is corrupted: {data[:40]!r}")
-    return Handover(content.found, int(event))
+    return LedgerHandover(content.found, int(event))

@@ -57,7 +57,7 @@ class LedgerWatch:
         wait = min(STORE_SECONDS, self._limits.ttl_seconds) if self._accounting.watched else self._limits.ttl_seconds
         return now < max(self._lost_until, self.unreadable_at + wait)
 
-    def inherit(self, reservations: Mapping[str, Reservation], now: float) -> None:
+    def import_reservations(self, reservations: Mapping[str, Reservation], now: float) -> None:
         """Import another replica's reservations, resetting their expiry to allow for clock skew."""
         if self._limits is None:
             return

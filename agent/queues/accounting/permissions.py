@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from enum import StrEnum
 
-from agent.formats.access_review import Action, User
+from agent.formats.access_review import RBACAction, User
 
 NODE_PREFIX = "system:node:"  # prefix of a kubelet's user name
 API_GROUP = "queues.pinfold.dev"  # exists only in RBAC rules
@@ -24,13 +24,13 @@ class Permission(StrEnum):
     REPLICA = "replica"  # forward reviews, and fetch the ledger at a handover
 
 
-ACTIONS: Mapping[Permission, Action] = {
-    Permission.READ: Action("get", API_GROUP, "queues"),
-    Permission.METRICS: Action("get", path="/metrics"),
-    Permission.REPORT_OWN_NODE: Action("create", API_GROUP, "selfreports"),
-    Permission.REPORT_ANY_NODE: Action("create", API_GROUP, "reports"),
-    Permission.RELEASE: Action("delete", API_GROUP, "reports"),
-    Permission.REPLICA: Action("create", API_GROUP, "reviews"),
+ACTIONS: Mapping[Permission, RBACAction] = {
+    Permission.READ: RBACAction("get", API_GROUP, "queues"),
+    Permission.METRICS: RBACAction("get", path="/metrics"),
+    Permission.REPORT_OWN_NODE: RBACAction("create", API_GROUP, "selfreports"),
+    Permission.REPORT_ANY_NODE: RBACAction("create", API_GROUP, "reports"),
+    Permission.RELEASE: RBACAction("delete", API_GROUP, "reports"),
+    Permission.REPLICA: RBACAction("create", API_GROUP, "reviews"),
 }
 
 
@@ -42,7 +42,7 @@ def node_name_of_user(user: User) -> str:
     return nodes[0] if nodes else ""
 
 
-def is_granted(user: User, permission: Permission, users: Mapping[str, Collection[str]] | None) -> bool:
+def has_permission(user: User, permission: Permission, users: Mapping[str, Collection[str]] | None) -> bool:
     """Return whether a user has a permission without consulting RBAC.
 
     users: the configured permissions by user name. If it is None, because `auth` is not configured, nodes may read

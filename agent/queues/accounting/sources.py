@@ -78,7 +78,7 @@ class Accounting:
         self._conflicts: dict[str, list[tuple[str, PodCharge]]] = {}
         self._of_queue: dict[str, set[str]] = {}  # the UIDs in `_counted`, by queue
         self._capacity: dict[str, QueueAmounts] = {}  # allocatable resources from the Node objects
-        self.watched = False  # see `watch_pods`
+        self.watched = False  # see `mark_pods_watched`
         self._stale = Totals(tree)  # the part of `totals` from stale nodes
         self._stale_since: dict[str, float] = {}  # stale nodes, and since when
         self._stamps: dict[str, Stamp | None] = {}  # the stamp of each node's last report, except UNPLACED
@@ -87,7 +87,7 @@ class Accounting:
         # the start time, node and pod UID of each new difference, oldest first
         self._waiting: deque[tuple[float, str, str]] = deque()
 
-    def watch_pods(self, now: float) -> None:
+    def mark_pods_watched(self, now: float) -> None:
         """Record that the observed pods come from a watch, so they are complete and up to date."""
         self.watched = True
         for node, state in self._nodes.items():
@@ -193,9 +193,9 @@ class Accounting:
     def _list_node_charges(self, state: _NodeState) -> Iterator[PodCharge]:
         """Yield the pod charges from this node that are included in the queue totals."""
         for uid in state.claims:
-            yield from (charge for node, charge in self._charged_claims_of_pod(uid) if node == state.name)
+            yield from (charge for node, charge in self._list_pod_charges(uid) if node == state.name)
 
-    def _charged_claims_of_pod(self, uid: str) -> list[tuple[str, PodCharge]]:
+    def _list_pod_charges(self, uid: str) -> list[tuple[str, PodCharge]]:
         return [self._counted[uid], *self._conflicts.get(uid, ())] if uid in self._counted else []
 
     def release(self, node: str, now: float) -> None:
@@ -334,14 +334,14 @@ class Accounting:
 
     def _update_totals_for_pod(self, uid: str) -> None:
         """Update the queue totals after any node's charge for a pod has changed."""
-        if old := self._charged_claims_of_pod(uid):
+        if old := self._list_pod_charges(uid):
             for node, charge in old:
                 self._update_unqueued_total(node, charge, -1)
                 self.totals.remove(charge)
                 if node in self._stale_since:
                     self._stale.remove(charge)
             if queue := self._counted.pop(uid)[1].queue:
-                discard(self._of_queue, queue, uid)
+                remove_from_index(self._of_queue, queue, uid)
             self._conflicts.pop(uid, None)
         if new := _deduplicate_pod_charges(
             [(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]
@@ -436,7 +436,7 @@ def _cap_charges_to_capacity(
     return found
 
 
-def discard(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
+def remove_from_index(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
     """Remove a UID from an index, and delete the key if no UIDs remain."""
     members = index[key]
     members.discard(uid)

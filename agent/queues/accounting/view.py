@@ -76,7 +76,7 @@ class Capture:
 
         before: an earlier view of any shard, whose queue tree is reused if possible.
         """
-        options = part.options(self.options)
+        options = part.build_queue_options(self.options)
         if part.shard is None:
             return replace(self, options=options)
         tree, labels = self.totals.tree, self.labels

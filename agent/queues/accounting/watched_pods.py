@@ -9,14 +9,14 @@ from typing import Any
 
 from agent.formats.queue_pods import QueuePods
 from agent.model.pod import Pod
-from agent.queues.rules.workloads import kept_once, queue_annotations, queue_labels, slim
+from agent.queues.rules.workloads import filter_queue_annotations, filter_queue_labels, kept_once, slim
 
 _MAX_TEMPLATES = 2000
 # clear the caches after this many pods, because some of them, such as the label cache, grow with every pod
 _MAX_READS = 100_000
 
 
-class WatchedPods:
+class WatchedPodDecoder:
     """A caching decoder for watched pods. It is not thread-safe.
 
     labels: the label keys to retain in addition to KAI's own.
@@ -34,7 +34,7 @@ class WatchedPods:
         # compact copy.
         self._templates: dict[int, tuple[Pod, Pod]] = {}
 
-    def read(self, document: Mapping[str, Any]) -> Pod:
+    def decode_watched_pod(self, document: Mapping[str, Any]) -> Pod:
         """Decode a pod. Raises PodError."""
         if len(self._templates) >= _MAX_TEMPLATES or self._reads >= _MAX_READS:
             self._clear_caches()
@@ -61,8 +61,8 @@ class WatchedPods:
     def _without_unused_fields(self, document: Mapping[str, Any]) -> Mapping[str, Any]:
         """Strip unused per-pod fields, so that pods of one template can share a cache entry."""
         metadata, spec = document["metadata"], document["spec"]
-        labels = queue_labels(metadata.get("labels") or {}, self._labels)
-        annotations = queue_annotations(metadata.get("annotations") or {})
+        labels = filter_queue_labels(metadata.get("labels") or {}, self._labels)
+        annotations = filter_queue_annotations(metadata.get("annotations") or {})
         if spec.get("nodeName") and "affinity" in spec and _is_daemonset_pod(metadata):
             spec = {**spec, "affinity": None}  # a DaemonSet pod's affinity names its node
         return {**document, "metadata": {**metadata, "labels": labels, "annotations": annotations}, "spec": spec}

@@ -202,11 +202,11 @@ def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
         },
         "victims": [_encode_victim(piece) for piece in proposal.pieces],
         "steps": [encode_step(step) for step in decision.steps],
-        "takeBacks": [_encode_take_back(each) for each in decision.take_backs],
+        "takeBacks": [_encode_reversible_reclaim(each) for each in decision.take_backs],
     }
 
 
-def _encode_take_back(found: TakeBack) -> dict[str, Any]:
+def _encode_reversible_reclaim(found: TakeBack) -> dict[str, Any]:
     """Encode a reversible reclaim, in which the evicted jobs could immediately reclaim the resources again."""
     return {
         "kind": found.kind.value,
@@ -226,7 +226,7 @@ def _encode_event(event: SimulatedEvent) -> dict[str, Any]:
         "queue": event.queue,
         "victims": list(event.victims),
         "strategies": [strategy.value for strategy in event.strategies],
-        "takeBacks": [_encode_take_back(each) for each in event.take_backs],
+        "takeBacks": [_encode_reversible_reclaim(each) for each in event.take_backs],
         "pods": list(event.pods),
         "nodes": list(event.nodes),
     }

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
 from agent.model.plurals import format_count
-from agent.model.queue import RESOURCES, UNLIMITED, Constraint, QueueShare, QueueShares, ResourceName
+from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, UncheckedConstraint
 from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.capacity import BoundViolation
 from agent.queues.rules.derivation import QueueRule, QueueStep
@@ -208,7 +208,7 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     pods = Work(job).next_pods()
     asked = amounts_text(summed(pod.amounts for pod in pods)) or "nothing"
     own = [each.constraint for each in answer.ignored if job.name in each.jobs]
-    if Constraint.RESOURCE_CLAIMS in own:
+    if UncheckedConstraint.RESOURCE_CLAIMS in own:
         asked += " besides its resource claims"
     waiting = format_count(len(job.waiting), "pending pod")
     wants = f"requests {asked}, for {len(pods)} of {waiting}" if pods else "has no pod that can be scheduled"

@@ -47,12 +47,12 @@ class QueueStep:
     amounts: tuple[tuple[str, float], ...] = ()  # labelled amounts in the resource's unit
     values: tuple[tuple[str, float | str], ...] = ()  # labelled plain numbers or names
 
-    def details(self) -> list[str]:
+    def format_details(self) -> list[str]:
         """Return the step's amounts and values as labelled text."""
         amounts = [(label, format_amount(self.resource, amount)) for label, amount in self.amounts if self.resource]
         return [f"{_DISPLAY_LABELS.get(label, label)} {value}" for label, value in (*amounts, *self.values)]
 
     def __str__(self) -> str:
-        parts = self.details()
+        parts = self.format_details()
         subject = f"queue {self.queue}" + (f", {self.resource}" if self.resource is not None else "")
         return f"{'yes' if self.holds else 'no '}  {subject}: {self.rule}" + (f" ({', '.join(parts)})" if parts else "")

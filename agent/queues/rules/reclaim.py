@@ -75,10 +75,12 @@ def level_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -
 
     If one queue is an ancestor of the other, that ancestor is used for both sides. Returns None for an unknown queue.
     """
-    return _diverging_queues(ancestry(shares, reclaimer_queue), ancestry(shares, victim_queue))
+    return _find_diverging_queues(ancestry(shares, reclaimer_queue), ancestry(shares, victim_queue))
 
 
-def _diverging_queues(reclaimer_path: Sequence[QueueShare], victim_path: Sequence[QueueShare]) -> QueueLevel | None:
+def _find_diverging_queues(
+    reclaimer_path: Sequence[QueueShare], victim_path: Sequence[QueueShare]
+) -> QueueLevel | None:
     """Return the pair of queues at which two leaf-to-root paths diverge, or None if a path is empty."""
     ours = theirs = None
     for ours, theirs in zip(reversed(reclaimer_path), reversed(victim_path), strict=False):
@@ -92,25 +94,25 @@ def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
     theirs = taken.level.victim_side
     match taken.strategy:
         case Strategy.MAINTAIN_FAIR_SHARE | Strategy.STEADY_FAIR_SHARE:
-            return _exceeds_bound_step(
+            return _check_exceeds_bound(
                 QueueRule.MAINTAIN_FAIR_SHARE, theirs, taken.remaining, allocatable_share(theirs), options
             )
         case Strategy.GUARANTEE_DESERVED_QUOTA:
-            return _exceeds_bound_step(
+            return _check_exceeds_bound(
                 QueueRule.GUARANTEE_QUOTA, theirs, taken.remaining, theirs.queue.deserved, options
             )
         case Strategy.IN_QUOTA_QUEUE_PRIORITY:
-            return _priority_step(taken.level, holds=True)
+            return _explain_priority_check(taken.level, holds=True)
 
 
-def _within_bound_step(
+def _check_within_bounds(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Check that every resource is within its bound. A failed step names the resource that exceeds its bound."""
     return _compare_with_bounds(rule, share, held, bounds, options, holds_within=True, label="would be")
 
 
-def _exceeds_bound_step(
+def _check_exceeds_bound(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Check that at least one resource exceeds its bound. A passed step names that resource."""
@@ -134,7 +136,7 @@ def _compare_with_bounds(
     return QueueStep(rule, share.queue.name, not holds_within, resource, ((label, amount), ("bound", bound)))
 
 
-def _priority_step(level: QueueLevel, *, holds: bool) -> QueueStep:
+def _explain_priority_check(level: QueueLevel, *, holds: bool) -> QueueStep:
     values = (
         ("priority", level.reclaimer_side.queue.priority),
         ("victim's side", level.victim_side.queue.name),
@@ -177,7 +179,7 @@ class ReclaimScenario:
     def take(self, group: Victims) -> QueueStep | None:
         """Add one queue's victims to the scenario. Return the failed check if a victim may not be evicted, or None."""
         path = ancestry(self._shares, group.queue)
-        level = _diverging_queues(self._path, path)
+        level = _find_diverging_queues(self._path, path)
         if level is None:
             raise BadInputError(
                 f"the victims' queue {group.queue!r} does not exist",
@@ -219,20 +221,20 @@ class ReclaimScenario:
         under_quota = self._check_reclaimer_under_quota(level.reclaimer_side)
         if not under_quota.holds:
             return under_quota
-        over_quota = _exceeds_bound_step(QueueRule.GUARANTEE_QUOTA, theirs, held, theirs.queue.deserved, self._options)
+        over_quota = _check_exceeds_bound(QueueRule.GUARANTEE_QUOTA, theirs, held, theirs.queue.deserved, self._options)
         if over_quota.holds:
             return Strategy.GUARANTEE_DESERVED_QUOTA
         if not self._options.queue_priority_in_quota_reclaim:
             return over_quota
         if level.reclaimer_side.queue.priority > theirs.queue.priority:
             return Strategy.IN_QUOTA_QUEUE_PRIORITY
-        return _priority_step(level, holds=False)
+        return _explain_priority_check(level, holds=False)
 
     def _check_reclaimer_under_quota(self, side: QueueShare) -> QueueStep:
         name = side.queue.name
         if name not in self._under_quota:
             held = plus(side.allocated, self._reclaimer.resources)
-            self._under_quota[name] = _within_bound_step(
+            self._under_quota[name] = _check_within_bounds(
                 QueueRule.UNDER_QUOTA, side, held, side.queue.deserved, self._options
             )
         return self._under_quota[name]
@@ -259,7 +261,7 @@ class ReclaimScenario:
                     return refusal
             if not self._reclaimer.preemptible:
                 non_preemptible = plus(ours.allocated_non_preemptible, request)
-                step = _within_bound_step(
+                step = _check_within_bounds(
                     QueueRule.NON_PREEMPTIBLE_QUOTA, ours, non_preemptible, ours.queue.deserved, self._options
                 )
                 if not step.holds:
@@ -312,7 +314,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
     """
     share = _get_reclaimer_share(shares, reclaimer.queue)
     steps = [
-        _within_bound_step(
+        _check_within_bounds(
             QueueRule.CAN_RECLAIM_FAIR_SHARE,
             share,
             plus(share.allocated, reclaimer.resources),
@@ -322,7 +324,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
     ]
     if steps[0].holds and not reclaimer.preemptible:
         held = plus(share.allocated_non_preemptible, reclaimer.resources)
-        steps.append(_within_bound_step(QueueRule.CAN_RECLAIM_QUOTA, share, held, share.queue.deserved, options))
+        steps.append(_check_within_bounds(QueueRule.CAN_RECLAIM_QUOTA, share, held, share.queue.deserved, options))
     return ReclaimResult(steps[-1].holds, tuple(steps))
 
 
@@ -332,16 +334,16 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
     if level is None:
         return ReclaimResult(True, ())
     ours, theirs = level.reclaimer_side, level.victim_side
-    under_quota = _within_bound_step(
+    under_quota = _check_within_bounds(
         QueueRule.UNDER_QUOTA, ours, plus(ours.allocated, reclaimer.resources), ours.queue.deserved, options
     )
     if not under_quota.holds:
-        over = _exceeds_bound_step(
+        over = _check_exceeds_bound(
             QueueRule.MAINTAIN_FAIR_SHARE, theirs, theirs.allocated, allocatable_share(theirs), options
         )
         return ReclaimResult(over.holds, (under_quota, over))
     if options.queue_priority_in_quota_reclaim and ours.queue.priority > theirs.queue.priority:
-        return ReclaimResult(True, (under_quota, _priority_step(level, holds=True)))
+        return ReclaimResult(True, (under_quota, _explain_priority_check(level, holds=True)))
     candidate = _check_victim_queue_quota(theirs, reclaimer.resources)
     return ReclaimResult(candidate.holds, (under_quota, candidate))
 

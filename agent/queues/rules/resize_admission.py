@@ -96,7 +96,7 @@ def _get_queue_charge(queue: Queue, charges: Mapping[str, QueueCharge] | None) -
     return status_charge(queue) if charges is None else charges.get(queue.name, QueueCharge())
 
 
-class _Bound(NamedTuple):
+class _LimitOrQuota(NamedTuple):
     """One limit or quota of a queue, with the allocated and reserved amounts that count against it."""
 
     kind: BoundKind
@@ -106,7 +106,7 @@ class _Bound(NamedTuple):
     bound: float
 
 
-def _limits_and_quotas(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_Bound]:
+def _limits_and_quotas(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_LimitOrQuota]:
     """Return a queue's limits and quotas in the order in which they are checked, skipping unlimited (negative) ones."""
     kinds = [(BoundKind.LIMIT, charge.allocated, charge.reserved, queue.limit)]
     if not preemptible:
@@ -114,21 +114,21 @@ def _limits_and_quotas(queue: Queue, charge: QueueCharge, *, preemptible: bool) 
         kinds.append((BoundKind.QUOTA, *quota))
     bounds = []
     for kind, allocated, reserved, bound in kinds:
-        bounds.append(_Bound(kind, ResourceName.CPU, allocated.cpu_millis, reserved.cpu_millis, bound.cpu))
+        bounds.append(_LimitOrQuota(kind, ResourceName.CPU, allocated.cpu_millis, reserved.cpu_millis, bound.cpu))
         # As upstream: megabytes as a float times 1e6, truncated to whole bytes.
         memory = float(int(bound.memory))
-        bounds.append(_Bound(kind, ResourceName.MEMORY, allocated.memory_bytes, reserved.memory_bytes, memory))
+        bounds.append(_LimitOrQuota(kind, ResourceName.MEMORY, allocated.memory_bytes, reserved.memory_bytes, memory))
     return [each for each in bounds if each.bound >= 0]
 
 
-def _bound_checks(
+def _check_limits_and_quotas(
     path: list[Queue],
     delta: Mapping[str, Quantity],
     charges: Mapping[str, QueueCharge] | None,
     *,
     preemptible: bool,
     strict: bool,
-) -> Iterator[tuple[QueueStep, _Bound]]:
+) -> Iterator[tuple[QueueStep, _LimitOrQuota]]:
     """Yield every check from leaf to root, with its bound. The caller stops at the first failure.
 
     charges: the charges by queue; None uses each `Queue.status`.
@@ -151,20 +151,22 @@ def _bound_checks(
             yield _build_explanation_step(_rule_for_bound(bound), queue, bound, amount, holds=holds), bound
 
 
-def _rule_for_bound(bound: _Bound) -> QueueRule:
+def _rule_for_bound(bound: _LimitOrQuota) -> QueueRule:
     if bound.kind is BoundKind.LIMIT:
         return QueueRule.RESERVED_LIMIT if bound.reserved else QueueRule.LIMIT
     return QueueRule.RESERVED_QUOTA if bound.reserved else QueueRule.QUOTA
 
 
-def _build_explanation_step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, holds: bool) -> QueueStep:
+def _build_explanation_step(
+    rule: QueueRule, queue: Queue, bound: _LimitOrQuota, delta: int, *, holds: bool
+) -> QueueStep:
     amounts = [("allocated", float(bound.allocated)), ("growth", float(delta)), (bound.kind.value, bound.bound)]
     if bound.reserved:
         amounts.insert(1, ("reserved", float(bound.reserved)))
     return QueueStep(rule, queue.name, holds, bound.resource, tuple(amounts))
 
 
-def _headroom(
+def _compute_headroom(
     path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharge] | None, *, preemptible: bool
 ) -> int:
     """Return the headroom for the rejected resource: the largest growth that fits the pod's queue and all ancestors."""
@@ -287,10 +289,10 @@ def decide_resize(
         return ResizeAnswer(True, reason, reason.value, delta, allocated, preemptible, group)
     path = [queue for queue in ancestry(directory.queues, group.queue) if queue.has_resources]
     strict, steps = options.block_upsize_on_bounded_queues, []
-    for step, bound in _bound_checks(path, delta, charges, preemptible=preemptible, strict=strict):
+    for step, bound in _check_limits_and_quotas(path, delta, charges, preemptible=preemptible, strict=strict):
         steps.append(step)
         if not step.holds:
-            rejection = _build_rejection(step, bound, _headroom(path, step, charges, preemptible=preemptible))
+            rejection = _build_rejection(step, bound, _compute_headroom(path, step, charges, preemptible=preemptible))
             message = _format_rejection_message(old, group, rejection)
             reason = ResizeReason.REJECTED
             return ResizeAnswer(False, reason, message, delta, allocated, preemptible, group, rejection, tuple(steps))
@@ -321,7 +323,7 @@ def _reason_to_skip_check(
     return None if delta else ResizeReason.NO_GROWTH
 
 
-def _build_rejection(step: QueueStep, bound: _Bound, room: int) -> Rejection:
+def _build_rejection(step: QueueStep, bound: _LimitOrQuota, room: int) -> Rejection:
     mode = (
         AdmissionMode.STRICT
         if step.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA)

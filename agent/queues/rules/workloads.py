@@ -129,7 +129,7 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     )
     if not statuses and status.allocated_resources is None and status.resources is None:
         status = deduplicate(status, (status.phase, conditions))
-    labels, annotations = queue_labels(pod.labels, kept_labels), queue_annotations(pod.annotations)
+    labels, annotations = filter_queue_labels(pod.labels, kept_labels), filter_queue_annotations(pod.annotations)
     return replace(
         pod,
         namespace=deduplicate(pod.namespace, pod.namespace),
@@ -149,7 +149,7 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     )
 
 
-def queue_labels(labels: Mapping[str, _T], more: Collection[str]) -> dict[str, _T]:
+def filter_queue_labels(labels: Mapping[str, _T], more: Collection[str]) -> dict[str, _T]:
     """Return the pod labels that queue accounting uses: KAI's labels, plus the keys in `more`."""
     return {
         key: value
@@ -158,7 +158,7 @@ def queue_labels(labels: Mapping[str, _T], more: Collection[str]) -> dict[str, _
     }
 
 
-def queue_annotations(annotations: Mapping[str, _T]) -> dict[str, _T]:
+def filter_queue_annotations(annotations: Mapping[str, _T]) -> dict[str, _T]:
     """Return the pod annotations that queue accounting uses."""
     return {key: annotations[key] for key in _ANNOTATIONS if key in annotations}
 

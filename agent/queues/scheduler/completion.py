@@ -11,8 +11,8 @@ from dataclasses import replace
 from itertools import count
 
 from agent.formats.fields import FieldError
-from agent.formats.kai_settings import DEFAULTS_CONFIG_MAP, KindDefaults, decode_kind_defaults
-from agent.formats.queue_objects import QueueObjects, unix_time
+from agent.formats.kai_settings import DEFAULTS_CONFIG_MAP, WorkloadKindDefaults, decode_workload_defaults
+from agent.formats.queue_objects import QueueObjects, parse_rfc3339_time
 from agent.formats.safe_text import visible
 from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, SKIP_GROUPER_ANNOTATION, Workload, min_member
 from agent.model.pod import Pod
@@ -29,7 +29,7 @@ from agent.queues.scheduler.pod_grouper import (
 )
 from agent.queues.scheduler.shards import Part
 
-__all__ = ["DEFAULT_QUEUE", "completed", "job_without_pods"]
+__all__ = ["DEFAULT_QUEUE", "completed", "find_job_without_pods"]
 
 _OTHER_SCHEDULER = "default-scheduler"  # the API server's default for a pod without schedulerName
 _KAI_CLASSES = {DEFAULT_CLASS: 50, "build-preemptible": 75, "build": 100, "inference": 125}
@@ -91,7 +91,7 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
     )
 
 
-def job_without_pods(objects: QueueObjects, name: str) -> Job | None:
+def find_job_without_pods(objects: QueueObjects, name: str) -> Job | None:
     """Return an empty job for the workload "namespace/name" if its manifest creates no pods, such as a suspended Job."""
     found = next((each for each in objects.workloads if each.idle and f"{each.namespace}/{each.name}" == name), None)
     return None if found is None else Job(name, "", True, hindrance=f"the {found.kind} creates no pods: {found.idle}")
@@ -165,7 +165,9 @@ class _PodGroupAssignment:
                 if (separate := self._grouper.uses_one_group_per_pod(workload)) or not name:
                     name = self._unique_group_name(pod.namespace, pod.name if separate else workload.name)
                     self._reported.append(self._add_group(name, workload, pod))
-                    self._remarks += (f"{subject}: {each}" for each in self._grouper.ignored_annotations(workload, pod))
+                    self._remarks += (
+                        f"{subject}: {each}" for each in self._grouper.describe_ignored_annotations(workload, pod)
+                    )
                 yield _with_group_annotation(pod, name)
 
     def _group_ownerless_pod(self, pod: Pod) -> Pod:
@@ -180,7 +182,7 @@ class _PodGroupAssignment:
                 self._add_missing_group(name, pod)
             return pod
         owner = pod_as_workload(pod)
-        if pod.scheduler_name not in self._ours or not self._grouper.queue(owner, pod):
+        if pod.scheduler_name not in self._ours or not self._grouper.resolve_queue_name(owner, pod):
             return pod
         name = spark_group_name(pod) or self._unique_group_name(pod.namespace, pod.name)
         if (pod.namespace, name) not in self._known:
@@ -200,9 +202,9 @@ class _PodGroupAssignment:
     def _add_group(self, name: str, owner: Workload, pod: Pod) -> PodGroup:
         created = _creation_time(pod)
         unknown = 0 if pod.node_name or pod.uid else self._newest
-        group = self._grouper.group(name, owner, pod, created or unknown, created or self._now)
+        group = self._grouper.build_pod_group(name, owner, pod, created or unknown, created or self._now)
         self.groups.append(group)
-        self.requested_classes.add(self._grouper.requested_class(owner, pod))
+        self.requested_classes.add(self._grouper.requested_priority_class(owner, pod))
         self._known.add((pod.namespace, name))
         self._taken.add((pod.namespace, name))
         return group
@@ -230,7 +232,7 @@ def _skips_pod_grouper(pod: Pod) -> bool:
 
 
 def _creation_time(pod: Pod) -> int:
-    return int(unix_time(pod.creation_timestamp) or 0)
+    return int(parse_rfc3339_time(pod.creation_timestamp) or 0)
 
 
 def _with_default_scheduler(pod: Pod) -> Pod:
@@ -243,7 +245,7 @@ def _with_group_annotation(pod: Pod, name: str) -> Pod:
     return replace(pod, annotations={**pod.annotations, POD_GROUP_ANNOTATION: name})
 
 
-def _defaults_by_workload_kind(objects: QueueObjects, part: Part) -> tuple[Mapping[str, KindDefaults], str]:
+def _defaults_by_workload_kind(objects: QueueObjects, part: Part) -> tuple[Mapping[str, WorkloadKindDefaults], str]:
     """Return the per-workload-kind defaults from KAI's ConfigMap, and an error message if they cannot be read."""
     if not (name := str(part.settings.get(DEFAULTS_CONFIG_MAP, ""))):
         return {}, ""
@@ -251,7 +253,7 @@ def _defaults_by_workload_kind(objects: QueueObjects, part: Part) -> tuple[Mappi
     if name not in objects.kind_defaults:
         return {}, f"{subject} is not in the input: add the ConfigMap to the input"
     try:
-        return decode_kind_defaults(objects.kind_defaults[name]), ""
+        return decode_workload_defaults(objects.kind_defaults[name]), ""
     except FieldError as error:
         return {}, f"{subject} is ignored: {error}"
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
-from agent.model.queue import Constraint
+from agent.model.queue import UncheckedConstraint
 from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.room import WHOLE, Room
 
 # The constraints of a running pod that affect other pods: resource claims use quota, and anti-affinity excludes
 # neighbours.
-_WHILE_RUNNING = frozenset({Constraint.RESOURCE_CLAIMS, Constraint.POD_ANTI_AFFINITY})
+_WHILE_RUNNING = frozenset({UncheckedConstraint.RESOURCE_CLAIMS, UncheckedConstraint.POD_ANTI_AFFINITY})
 _EFFECTS = {
-    Constraint.RESOURCE_CLAIMS: "the claimed devices are not counted against queues or nodes",
-    Constraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
-    Constraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
-    Constraint.NODE_PLACEMENT: "the cluster counts as one node, because the input has no Nodes or the total capacity is set",
+    UncheckedConstraint.RESOURCE_CLAIMS: "the claimed devices are not counted against queues or nodes",
+    UncheckedConstraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
+    UncheckedConstraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
+    UncheckedConstraint.NODE_PLACEMENT: (
+        "the cluster counts as one node, because the input has no Nodes or the total capacity is set"
+    ),
 }
 
 
@@ -25,9 +27,9 @@ _EFFECTS = {
 class IgnoredConstraint:
     """A kind of scheduling constraint that the simulation does not check, and the jobs that use it."""
 
-    constraint: Constraint
+    constraint: UncheckedConstraint
     jobs: tuple[str, ...]  # "namespace/name"
-    settings: tuple[str, ...] = ()  # for `Constraint.SETTINGS`, which has no jobs
+    settings: tuple[str, ...] = ()  # for `UncheckedConstraint.SETTINGS`, which has no jobs
 
     def __str__(self) -> str:
         if self.settings:
@@ -54,11 +56,11 @@ def ignored_constraints(
             found.setdefault(constraint, []).append(job.name)
     ignored = [
         IgnoredConstraint(each, tuple(sorted(found[each], key=lambda name: (name != first, name))))
-        for each in Constraint
+        for each in UncheckedConstraint
         if each in found
     ]
     if options.ignored_settings:
-        ignored.append(IgnoredConstraint(Constraint.SETTINGS, (), options.ignored_settings))
+        ignored.append(IgnoredConstraint(UncheckedConstraint.SETTINGS, (), options.ignored_settings))
     return tuple(ignored)
 
 
@@ -69,7 +71,7 @@ def _find_unchecked_constraints(job: Job, *, displaced: bool, without_nodes: boo
         elif job.queue:
             yield from pod.unchecked
             if without_nodes and (pod.selector or pod.needs.affinity or _has_topology_constraint(job)):
-                yield Constraint.NODE_PLACEMENT
+                yield UncheckedConstraint.NODE_PLACEMENT
 
 
 def _has_topology_constraint(job: Job) -> bool:

@@ -182,7 +182,7 @@ def _build_job(
     first = members[0].charge
     gated = [each.pod for each in members if each.pod is not None and _has_scheduling_gate(each)]
     largest = options.largest_device_mib if any(_requests_gpu_memory(each) for each in members) else None
-    pods = tuple(_job_pod(each, largest) for each in members if not _has_scheduling_gate(each))
+    pods = tuple(_build_job_pod(each, largest) for each in members if not _has_scheduling_gate(each))
     gates = ", ".join(dict.fromkeys(gate for pod in gated for gate in pod.scheduling_gates))
     idle = f"the job's pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
     gang = _SINGLE if group is None else gang_of(group, directory.levels)
@@ -272,7 +272,7 @@ def _unschedulable_reason(
     return ""
 
 
-def _job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
+def _build_job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
     charge, pod = member.charge, member.pod
     runs = charge.allocated != NO_AMOUNTS
     if pod is None:

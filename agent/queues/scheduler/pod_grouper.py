@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from agent.formats.go_durations import duration
-from agent.formats.kai_settings import KindDefaults
+from agent.formats.kai_settings import WorkloadKindDefaults
 from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, Workload, min_member
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Preemptibility
@@ -38,10 +38,10 @@ class PodGrouper:
     queues: Collection[str]
     priority_classes: Collection[str]  # the names of the existing classes
     global_default: str = ""  # the class that the API server assigns to new pods that name none
-    defaults: Mapping[str, KindDefaults] = field(default_factory=dict)  # by "Kind.group" or "Kind"
+    defaults: Mapping[str, WorkloadKindDefaults] = field(default_factory=dict)  # by "Kind.group" or "Kind"
     profile: Profile = Profile.V0_18
 
-    def group(self, name: str, owner: Workload, pod: Pod, created: int, delay_start: float) -> PodGroup:
+    def build_pod_group(self, name: str, owner: Workload, pod: Pod, created: int, delay_start: float) -> PodGroup:
         """Return the pod group for a pod and its owner. A pod without an owner is its own owner.
 
         created: seconds since the epoch; orders jobs of equal priority.
@@ -53,7 +53,7 @@ class PodGrouper:
         return PodGroup(
             pod.namespace,
             name,
-            queue=self.queue(owner, pod),
+            queue=self.resolve_queue_name(owner, pod),
             priority_class=self._resolve_priority_class(owner, pod),
             preemptibility=self._resolve_preemptibility(owner, pod),
             min_member=self._resolve_min_member(owner),
@@ -70,7 +70,7 @@ class PodGrouper:
         """Return whether every pod of the workload is put in a separate pod group."""
         return owner.kind == "Deployment" and self.part.settings.get("gangScheduleDeployment") is False
 
-    def queue(self, owner: Workload, pod: Pod) -> str:
+    def resolve_queue_name(self, owner: Workload, pod: Pod) -> str:
         """Return the queue's name; "" if the labels name none and there is no default queue."""
         if (queue := _owner_or_pod_label(self.part.queue_label, owner, pod)) is not None:
             return queue
@@ -78,13 +78,13 @@ class PodGrouper:
             return f"{project}-{pod.labels[self.part.label]}" if self.part.label in pod.labels else project
         return DEFAULT_QUEUE if DEFAULT_QUEUE in self.queues else ""
 
-    def requested_class(self, owner: Workload, pod: Pod) -> str:
+    def requested_priority_class(self, owner: Workload, pod: Pod) -> str:
         """Return the priority class requested by a label or by the pod's spec, whether or not that class exists."""
         if (labelled := _owner_or_pod_label(PRIORITY_CLASS_LABEL, owner, pod)) is not None:
             return labelled
         return pod.priority_class_name or (self.global_default if pod.priority is None else "")
 
-    def ignored_annotations(self, owner: Workload, pod: Pod) -> Iterator[str]:
+    def describe_ignored_annotations(self, owner: Workload, pod: Pod) -> Iterator[str]:
         """Yield warnings about annotations that are set but have no effect in KAI."""
         for key in (MIN_MEMBER_ANNOTATION, _TOPOLOGY, _REQUIRED_LEVEL, _PREFERRED_LEVEL):
             if key in pod.annotations and key not in owner.annotations:
@@ -95,7 +95,7 @@ class PodGrouper:
             yield f"the topology placement annotations have no effect without the annotation {_TOPOLOGY}"
 
     def _resolve_priority_class(self, owner: Workload, pod: Pod) -> str:
-        candidates = self.requested_class(owner, pod), self._defaults_for_kind(owner).priority_class
+        candidates = self.requested_priority_class(owner, pod), self._defaults_for_kind(owner).priority_class
         fallback = _DEPLOYMENT_CLASS if owner.kind == "Deployment" else DEFAULT_CLASS
         return next((name for name in candidates if name in self.priority_classes), fallback)
 
@@ -104,9 +104,9 @@ class PodGrouper:
         candidates = *labelled, self._defaults_for_kind(owner).preemptibility.lower()
         return next((_PREEMPTIBILITIES[each] for each in candidates if each in _PREEMPTIBILITIES), Preemptibility.UNSET)
 
-    def _defaults_for_kind(self, owner: Workload) -> KindDefaults:
+    def _defaults_for_kind(self, owner: Workload) -> WorkloadKindDefaults:
         kind = "Job" if owner.kind == "CronJob" else owner.kind
-        return self.defaults.get(f"{kind}.{owner.api_group}") or self.defaults.get(kind, KindDefaults())
+        return self.defaults.get(f"{kind}.{owner.api_group}") or self.defaults.get(kind, WorkloadKindDefaults())
 
     def _supports_min_member(self, owner: Workload) -> bool:
         if owner.kind == "StatefulSet":

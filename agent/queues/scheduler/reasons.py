@@ -220,7 +220,7 @@ _FAILURE_TEXTS = {
 
 def _describe_failure(step: QueueStep) -> str:
     """Describe a failed rule in one sentence."""
-    numbers = step.details()
+    numbers = step.format_details()
     of = f" for {step.resource}" if step.resource is not None else ""
     return f"queue {step.queue} {_FAILURE_TEXTS.get(step.rule, str(step.rule))}{of}" + (
         f" ({', '.join(numbers)})" if numbers else ""

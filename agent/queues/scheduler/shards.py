@@ -76,7 +76,7 @@ class Part:
         """The `schedulerName` of this scheduler's pods."""
         return str(self.settings.get("schedulerName", SCHEDULER_NAME))
 
-    def options(self, base: QueueOptions, given: Collection[str] = ()) -> QueueOptions:
+    def build_queue_options(self, base: QueueOptions, given: Collection[str] = ()) -> QueueOptions:
         """Return `base` with the shard's settings and the queues' past usage.
 
         given: names of the options that the settings do not override.

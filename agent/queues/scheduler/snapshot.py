@@ -12,10 +12,10 @@ from agent.model.queue import (
     RESOURCES,
     UNLIMITED,
     ZERO,
-    Constraint,
     QueueShare,
     QueueShares,
     ResourceQuantities,
+    UncheckedConstraint,
 )
 from agent.queues.rules.charge import UTILITY_NAMESPACES, ChargeOptions, QueueTotals, Totals, quantities_of, with_core
 from agent.queues.rules.fair_share import FairShares, divide_cluster
@@ -153,7 +153,7 @@ def _input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
     yield from map(str, objects.unknown_keys)
     yield from objects.others
     yield from objects.gaps
-    claiming = (pod for pod in objects.pods if Constraint.RESOURCE_CLAIMS in pod.unchecked_constraints)
+    claiming = (pod for pod in objects.pods if UncheckedConstraint.RESOURCE_CLAIMS in pod.unchecked_constraints)
     if count := sum(pod.status.phase in ("Pending", "Running") for pod in claiming):
         yield f"devices of resource claims are not counted; {count} {'pod has' if count == 1 else 'pods have'} such claims"
     yield from tree_remarks(tree)

@@ -15,7 +15,7 @@ from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError, load
-from agent.daemon.kubelet_policy import kubelet_policy
+from agent.daemon.kubelet_policy import detect_kubelet_policy
 from agent.daemon.node_kubelet import load_with_kubelet_defaults
 from agent.errors import BadInputError
 from tests.config.kubelet import layouts
@@ -55,9 +55,9 @@ def test_running_kubelet_is_found_with_its_directory_and_settings(host, layout):
     loaded = load_with_kubelet_defaults(host.file())
     kubelet = locate_kubelet(loaded.config)
     assert kubelet.directory == host.state.parent
-    assert [each.key for each in kubelet_policy(kubelet).conflicts()] == ["cpuManagerPolicy"]
+    assert [each.key for each in detect_kubelet_policy(kubelet).conflicts()] == ["cpuManagerPolicy"]
     assert (loaded.config.cpuCFSQuota, loaded.config.node.maxPods) == (False, 250)
-    assert loaded.origin("node.maxPods") != "default"
+    assert loaded.find_key_origin("node.maxPods") != "default"
 
 
 @pytest.mark.parametrize("layout", WITH_UNIT)
@@ -101,7 +101,7 @@ def test_forced_takeover_warns(host):
 def test_migration_plan_lists_flags_set_only_on_the_running_kubelet(host):
     host.put("/var/lib/kubelet/config.yaml", document({"reservedSystemCPUs": "0"}))
     host.run("kubelet", "kubelet", "--config=/var/lib/kubelet/config.yaml", "--topology-manager-policy=restricted")
-    assert "the running kubelet differs in topologyManagerPolicy." in invoke(host, import_command, "--plan")
+    assert "the running kubelet has other values for topologyManagerPolicy." in invoke(host, import_command, "--plan")
 
 
 def test_migration_plan_fails_if_kubelet_root_is_known_only_from_running_process(host):
@@ -126,7 +126,7 @@ def test_stale_generated_kubelet_config_does_not_block_startup(host):
     layouts.k0s(host)
     host.stop()
     invoke(host, import_command, "--apply")
-    assert list(kubelet_policy(locate_kubelet(load(host.file()).config)).conflicts()) == []
+    assert list(detect_kubelet_policy(locate_kubelet(load(host.file()).config)).conflicts()) == []
 
 
 def test_distribution_runtime_socket_is_imported(host):

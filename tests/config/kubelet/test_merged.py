@@ -37,8 +37,8 @@ def test_precedence_is_kubelet_files_then_kubelet_flags_then_pinfold_config(tmp_
     assert found.config.featureGates == {"A": True, "B": False}, "gates are merged"
     assert found.config.cpuManagerPolicy == "static"
     assert found.config.reservedSystemCPUs == "0"
-    assert found.origin("reservedSystemCPUs") == "the kubelet's --reserved-cpus (process 7)"
-    assert found.origin("kubeReserved.cpu") == "the kubelet's --kube-reserved (process 7)"
+    assert found.find_key_origin("reservedSystemCPUs") == "the kubelet's --reserved-cpus (process 7)"
+    assert found.find_key_origin("kubeReserved.cpu") == "the kubelet's --kube-reserved (process 7)"
 
 
 def test_the_drop_in_directory_of_the_running_kubelet_is_found(tmp_path: Path) -> None:

@@ -96,7 +96,7 @@ def test_export_to_older_format_moves_unused_pod_level_cpus_to_shared_pool() -> 
     back = memory_state(read_memory_checkpoint(made.files["memory_manager_state"]))
     table = back.machine[1].memory["memory"]
     assert (back.machine[1].assignments, table.reserved, table.free) == (2, GIB + GIB // 2, 8 * GIB - GIB - GIB // 2)
-    assert any("pod test/pod-b: its pod-level allocation" in text for text in made.lost)
+    assert any("pod-level allocation of pod test/pod-b" in text for text in made.lost)
 
 
 def test_export_lists_information_that_checkpoints_cannot_store() -> None:
@@ -109,7 +109,7 @@ def test_export_lists_information_that_checkpoints_cannot_store() -> None:
     made = export(replace(STATE, pods={"a": odd}), forms_for("1.37", pod_level_managers=False))
     text = "\n".join(made.lost)
     for part in (
-        "resize (deferred), which starts again",
+        "(deferred): the resize starts again",
         "unplaced",
         "CPU 9 is offline",
         "original allocations",
@@ -123,7 +123,7 @@ def test_export_lists_information_that_checkpoints_cannot_store() -> None:
     [
         (cpus("", a={"app": "0-7"}), "shared pool is empty"),
         (cpus("3-7", a={"app": "0-2"}), "reserved CPUs 0 are not in the shared pool"),
-        (cpus("0,3-7", a={"app": "1"}), "CPUs 2 are in the checkpoint but not online, or vice versa"),
+        (cpus("0,3-7", a={"app": "1"}), "the checkpoint's CPUs and the online CPUs differ in CPU 2"),
         (cpus("0-7", a={"app": "1"}), "CPUs 1 are both in the shared pool and allocated to a pod"),
     ],
 )

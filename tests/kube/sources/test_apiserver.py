@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from agent.kube.access import Access, AccessConfigError
+from agent.kube.access import AccessConfigError, ConnectionSettings
 from agent.kube.list_watch import WatchTimeouts
 from agent.kube.sources.apiserver import APIServerSource
-from agent.kube.sources.source import Feed
-from agent.worker import LONGEST_WAIT_SECONDS, backoff
+from agent.kube.sources.source import PodSourceRunner
+from agent.worker import LONGEST_WAIT_SECONDS, backoff_seconds
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, bookmark, certificate, event, pod, pod_list, served
 from tests.shared import SHARED
 from tests.waiting import wait_until
@@ -27,7 +27,7 @@ Watch = Callable[[Answer, str], None]  # the stream, the resourceVersion that wa
 @contextmanager
 def running_source(
     lists: list[object], watches: list[Watch], tls: tuple[Path, Path] | None = None, node: str = "n1", **access: Any
-) -> Iterator[tuple[Feed, RunningHTTPServer]]:
+) -> Iterator[tuple[PodSourceRunner, RunningHTTPServer]]:
     """Run a source and a server that sends these responses in order, then keeps the last watch open."""
     release = threading.Event()
 
@@ -44,7 +44,7 @@ def running_source(
             listed(to, "") if callable(listed) else to.json(listed)
 
     with served(answer, tls) as part:
-        source = APIServerSource(Access(part.url, **access), node, WatchTimeouts(60.0, 1.0)).feed
+        source = APIServerSource(ConnectionSettings(part.url, **access), node, WatchTimeouts(60.0, 1.0)).feed
         source.start(lambda: None)
         try:
             yield source, part
@@ -53,7 +53,7 @@ def running_source(
             release.set()
 
 
-def pod_names(source: Feed) -> list[str]:
+def pod_names(source: PodSourceRunner) -> list[str]:
     return [each.pod.name for each in source.view().wanted]
 
 
@@ -213,7 +213,7 @@ def test_rejects_certificate_for_another_name(tmp_path: Path) -> None:
 )
 def test_rejects_insecure_addresses(values: dict[str, Any], expected: str) -> None:
     with pytest.raises(AccessConfigError, match=expected):
-        Access(**values)
+        ConnectionSettings(**values)
 
 
 def test_merges_pages_of_a_list() -> None:
@@ -239,7 +239,7 @@ def test_undecodable_pod_keeps_last_version_and_is_reported() -> None:
         wait_until(lambda: len(source.view().problems) == 2)
         assert pod_names(source) == ["a"]
         assert "cpu" in source.view().problems[0]
-        assert "its last valid version is used" in source.view().problems[0]
+        assert "the pod's last valid version is used" in source.view().problems[0]
 
 
 def test_ignores_pod_of_another_node() -> None:
@@ -271,7 +271,7 @@ def test_server_is_considered_dead_if_watch_outlasts_its_timeout() -> None:
         hangs(to, "") if asked.watch else to.json(pod_list(pod("a"), version=10))
 
     with served(answer) as part:
-        source = APIServerSource(Access(part.url), "n1", WatchTimeouts(0.2, 0.1)).feed
+        source = APIServerSource(ConnectionSettings(part.url), "n1", WatchTimeouts(0.2, 0.1)).feed
         source.start(lambda: None)
         try:
             part.until(lambda: sum(asked.watch for asked in part.asked) > 1)
@@ -282,11 +282,11 @@ def test_server_is_considered_dead_if_watch_outlasts_its_timeout() -> None:
 
 def test_backoff_grows_with_jitter_and_honors_retry_after() -> None:
     rng = random.Random(1)
-    waits = [backoff(failures, rng) for failures in range(20)]
+    waits = [backoff_seconds(failures, rng) for failures in range(20)]
     assert all(0.25 * 2**n <= wait <= 0.5 * 2**n for n, wait in enumerate(waits[:6]))
     assert max(waits) <= LONGEST_WAIT_SECONDS
     assert len(set(waits)) == 20
-    assert backoff(0, rng, 30.0) == 30.0
+    assert backoff_seconds(0, rng, 30.0) == 30.0
 
 
 @pytest.mark.shared

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube.access import Access
+from agent.kube.access import ConnectionSettings
 from agent.kube.sources import kubelet as kubelet_source
 from agent.kube.sources.kubelet import KubeletSource
-from agent.kube.sources.source import Feed
+from agent.kube.sources.source import PodSourceRunner
 from agent.policy.cgroups.names import ContainerCgroup
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, certificate, pod, pod_list, served
 from tests.shared import SHARED
@@ -24,7 +24,7 @@ from tests.waiting import wait_until
 @contextmanager
 def running_source(
     *answers: Callable[[Answer], None], period: float = 0.02
-) -> Iterator[tuple[Feed, RunningHTTPServer]]:
+) -> Iterator[tuple[PodSourceRunner, RunningHTTPServer]]:
     """Run a source and a kubelet that sends these responses in order, repeating the last one."""
     left = list(answers)
 
@@ -32,7 +32,7 @@ def running_source(
         (left.pop(0) if len(left) > 1 else left[0])(to)
 
     with served(answer) as part:
-        source = KubeletSource(Access(part.url, timeout_seconds=0.5), period).feed
+        source = KubeletSource(ConnectionSettings(part.url, timeout_seconds=0.5), period).feed
         source.start(lambda: None)
         try:
             yield source, part
@@ -44,7 +44,7 @@ def pod_list_response(*pods: object) -> Callable[[Answer], None]:
     return lambda to: to.json(pod_list(*pods))
 
 
-def pod_names(source: Feed) -> list[str]:
+def pod_names(source: PodSourceRunner) -> list[str]:
     return [each.pod.name for each in source.view().wanted]
 
 
@@ -140,7 +140,7 @@ def test_pod_list_from_another_node_is_reported_and_removes_no_pod() -> None:
 def test_reads_kubelet_with_self_signed_certificate_on_loopback(tmp_path: Path) -> None:
     tls = certificate(tmp_path, address="10.0.0.7")
     with served(lambda asked, to: to.json(pod_list(pod("a"))), tls) as part:
-        source = KubeletSource(Access(part.url, verify=False), 0.02).feed
+        source = KubeletSource(ConnectionSettings(part.url, verify=False), 0.02).feed
         source.start(lambda: None)
         try:
             wait_until(lambda: pod_names(source) == ["a"])
@@ -173,7 +173,7 @@ def test_unresponsive_server_does_not_delay_shutdown() -> None:
         for each in waiting:
             each.setblocking(False)
             each.connect_ex(("127.0.0.1", port))
-        source = KubeletSource(Access(f"http://127.0.0.1:{port}", timeout_seconds=60.0), 0.02).feed
+        source = KubeletSource(ConnectionSettings(f"http://127.0.0.1:{port}", timeout_seconds=60.0), 0.02).feed
         source.start(lambda: None)
         started = time.monotonic()
         source.stop()

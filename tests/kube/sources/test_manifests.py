@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from agent.kube.sources import manifests as manifest_directory
-from agent.kube.sources.manifests import Listing, ManifestDirectory
+from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from tests.agents import pod_text
 
 
-def pod_names(listing: Listing) -> list[str]:
+def pod_names(listing: ManifestListing) -> list[str]:
     return [each.pod.name for each in listing.pods]
 
 
@@ -30,57 +30,57 @@ def source(tmp_path: Path) -> ManifestDirectory:
     ],
 )
 def test_pod_removed_from_manifest_is_dropped_after_two_identical_reads(source: ManifestDirectory, short: str) -> None:
-    before = source.list().pods
+    before = source.list_pods().pods
     path = source.path / "a.yaml"
     path.write_text(short)
-    assert before[0] in source.list().pods
+    assert before[0] in source.list_pods().pods
     path.write_text(pod_text("a", "2") + "\n")
-    assert before[0] in source.list().pods
-    assert source.list().pods == before
+    assert before[0] in source.list_pods().pods
+    assert source.list_pods().pods == before
     path.write_text(short)
-    assert before[0] in source.list().pods
-    assert before[0] not in source.list().pods
-    assert source.list().problems == ()
+    assert before[0] in source.list_pods().pods
+    assert before[0] not in source.list_pods().pods
+    assert source.list_pods().problems == ()
 
 
 def test_new_pods_in_edited_file_appear_immediately(source: ManifestDirectory) -> None:
-    source.list()
+    source.list_pods()
     (source.path / "a.yaml").write_text(pod_text("b"))
-    assert pod_names(source.list()) == ["b", "a"]
-    assert pod_names(source.list()) == ["b"]
+    assert pod_names(source.list_pods()) == ["b", "a"]
+    assert pod_names(source.list_pods()) == ["b"]
 
 
 def test_resize_applies_immediately(source: ManifestDirectory) -> None:
-    source.list()
+    source.list_pods()
     (source.path / "a.yaml").write_text(pod_text("a", "3"))
-    (pod,) = source.list().pods
+    (pod,) = source.list_pods().pods
     assert str(pod.pod.containers[0].resources.limits["cpu"]) == "3"
 
 
 def test_removed_file_terminates_its_pods_immediately(source: ManifestDirectory) -> None:
-    source.list()
+    source.list_pods()
     (source.path / "a.yaml").unlink()
-    assert source.list() == Listing()
+    assert source.list_pods() == ManifestListing()
 
 
 def test_invalid_edit_keeps_previous_pods(source: ManifestDirectory) -> None:
-    source.list()
+    source.list_pods()
     (source.path / "a.yaml").write_text("kind: Pod\nmetadata: {name: a")
     for _ in range(3):
-        listing = source.list()
+        listing = source.list_pods()
         assert pod_names(listing) == ["a"]
         assert "a.yaml:" in listing.problems[0]
 
 
 @pytest.mark.parametrize("text", ["", "# a.yaml\n", "kind: List\napiVersion: v1\nitems: []\n"])
 def test_file_without_pods_is_reported_and_removes_no_pod(source: ManifestDirectory, text: str) -> None:
-    source.list()
+    source.list_pods()
     (source.path / "a.yaml").write_text(text)
     for _ in range(3):
-        assert pod_names(source.list()) == ["a"]
-    assert "a.yaml: contains no pod (remove the file" in source.list().problems[0]
+        assert pod_names(source.list_pods()) == ["a"]
+    assert "a.yaml: contains no pod (remove the file" in source.list_pods().problems[0]
     (source.path / "a.yaml").unlink()
-    assert pod_names(source.list()) == []
+    assert pod_names(source.list_pods()) == []
 
 
 def test_non_regular_file_is_reported_and_never_opened(source: ManifestDirectory) -> None:
@@ -89,16 +89,16 @@ def test_non_regular_file_is_reported_and_never_opened(source: ManifestDirectory
     (source.path / "device.yaml").symlink_to("/dev/zero")
     (source.path / "loop.yaml").symlink_to("loop.yaml")
     (source.path / "dangling.yaml").symlink_to("nowhere")
-    listing = source.list()
+    listing = source.list_pods()
     assert pod_names(listing) == ["a"]
     assert len(listing.problems) == 5
     assert all(any(name in text for text in listing.problems) for name in ("fifo", "directory", "device", "loop"))
-    assert source.list() == listing
+    assert source.list_pods() == listing
 
 
 def test_non_utf8_file_name_is_escaped_in_message(source: ManifestDirectory) -> None:
     (source.path / os.fsdecode(b"\xff.yaml")).write_bytes(b"broken: [")
-    (problem,) = source.list().problems
+    (problem,) = source.list_pods().problems
     assert "\\xff.yaml" in problem.encode().decode()
 
 
@@ -107,35 +107,39 @@ def test_file_beyond_count_limit_is_reported_and_removes_no_pod(
 ) -> None:
     monkeypatch.setattr(manifest_directory, "MAX_FILES", 2)
     (source.path / "b.yaml").write_text(pod_text("b"))
-    assert pod_names(source.list()) == ["a", "b"]
+    assert pod_names(source.list_pods()) == ["a", "b"]
     (source.path / "0.yaml").write_text(pod_text("zero"))
-    listing = source.list()
+    listing = source.list_pods()
     assert pod_names(listing) == ["a", "b"]
     assert "more than 2 files; 1 ignored" in listing.problems[0]
     (source.path / "a.yaml").unlink()
-    assert (pod_names(source.list()), source.list().problems) == (["zero", "b"], ())
+    assert (pod_names(source.list_pods()), source.list_pods().problems) == (["zero", "b"], ())
 
 
 def test_duplicate_pod_name_in_two_files_is_reported(source: ManifestDirectory) -> None:
     (source.path / "b.yaml").write_text(pod_text("a"))
-    (problem,) = source.list().problems
+    (problem,) = source.list_pods().problems
     assert "b.yaml:" in problem
     assert "pod default/a is also defined in a.yaml" in problem
 
 
 def test_a_directory_that_cannot_be_listed_keeps_its_pods(source: ManifestDirectory, tmp_path: Path) -> None:
-    source.list()
+    source.list_pods()
     moved = tmp_path.rename(tmp_path.with_name("moved"))
     tmp_path.write_text("a file in its place")
-    listing = source.list()
+    listing = source.list_pods()
     assert (pod_names(listing), listing.readable) == (["a"], False)
     assert "Not a directory" in listing.problems[0]
     tmp_path.unlink()
-    listing = source.list()
+    listing = source.list_pods()
     assert not listing.readable
     assert "No such file or directory (create it, or change sources.manifests.path)" in listing.problems[0]
     moved.rename(tmp_path)
-    assert (pod_names(source.list()), source.list().problems, source.list().readable) == (["a"], (), True)
+    assert (pod_names(source.list_pods()), source.list_pods().problems, source.list_pods().readable) == (
+        ["a"],
+        (),
+        True,
+    )
 
 
 def test_ignored_files_that_contain_pods_are_reported(source: ManifestDirectory) -> None:
@@ -151,7 +155,7 @@ def test_ignored_files_that_contain_pods_are_reported(source: ManifestDirectory)
         (source.path / name).parent.mkdir(exist_ok=True)
         (source.path / name).write_text(pod_text(f"p{len(name)}", "1"))
     (source.path / "README").write_text("pods of this node")
-    listing = source.list()
+    listing = source.list_pods()
     assert pod_names(listing) == ["p10", "a"]
     assert listing.problems == ()
     assert [note.partition(": ")[0].rpartition("/")[2] for note in listing.notes] == [
@@ -159,4 +163,4 @@ def test_ignored_files_that_contain_pods_are_reported(source: ManifestDirectory)
         "sub",
         "without-ending",
     ]
-    assert source.list() is listing
+    assert source.list_pods() is listing

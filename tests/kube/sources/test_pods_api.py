@@ -20,12 +20,12 @@ from typing import Any
 import grpc
 import pytest
 
-from agent.kube.access import Access
+from agent.kube.access import ConnectionSettings
 from agent.kube.sources import pods_api as pods_socket
 from agent.kube.sources import pods_api as pods_source
 from agent.kube.sources.kubelet import KubeletSource
-from agent.kube.sources.pods_api import MAX_POD_BYTES, PodsAccess, PodsError, PodsSource, probe
-from agent.kube.sources.source import Feed
+from agent.kube.sources.pods_api import MAX_POD_BYTES, PodsAPISettings, PodsAPISource, PodsError, probe_pods_api
+from agent.kube.sources.source import PodSourceRunner
 from agent.model.state import ResizeState
 from agent.proto import pods_v1alpha1_pb2 as v1alpha1
 from agent.serve.loop import ServingLoop
@@ -52,9 +52,9 @@ CUT = grpc.StatusCode.UNAVAILABLE
 
 
 @contextmanager
-def watching(path: Path, timeout: float = 10.0) -> Iterator[Feed]:
+def watching(path: Path, timeout: float = 10.0) -> Iterator[PodSourceRunner]:
     with ServingLoop() as loop:
-        feed = PodsSource(PodsAccess(path, timeout), loop).feed
+        feed = PodsAPISource(PodsAPISettings(path, timeout), loop).feed
         feed.start(lambda: None)
         try:
             yield feed
@@ -63,21 +63,21 @@ def watching(path: Path, timeout: float = 10.0) -> Iterator[Feed]:
 
 
 @contextmanager
-def running_source(directory: Path, kubelet: Kubelet, timeout: float = 10.0) -> Iterator[Feed]:
+def running_source(directory: Path, kubelet: Kubelet, timeout: float = 10.0) -> Iterator[PodSourceRunner]:
     """Run a source against this fake kubelet."""
     with serving(directory / "pods.sock", kubelet), watching(directory / "pods.sock", timeout) as feed:
         yield feed
 
 
-def pod_names(feed: Feed) -> list[str]:
+def pod_names(feed: PodSourceRunner) -> list[str]:
     return [each.pod.name for each in feed.view().wanted]
 
 
-def wait_for_pod_names(feed: Feed, *wanted: str) -> None:
+def wait_for_pod_names(feed: PodSourceRunner, *wanted: str) -> None:
     wait_until(lambda: pod_names(feed) == list(wanted), feed.view)
 
 
-def wait_for_source_error(feed: Feed, text: str) -> None:
+def wait_for_source_error(feed: PodSourceRunner, text: str) -> None:
     wait_until(lambda: text in feed.view().fault, feed.view)
 
 
@@ -294,7 +294,7 @@ def test_invalid_pod_keeps_last_version_and_others_are_updated(tmp_path: Path) -
         wait_for_pod_names(feed, "a", "b")
         (problem,) = feed.view().problems
         assert "invalid quantity 'two'" in problem
-        assert "its last valid version is used" in problem
+        assert "the pod's last valid version is used" in problem
 
 
 def test_rejects_oversized_message(tmp_path: Path) -> None:
@@ -418,14 +418,14 @@ def test_source_stops_immediately_in_every_state(tmp_path: Path) -> None:
 
 def test_missing_socket_hint_names_the_feature_gate(tmp_path: Path) -> None:
     with pytest.raises(PodsError, match="no such socket") as found:
-        probe(tmp_path / "none", 1.0)
+        probe_pods_api(tmp_path / "none", 1.0)
     assert "featureGates: {PodsAPI: true}" in found.value.hint
 
 
 def test_rejects_regular_file_as_socket(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(PodsError, match="is not a socket"):
-        probe(tmp_path / "file", 1.0)
+        probe_pods_api(tmp_path / "file", 1.0)
 
 
 def test_reports_socket_without_server(tmp_path: Path) -> None:
@@ -434,7 +434,7 @@ def test_reports_socket_without_server(tmp_path: Path) -> None:
         [sys.executable, "-c", f"import socket; socket.socket(socket.AF_UNIX).bind({str(path)!r})"], check=True
     )
     with pytest.raises(PodsError, match="UNAVAILABLE"):
-        probe(path, 5.0)
+        probe_pods_api(path, 5.0)
 
 
 @pytest.mark.real
@@ -442,10 +442,10 @@ def test_reports_socket_without_server(tmp_path: Path) -> None:
 def test_rejects_socket_owned_by_another_user(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
     with serving(path, kubelet_with_pods(A)):
-        assert probe(path, 5.0) == 1
+        assert probe_pods_api(path, 5.0) == 1
         os.chown(path, 12345, -1)
         with pytest.raises(PodsError, match="owned by user 12345, not by root"):
-            probe(path, 5.0)
+            probe_pods_api(path, 5.0)
         with watching(path) as feed:
             wait_for_source_error(feed, "owned by user 12345")
             assert not feed.view().synced
@@ -453,7 +453,7 @@ def test_rejects_socket_owned_by_another_user(tmp_path: Path) -> None:
 
 def test_probe_error_has_hint(tmp_path: Path) -> None:
     with serving(tmp_path / "pods.sock", None), pytest.raises(PodsError, match="UNIMPLEMENTED") as found:
-        probe(tmp_path / "pods.sock", 5.0)
+        probe_pods_api(tmp_path / "pods.sock", 5.0)
     assert "PodsAPI" in found.value.hint
 
 
@@ -465,7 +465,7 @@ def test_probe_error_has_hint(tmp_path: Path) -> None:
 def test_pods_api_matches_http_endpoint_of_real_kubelet(shared_dir: Path, tmp_path: Path, capture: str) -> None:
     listed = json.loads((SHARED / "samples/kubelet" / capture / "pods.json").read_text())
     with served(lambda asked, to: to.json(pod_list(*listed["items"]))) as part:
-        source = KubeletSource(Access(part.url)).feed
+        source = KubeletSource(ConnectionSettings(part.url)).feed
         source.start(lambda: None)
         with running_source(tmp_path, kubelet_with_pods(*listed["items"])) as feed:
             wait_until(lambda: feed.view().synced and source.view().synced)

@@ -15,7 +15,7 @@ import pytest
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupBusyError
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 
 ROOT = Path("/sys/fs/cgroup")
 
@@ -24,7 +24,7 @@ ROOT = Path("/sys/fs/cgroup")
 def real_parent(controllers: frozenset[str]) -> Iterator[tuple[Hierarchy, PurePosixPath]]:
     """Yield the hierarchy and a new cgroup in it. Skips the test if cgroups cannot be created."""
     try:
-        hierarchy = detect(ROOT, controllers=controllers)
+        hierarchy = detect_hierarchy(ROOT, controllers=controllers)
         parent = PurePosixPath(f"pinfold-test-{os.getpid()}-{time.monotonic_ns()}")
         hierarchy.create(parent)
     except AgentError as error:
@@ -33,20 +33,20 @@ def real_parent(controllers: frozenset[str]) -> Iterator[tuple[Hierarchy, PurePo
         yield hierarchy, parent
     finally:
         remove_with_tasks(hierarchy, parent)
-        detect(ROOT).remove(parent)  # an agent creates its groups for every controller
+        detect_hierarchy(ROOT).remove(parent)  # an agent creates its groups for every controller
 
 
 def remove_with_tasks(hierarchy: Hierarchy, group: PurePosixPath) -> None:
     """Kill the cgroup's processes and remove it."""
     for _ in range(200):
-        for pid in hierarchy.processes(group):
+        for pid in hierarchy.list_pids(group):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         try:
             return hierarchy.remove(group)
         except CgroupBusyError:
             time.sleep(0.01)  # a killed task leaves its cgroup a moment later
-    raise AssertionError(f"{group} cannot be removed: {hierarchy.processes(group)} do not die")
+    raise AssertionError(f"{group} cannot be removed: {hierarchy.list_pids(group)} do not die")
 
 
 def join(hierarchy: Hierarchy, group: PurePosixPath, pid: int) -> None:
@@ -57,7 +57,7 @@ def join(hierarchy: Hierarchy, group: PurePosixPath, pid: int) -> None:
 
 def need_cpus(count: int, hierarchy: Hierarchy) -> CPUSet:
     """Return the CPUs available to cgroups. Skips the test if there are fewer than `count`."""
-    cpus, _ = hierarchy.bounds(PurePosixPath())
+    cpus, _ = hierarchy.read_effective_cpuset(PurePosixPath())
     if len(cpus) < count:
         pytest.skip(f"needs {count} CPUs, cgroups here have {cpus}")
     return cpus

@@ -11,18 +11,18 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.commands.hand_back import persist_unlimited_quotas
+from agent.commands.hand_back import clear_runtime_cpu_quotas
 from agent.config.schema import Config
 from agent.daemon.backends import build_backend
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Epoch, Grants, State
 from agent.node.cgroups.enforcer import Enforcer
 from agent.node.cgroups.errors import CgroupGoneError, CgroupPermissionError, RuntimeCallError
-from agent.node.cgroups.files import KernelFiles
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.files import KernelCgroupFiles
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
-from agent.node.machine.processes import affinity
+from agent.node.machine.processes import read_cpu_affinity
 from agent.policy.cgroups.intents import CgroupOptions
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.pins import pins
@@ -48,7 +48,7 @@ class Node:
         self.hierarchy = hierarchy
         self.parent = parent
         self.client = CRIClient(runtime.socket)
-        self.cgroups = KubeletCgroups(hierarchy, f"/{parent}", self.client.instances)
+        self.cgroups = KubeletCgroups(hierarchy, f"/{parent}", self.client.list_containers)
         self.writer = RuntimeWriter(hierarchy, self.client)
         self.held = contextlib.ExitStack()
         self.enforcer = self.backend()
@@ -81,7 +81,7 @@ class Node:
         assert not applied.failed, applied.failed
 
     def affinities(self, instance: str) -> set[str]:
-        return {str(affinity(pid)) for pid in self.hierarchy.processes(self.group(instance))}
+        return {str(read_cpu_affinity(pid)) for pid in self.hierarchy.list_pids(self.group(instance))}
 
 
 @pytest.fixture
@@ -149,13 +149,13 @@ def test_containers_only_option_leaves_pod_and_qos_cgroups_unchanged(node: Node)
     node.pin("0", db="1")
     assert (node.affinities(pinned), node.affinities(early)) == ({"1"}, {"0"})
     late = node.runtime.container(web, "late")
-    everything = node.hierarchy.bounds(PurePosixPath())[0]
+    everything = node.hierarchy.read_effective_cpuset(PurePosixPath())[0]
     assert node.affinities(late) == {str(everything)}  # until the next pass
     node.pin("0", db="1")
     assert node.affinities(late) == {"0"}
 
 
-class ReadOnlyFiles(KernelFiles):
+class ReadOnlyFiles(KernelCgroupFiles):
     """Cgroup files as seen in a container whose /sys/fs/cgroup is mounted read-only."""
 
     def write(self, path: str, text: str) -> None:
@@ -164,7 +164,7 @@ class ReadOnlyFiles(KernelFiles):
 
 def test_unwritable_pod_cgroup_is_reported_with_a_hint(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
-    writer = RuntimeWriter(detect(ROOT, ReadOnlyFiles(), controllers=ALL), node.client)
+    writer = RuntimeWriter(detect_hierarchy(ROOT, ReadOnlyFiles(), controllers=ALL), node.client)
     group = node.group(made)
     writer.write(group, Settings(cpus=CPUSet.parse("1")))
     assert node.affinities(made) == {"1"}
@@ -259,6 +259,6 @@ def test_cfs_quota_stays_removed_from_exclusive_container_after_hand_back_to_kub
     node.hierarchy.write(db, Settings(cpus=own, quota_us=NO_LIMIT))
     state = State(Epoch(0, "0" * 16), grants=Grants(CPUState(CPUSet.parse("0"), {"db": {"main": own}})))
     config = Config.model_validate({"enforcement": {"kubeletCgroupRoot": f"/{node.parent}"}})
-    persist_unlimited_quotas(config, state, node.runtime.socket)
+    clear_runtime_cpu_quotas(config, state, node.runtime.socket)
     node.writer.write(db, Settings(cpus=own))
     assert [node.hierarchy.observe(group).quota_us for group in (db, web)] == [NO_LIMIT, 100_000]

@@ -17,10 +17,18 @@ from agent.node.cgroups.enforcer import ApplyResult, CgroupEnforcer
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
-from agent.node.machine.processes import affinity, host_processes_on_cpus
+from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
+from agent.node.machine.processes import find_host_processes_on_cpus, read_cpu_affinity
 from agent.policy.cgroups.intents import CgroupOptions, intent
-from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Driver, Kubepods, PodCgroup, QOSCgroup, pod_cgroup
+from agent.policy.cgroups.names import (
+    CgroupKey,
+    ContainerCgroup,
+    Driver,
+    KubepodsCgroup,
+    PodCgroup,
+    QOSCgroup,
+    pod_cgroup,
+)
 from agent.policy.cgroups.pins import pins
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent, sleeper
@@ -60,9 +68,9 @@ class Subtree:
     def running(self, key: ContainerCgroup, grants: Grants) -> Iterator[int]:
         """Run a process in a container under these allocations, and yield its PID."""
         pod, container = (intent(each, grants, {}, CgroupOptions()).settings for each in (PodCgroup(key.pod), key))
-        self.groups.prepare(key, pod, container)
+        self.groups.create_container_cgroup(key, pod, container)
         with sleeper() as pid:
-            join(self.hierarchy, self.groups.group(key), pid)
+            join(self.hierarchy, self.groups.container_cgroup_path(key), pid)
             yield pid
 
 
@@ -77,7 +85,7 @@ def subtree() -> Iterator[Subtree]:
 
 def allowed_cpus(*pids: int) -> list[str]:
     """Return the Cpus_allowed_list of each process."""
-    return [str(affinity(pid)) for pid in pids]
+    return [str(read_cpu_affinity(pid)) for pid in pids]
 
 
 def test_shared_processes_are_moved_off_exclusive_cpus_and_back(subtree: Subtree) -> None:
@@ -105,20 +113,20 @@ def test_restarted_agent_finds_running_containers_and_changes_nothing(subtree: S
     with subtree.running(WEB, subtree.granted) as web, subtree.running(DB, subtree.granted) as db:
         subtree.apply(subtree.granted)
         again = ExecCgroups(subtree.hierarchy, subtree.parent)
-        again.open()
+        again.ensure_parent_cgroup()
         enforcer = CgroupEnforcer(subtree.hierarchy, again.find, time.monotonic)
         seen = enforcer.observe()
         assert pins(subtree.granted, {}, seen.groups, CgroupOptions()).pins == ()
-        assert again.processes(DB) == (db,)
-        assert again.processes(WEB) == (web,)
+        assert again.list_pids(DB) == (db,)
+        assert again.list_pids(WEB) == (web,)
         assert allowed_cpus(web, db) == [str(subtree.rest), str(subtree.last)]
 
 
 def test_external_cpuset_change_is_detected_as_drift_and_repaired(subtree: Subtree) -> None:
     with subtree.running(WEB, subtree.shared) as web, subtree.running(DB, subtree.granted):
         subtree.apply(subtree.granted)
-        subtree.hierarchy.write(subtree.groups.group(WEB).parent, Settings(cpus=subtree.all))
-        subtree.hierarchy.write(subtree.groups.group(WEB), Settings(cpus=subtree.all))
+        subtree.hierarchy.write(subtree.groups.container_cgroup_path(WEB).parent, Settings(cpus=subtree.all))
+        subtree.hierarchy.write(subtree.groups.container_cgroup_path(WEB), Settings(cpus=subtree.all))
         assert allowed_cpus(web) == [str(subtree.all)]
         drift = subtree.enforcer.observe().drift
         assert {str(each.key): (each.written, each.found) for each in drift} == {
@@ -131,15 +139,15 @@ def test_external_cpuset_change_is_detected_as_drift_and_repaired(subtree: Subtr
 
 
 def test_container_that_starts_before_the_next_scan_stays_off_exclusive_cpus(subtree: Subtree) -> None:
-    subtree.groups.prepare(WEB, Settings(cpus=subtree.rest), Settings())
+    subtree.groups.create_container_cgroup(WEB, Settings(cpus=subtree.rest), Settings())
     with sleeper() as pid:
-        join(subtree.hierarchy, subtree.groups.group(WEB), pid)
+        join(subtree.hierarchy, subtree.groups.container_cgroup_path(WEB), pid)
         assert allowed_cpus(pid) == [str(subtree.rest)]
 
 
 def test_host_processes_on_exclusive_cpus_are_detected(subtree: Subtree) -> None:
     with subtree.running(DB, subtree.granted) as db, subtree.running(WEB, subtree.granted) as web, sleeper() as foreign:
-        found = {each.pid for each in host_processes_on_cpus(subtree.last, {db})}
+        found = {each.pid for each in find_host_processes_on_cpus(subtree.last, {db})}
         assert foreign in found
         assert not found & {db, web}
 
@@ -147,11 +155,11 @@ def test_host_processes_on_exclusive_cpus_are_detected(subtree: Subtree) -> None
 def test_cpus_missing_from_parent_cgroup_are_reported_for_every_affected_cgroup(subtree: Subtree) -> None:
     with subtree.running(WEB, subtree.granted):
         subtree.hierarchy.write(subtree.parent, Settings(cpus=subtree.rest))
-        assert subtree.hierarchy.bounds(subtree.parent)[0] == subtree.rest
+        assert subtree.hierarchy.read_effective_cpuset(subtree.parent)[0] == subtree.rest
         failed = subtree.apply(subtree.shared).failed
         assert set(failed) == {PodCgroup("s"), WEB}
         assert all(str(subtree.rest) in str(error) and error.hint for error in failed.values())
-        subtree.groups.open()
+        subtree.groups.ensure_parent_cgroup()
         assert subtree.apply(subtree.shared).failed == {}
 
 
@@ -166,8 +174,8 @@ def kubepods(subtree: Subtree) -> tuple[Callable[[], Mapping[CgroupKey, PurePosi
     for group in (one / ("a" * 64), one / ("f" * 64), two / ("b" * 64), two / ("e" * 64)):
         subtree.hierarchy.create(group)
     top = locate_kubepods(subtree.hierarchy, root)
-    assert top == Kubepods.below(Driver.CGROUPFS, root)
-    return lambda: find_kubepods(subtree.hierarchy, top, ids), two
+    assert top == KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS, root)
+    return lambda: scan_kubepods_cgroups(subtree.hierarchy, top, ids), two
 
 
 def test_kubelet_cgroups_shrink_together_with_their_pause_containers(subtree: Subtree) -> None:
@@ -194,7 +202,7 @@ def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_sta
     pod = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "e", root)
     enforcer = CgroupEnforcer(
         subtree.hierarchy,
-        lambda: find_kubepods(subtree.hierarchy, Kubepods.below(Driver.CGROUPFS, root), ids),
+        lambda: scan_kubepods_cgroups(subtree.hierarchy, KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS, root), ids),
         time.monotonic,
     )
     first, second = pod / ("1" * 64), pod / ("2" * 64)
@@ -217,12 +225,12 @@ def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_sta
 
 
 def test_cpu_quota_is_raised_on_parent_first_and_lowered_on_child_first(subtree: Subtree) -> None:
-    pod = subtree.groups.group(DB).parent
+    pod = subtree.groups.container_cgroup_path(DB).parent
     if "cpu" not in subtree.hierarchy.controllers:
         pytest.skip("no cpu controller here")
-    subtree.groups.prepare(DB, Settings(quota_us=100_000), Settings(quota_us=50_000))
+    subtree.groups.create_container_cgroup(DB, Settings(quota_us=100_000), Settings(quota_us=50_000))
     with pytest.raises(CgroupError) if subtree.hierarchy.version == 1 else contextlib.nullcontext():
-        subtree.hierarchy.write(subtree.groups.group(DB), Settings(quota_us=150_000))
+        subtree.hierarchy.write(subtree.groups.container_cgroup_path(DB), Settings(quota_us=150_000))
     subtree.hierarchy.write(pod, Settings(quota_us=200_000))
-    subtree.hierarchy.write(subtree.groups.group(DB), Settings(quota_us=150_000))
-    assert subtree.hierarchy.observe(subtree.groups.group(DB)).quota_us == 150_000
+    subtree.hierarchy.write(subtree.groups.container_cgroup_path(DB), Settings(quota_us=150_000))
+    assert subtree.hierarchy.observe(subtree.groups.container_cgroup_path(DB)).quota_us == 150_000

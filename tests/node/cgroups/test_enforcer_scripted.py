@@ -12,10 +12,10 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Grants
-from agent.node.cgroups.enforcer import ApplyResult, CgroupEnforcer, CgroupSnapshot, Enforcer, ObserveOnly
+from agent.node.cgroups.enforcer import ApplyResult, CgroupEnforcer, CgroupSnapshot, Enforcer, NoOpEnforcer
 from agent.node.cgroups.errors import NotEffectiveError, OutOfRangeError
 from agent.node.cgroups.exec import ExecCgroups
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup
@@ -35,13 +35,13 @@ def kernel(tmp_path: Path) -> ScriptedV2:
 
 @pytest.fixture
 def hierarchy(kernel: ScriptedV2) -> Hierarchy:
-    return detect(kernel.root, kernel)
+    return detect_hierarchy(kernel.root, kernel)
 
 
 @pytest.fixture
 def groups(hierarchy: Hierarchy) -> ExecCgroups:
     found = ExecCgroups(hierarchy)
-    found.open()
+    found.ensure_parent_cgroup()
     return found
 
 
@@ -53,7 +53,7 @@ def enforcer(hierarchy: Hierarchy, groups: ExecCgroups) -> CgroupEnforcer:
 
 def prepare(groups: ExecCgroups, key: ContainerCgroup, grants: Grants) -> tuple[Path, ...]:
     pod, container = (intent(each, grants, {}, CgroupOptions()).settings for each in (PodCgroup(key.pod), key))
-    return groups.prepare(key, pod, container)
+    return groups.create_container_cgroup(key, pod, container)
 
 
 def change(enforcer: Enforcer, grants: Grants) -> tuple[PinPlan, ApplyResult]:
@@ -164,7 +164,7 @@ def test_cpus_missing_from_parent_cgroup_are_reported_for_every_affected_contain
         PodCgroup("s"): NotEffectiveError,
         WEB: NotEffectiveError,
     }
-    groups.open()  # the parent inherits all CPUs again
+    groups.ensure_parent_cgroup()  # the parent inherits all CPUs again
     assert change(enforcer, SHARED)[1].failed == {}
 
 
@@ -180,7 +180,7 @@ def test_unreadable_cgroup_does_not_prevent_reading_the_others(
 
 
 def test_backend_none_reads_and_writes_nothing() -> None:
-    enforcer: Enforcer = ObserveOnly()
+    enforcer: Enforcer = NoOpEnforcer()
     assert enforcer.observe() == CgroupSnapshot()
     assert enforcer.apply(PinPlan()) == ApplyResult()
 
@@ -190,18 +190,18 @@ def test_exec_cgroups_are_alive_while_they_have_processes(
 ) -> None:
     prepare(groups, WEB, SHARED)
     prepare(groups, JOB, SHARED)
-    assert not groups.alive(WEB)
-    kernel.run(groups.group(WEB), 42)
-    assert groups.alive(WEB)
-    assert groups.processes(WEB) == (42,)
-    assert groups.running("s") == ("web",)
+    assert not groups.has_processes(WEB)
+    kernel.run(groups.container_cgroup_path(WEB), 42)
+    assert groups.has_processes(WEB)
+    assert groups.list_pids(WEB) == (42,)
+    assert groups.list_running_containers("s") == ("web",)
     assert not groups.remove(PodCgroup("s"))
-    assert groups.alive(WEB)
+    assert groups.has_processes(WEB)
     kernel.end(42)
-    assert groups.running("s") == ()
+    assert groups.list_running_containers("s") == ()
     assert groups.remove(PodCgroup("s"))
     assert groups.find() == {}
-    assert not groups.alive(WEB)
+    assert not groups.has_processes(WEB)
     assert groups.remove(WEB)
 
 
@@ -216,9 +216,9 @@ def test_unrecognized_exec_cgroups_are_ignored(groups: ExecCgroups, hierarchy: H
 )
 def test_invalid_name_is_never_used_in_a_path(groups: ExecCgroups, key: ContainerCgroup) -> None:
     for action in (
-        lambda: groups.prepare(key, Settings(), Settings()),
+        lambda: groups.create_container_cgroup(key, Settings(), Settings()),
         lambda: groups.remove(key),
-        lambda: groups.alive(key),
+        lambda: groups.has_processes(key),
     ):
         with pytest.raises(CgroupNameError):
             action()

@@ -19,7 +19,7 @@ import pytest
 from agent.errors import AgentError, BadInputError
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.exec import ExecCgroups
-from agent.node.machine.processes import Process, TaskError, affinity
+from agent.node.machine.processes import Process, TaskError, read_cpu_affinity
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.serve.control import ControlServer
@@ -51,7 +51,7 @@ class Node:
                 if params["pod"] != "web":
                     raise BadInputError(f"no pod {params['pod']}", hint="see pinfold status")
                 key = ContainerCgroup(DB.pod, params["container"])
-                directories = self.groups.prepare(key, Settings(), Settings(cpus=self.cpus))
+                directories = self.groups.create_container_cgroup(key, Settings(), Settings(cpus=self.cpus))
                 return ExecGrant(
                     key.pod, key.container, directories, str(self.cpus), "0", True, key.container == "setup"
                 ).encode()
@@ -104,7 +104,7 @@ class Node:
         finally:
             process.kill()
             process.wait()
-            for pid in self.groups.processes(ContainerCgroup(DB.pod, container)):
+            for pid in self.groups.list_pids(ContainerCgroup(DB.pod, container)):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
@@ -114,7 +114,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
     with real_parent(frozenset({"cpuset", "cpu"})) as (hierarchy, parent):
         cpus = need_cpus(2, hierarchy)
         groups = ExecCgroups(hierarchy, parent)
-        groups.open()
+        groups.ensure_parent_cgroup()
         found = Node(tmp_path / "control.sock", groups, CPUSet.of(list(cpus)[-1:]))
         found.start()
         try:
@@ -133,14 +133,16 @@ def has_exited(process: Process) -> bool:
 
 def test_removed_cgroups_are_dropped_from_the_cache(node: Node) -> None:
     for number in range(5):
-        node.groups.prepare(ContainerCgroup(f"gone-{number}", "db"), Settings(), Settings(cpus=node.cpus))
+        node.groups.create_container_cgroup(
+            ContainerCgroup(f"gone-{number}", "db"), Settings(), Settings(cpus=node.cpus)
+        )
     kept = node.groups.find()
     assert ContainerCgroup("gone-4", "db") in kept
     assert node.groups.find() == kept
     for key in sorted(kept, key=lambda key: isinstance(key, PodCgroup)):  # a pod's own group last
         assert isinstance(key, ContainerCgroup | PodCgroup)
         assert node.groups.remove(key)
-        assert node.groups.running(key.pod) == ()
+        assert node.groups.list_running_containers(key.pod) == ()
     del kept, key
     assert node.groups.find() == {}
     gc.collect()
@@ -153,7 +155,7 @@ def test_command_runs_only_on_the_container_cpus(node: Node) -> None:
     assert ran.returncode == 0
     assert ran.stderr == f"pinfold: web db: exclusive CPUs {node.cpus}, memory 0\n"
     assert node.finished == [ExecFinished("uid-1", "db", 0)]
-    assert not node.groups.alive(DB)
+    assert not node.groups.has_processes(DB)
 
 
 def test_caller_affinity_does_not_restrict_the_allocation(node: Node) -> None:
@@ -212,7 +214,7 @@ def test_missing_command_has_a_distinct_exit_status(node: Node, tmp_path: Path) 
     (tmp_path / "plain").write_text("x")
     assert node.run(str(tmp_path / "plain")).returncode == 126
     assert node.finished == []
-    assert not node.groups.alive(DB)
+    assert not node.groups.has_processes(DB)
 
 
 def test_agent_rejection_is_printed_with_its_hint(node: Node) -> None:
@@ -222,7 +224,7 @@ def test_agent_rejection_is_printed_with_its_hint(node: Node) -> None:
 
 
 def test_command_does_not_run_if_its_cgroup_is_removed_before_it_joins(node: Node) -> None:
-    real = node.groups.prepare
+    real = node.groups.create_container_cgroup
 
     def prepare_and_remove(
         key: ContainerCgroup, pod: Settings, container: Settings, process: Process | None = None
@@ -231,7 +233,7 @@ def test_command_does_not_run_if_its_cgroup_is_removed_before_it_joins(node: Nod
         node.groups.remove(key)
         return directories
 
-    node.groups.prepare = prepare_and_remove  # type: ignore[method-assign]
+    node.groups.create_container_cgroup = prepare_and_remove  # type: ignore[method-assign]
     ran = node.run("echo", "ran")
     assert (ran.returncode, ran.stdout) == (3, "")
     assert "the cgroup no longer exists" in ran.stderr
@@ -239,7 +241,7 @@ def test_command_does_not_run_if_its_cgroup_is_removed_before_it_joins(node: Nod
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node, number: signal.Signals) -> None:
-    real, asked, going_on = node.groups.prepare, threading.Event(), threading.Event()
+    real, asked, going_on = node.groups.create_container_cgroup, threading.Event(), threading.Event()
     waiting: list[Process] = []
 
     def slow(
@@ -249,14 +251,14 @@ def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node
         going_on.wait(SECONDS)
         return real(key, pod, container, process)
 
-    node.groups.prepare = slow  # type: ignore[method-assign]
+    node.groups.create_container_cgroup = slow  # type: ignore[method-assign]
     client = subprocess.Popen(
         [*UNIGNORED, *node.argv("sleep", "600")], stderr=subprocess.DEVNULL, stdin=subprocess.DEVNULL
     )
     try:
         assert asked.wait(SECONDS)
         children = Path(f"/proc/{client.pid}/task/{client.pid}/children").read_text().split()
-        waiting += [Process.of(int(pid)) for pid in children]
+        waiting += [Process.from_pid(int(pid)) for pid in children]
         assert len(waiting) == 1
         client.send_signal(number)
         assert client.wait(SECONDS) != 0
@@ -265,7 +267,7 @@ def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node
         going_on.set()
         client.kill()
         client.wait()
-    assert not node.groups.alive(DB)
+    assert not node.groups.has_processes(DB)
 
 
 def test_command_does_not_run_if_agent_is_down(node: Node) -> None:
@@ -277,22 +279,22 @@ def test_command_does_not_run_if_agent_is_down(node: Node) -> None:
 
 def test_the_command_outlives_the_agent(node: Node) -> None:
     with node.running("sh", "-c", "echo up; exec sleep 600") as client:
-        pids = node.groups.processes(DB)
+        pids = node.groups.list_pids(DB)
         node.stop()
         node.start()
-        assert node.groups.processes(DB) == pids
-        assert {affinity(pid) for pid in pids} == {node.cpus}
+        assert node.groups.list_pids(DB) == pids
+        assert {read_cpu_affinity(pid) for pid in pids} == {node.cpus}
         assert client.poll() is None
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
 def test_command_and_descendants_terminate_with_the_client(node: Node, number: signal.Signals) -> None:
     with node.running("sh", "-c", "echo up; exec sleep 600") as other:
-        bystanders = node.groups.processes(DB)
+        bystanders = node.groups.list_pids(DB)
         with node.running("sh", "-c", "(setsid sleep 600 &); sleep 600 & echo up; wait") as client:
             client.send_signal(number)
             assert client.wait(SECONDS) == -number
-            wait_until(lambda: node.groups.processes(DB) == bystanders)
+            wait_until(lambda: node.groups.list_pids(DB) == bystanders)
             assert other.poll() is None
 
 
@@ -302,13 +304,13 @@ def test_sigkill_to_the_process_group_also_kills_detached_descendants(node: Node
         assert client.stdout is not None
         assert client.stdout.readline() == b"up\n"
         os.killpg(client.pid, signal.SIGKILL)
-    wait_until(lambda: not node.groups.alive(DB))
+    wait_until(lambda: not node.groups.has_processes(DB))
 
 
 def test_background_process_survives_normal_exit_of_the_command(node: Node) -> None:
     with node.running("sh", "-c", "sleep 600 & echo up") as client:
         assert client.wait(SECONDS) == 0
-        assert len(node.groups.processes(DB)) == 1
+        assert len(node.groups.list_pids(DB)) == 1
 
 
 def test_warns_when_command_is_a_container_engine_client(node: Node, tmp_path: Path) -> None:
@@ -321,7 +323,7 @@ def test_warns_when_command_is_a_container_engine_client(node: Node, tmp_path: P
 def test_restarted_agent_is_notified_of_init_container_exit(node: Node) -> None:
     with node.running("sh", "-c", "echo up; sleep 0.2", container="setup") as client:
         node.stop()
-        wait_until(lambda: not node.groups.alive(ContainerCgroup(DB.pod, "setup")))
+        wait_until(lambda: not node.groups.has_processes(ContainerCgroup(DB.pod, "setup")))
         node.start()
         assert client.wait(SECONDS) == 0
         assert node.finished == [ExecFinished("uid-1", "setup", 0)]
@@ -340,6 +342,6 @@ def test_exit_status_is_propagated_with_closed_standard_streams(node: Node) -> N
 
 def test_parent_cgroup_cpu_weight_matches_allocatable_cpus() -> None:
     with real_parent(frozenset({"cpuset", "cpu"})) as (hierarchy, parent):
-        ExecCgroups(hierarchy, parent).set_weight(6000)
+        ExecCgroups(hierarchy, parent).set_parent_cpu_weight(6000)
         seen = hierarchy.observe(parent)
     assert (seen.shares, seen.weight) == ((6144, None) if hierarchy.version == 1 else (None, 235))

@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from agent.node.cgroups.errors import CgroupError, NoControllerError
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 
 
 def tree(root: Path, *files: str) -> Path:
@@ -24,13 +24,13 @@ V1 = ("cpuset/cpuset.cpus=0-1", "cpu,cpuacct/cpu.shares=1024", "memory/memory.li
 
 
 def test_detects_unified_hierarchy(tmp_path: Path) -> None:
-    found = detect(tree(tmp_path, "cgroup.controllers=cpuset cpu io memory pids"))
+    found = detect_hierarchy(tree(tmp_path, "cgroup.controllers=cpuset cpu io memory pids"))
     assert (found.version, found.controllers) == (2, frozenset({"cpuset", "cpu", "memory"}))
     assert found.directories(PurePosixPath("a")) == (tmp_path / "a",)
 
 
 def test_v1_with_several_controllers_on_one_mount(tmp_path: Path) -> None:
-    found = detect(tree(tmp_path, *V1))
+    found = detect_hierarchy(tree(tmp_path, *V1))
     assert (found.version, found.controllers) == (1, frozenset({"cpuset", "cpu", "memory"}))
     assert set(found.directories(PurePosixPath("a"))) == {
         tmp_path / "cpuset/a",
@@ -40,30 +40,30 @@ def test_v1_with_several_controllers_on_one_mount(tmp_path: Path) -> None:
 
 
 def test_hybrid_with_cpuset_on_v1(tmp_path: Path) -> None:
-    found = detect(tree(tmp_path, *V1, "unified/cgroup.controllers=hugetlb"))
+    found = detect_hierarchy(tree(tmp_path, *V1, "unified/cgroup.controllers=hugetlb"))
     assert found.version == 1
 
 
 def test_hybrid_with_cpuset_on_v2(tmp_path: Path) -> None:
-    found = detect(tree(tmp_path, "memory/memory.limit_in_bytes=1", "unified/cgroup.controllers=cpuset cpu"))
+    found = detect_hierarchy(tree(tmp_path, "memory/memory.limit_in_bytes=1", "unified/cgroup.controllers=cpuset cpu"))
     assert (found.version, found.controllers) == (2, frozenset({"cpuset", "cpu"}))
     assert found.directories(PurePosixPath("a")) == (tmp_path / "unified/a",)
 
 
 def test_only_requested_controllers_are_used(tmp_path: Path) -> None:
-    assert detect(tree(tmp_path, *V1), controllers=frozenset({"cpuset"})).controllers == {"cpuset"}
+    assert detect_hierarchy(tree(tmp_path, *V1), controllers=frozenset({"cpuset"})).controllers == {"cpuset"}
 
 
 def test_missing_cpuset_controller_is_an_error_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(NoControllerError, match="no cgroup hierarchy has the cpuset controller") as caught:
-        detect(tree(tmp_path, "memory/memory.limit_in_bytes=1"))
+        detect_hierarchy(tree(tmp_path, "memory/memory.limit_in_bytes=1"))
     assert "boot with it enabled" in caught.value.hint
     with pytest.raises(CgroupError, match="absent"):
-        detect(tmp_path / "absent")
+        detect_hierarchy(tmp_path / "absent")
 
 
 def test_cgroup_path_cannot_escape_the_hierarchy(tmp_path: Path) -> None:
-    found = detect(tree(tmp_path, *V1))
+    found = detect_hierarchy(tree(tmp_path, *V1))
     for hostile in ("/etc", "a/../../etc", ".."):
         with pytest.raises(Exception, match="not a path inside the cgroup hierarchy"):
             found.observe(PurePosixPath(hostile))

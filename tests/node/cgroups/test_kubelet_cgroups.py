@@ -9,7 +9,7 @@ import pytest
 
 from agent.model.pod import QOSClass
 from agent.node.cgroups.errors import RuntimeCallError
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import Instances, KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -58,7 +58,7 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
     kernel = ScriptedV2(tmp_path / "cgroup")
-    return Node(detect(kernel.root, kernel))
+    return Node(detect_hierarchy(kernel.root, kernel))
 
 
 def test_runtime_is_not_queried_again_for_a_known_container(node: Node) -> None:
@@ -117,7 +117,7 @@ def test_unreachable_runtime_is_retried_and_its_last_response_is_kept(node: Node
 def test_runtime_is_not_queried_while_waiting_for_the_agents_response(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
-    with node.cgroups.only("u-1"):
+    with node.cgroups.restrict_to_pod("u-1"):
         assert node.find() == set()
     assert node.asked == 0
     assert node.find() == {"db"}

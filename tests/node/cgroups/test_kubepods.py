@@ -7,9 +7,17 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from agent.model.pod import QOSClass
-from agent.node.cgroups.hierarchy import Hierarchy, detect
-from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
-from agent.policy.cgroups.names import ContainerCgroup, Driver, Kubepods, PodCgroup, QOSCgroup, pod_cgroup, qos_cgroup
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
+from agent.policy.cgroups.names import (
+    ContainerCgroup,
+    Driver,
+    KubepodsCgroup,
+    PodCgroup,
+    QOSCgroup,
+    pod_cgroup,
+    qos_cgroup,
+)
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.runtime_names import Runtime, container_leaf
 
@@ -20,7 +28,7 @@ IDS = {DB: ContainerCgroup("u-1", "db"), WEB: ContainerCgroup("u-2", "web")}
 @pytest.fixture
 def hierarchy(tmp_path: Path) -> Hierarchy:
     kernel = ScriptedV2(tmp_path / "cgroup")
-    return detect(kernel.root, kernel)
+    return detect_hierarchy(kernel.root, kernel)
 
 
 def node(hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str) -> tuple[PurePosixPath, PurePosixPath]:
@@ -44,10 +52,10 @@ def node(hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str) -> t
 def test_pods_and_known_containers_are_found(hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str) -> None:
     assert locate_kubepods(hierarchy, root) is None
     one, two = node(hierarchy, driver, runtime, root)
-    top = Kubepods.below(driver, root)
+    top = KubepodsCgroup.from_cgroup_root(driver, root)
     assert locate_kubepods(hierarchy, root) == locate_kubepods(hierarchy, "/", ["gone", "u-2"]) == top
     inner = {ContainerCgroup("u-1", "db", DB, inner=True): one / container_leaf(driver, runtime, DB) / "container"}
-    assert find_kubepods(hierarchy, top, IDS) == {
+    assert scan_kubepods_cgroups(hierarchy, top, IDS) == {
         **(inner if driver is Driver.SYSTEMD else {}),
         QOSCgroup(QOSClass.BURSTABLE): qos_cgroup(driver, QOSClass.BURSTABLE, root),
         QOSCgroup(QOSClass.BEST_EFFORT): qos_cgroup(driver, QOSClass.BEST_EFFORT, root),
@@ -63,20 +71,24 @@ def test_both_instances_of_a_restarting_container_are_found(hierarchy: Hierarchy
     one, _ = node(hierarchy, driver, runtime, "/")
     later = "d" * 64
     hierarchy.create(one / container_leaf(driver, runtime, later))
-    found = find_kubepods(hierarchy, Kubepods.below(driver), {**IDS, later: ContainerCgroup("u-1", "db")})
+    found = scan_kubepods_cgroups(
+        hierarchy, KubepodsCgroup.from_cgroup_root(driver), {**IDS, later: ContainerCgroup("u-1", "db")}
+    )
     for instance in (DB, later):
         group = one / container_leaf(driver, runtime, instance)
         assert found[ContainerCgroup("u-1", "db", instance)] == group
 
 
 def test_no_cgroups_are_found_without_a_kubelet(hierarchy: Hierarchy) -> None:
-    assert find_kubepods(hierarchy, Kubepods.below(Driver.CGROUPFS), IDS) == {}
+    assert scan_kubepods_cgroups(hierarchy, KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS), IDS) == {}
 
 
 def test_ignores_kubepods_cgroups_of_other_kubelets_and_other_cgroup_drivers(hierarchy: Hierarchy) -> None:
     for driver, root in ((Driver.CGROUPFS, "/"), (Driver.SYSTEMD, "/another")):
         hierarchy.create(pod_cgroup(driver, QOSClass.GUARANTEED, "other", root))
     node(hierarchy, Driver.SYSTEMD, Runtime.CONTAINERD, "/mine/deep")
-    assert locate_kubepods(hierarchy, "/", ["u-1"]) == Kubepods.below(Driver.SYSTEMD, "/mine/deep")
-    assert locate_kubepods(hierarchy, "/another", ["u-1"]) == Kubepods.below(Driver.SYSTEMD, "/another")
-    assert locate_kubepods(hierarchy, "/", ["new"]) == Kubepods.below(Driver.CGROUPFS)
+    assert locate_kubepods(hierarchy, "/", ["u-1"]) == KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD, "/mine/deep")
+    assert locate_kubepods(hierarchy, "/another", ["u-1"]) == KubepodsCgroup.from_cgroup_root(
+        Driver.SYSTEMD, "/another"
+    )
+    assert locate_kubepods(hierarchy, "/", ["new"]) == KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS)

@@ -10,8 +10,8 @@ from agent.bounded_calls import BoundedCalls
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
-from agent.node.cgroups.hierarchy import detect
-from agent.node.cgroups.runtime import CRIClient, RuntimeWriter, StoredCpusets
+from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer, RuntimeWriter
 from agent.policy.cgroups.names import Driver, pod_cgroup
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -27,7 +27,7 @@ def test_unresponsive_runtime_blocks_the_caller_only_once(tmp_path):
             for _ in range(50):
                 with pytest.raises(RuntimeCallError, match="timed out waiting for the runtime"):
                     client.version()
-            assert calls.late == 1
+            assert calls.timed_out_count == 1
 
 
 class RejectingRuntime:
@@ -40,7 +40,7 @@ class RejectingRuntime:
 @pytest.mark.parametrize(("alive", "error"), [(False, CgroupGoneError), (True, RuntimeCallError)])
 def test_rejected_update_of_an_exited_container_is_not_a_failure(tmp_path, alive, error):
     kernel = ScriptedV2(tmp_path / "cgroup")
-    hierarchy = detect(kernel.root, kernel)
+    hierarchy = detect_hierarchy(kernel.root, kernel)
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid") / ("a" * 64)
     hierarchy.create(group)
     if alive:
@@ -66,7 +66,7 @@ class StartingRuntime:
 
 def test_update_lost_during_container_start_is_retried_immediately(tmp_path):
     kernel = ScriptedV2(tmp_path / "cgroup")
-    hierarchy = detect(kernel.root, kernel)
+    hierarchy = detect_hierarchy(kernel.root, kernel)
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid") / ("a" * 64)
     hierarchy.create(group)
     runtime: Any = StartingRuntime(hierarchy, group)
@@ -82,7 +82,7 @@ class StoringRuntime:
         self.cpus = {name * 64: CPUSet.parse(text) for name, text in cpus.items()}
         self.asked, self.updates, self.silent = [], [], False
 
-    def stored_cpus(self, container_id):
+    def get_container_cpuset(self, container_id):
         if self.silent:
             raise RuntimeCallError("cri.sock", "UNAVAILABLE: no answer")
         self.asked.append(container_id[0])
@@ -97,12 +97,12 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
     pod = pod_cgroup(Driver.CGROUPFS, QOSClass.BURSTABLE, "uid")
 
     def hold(cpus):
-        sets.hold(
+        sets.update_stale_cpusets(
             {pod: Settings(cpus=CPUSet.parse(cpus))}
             | {pod / (name * 64): Settings(cpus=CPUSet.parse(cpus)) for name in "abc"}
         )
 
-    sets = StoredCpusets(runtime)
+    sets = RuntimeCpusetSyncer(runtime)
     runtime.silent = True
     hold("0-1")
     runtime.silent = False
@@ -118,5 +118,5 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
 def test_hand_back_replaces_the_cpuset_stored_in_the_runtime():
     runtime: Any = StoringRuntime(a="0", b="0-3", c="")
     for name in "abc":
-        StoredCpusets(runtime).replace(name * 64, CPUSet.parse("0-3"))
+        RuntimeCpusetSyncer(runtime).replace_stored_cpuset(name * 64, CPUSet.parse("0-3"))
     assert runtime.updates == [("a", "0-3")]

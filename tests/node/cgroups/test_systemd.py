@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.systemd import (
     NoSuchUnitError,
     SystemdBus,
@@ -149,14 +149,14 @@ def test_systemd_is_used_only_if_it_supports_cpusets(
     kernel = ScriptedV2(manager.root / "cgroup")
     manager.act = act
     with manager.listening():
-        found = detect_systemd(detect(kernel.root, kernel), kernel.root, SystemdBus(manager.root))
+        found = detect_systemd(detect_hierarchy(kernel.root, kernel), kernel.root, SystemdBus(manager.root))
     assert (found.bus is not None, found.odd) == (used, odd)
     assert text in found.text
 
 
 def test_warns_if_the_systemd_socket_is_not_mounted(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
-    hierarchy = detect(kernel.root, kernel)
+    hierarchy = detect_hierarchy(kernel.root, kernel)
     hierarchy.create(PurePosixPath("init.scope"))
     found = detect_systemd(hierarchy, kernel.root, SystemdBus(manager.root))
     assert (found.odd, found.text) == (True, "systemd manages the cgroups, but /run/systemd/private does not exist")
@@ -164,7 +164,7 @@ def test_warns_if_the_systemd_socket_is_not_mounted(manager: ScriptedManager) ->
 
 def test_writes_directly_without_systemd_or_cgroup_v2(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
-    hierarchy = detect(kernel.root, kernel)
+    hierarchy = detect_hierarchy(kernel.root, kernel)
     assert detect_systemd(hierarchy, kernel.root, SystemdBus(manager.root)).text == "systemd is not running"
     with manager.listening():
         found = detect_systemd(hierarchy, kernel.root.parent, SystemdBus(manager.root))

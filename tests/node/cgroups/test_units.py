@@ -16,8 +16,8 @@ from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import NoControllerError, NotEffectiveError
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
-from agent.node.cgroups.files import BoundedFiles
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.files import TimeLimitedCgroupFiles
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process, TaskError
@@ -42,7 +42,7 @@ class Subtree:
 
     def __init__(self, root: Path) -> None:
         self.kernel = ScriptedV2(root / "cgroup")
-        self.hierarchy: Hierarchy = detect(self.kernel.root, self.kernel)
+        self.hierarchy: Hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
         self.manager = ScriptedManager(root, act=self.act)
         self.bus = SystemdBus(root)
         self.writer = UnitWriter(self.hierarchy, self.bus)
@@ -109,12 +109,12 @@ def test_slice_is_written_only_through_systemd(subtree: Subtree) -> None:
     assert [name for name, _ in subtree.kernel.writes if "kubepods-burstable.slice/cpuset" in name] == [
         f"{QOS}/cpuset.cpus"
     ]
-    assert subtree.writer.problems() == ()
+    assert subtree.writer.list_warnings() == ()
 
 
 def test_cgroup_without_a_unit_is_written_directly(subtree: Subtree) -> None:
     subtree.writer.write(PLAIN, NARROW)
-    subtree.writer.hold({PLAIN: NARROW})
+    subtree.writer.persist_as_properties({PLAIN: NARROW})
     assert (subtree.asked, subtree.says(PLAIN)) == ([], "0-2")
 
 
@@ -122,7 +122,7 @@ def test_setting_rejected_by_systemd_is_written_directly_and_reported(subtree: S
     subtree.refuses = "no such unit here"
     subtree.writer.write(QOS, NARROW)
     assert subtree.says(QOS) == "0-2"
-    (problem,) = subtree.writer.problems()
+    (problem,) = subtree.writer.list_warnings()
     assert problem.startswith("1 cgroup was written directly, bypassing systemd")
     assert "kubepods-burstable.slice: systemd rejected SetUnitProperties: no such unit here" in problem
 
@@ -131,7 +131,7 @@ def test_setting_that_systemd_does_not_apply_is_written_directly_and_reported(su
     subtree.lost = {"AllowedCPUs"}
     subtree.writer.write(QOS, Settings(cpus=CPUSet.parse("0-2"), mems=1))
     assert (subtree.says(QOS), subtree.says(QOS, "cpuset.mems")) == ("0-2", "0")
-    assert "systemd accepted AllowedCPUs, but the cgroup has a different value" in subtree.writer.problems()[0]
+    assert "systemd accepted AllowedCPUs, but the cgroup has a different value" in subtree.writer.list_warnings()[0]
 
 
 def test_cpuset_limited_by_parent_cgroup_is_not_reported_as_systemd_problem(subtree: Subtree) -> None:
@@ -139,7 +139,7 @@ def test_cpuset_limited_by_parent_cgroup_is_not_reported_as_systemd_problem(subt
     with pytest.raises(NotEffectiveError):
         subtree.writer.write(QOS, Settings(cpus=CPUSet.parse("3-4")))
     assert subtree.says(QOS) == "3-4"
-    assert subtree.writer.problems() == ()
+    assert subtree.writer.list_warnings() == ()
 
 
 @pytest.mark.parametrize("lost", [set(), {"AllowedCPUs", "AllowedMemoryNodes"}])
@@ -147,56 +147,56 @@ def test_release_clears_the_cpuset_properties_of_units(subtree: Subtree, lost: s
     everything = CPUSet.parse("0-7")
     subtree.writer.write(QOS, Settings(cpus=everything, mems=1))
     subtree.lost = lost
-    subtree.writer.forget(everything)
+    subtree.writer.clear_cpuset_properties(everything)
     assert dict(subtree.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
     assert subtree.hierarchy.observe(QOS).effective == everything
     asked = len(subtree.asked)
-    subtree.writer.forget(everything)
+    subtree.writer.clear_cpuset_properties(everything)
     assert len(subtree.asked) == asked
 
 
 def test_release_also_clears_properties_set_by_an_earlier_process(subtree: Subtree) -> None:
-    subtree.writer.forget(CPUSet.parse("0-7"), [QOS])
+    subtree.writer.clear_cpuset_properties(CPUSet.parse("0-7"), [QOS])
     assert dict(subtree.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
 
 
 def test_fractional_percent_cpu_quota_is_rounded_for_systemd_but_exact_in_cgroup(subtree: Subtree) -> None:
     subtree.writer.write(QOS, Settings(quota_us=12_500))
     assert subtree.says(QOS, "cpu.max") == "12500 100000"
-    subtree.writer.hold({QOS: Settings(quota_us=12_500)})
+    subtree.writer.persist_as_properties({QOS: Settings(quota_us=12_500)})
     assert subtree.asked == ["SetUnitProperties"], "told again, systemd would round the file"
-    assert subtree.writer.problems() == ()
+    assert subtree.writer.list_warnings() == ()
 
 
 def test_fractional_percent_cpu_quota_is_not_rewritten_when_already_correct(subtree: Subtree) -> None:
     subtree.kernel.write(subtree.kernel.root / QOS / "cpu.max", "12500 100000")
-    subtree.writer.hold({QOS: Settings(cpus=CPUSet.parse("0-2"), quota_us=12_500)})
+    subtree.writer.persist_as_properties({QOS: Settings(cpus=CPUSet.parse("0-2"), quota_us=12_500)})
     assert subtree.manager.calls == [("SetUnitProperties", (QOS.name, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
     assert subtree.says(QOS, "cpu.max") == "12500 100000"
 
 
 def test_already_applied_settings_are_stored_as_unit_properties_only_once(subtree: Subtree) -> None:
     for _ in range(3):
-        subtree.writer.hold({QOS: NARROW})
+        subtree.writer.persist_as_properties({QOS: NARROW})
     assert subtree.asked == ["SetUnitProperties"]
 
 
 def test_rejected_property_is_retried_in_every_iteration(subtree: Subtree) -> None:
     subtree.refuses = "not now"
     subtree.writer.write(QOS, NARROW)
-    subtree.writer.hold({QOS: NARROW})
-    assert subtree.writer.problems()
+    subtree.writer.persist_as_properties({QOS: NARROW})
+    assert subtree.writer.list_warnings()
     subtree.refuses = ""
-    subtree.writer.hold({QOS: NARROW})
-    assert (subtree.asked, subtree.writer.problems()) == (["SetUnitProperties"] * 3, ())
+    subtree.writer.persist_as_properties({QOS: NARROW})
+    assert (subtree.asked, subtree.writer.list_warnings()) == (["SetUnitProperties"] * 3, ())
 
 
 def test_systemd_warning_is_cleared_when_its_cgroup_is_removed(subtree: Subtree) -> None:
     subtree.refuses = "not now"
     subtree.writer.write(QOS, NARROW)
-    subtree.writer.hold({QOS: NARROW})
-    subtree.writer.hold({})
-    assert subtree.writer.problems() == ()
+    subtree.writer.persist_as_properties({QOS: NARROW})
+    subtree.writer.persist_as_properties({})
+    assert subtree.writer.list_warnings() == ()
 
 
 # --- pinfold exec ---
@@ -205,7 +205,7 @@ def test_systemd_warning_is_cleared_when_its_cgroup_is_removed(subtree: Subtree)
 @pytest.fixture
 def process() -> Iterator[Process]:
     with subprocess.Popen(["sleep", "600"]) as child:
-        yield Process.of(child.pid)
+        yield Process.from_pid(child.pid)
         child.kill()
 
 
@@ -214,49 +214,49 @@ def scope(subtree: Subtree) -> PurePosixPath:
 
 
 def test_weight_of_the_parent_slice_is_set_once_as_a_unit_property(subtree: Subtree, process: Process) -> None:
-    subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, process)
     subtree.manager.calls.clear()
     for _ in range(2):
-        subtree.exec.set_weight(6000)
+        subtree.exec.set_parent_cpu_weight(6000)
     assert subtree.manager.calls == [("SetUnitProperties", ("pinfold.slice", True, [("CPUWeight", ("t", 235))]))]
 
 
 def test_exec_starts_a_scope_with_the_process_in_the_pod_slice(subtree: Subtree, process: Process) -> None:
-    directories = subtree.exec.prepare(MAIN, Settings(cpus=CPUSet.parse("0-3")), NARROW, process)
+    directories = subtree.exec.create_container_cgroup(MAIN, Settings(cpus=CPUSet.parse("0-3")), NARROW, process)
     assert directories == (subtree.kernel.root / scope(subtree),)
-    assert subtree.exec.processes(MAIN) == (process.pid,)
+    assert subtree.exec.list_pids(MAIN) == (process.pid,)
     assert (subtree.says(scope(subtree)), subtree.says(scope(subtree).parent)) == ("0-2", "0-3")
     assert subtree.asked.count("StartTransientUnit") == 2
 
 
 def test_restarted_agent_finds_the_units_regardless_of_its_configuration(subtree: Subtree, process: Process) -> None:
-    subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, process)
     (subtree.kernel.root / "pinfold.slice/pinfold-admins.slice").mkdir()
     expected = {PodCgroup("u-1"): scope(subtree).parent, MAIN: scope(subtree)}
     for again in (ExecCgroups(subtree.hierarchy), subtree.exec):
         assert again.find() == expected
-        assert again.running("u-1") == ("main",)
-        assert again.alive(MAIN)
+        assert again.list_running_containers("u-1") == ("main",)
+        assert again.has_processes(MAIN)
 
 
 def test_second_command_joins_the_existing_scope(subtree: Subtree, process: Process) -> None:
     for _ in range(2):
-        subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+        subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, process)
     assert subtree.asked.count("StartTransientUnit") == 2, "slice and scope, once"
 
 
 def test_pod_created_without_systemd_keeps_using_plain_cgroups(subtree: Subtree, process: Process) -> None:
     before = ExecCgroups(subtree.hierarchy)
-    before.open()
-    before.prepare(MAIN, Settings(), NARROW)
-    subtree.exec.prepare(ContainerCgroup("u-1", "other"), Settings(), NARROW, process)
+    before.ensure_parent_cgroup()
+    before.create_container_cgroup(MAIN, Settings(), NARROW)
+    subtree.exec.create_container_cgroup(ContainerCgroup("u-1", "other"), Settings(), NARROW, process)
     assert set(subtree.exec.find().values()) == {PurePosixPath(f"pinfold/u-1{end}") for end in ("", "/main", "/other")}
     assert subtree.exec.remove(PodCgroup("u-1"))
     assert subtree.asked == []
 
 
 def test_slice_is_stopped_only_when_it_has_no_processes(subtree: Subtree, process: Process) -> None:
-    subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, process)
     assert not subtree.exec.remove(PodCgroup("u-1"))
     assert not subtree.exec.remove(MAIN)
     assert "StopUnit" not in subtree.asked
@@ -266,18 +266,18 @@ def test_slice_is_stopped_only_when_it_has_no_processes(subtree: Subtree, proces
 
 
 def test_reused_pid_or_pid_from_another_namespace_is_not_moved(subtree: Subtree) -> None:
-    other = Process(os.getpid(), Process.of(os.getpid()).started + 1)
+    other = Process(os.getpid(), Process.from_pid(os.getpid()).started + 1)
     with pytest.raises(TaskError, match="is not the process that sent the request"):
-        subtree.exec.prepare(MAIN, Settings(), NARROW, other)
+        subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, other)
     with pytest.raises(BadInputError, match="request has no process ID"):
-        subtree.exec.prepare(MAIN, Settings(), NARROW, None)
+        subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, None)
     assert subtree.asked == []
 
 
 def test_scope_rejected_by_systemd_raises_error_and_creates_no_cgroup(subtree: Subtree, process: Process) -> None:
     subtree.refuses = "not today"
     with pytest.raises(SystemdError, match="not today"):
-        subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+        subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, process)
     assert subtree.exec.find() == {}
 
 
@@ -309,19 +309,19 @@ def test_memory_page_migration_runs_in_the_background(tmp_path):
             assert migrated.wait(60)
 
     subtree.kernel.write = write_then_wait_for_the_migration
-    files = BoundedFiles(BoundedCalls(60, ended.release), subtree.kernel)
-    writer = UnitWriter(detect(subtree.kernel.root, files), subtree.bus, files.is_migrating)
+    files = TimeLimitedCgroupFiles(BoundedCalls(60, ended.release), subtree.kernel)
+    writer = UnitWriter(detect_hierarchy(subtree.kernel.root, files), subtree.bus, files.is_migrating_memory)
     wanted = {scope: Settings(CPUSet.parse("2"), 0b10), QOS: NARROW}
     with subtree.manager.listening():
         for group, settings in wanted.items():
             writer.write(group, settings)
-        writer.hold(wanted)
+        writer.persist_as_properties(wanted)
         seen = subtree.hierarchy.observe(scope)
         assert (str(seen.effective), seen.mems, subtree.manager.calls) == ("2", 0b10, [])
         wait_until(lambda: waiters == ["calls"] * 3)
         migrated.set()
         assert all(ended.acquire(timeout=30) for _ in waiters)
-        writer.hold(wanted)
+        writer.persist_as_properties(wanted)
     told = {body[0]: sorted(dict(body[2])) for _, body in subtree.manager.calls}
     assert told == {"db.scope": ["AllowedCPUs", "AllowedMemoryNodes"], QOS.name: ["AllowedCPUs"]}
-    assert writer.problems() == ()
+    assert writer.list_warnings() == ()

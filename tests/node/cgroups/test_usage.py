@@ -7,8 +7,8 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from agent.node.cgroups.hierarchy import detect
-from agent.node.cgroups.usage import read_memory_by_node, read_times
+from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.cgroups.usage import read_cpu_counters, read_memory_by_node
 
 GROUP = PurePosixPath("db")
 
@@ -18,7 +18,7 @@ def hierarchy_with(root, files):
     for name, text in {**dict.fromkeys((*marks, "memory/memory.limit_in_bytes"), "0"), **files}.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(f"{text}\n")
-    return detect(root)
+    return detect_hierarchy(root)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def hierarchy_with(root, files):
 )
 def test_cgroup_v1_reads_usage_from_cpuacct_and_has_no_pressure_data(tmp_path, files, seconds):
     hierarchy = hierarchy_with(tmp_path, {f"cpu,cpuacct/db/{name}": text for name, text in files.items()})
-    times = read_times(hierarchy, GROUP)
+    times = read_cpu_counters(hierarchy, GROUP)
     assert (times.usage_seconds, times.full_seconds) == (seconds, None)
 
 

@@ -20,7 +20,7 @@ from agent.node.cgroups.errors import (
 )
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.exec_process import run_in_cgroups
-from agent.node.machine.processes import affinity
+from agent.node.machine.processes import read_cpu_affinity
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent, sleeper
 
@@ -47,11 +47,11 @@ def cpuset_dir(hierarchy: Hierarchy, group: PurePosixPath) -> Path:
 def test_new_cgroup_inherits_cpus_and_accepts_tasks(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = subtree
     hierarchy.create(parent / "a" / "b")
-    assert hierarchy.bounds(parent / "a" / "b") == hierarchy.bounds(parent)
+    assert hierarchy.read_effective_cpuset(parent / "a" / "b") == hierarchy.read_effective_cpuset(parent)
     with sleeper() as pid:
         join(hierarchy, parent / "a" / "b", pid)
-        assert hierarchy.processes(parent / "a" / "b") == (pid,)
-        assert hierarchy.processes(parent) == (pid,)
+        assert hierarchy.list_pids(parent / "a" / "b") == (pid,)
+        assert hierarchy.list_pids(parent) == (pid,)
 
 
 def test_written_settings_are_read_back(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
@@ -138,7 +138,7 @@ def test_shrinking_a_parent_shrinks_its_descendants(subtree: tuple[Hierarchy, Pu
     with sleeper() as pid:
         join(hierarchy, parent / "a" / "b" / "c", pid)
         hierarchy.write(parent / "a", Settings(cpus=CPUSet.of([first])))
-        assert affinity(pid) == CPUSet.of([first])
+        assert read_cpu_affinity(pid) == CPUSet.of([first])
     inside = ("a", "a/b", "a/b/c", "a/other")
     assert {name: str(hierarchy.observe(parent / name).cpus) for name in inside} == dict.fromkeys(inside, str(first))
 
@@ -156,7 +156,7 @@ def test_removed_cgroup_is_reported_as_gone(subtree: tuple[Hierarchy, PurePosixP
     for action in (
         lambda: hierarchy.write(parent / "gone", Settings(cpus=CPUSet.of([0]))),
         lambda: hierarchy.observe(parent / "gone"),
-        lambda: hierarchy.processes(parent / "gone"),
+        lambda: hierarchy.list_pids(parent / "gone"),
         lambda: hierarchy.children(parent / "gone"),
     ):
         with pytest.raises(CgroupGoneError):
@@ -171,7 +171,7 @@ def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(subtree: tuple[H
         join(hierarchy, parent / "a" / "b", pid)
         with pytest.raises(CgroupBusyError, match="still contains tasks"):
             hierarchy.remove(parent / "a")
-        assert hierarchy.processes(parent / "a") == (pid,)
+        assert hierarchy.list_pids(parent / "a") == (pid,)
     hierarchy.remove(parent / "a")
     assert not hierarchy.exists(parent / "a")
 

@@ -9,7 +9,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import (
-    Action,
+    CgroupAction,
     CgroupBusyError,
     CgroupError,
     CgroupGoneError,
@@ -19,9 +19,9 @@ from agent.node.cgroups.errors import (
     NoControllerError,
     NotEffectiveError,
     OutOfRangeError,
-    explain,
+    translate_os_error,
 )
-from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 
@@ -40,7 +40,7 @@ def kernel(tmp_path: Path) -> ScriptedV2:
 
 @pytest.fixture
 def hierarchy(kernel: ScriptedV2) -> Hierarchy:
-    found = detect(kernel.root, kernel)
+    found = detect_hierarchy(kernel.root, kernel)
     found.create(GROUP)
     kernel.writes.clear()
     return found
@@ -54,7 +54,7 @@ def test_create_enables_controllers_in_ancestors_and_inherits_cpus(kernel: Scrip
     assert kernel.read(kernel.root / POD / "cgroup.subtree_control") == "cpu cpuset memory"
     assert kernel.read(kernel.root / GROUP / "cgroup.subtree_control") == ""
     assert hierarchy.observe(GROUP) == Observed(CPUSet(), cpus("0-7"), 0, NO_LIMIT, None, 100, NO_LIMIT)
-    assert hierarchy.bounds(GROUP) == (cpus("0-7"), 0b11)
+    assert hierarchy.read_effective_cpuset(GROUP) == (cpus("0-7"), 0b11)
     hierarchy.create(GROUP)
     assert kernel.writes == []
 
@@ -103,9 +103,9 @@ def test_shrinking_parent_cpuset_shrinks_effective_cpuset_of_child(hierarchy: Hi
 
 def test_cgroup_inherits_parent_cpus_again_after_hotplug(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     hierarchy.write(POD, Settings(cpus=cpus("0-3"), mems=1))
-    hierarchy.inherit(POD)
+    hierarchy.inherit_parent_cpuset(POD)
     assert hierarchy.observe(POD).cpus == CPUSet()
-    assert hierarchy.bounds(POD) == (cpus("0-7"), 0b11)
+    assert hierarchy.read_effective_cpuset(POD) == (cpus("0-7"), 0b11)
 
 
 @pytest.mark.parametrize(
@@ -134,10 +134,10 @@ def test_empty_cpuset_is_never_written(kernel: ScriptedV2, hierarchy: Hierarchy)
 
 def test_only_leaf_cgroups_can_have_processes(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     kernel.run(GROUP, 42)
-    assert hierarchy.processes(POD) == hierarchy.processes(GROUP) == (42,)
+    assert hierarchy.list_pids(POD) == hierarchy.list_pids(GROUP) == (42,)
     with pytest.raises(OSError, match="busy") as refused:
         kernel.run(POD, 41)
-    assert "controllers enabled" in str(explain(2, Action.ATTACH, "pinfold/u", refused.value))
+    assert "controllers enabled" in str(translate_os_error(2, CgroupAction.ATTACH, "pinfold/u", refused.value))
     with pytest.raises(CgroupBusyError, match="only in leaf cgroups"):
         hierarchy.create(GROUP / "inner")
 
@@ -156,7 +156,7 @@ def test_removed_cgroup_and_disabled_controller_are_distinct_errors(kernel: Scri
     for action in (
         lambda: hierarchy.write(POD / "gone", Settings(cpus=cpus("1"))),
         lambda: hierarchy.observe(POD / "gone"),
-        lambda: hierarchy.processes(POD / "gone"),
+        lambda: hierarchy.list_pids(POD / "gone"),
         lambda: hierarchy.children(POD / "gone"),
     ):
         with pytest.raises(CgroupGoneError):
@@ -193,7 +193,7 @@ def test_cgroup_count_limit_is_reported(kernel: ScriptedV2, hierarchy: Hierarchy
             raise OSError(errno.EAGAIN, "full")
 
     with pytest.raises(CgroupLimitError, match="EAGAIN"):
-        detect(kernel.root, Full(kernel.root)).create(POD / "one-more")
+        detect_hierarchy(kernel.root, Full(kernel.root)).create(POD / "one-more")
 
 
 def test_rejected_setting_does_not_block_the_others(hierarchy: Hierarchy) -> None:

@@ -15,15 +15,15 @@ from agent.node.host.isolator import Isolator
 from agent.node.host.settings import HostFiles, HostSettings
 from agent.node.machine.sysfs import parse_mask
 from agent.node.state.host_record import HostRecordFile
-from agent.policy.host_isolation import Goal, Part, workload_cgroups
+from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, workload_cgroups
 from tests.faults import Strike, StruckOps, nothing
 
 NODES = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}
 
 
-def goal(exclusive: str, *parts: Part, kubelet_root: str = "/") -> Goal:
+def goal(exclusive: str, *parts: IsolationTarget, kubelet_root: str = "/") -> DesiredIsolation:
     workloads = workload_cgroups(PurePosixPath("pinfold"), [kubelet_root])
-    return Goal(frozenset(parts or Part), CPUSet.parse(exclusive), NODES, workloads)
+    return DesiredIsolation(frozenset(parts or IsolationTarget), CPUSet.parse(exclusive), NODES, workloads)
 
 
 class _Disk(StruckOps):

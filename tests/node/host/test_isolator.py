@@ -14,7 +14,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.host.irqbalance import IrqbalanceBusyError
 from agent.node.host.settings import HOST_MOUNTS
 from agent.node.state.host_record import NAME, DamagedHostRecordError
-from agent.policy.host_isolation import Goal, Part
+from agent.policy.host_isolation import DesiredIsolation, IsolationTarget
 from tests.faults import nothing
 from tests.node.host.scripted_host import ScriptedHost, ScriptedIrqbalance, goal
 from tests.waiting import wait_until
@@ -38,7 +38,7 @@ def test_only_exclusive_cpus_are_removed_from_each_host_setting(host):
     rest = dict.fromkeys(("system.slice", "24", "default", "workqueues"), "0-1,4-7")
     assert changed(before, host.values()) == {**rest, "user.slice": "1,4", "25": "0-1"}
     assert failures(result) == {}
-    assert list(map(str, result.parts[Part.INTERRUPTS].exempt)) == ["IRQ 30 (nvme0q1)"]
+    assert list(map(str, result.parts[IsolationTarget.INTERRUPTS].exempt)) == ["IRQ 30 (nvme0q1)"]
 
 
 def test_cpus_that_are_no_longer_exclusive_return_to_the_host(host):
@@ -59,14 +59,14 @@ def test_writes_nothing_when_host_is_already_isolated(host):
 def test_disabling_one_kind_of_isolation_restores_its_settings(host):
     before, isolator = host.values(), host.isolator()
     isolator.apply(goal("2-3"))
-    isolator.apply(goal("2-3", Part.WORKQUEUES))
+    isolator.apply(goal("2-3", IsolationTarget.WORKQUEUES))
     assert changed(before, host.values()) == {"workqueues": "0-1,4-7"}
 
 
 def test_originally_empty_cpuset_is_restored_as_all_cpus_if_cgroup_has_tasks(host):
     host.cgroup("machine.slice")
     host.isolator().apply(goal("2"))
-    host.isolator().apply(Goal())
+    host.isolator().apply(DesiredIsolation())
     assert [host.read(f"{host.cgroups}/{name}.slice/cpuset.cpus") for name in ("machine", "system")] == ["", "0-7"]
 
 
@@ -93,7 +93,7 @@ def test_original_host_settings_survive_a_crash_at_any_write(host, restarted):
     for point in itertools.count():
         host.strike, isolator = kill_at_write(point), host.isolator()
         try:
-            for each in (goal("2-3"), goal("3-5"), Goal()):
+            for each in (goal("2-3"), goal("3-5"), DesiredIsolation()):
                 isolator.apply(each)
         except Killed:
             host.strike = nothing
@@ -102,7 +102,7 @@ def test_original_host_settings_survive_a_crash_at_any_write(host, restarted):
         if restarted:
             host.isolator().apply(goal("1"))
             assert [host.values()[name] for name in ("system.slice", "user.slice", "25")] == ["0,2-7", "2-4", "2"]
-        assert failures(host.isolator().apply(Goal())) == {}
+        assert failures(host.isolator().apply(DesiredIsolation())) == {}
         assert (host.values(), (host.state / NAME).exists()) == (before, False), point
     assert point > 60
 
@@ -116,14 +116,14 @@ def test_externally_changed_setting_is_saved_as_the_value_to_restore(host):
     isolator.apply(goal("3"))
     assert host.values()["system.slice"] == "0-2,4-5"
     host.cgroup("user.slice", "6")
-    host.isolator().apply(Goal())
+    host.isolator().apply(DesiredIsolation())
     assert [host.values()[name] for name in ("system.slice", "user.slice", "24")] == ["0-5", "6", "0-1,3-7"]
 
 
 def test_cgroup_limited_to_exclusive_cpus_is_reported_and_left_unchanged(host):
     result = host.isolator().apply(goal("1-4"))
     assert host.values()["user.slice"] == "1-4"
-    assert failures(result) == {"cgroup user.slice": "it is restricted to exclusive CPUs (1-4)"}
+    assert failures(result) == {"cgroup user.slice": "the CPU affinity is restricted to exclusive CPUs (1-4)"}
 
 
 def test_host_tasks_are_not_moved_onto_isolcpus(host):
@@ -155,7 +155,7 @@ def test_cgroup_that_contains_pods_is_never_restricted(host, pods, kubelet_root,
     for name in ("system.slice/cron.service", "kubelet.slice/kubelet.service", pods):
         host.cgroup(name)
     before = host.values()
-    host.isolator().apply(goal("7", Part.SERVICES, kubelet_root=kubelet_root))
+    host.isolator().apply(goal("7", IsolationTarget.SERVICES, kubelet_root=kubelet_root))
     assert changed(before, host.values()).keys() == restricted
 
 
@@ -165,7 +165,7 @@ def test_a_restricted_cgroup_is_restored_when_pods_appear_in_it(host):
     host.cgroup("system.slice/k3s.service/kubepods")
     result = isolator.apply(goal("2"))
     assert host.values()["system.slice"] == "0-7"
-    assert "cgroup system.slice/k3s.service" in map(str, result.parts[Part.SERVICES].exempt)
+    assert "cgroup system.slice/k3s.service" in map(str, result.parts[IsolationTarget.SERVICES].exempt)
 
 
 def test_partitions_and_passthrough_irqs_are_not_modified(host):
@@ -182,7 +182,7 @@ def test_irq_created_during_isolation_gets_original_default_affinity_on_restore(
     host.irq(41, "new", "0-1,4-7")
     host.irq(42, "local", "0-1", node=0)
     host.irq(25, "reused", "0-1")  # the value that pinfold gave to the previous owner of this number
-    host.isolator().apply(Goal())
+    host.isolator().apply(DesiredIsolation())
     assert [host.values()[name] for name in ("27", "41", "42", "25")] == ["0-1,4-7", "0-7", "0-3", "0-1"]
 
 
@@ -192,7 +192,7 @@ def test_irq_affinity_is_restored_after_its_device_is_closed_and_reopened(host):
     host.irq(25, "", host.values()["25"])
     isolator.apply(goal("2"))
     host.irq(25, "eth1", host.values()["25"])
-    isolator.apply(Goal())
+    isolator.apply(DesiredIsolation())
     assert host.values()["25"] == "2"
 
 
@@ -200,7 +200,7 @@ def test_removed_cgroups_and_irqs_are_dropped_from_the_record(host):
     host.isolator().apply(goal("2"))
     shutil.rmtree(host.cgroups / "user.slice")
     shutil.rmtree(host.root / "proc/irq/25")
-    assert failures(host.isolator().apply(Goal())) == {}
+    assert failures(host.isolator().apply(DesiredIsolation())) == {}
     assert not (host.state / NAME).exists()
 
 
@@ -208,7 +208,7 @@ def test_missing_cpuset_controller_fails_isolation_and_is_ignored_on_restore(hos
     host.isolator().apply(goal("2"))
     for name in ("system.slice", "user.slice"):
         (host.cgroups / name / "cpuset.cpus").unlink()
-    assert failures(host.isolator().apply(Goal())) == {}
+    assert failures(host.isolator().apply(DesiredIsolation())) == {}
     assert not (host.state / NAME).exists()
     assert "not enabled" in failures(host.isolator().apply(goal("2")))["cgroup system.slice"]
 
@@ -233,12 +233,12 @@ def test_setting_that_cannot_be_restored_stays_in_the_record(host, fault):
         irqs.rename(host.root / "hidden")
     else:
         host.irq(24, "eth0", "junk")
-    assert failures(host.isolator().apply(Goal()))
+    assert failures(host.isolator().apply(DesiredIsolation()))
     host.fail.pop("24/smp_affinity_list", None)
     if fault == "hidden":
         (host.root / "hidden").rename(irqs)
     host.irq(24, "eth0", "0-1,3-7")
-    host.isolator().apply(Goal())
+    host.isolator().apply(DesiredIsolation())
     assert host.values() == before
 
 
@@ -254,14 +254,14 @@ def test_host_is_not_restricted_if_original_settings_cannot_be_saved(host):
     host.strike = nothing
     isolator.apply(goal("2"))
     host.strike = full
-    isolator.apply(Goal())
+    isolator.apply(DesiredIsolation())
     assert host.values() == before
 
 
 def test_isolation_record_from_previous_boot_is_discarded(host):
     host.isolator().apply(goal("2"))
     host.put("proc/sys/kernel/random/boot_id", "second")
-    assert host.isolator().apply(Goal()).written == []
+    assert host.isolator().apply(DesiredIsolation()).written == []
     assert not (host.state / NAME).exists()
 
 
@@ -270,7 +270,7 @@ def test_deleted_isolation_record_is_recreated(host):
     isolator.apply(goal("2"))
     (host.state / NAME).unlink()
     isolator.apply(goal("2"))
-    host.isolator().apply(Goal())
+    host.isolator().apply(DesiredIsolation())
     assert host.values() == before
 
 
@@ -278,7 +278,7 @@ def test_deleted_isolation_record_is_recreated(host):
 def test_a_damaged_record_is_reported_and_the_host_stays_restricted(host, damage):
     host.isolator().apply(goal("2"))
     (host.state / NAME).write_text(damage((host.state / NAME).read_text()))
-    result = host.isolator().apply(Goal())
+    result = host.isolator().apply(DesiredIsolation())
     assert isinstance(result.record_error, DamagedHostRecordError)
     assert host.values()["system.slice"] == "0-1,3-7"
 
@@ -294,7 +294,7 @@ def test_cgroup_v1_reports_services_as_unsupported_but_isolates_irqs_and_workque
     (host.cgroups / "cpuset.cpus.effective").unlink()
     result = host.isolator().apply(goal("2"))
     assert failures(result).keys() == {"services"}
-    assert "cgroup v1" in result.parts[Part.SERVICES].failed["services"].hint
+    assert "cgroup v1" in result.parts[IsolationTarget.SERVICES].failed["services"].hint
     assert (host.values()["system.slice"], host.values()["24"]) == ("0-7", "0-1,3-7")
 
 
@@ -310,7 +310,7 @@ def test_workqueue_mask_is_restored_despite_an_isolated_partition(host):
     host.isolator().apply(goal("2"))
     host.put("sys/devices/virtual/workqueue/cpumask_requested", "fb")
     host.put("sys/devices/virtual/workqueue/cpumask", "7b")
-    host.isolator().apply(Goal())
+    host.isolator().apply(DesiredIsolation())
     assert host.values()["workqueues"] == "0-7"
 
 
@@ -333,7 +333,7 @@ def test_irqbalance_keeps_its_configured_banned_cpus_across_changes_and_agent_re
         wait_for_bans(isolator, goal("2"), balancer, 1)
         wait_for_bans(isolator, goal("3"), balancer, 2)
         wait_for_bans(host.isolator(), goal("3"), balancer, 3)
-        assert wait_for_bans(host.isolator(), Goal(), balancer, 4) == expected
+        assert wait_for_bans(host.isolator(), DesiredIsolation(), balancer, 4) == expected
     assert (balancer.queries, (host.state / NAME).exists()) == (1, False)
 
 
@@ -368,13 +368,13 @@ def test_release_clears_irqbalance_banned_cpus_after_a_crash_at_any_write(host):
         for point in itertools.count():
             host.strike, isolator = kill_at_write(point), host.isolator()
             try:
-                for each in (goal("2"), Goal()):
+                for each in (goal("2"), DesiredIsolation()):
                     wait_for_bans(isolator, each, balancer, 0)
             except Killed:
                 host.strike = nothing
             else:
                 break
-            wait_for_bans(last := host.isolator(), Goal(), balancer, 0)
+            wait_for_bans(last := host.isolator(), DesiredIsolation(), balancer, 0)
             wait_until(lambda last=last: query_banned_cpus(last), "an answer, which follows all earlier requests")
             assert balancer.bans[-1:] in ([], ["7"]), point
     assert point > 8
@@ -382,6 +382,6 @@ def test_release_clears_irqbalance_banned_cpus_after_a_crash_at_any_write(host):
 
 def query_banned_cpus(isolator):
     try:
-        return isolator.irqbalance.banned(50)
+        return isolator.irqbalance.get_banned_cpus(50)
     except IrqbalanceBusyError:
         return None

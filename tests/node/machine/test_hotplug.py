@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.node.machine.hotplug import Hotplug, HotplugError, KernelEvents
+from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
 from tests.faults import crash_once
 from tests.threads import woken
 
@@ -39,9 +39,9 @@ class FakeEvents:
 
 
 @contextmanager
-def watch_hotplug(events: FakeEvents | KernelEvents) -> Iterator[queue.SimpleQueue[str]]:
+def watch_hotplug(events: FakeEvents | KernelEventSource) -> Iterator[queue.SimpleQueue[str]]:
     told: queue.SimpleQueue[str] = queue.SimpleQueue()
-    hotplug = Hotplug(events, told.put)
+    hotplug = HotplugWatcher(events, told.put)
     hotplug.start()
     try:
         yield told
@@ -73,7 +73,7 @@ def test_lost_events_trigger_a_callback() -> None:
 @pytest.mark.real
 def test_thread_sleeps_between_events_and_can_be_stopped() -> None:
     try:
-        events = KernelEvents()
+        events = KernelEventSource()
     except HotplugError as error:
         pytest.skip(str(error))
     with watch_hotplug(events):
@@ -86,7 +86,7 @@ def test_receives_real_kernel_hotplug_events() -> None:
     """Writing to a CPU's uevent file triggers a harmless `change` event."""
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
     try:
-        events = KernelEvents()
+        events = KernelEventSource()
         assert trigger is not None
         with watch_hotplug(events) as told:
             trigger.write_text("change")
@@ -99,7 +99,7 @@ def test_receives_real_kernel_hotplug_events() -> None:
 def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
     try:
-        events = KernelEvents()
+        events = KernelEventSource()
         assert trigger is not None
         events._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)  # the kernel rounds this up to a few KiB
         for _ in range(100):  # there is no reader yet

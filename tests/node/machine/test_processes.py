@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from agent.model.cpuset import CPUSet
-from agent.node.machine.processes import Process, TaskError, affinity, host_processes_on_cpus
+from agent.node.machine.processes import Process, TaskError, find_host_processes_on_cpus, read_cpu_affinity
 
 NAME = "import sys; print(flush=True); sys.stdin.read()"
 
@@ -24,23 +24,23 @@ def child():
 def test_detects_host_process_allowed_on_exclusive_cpus(child):
     cpu = CPUSet.of([min(os.sched_getaffinity(0))])
     os.sched_setaffinity(child.pid, set(cpu))
-    assert affinity(child.pid) == cpu
-    assert child.pid in {each.pid for each in host_processes_on_cpus(cpu, {os.getpid()})}
-    assert child.pid not in {each.pid for each in host_processes_on_cpus(cpu, {child.pid})}
-    assert child.pid not in {each.pid for each in host_processes_on_cpus(CPUSet.of([4095]), set())}
+    assert read_cpu_affinity(child.pid) == cpu
+    assert child.pid in {each.pid for each in find_host_processes_on_cpus(cpu, {os.getpid()})}
+    assert child.pid not in {each.pid for each in find_host_processes_on_cpus(cpu, {child.pid})}
+    assert child.pid not in {each.pid for each in find_host_processes_on_cpus(CPUSet.of([4095]), set())}
 
 
 def test_kernel_threads_are_not_reported_as_host_processes():
-    assert 2 not in {each.pid for each in host_processes_on_cpus(CPUSet.of(os.sched_getaffinity(0)), set())}
+    assert 2 not in {each.pid for each in find_host_processes_on_cpus(CPUSet.of(os.sched_getaffinity(0)), set())}
 
 
 def test_missing_process_is_an_error_with_its_pid():
     with pytest.raises(TaskError, match="4194304"):
-        affinity(4_194_304)
+        read_cpu_affinity(4_194_304)
 
 
 def test_reused_pid_is_a_different_process(child):
-    asked = Process.of(child.pid)
+    asked = Process.from_pid(child.pid)
     asked.ensure_running()
     with pytest.raises(TaskError, match="is not the process that sent the request"):
         Process(child.pid, asked.started + 1).ensure_running()

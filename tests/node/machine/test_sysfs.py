@@ -97,7 +97,7 @@ def test_parses_numbers(tmp_path: Path, text: str, number: int | None) -> None:
 def test_numbered_entries_are_filtered_and_sorted_numerically(tmp_path: Path) -> None:
     for name in ("cpu10", "cpu2", "cpu1", "cpufreq", "cpuidle", "cpu", "cpu1x", "xcpu3", "cpu٣"):
         (tmp_path / name).mkdir()
-    assert Sysfs(tmp_path).numbered_entries("", "cpu") == (1, 2, 10)
+    assert Sysfs(tmp_path).list_numbered_entries("", "cpu") == (1, 2, 10)
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_identical_notes_are_merged_into_one_line() -> None:
 def test_same_problem_on_many_cpus_gives_one_note(tmp_path: Path) -> None:
     sysfs = Sysfs(tmp_path)
     for cpu in range(4):
-        sysfs.note_invalid(f"sys/cpu{cpu}/topology/core_id", "is not a number")
+        sysfs.warn_invalid_file(f"sys/cpu{cpu}/topology/core_id", "is not a number")
     assert sysfs.notes.lines() == ("sys/cpuN/topology/core_id is not a number: CPUs 0-3",)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema import Config
-from agent.daemon.settings import capacity
+from agent.daemon.settings import compute_capacity
 from agent.model.cpuset import CPUSet
 from agent.model.topology import NodeKind
 from agent.node.machine.sysfs import SysfsError
@@ -288,8 +288,8 @@ def test_cpu_is_assigned_to_lowest_numa_node_that_lists_it(tmp_path: Path) -> No
     edits: dict[str, str | None] = {f"{NODE}/node1/cpulist": "2,4-6\n"}
     topology = read_edited(tmp_path, regular(packages=2), edits)
     assert [cpu.node for cpu in topology.cpus] == [0, 0, 0, 0, 1, 1, 1, None]
-    assert "listed by several NUMA nodes; the lowest is used: CPUs 2" in topology.notes
-    assert "listed by no NUMA node: CPUs 7" in topology.notes
+    assert "some CPUs are listed by several NUMA nodes; the lowest node is used: CPUs 2" in topology.notes
+    assert "some CPUs are listed by no NUMA node: CPUs 7" in topology.notes
 
 
 def test_corrupt_cpulist_falls_back_to_cpumap_then_to_cpu_symlinks(tmp_path: Path) -> None:
@@ -351,5 +351,5 @@ def test_system_container_memory_limit_is_used_as_capacity(
     topology = read_topology(write_tree(tmp_path, machine))
     seen = policy_machine(topology)
     assert [amounts["memory"] for amounts in seen.numa_memory.values()] == [each, each]
-    assert str(capacity(seen, Config())["memory"].value()) == str(total_kib << 10)
+    assert str(compute_capacity(seen, Config())["memory"].value()) == str(total_kib << 10)
     assert any("/proc/meminfo has 4096 MiB" in note for note in topology.notes) is noted

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet, union
-from agent.node.machine.partition import map_to_lowest_cpu, partition, split_groups_by_key
+from agent.node.machine.partition import build_sibling_groups, map_to_lowest_cpu, split_groups_by_key
 
 
 def parse_reported_sets(text: str) -> dict[int, CPUSet]:
@@ -32,14 +32,14 @@ def parse_reported_sets(text: str) -> dict[int, CPUSet]:
     ],
 )
 def test_partition_groups_the_reported_sets(cpus: str, claims: str, groups: list[str], left: str) -> None:
-    found, rest = partition(parse_reported_sets(claims), CPUSet.parse(cpus))
+    found, rest = build_sibling_groups(parse_reported_sets(claims), CPUSet.parse(cpus))
     assert ([str(group) for group in found], str(rest)) == (groups, left)
 
 
 @given(st.dictionaries(st.integers(0, 9), st.integers(0, 1023).map(CPUSet), max_size=10))
 def test_groups_are_disjoint_and_lose_no_cpu(claims: dict[int, CPUSet]) -> None:
     cpus = CPUSet.of(range(10))
-    groups, rest = partition(claims, cpus)
+    groups, rest = build_sibling_groups(claims, cpus)
     assert sum(len(group) for group in groups) + len(rest) == len(cpus)
     assert union(groups) | rest == cpus
     assert list(groups) == sorted(groups, key=min)
@@ -49,7 +49,7 @@ def test_groups_are_disjoint_and_lose_no_cpu(claims: dict[int, CPUSet]) -> None:
 def test_consistent_reports_give_the_true_groups(group_of: list[int]) -> None:
     true = split_groups_by_key([CPUSet.of(range(len(group_of)))], dict(enumerate(group_of)))
     claims = {cpu: group for group in true for cpu in group}
-    assert partition(claims, CPUSet.of(claims)) == (true, CPUSet())
+    assert build_sibling_groups(claims, CPUSet.of(claims)) == (true, CPUSet())
 
 
 def test_each_cpu_maps_to_lowest_cpu_of_its_group() -> None:

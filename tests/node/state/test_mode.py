@@ -13,7 +13,7 @@ def test_mode_persists_across_restarts(tmp_path: Path) -> None:
     path = tmp_path / "mode"
     assert ModeFile(path).mode is Mode.RUNNING
     for mode in (Mode.PAUSED, Mode.RELEASED, Mode.RUNNING):
-        ModeFile(path).set(mode)
+        ModeFile(path).save_from_cli(mode)
         assert ModeFile(path).mode is mode
     assert list(tmp_path.iterdir()) == []
 
@@ -33,5 +33,5 @@ def test_symlinked_mode_file_is_not_followed(tmp_path: Path) -> None:
 def test_failed_save_leaves_the_mode_unchanged(tmp_path: Path) -> None:
     file = ModeFile(tmp_path / "absent" / "mode")
     with pytest.raises(ModeFileError, match="absent/mode"):
-        file.set(Mode.PAUSED)
+        file.save_from_cli(Mode.PAUSED)
     assert file.mode is Mode.RUNNING

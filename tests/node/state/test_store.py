@@ -21,13 +21,13 @@ from agent.formats.state import SCHEMA, encode
 from agent.model.state import State
 from agent.node.state.files import FileOps
 from agent.node.state.store import (
-    LoadedFrom,
     NewerStateFileError,
     StateLockedError,
+    StateOrigin,
     StateStore,
     StateWriteError,
+    detect_storage_problem,
     needs_saving,
-    storage_problem,
 )
 from tests.states import small_state
 
@@ -244,7 +244,7 @@ def test_a_damaged_file_is_moved_aside_and_the_previous_generation_loaded(tmp_pa
     (tmp_path / "pinfold_state").write_bytes(bad)
     with StateStore(tmp_path) as store:
         loaded = store.load(NOW)
-        assert (loaded.state, loaded.origin) == (small_state(1), LoadedFrom.PREVIOUS)
+        assert (loaded.state, loaded.origin) == (small_state(1), StateOrigin.PREVIOUS)
         (aside,) = loaded.set_aside
         assert aside.kept_as == tmp_path / "pinfold_state.damaged-20250601T120000Z"
         assert aside.kept_as.read_bytes() == bad
@@ -259,13 +259,13 @@ def test_damaged_state_and_backup_files_are_both_moved_aside(tmp_path: Path) -> 
     (tmp_path / "pinfold_state.previous").write_bytes(b"two")
     with StateStore(tmp_path) as store:
         loaded = store.load(NOW)
-        assert (loaded.state, loaded.origin) == (None, LoadedFrom.LOST)
+        assert (loaded.state, loaded.origin) == (None, StateOrigin.LOST)
     assert [path.read_bytes() for path in sorted(tmp_path.glob("*.damaged-*"))] == [b"one", b"two"]
 
 
 def test_first_start_loads_no_state_and_renames_no_files(tmp_path: Path) -> None:
     with StateStore(tmp_path / "made" / "here") as store:
-        assert store.load(NOW).origin is LoadedFrom.FRESH
+        assert store.load(NOW).origin is StateOrigin.FRESH
 
 
 def test_corrupt_state_file_that_cannot_be_renamed_is_never_used_as_backup(tmp_path: Path) -> None:
@@ -357,7 +357,7 @@ def test_a_symbolic_link_in_place_of_the_state_is_not_followed(tmp_path: Path) -
     (directory / "pinfold_state").symlink_to(other)
     (directory / ".pinfold_state.new").symlink_to(other)
     with StateStore(directory) as store:
-        assert store.load(NOW).origin is LoadedFrom.LOST
+        assert store.load(NOW).origin is StateOrigin.LOST
         store.save(small_state(5))
     assert other.read_bytes() == encode(small_state(4))
 
@@ -441,10 +441,10 @@ def test_state_survives_a_thousand_randomly_killed_saves(tmp_path: Path) -> None
 
 
 def test_low_disk_space_is_reported_before_a_save(tmp_path, monkeypatch):
-    assert storage_problem(tmp_path) == ""
-    assert "No such file" in storage_problem(tmp_path / "gone")
+    assert detect_storage_problem(tmp_path) == ""
+    assert "No such file" in detect_storage_problem(tmp_path / "gone")
     monkeypatch.setattr("agent.node.state.store._LOW_SPACE_BYTES", 1 << 62)
-    assert "KiB free" in storage_problem(tmp_path)
+    assert "KiB free" in detect_storage_problem(tmp_path)
 
 
 @pytest.mark.real
@@ -452,9 +452,9 @@ def test_inode_exhaustion_is_reported_and_triggers_a_new_save(tmp_path):
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=64m,nr_inodes=4"):
         (disk / "state").touch()
-        assert (storage_problem(disk), needs_saving(disk / "state")) == ("", False)
+        assert (detect_storage_problem(disk), needs_saving(disk / "state")) == ("", False)
         for name in "ab":
             (disk / name).touch()
-        assert "no free inodes" in storage_problem(disk)
+        assert "no free inodes" in detect_storage_problem(disk)
         assert needs_saving(disk / "state")
     assert needs_saving(disk / "state"), "unmounted"

@@ -89,7 +89,7 @@ def test_names_container_that_makes_the_pod_burstable() -> None:
         "restartable init container logs requests 100m cpu with a limit of 200m, "
         "so the pod is not Guaranteed and no exclusive CPUs are allocated to container db"
     )
-    assert finding.advice == "make them equal: 200m"
+    assert finding.advice == "set the request equal to the limit (200m)"
     assert str(finding) == f"warning: {finding.path}: {finding.message} [not-guaranteed]"
 
 

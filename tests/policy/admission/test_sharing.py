@@ -21,7 +21,7 @@ from agent.model.state import Epoch, Grants, PodProblem, PodRecord, State
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import Change, SharingCause, main_sharing_reason, why_shared
+from agent.policy.admission.sharing import SharingCause, SuggestedChange, find_sharing_reasons, main_sharing_reason
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers, start
 from tests.nodes import PODS_ON, admitted, machine, named, node
@@ -91,7 +91,7 @@ def isolation_by_container(managers: Managers, pod: Pod, grants: Grants) -> dict
     return {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
 
 
-def edit_pod(change: Change, spec: Json) -> None:
+def edit_pod(change: SuggestedChange, spec: Json) -> None:
     keys = [int(each) if each.isdigit() else each for each in re.findall(r"\w+", change.field)]
     target: Any = {"spec": spec}
     for key in keys[:-1]:
@@ -123,7 +123,7 @@ def test_applying_suggested_changes_gets_container_exclusive_cpus(
     assume(verdict.admitted or verdict.reason != "InvalidPod")
     followed: list[object] = []
     while True:
-        reasons = why_shared(pod, managers)
+        reasons = find_sharing_reasons(pod, managers)
         if verdict.admitted:
             found = isolation_by_container(managers, pod, verdict.grants)
             assert set(reasons) == {each for each in found if found[each] is not Isolation.CONTAINER}
@@ -161,7 +161,7 @@ def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: 
         isolation_by_container(managers, pod, old.grants),
         isolation_by_container(managers, pod, new.grants),
     )
-    reasons, order = why_shared(pod, managers, (PodRecord(pod), old.grants)), list(Isolation)
+    reasons, order = find_sharing_reasons(pod, managers, (PodRecord(pod), old.grants)), list(Isolation)
     for name in (each.name for each in pod.containers if each.kind is not ContainerKind.INIT):
         assert (name in reasons) == (has[name] is not Isolation.CONTAINER)
         gains = order.index(would_get[name]) > order.index(has[name])
@@ -183,19 +183,19 @@ def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: 
     ],
 )  # fmt: skip
 def test_reason_names_the_field_or_setting(managers: Managers, pod: Pod, text: str) -> None:
-    assert text in str(main_sharing_reason(pod, why_shared(pod, managers)))
+    assert text in str(main_sharing_reason(pod, find_sharing_reasons(pod, managers)))
 
 
 def test_advises_recreating_pod_admitted_before_scope_change() -> None:
     pod = named("a", app(), resources=FOUR)
-    reason = why_shared(pod, POD_SCOPE, (PodRecord(pod), admitted(STATIC, pod)))["app"]
+    reason = find_sharing_reasons(pod, POD_SCOPE, (PodRecord(pod), admitted(STATIC, pod)))["app"]
     assert (reason.cause, reason.advice) == (SharingCause.ADMITTED_EARLIER, "recreate the pod")
 
 
 def test_unplaced_pod_reports_its_rejection_reason() -> None:
     pod = named("a", guaranteed("2"))
     record = PodRecord(pod, unplaced=PodProblem("UnexpectedAdmissionError", "not enough cpus"))
-    assert str(why_shared(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"
+    assert str(find_sharing_reasons(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"
 
 
 def test_deprecated_why_not_pinned_api_reports_only_pods_that_need_recreation() -> None:

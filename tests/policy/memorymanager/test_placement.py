@@ -103,7 +103,7 @@ def test_rejection_shows_free_memory_per_numa_node() -> None:
     with pytest.raises(AllocationError) as caught:
         allocated_numa_nodes(machine(n1=1), 16, ANY)
     assert caught.value.hint == (
-        f"memory: requested {16 * GIB} bytes; free: {3 * GIB} on NUMA node 0, {3 * GIB} on NUMA node 1, "
+        f"{16 * GIB} bytes of memory were requested, and the free bytes are {3 * GIB} on NUMA node 0, {3 * GIB} on NUMA node 1, "
         f"{4 * GIB} on NUMA node 2, {4 * GIB} on NUMA node 3"
     )
 
@@ -113,5 +113,5 @@ def test_unknown_hugepage_size_is_rejected_by_name() -> None:
     with pytest.raises(AllocationError) as caught:
         check_page_sizes(machine(), {"memory": 1, "hugepages-1Gi": GIB})
     assert "no NUMA node has hugepages-1Gi" in str(caught.value)
-    assert "this machine lists: memory" in caught.value.hint
+    assert "request a resource that this machine has (memory" in caught.value.hint
     check_page_sizes(machine(), {"hugepages-1Gi": 0})

@@ -90,7 +90,7 @@ def test_reservation_error_suggests_valid_values() -> None:
     assert "add up to 3Gi" in caught.value.hint
     with pytest.raises(MemoryReservationError) as caught:
         reserve(TWO, {4: {"memory": GIB}}, {"memory": GIB})
-    assert caught.value.hint == "NUMA nodes of this machine: 0, 1"
+    assert caught.value.hint == "in reservedMemory, use only the NUMA nodes of this machine: 0, 1"
 
 
 def test_non_memory_reservations_are_ignored() -> None:

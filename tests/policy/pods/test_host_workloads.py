@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from agent.policy.cgroups.systemd_units import pod_slice, unit_of
 from agent.policy.pods.host_workloads import (
-    container_engine,
+    detect_container_engine,
     pod_name,
     pod_uid,
     uid_of_workload_slice,
@@ -53,4 +53,4 @@ def test_unrelated_systemd_units_map_to_no_pod() -> None:
     ],
 )
 def test_detects_commands_that_start_container_in_another_cgroup(command: str, engine: str) -> None:
-    assert container_engine(shlex.split(command)) == engine
+    assert detect_container_engine(shlex.split(command)) == engine

@@ -134,7 +134,7 @@ def test_terminating_pod_keeps_cpus_until_it_is_deleted_and_its_tasks_exit() -> 
     here.reconcile(listed("a", "2", running="app"))
     assert here.state.pods["a"].phase is PodPhase.RUNNING
     assert here.reconcile(listed("a", "2", deleted="2026-01-01T00:00:00Z")) == [(DecisionKind.TERMINATING, "a")]
-    assert here.last[0].message == "keeps its allocation until its containers have stopped"
+    assert here.last[0].message == "the pod keeps its allocation until its containers have stopped"
     assert here.reconcile(alive="a") == []
     assert here.cpus == "a/app=1-2 shared=0,3-7"
     assert here.reconcile() == [(DecisionKind.RELEASED, "a")]

@@ -202,7 +202,7 @@ def test_misaligned_devices_are_reported_without_moving_pod() -> None:
     mark = here.plan.misaligned["a"]
     assert (mark.reason, mark.message) == (
         DEVICES_ELSEWHERE,
-        f"container app: 1 {GPU} on NUMA node 1, but its CPUs on NUMA node 0",
+        f"container app has 1 {GPU} on NUMA node 1, but is allocated CPUs on NUMA node 0",
     )
     assert here.cpus == before
     (event,) = device_events({}, here.plan.misaligned, here.plan.state)
@@ -243,18 +243,18 @@ def test_container_without_exclusive_cpus_is_aligned_by_its_memory() -> None:
     asks = f"cpu=500m memory=1Gi {GPU}=1"
     here.reconcile(reported_devices(wait=0.0), named("a", app(asks, asks)))
     (mark,) = misaligned(here.managers, here.plan.state, reported_devices(1)).values()
-    assert mark.message.endswith("on NUMA node 1, but its memory on NUMA node 0")
+    assert mark.message.endswith("on NUMA node 1, but is allocated memory on NUMA node 0")
 
 
 @pytest.mark.parametrize(
     ("held", "where"),
     [
         pytest.param(
-            Grants(CPUState(pod_entries={"a": CPUSet.parse("8-15")})), "but its CPUs on NUMA node 1", id="CPUs"
+            Grants(CPUState(pod_entries={"a": CPUSet.parse("8-15")})), "but is allocated CPUs on NUMA node 1", id="CPUs"
         ),
         pytest.param(
             Grants(memory=MemoryState(pod_entries={"a": (MemoryBlock("memory", 1, 0b10),)})),
-            "but its memory on NUMA node 1",
+            "but is allocated memory on NUMA node 1",
             id="memory",
         ),
     ],
@@ -283,7 +283,7 @@ def test_misalignment_is_detected_in_any_pod_order() -> None:
     held = {uid: {"app": {GPU: (0b01,)}} for uid in ("unheard", "a")}
     marked = misaligned(here.managers, here.plan.state, NodeDevices(held))
     assert {uid: mark.message for uid, mark in marked.items()} == {
-        "a": f"container app: 1 {GPU} on NUMA node 0, but its CPUs on NUMA node 1"
+        "a": f"container app has 1 {GPU} on NUMA node 0, but is allocated CPUs on NUMA node 1"
     }
 
 

@@ -28,19 +28,43 @@ def pod(name: str = "a", priority: int | None = None, *, klass: str = "", **anno
         pytest.param(pod(), "ReplicaSet", FULL, "", id="a controller recreates it"),
         pytest.param(pod(priority=1_999_999_999), "Job", FULL, "", id="the highest user priority"),
         pytest.param(pod(source="api"), "StatefulSet", FULL, "", id="config source is the API server"),
-        pytest.param(pod(), "", FULL, "no controller would recreate it", id="no controller"),
-        pytest.param(pod(), "DaemonSet", FULL, "its DaemonSet would recreate it on this node", id="a daemon"),
+        pytest.param(pod(), "", FULL, "the pod has no controller to recreate it", id="no controller"),
+        pytest.param(pod(), "DaemonSet", FULL, "a DaemonSet would recreate the pod on this node", id="a daemon"),
         pytest.param(
-            pod(mirror="0" * 32), "Node", FULL, "it is a static pod", id="the API server's copy of a static pod"
+            pod(mirror="0" * 32), "Node", FULL, "the pod is a static pod", id="the API server's copy of a static pod"
         ),
-        pytest.param(pod(source="file"), "", FULL, "it is a static pod", id="a static pod as its kubelet lists it"),
-        pytest.param(pod(priority=2_000_000_000), "ReplicaSet", FULL, "it is critical", id="cluster-critical"),
-        pytest.param(pod(priority=2_000_001_000), "ReplicaSet", FULL, "it is critical", id="node-critical"),
-        pytest.param(pod(klass="system-node-critical"), "Job", FULL, "it is critical", id="critical by its class"),
-        pytest.param(pod(), "Job", PodProblem("InvalidPod", ""), "it is invalid on every node", id="invalid"),
+        pytest.param(
+            pod(source="file"), "", FULL, "the pod is a static pod", id="a static pod as its kubelet lists it"
+        ),
+        pytest.param(
+            pod(priority=2_000_000_000),
+            "ReplicaSet",
+            FULL,
+            "the pod has a system-critical priority",
+            id="cluster-critical",
+        ),
+        pytest.param(
+            pod(priority=2_000_001_000),
+            "ReplicaSet",
+            FULL,
+            "the pod has a system-critical priority",
+            id="node-critical",
+        ),
+        pytest.param(
+            pod(klass="system-node-critical"),
+            "Job",
+            FULL,
+            "the pod has a system-critical priority",
+            id="critical by its class",
+        ),
+        pytest.param(pod(), "Job", PodProblem("InvalidPod", ""), "the pod spec is invalid on every node", id="invalid"),
         pytest.param(pod(), "Job", PodProblem("Paused", ""), "the agent was paused", id="paused"),
         pytest.param(
-            pod(), "Job", PodProblem("DevicesAwaited", ""), "it is waiting for its devices", id="awaits its devices"
+            pod(),
+            "Job",
+            PodProblem("DevicesAwaited", ""),
+            "the pod is waiting for its devices",
+            id="awaits its devices",
         ),
     ],
 )

@@ -26,7 +26,7 @@ def test_a_pod_keeps_its_grant_until_its_containers_have_stopped() -> None:
     here.reconcile(A)
     seen = Observation(alive=frozenset({("a", "app")}))
     (terminating,) = decide(here.managers, here.room, here.state, seen, {}).decisions
-    assert terminating.message == "waiting for its containers to stop"
+    assert terminating.message == "waiting for the pod's containers to stop"
     assert here.reconcile(alive=seen.alive) == "terminating a"
     assert here.reconcile(alive=frozenset({("a", "app")})) == ""
     assert (here.state.pods["a"].phase, here.cpus) == (PodPhase.TERMINATING, "a/app=1-2 shared=0,3-7")

@@ -8,7 +8,7 @@ import pytest
 
 from agent.formats.node_pods import decode_node_pod
 from agent.formats.redaction import Redaction
-from agent.kube.sources.listed_pods import ListedPods
+from agent.kube.sources.listed_pods import PodCache
 from agent.model.state import Resize, ResizeState
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
@@ -60,9 +60,9 @@ def pod_with_init_container(desired: Json, allocated: Json, state: str = "runnin
 
 
 def decode_desired_pod(obj: Json) -> DesiredPod:
-    pods = ListedPods("kubelet")
+    pods = PodCache("kubelet")
     pods.put(obj)
-    return pods.view(0.0).wanted[0]
+    return pods.build_source_view(0.0).wanted[0]
 
 
 @pytest.mark.parametrize(

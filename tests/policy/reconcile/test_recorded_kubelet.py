@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.kube.sources.listed_pods import ListedPods
+from agent.kube.sources.listed_pods import PodCache
 from agent.model.occupancy import PodOccupancy
 from agent.model.quantity import Quantity
 from agent.policy.admission.node_fit import NodeCapacity
@@ -36,7 +36,7 @@ def recorded_responses() -> Iterator[tuple[str, list[dict[str, Any]] | None]]:
 @cache
 def reports_by_step() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
     """Return the reported pods after each response, by step."""
-    here, listed, maker = Node(node(regular(2)), ROOM), ListedPods("kubelet"), OccupancyMaker(NodeIdentity("node1"))
+    here, listed, maker = Node(node(regular(2)), ROOM), PodCache("kubelet"), OccupancyMaker(NodeIdentity("node1"))
     alive: frozenset[tuple[str, str]] = frozenset()
     found: dict[str, list[Mapping[str, PodOccupancy]]] = {}
     for step, pods in recorded_responses():
@@ -50,7 +50,7 @@ def reports_by_step() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
                 if "running" in each["state"]
             )
         silent = frozenset({"kubelet"} if pods is None else ())
-        here.reconcile(*listed.view(0.0).wanted, alive=alive, cgroups_seen=True, silent_sources=silent)
+        here.reconcile(*listed.build_source_view(0.0).wanted, alive=alive, cgroups_seen=True, silent_sources=silent)
         report = maker.report(here.state, here.managers, here.room, 0.0)
         found.setdefault(step, []).append({pod.name: pod for pod in report.pods.values()})
     return found

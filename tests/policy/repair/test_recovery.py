@@ -137,7 +137,7 @@ def test_terminated_pods_are_released_before_running_pods_are_adopted(tmp_path: 
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
         reconcile(state_manager, A)
-        state_manager.started("a", "app")
+        state_manager.record_container_start("a", "app")
         epoch = state_manager.state.epoch
     path = tmp_path / "pinfold_state"
     path.write_bytes(path.read_bytes()[:-20])

@@ -21,9 +21,9 @@ from pathlib import Path
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import NodeRules, StateManager
-from agent.log import say
+from agent.log import log_event
 from agent.model.state import Epoch, State
-from agent.node.state.store import LoadedFrom, LoadedState, NewerStateFileError, StateStore
+from agent.node.state.store import LoadedState, NewerStateFileError, StateOrigin, StateStore
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.repair.adoption import EffectiveCpuset, Running
 from agent.policy.repair.plan import RepairPlan, RepairStep
@@ -33,7 +33,7 @@ _EPOCH = re.compile(rb'"epoch":"([0-9a-f]{12}-[0-9a-f]{16})"')
 APPLY = "see `pinfold checkpoint repair --plan`, then run `pinfold checkpoint repair --apply`"
 
 
-def resume(
+def load_saved_state(
     store: StateStore,
     rules: NodeRules,
     observe_write: Callable[[float], None] = lambda seconds: None,
@@ -47,12 +47,12 @@ def resume(
     try:
         loaded = store.load(datetime.now(UTC))
     except NewerStateFileError as newer:
-        say(_log, logging.ERROR, "observe only: nothing is decided or written", why=newer, hint=newer.hint)
+        log_event(_log, logging.ERROR, "observe only: nothing is decided or written", why=newer, hint=newer.hint)
         state = newer.state if newer.state is not None else State(_new_epoch(None))
         return StateManager(store, rules, state, observe_write, frozen=newer, calls=calls)
     for aside in loaded.set_aside:
-        say(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
-    if loaded.state is not None and loaded.origin is LoadedFrom.CURRENT:
+        log_event(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
+    if loaded.state is not None and loaded.origin is StateOrigin.CURRENT:
         return StateManager(store, rules, loaded.state, observe_write, stored=True, calls=calls)
     return StateManager(store, rules, _build_fallback_state(loaded, store.path), observe_write, calls=calls)
 
@@ -65,12 +65,12 @@ def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
     damaged = {*path.parent.glob(f"{path.name}.damaged-*"), *(aside.kept_as for aside in loaded.set_aside)}
     epochs = [epoch for each in damaged if (epoch := _read_epoch_from_damaged_file(each)) is not None]
     if loaded.state is None:
-        if loaded.origin is LoadedFrom.LOST:
-            say(_log, logging.ERROR, "the state is lost: running containers are taken over from their cgroups")
+        if loaded.origin is StateOrigin.LOST:
+            log_event(_log, logging.ERROR, "the state is lost: running containers are taken over from their cgroups")
         return State(_new_epoch(max(epochs, default=None)))
     names = ", ".join(record.pod.namespaced_name for record in loaded.state.pods.values())
     generation = loaded.state.generation
-    say(_log, logging.WARNING, "resumed from the previous generation", generation=generation, pods=names)
+    log_event(_log, logging.WARNING, "resumed from the previous generation", generation=generation, pods=names)
     return replace(loaded.state, epoch=_new_epoch(max([loaded.state.epoch, *epochs])))
 
 
@@ -94,7 +94,7 @@ def _new_epoch(previous: Epoch | None) -> Epoch:
 def log_repair_steps(steps: Iterable[RepairStep]) -> None:
     """Log every automatic repair step."""
     for step in steps:
-        say(_log, logging.WARNING, "repaired", rule=step.rule, what=step.text)
+        log_event(_log, logging.WARNING, "repaired", rule=step.rule, what=step.text)
 
 
 def describe_pending_repairs(repair: RepairPlan) -> str:
@@ -102,14 +102,16 @@ def describe_pending_repairs(repair: RepairPlan) -> str:
     return "; ".join(f"{step.rule}: {step.text}" for step in repair.waiting)
 
 
-def running_containers(enforcement: Enforcement) -> Running:
+def read_running_container_cpusets(enforcement: Enforcement) -> Running:
     """Read the cpusets of all containers that have tasks; empty with backend `none`. Raises CgroupError."""
     seen = enforcement.enforcer.observe()
     containers: dict[str, dict[str, EffectiveCpuset]] = {}
     for key, group in seen.groups.items():
         # a runtime's cgroup exists only while its container runs; pinfold's cgroups outlive their containers
-        if isinstance(key, ContainerCgroup) and (key.instance or key.container in enforcement.running(key.pod)):
+        if isinstance(key, ContainerCgroup) and (
+            key.instance or key.container in enforcement.running_exec_containers(key.pod)
+        ):
             observed = EffectiveCpuset(group.effective, group.mems)
             containers.setdefault(key.pod, {})[key.container] = observed
-    names = {uid: name for uid in containers if (name := enforcement.label(uid))}
+    names = {uid: name for uid in containers if (name := enforcement.read_pod_name(uid))}
     return Running(containers, names)

@@ -18,7 +18,7 @@ PODRESOURCES_NAME = "pod-resources/kubelet.sock"
 CONFIG_NAME = "config.yaml"
 
 
-def find_socket() -> Path:
+def find_control_socket() -> Path:
     """Return the control socket of the running agent, or the configured path if no agent is found."""
     if _socket_may_exist(CONTROL_SOCKET):
         return CONTROL_SOCKET

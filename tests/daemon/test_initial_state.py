@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.first_state import describe_pending_repairs, resume
+from agent.daemon.initial_state import describe_pending_repairs, load_saved_state
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
 from agent.model.state import Grants
@@ -239,7 +239,7 @@ def test_cpu_assigned_to_two_pods_in_state_file_is_not_allocated_again(tmp_path:
 
 def put(directory: Path, state: object) -> None:
     with StateStore(directory) as store:
-        resume(store, rules())
+        load_saved_state(store, rules())
         store.save(state)  # type: ignore[arg-type]
 
 

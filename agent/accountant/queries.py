@@ -111,58 +111,58 @@ class QueueQueries:
         if why := self._standby():
             raise StandbyError(f"this replica is not the leader: {why}")
 
-    def view(self, shard: str = "") -> AccountantView:
+    def get_shard_view(self, shard: str = "") -> AccountantView:
         """Return a snapshot of the cluster as one shard's scheduler sees it. Raises ShardError for an unknown shard."""
         self.require_leader()
-        view = self._service.view(shard)
+        view = self._service.get_shard_view(shard)
         if not view.capture.has_objects:
             raise NotInSyncError(Unready.NO_OBJECTS.value)
         return view
 
-    def queues(self, shard: str = "") -> QueryResult:
+    def list_queues(self, shard: str = "") -> QueryResult:
         """Return the status of all queues."""
-        view = self.view(shard)
+        view = self.get_shard_view(shard)
         return _build_shard_result(view, lambda: encode_view(view), lambda: accountant_lines(view))
 
-    def queue(self, name: str, shard: str = "") -> QueryResult:
+    def get_queue(self, name: str, shard: str = "") -> QueryResult:
         """Return one queue with its path to the root. Raises UnknownNameError if it does not exist."""
-        view = self.view(shard or self._shard_of_queue(name))
+        view = self.get_shard_view(shard or self._shard_of_queue(name))
         if name not in view.tree.queues:
             raise UnknownNameError(
                 f"no such queue: {name or '(none)'}", hint="list the queues with /v1/queues or ListQueues"
             )
         return _build_shard_result(
             view,
-            lambda: encode_queue(view, name, self._service.jobs(view.part, name)),
+            lambda: encode_queue(view, name, self._service.list_jobs(view.part, name)),
             lambda: fair_share_lines(view.tree, view.shares, view.fair, name),
         )
 
     def _shard_of_queue(self, name: str) -> str:
-        whole = self._service.view().part.whole
+        whole = self._service.get_shard_view().part.whole
         queue = next((each for each in whole.queues if each.name == name), None)
         return "" if queue is None else shard_with(whole, queue.labels)
 
-    def fair_shares(self, shard: str = "") -> QueryResult:
+    def get_fair_shares(self, shard: str = "") -> QueryResult:
         """Return the fair shares of all queues."""
-        view = self.view(shard)
+        view = self.get_shard_view(shard)
         return _build_shard_result(view, lambda: encode_fair_shares(view))
 
-    def reservations(self) -> QueryResult:
+    def list_resize_reservations(self) -> QueryResult:
         """Return the reservations for admitted resizes that no node has reported yet."""
-        view = self.view()
+        view = self.get_shard_view()
         return QueryResult(lambda: encode_reservations(view))
 
-    def nodes(self) -> QueryResult:
+    def list_nodes(self) -> QueryResult:
         """Return the nodes that are accounted for. This works before the objects are loaded."""
         self.require_leader()
-        view = self._service.view()
+        view = self._service.get_shard_view()
         return QueryResult(lambda: encode_nodes(view))
 
     def check_resize(self, question: object) -> QueryResult:
         """Check whether a pod resize would be admitted, without reserving quota."""
-        self.view()
+        self.get_shard_view()
         old, new = decode_resize_question(question, self._find_pod)
-        verdict = self._service.resize(old, new, reserve=False)
+        verdict = self._service.review_resize(old, new, reserve=False)
         warning = None if verdict.unready is None else verdict.unready.value
 
         def format_lines() -> Iterator[str]:
@@ -174,17 +174,17 @@ class QueueQueries:
 
     def _find_pod(self, name: str) -> Pod | None:
         namespace, _, pod = name.rpartition("/")
-        return self._service.pod(namespace or "default", pod)
+        return self._service.find_pod(namespace or "default", pod)
 
-    def reclaim(self, document: object) -> QueryResult:
+    def find_reclaim_victims(self, document: object) -> QueryResult:
         """Return the pods that would be evicted to start a job. Raises UnknownNameError or BusyError."""
         shard, name = shard_asked(document), job_asked(document)
         with self._acquire_search_lock():
-            view = self.view(shard)
+            view = self.get_shard_view(shard)
             if name and not shard and (own := self._shard_of_job(view, name)) != view.part.name:
-                view = self.view(own)
+                view = self.get_shard_view(own)
             question = decode_reclaim_question(document, view.capture.options)
-            jobs = self._service.jobs(view.part)
+            jobs = self._service.list_jobs(view.part)
             job = question.made or job_named(jobs, question.job)
             if job is None:
                 raise UnknownNameError(f"{question.job} has no pending or running pods")
@@ -196,12 +196,12 @@ class QueueQueries:
             found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
         return _build_shard_result(view, lambda: encode_answer(found), lambda: answer_lines(found))
 
-    def simulate(self, document: object) -> QueryResult:
+    def simulate_scheduling(self, document: object) -> QueryResult:
         """Simulate scheduling cycles, starting from the running and pending jobs. Raises BusyError."""
         with self._acquire_search_lock():
-            view = self.view(shard_asked(document))
+            view = self.get_shard_view(shard_asked(document))
             rounds, options = decode_simulation_question(document, view.capture.options)
-            jobs = self._service.jobs(view.part)
+            jobs = self._service.list_jobs(view.part)
             outcome = simulate(view.tree, jobs, view.total, options, rounds, room_of(view, jobs), view.capture.taken)
         counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
         return _build_shard_result(
@@ -210,7 +210,7 @@ class QueueQueries:
 
     def _shard_of_job(self, view: AccountantView, name: str) -> str:
         namespace, _, pod = name.rpartition("/")
-        found = self._service.pod(namespace, pod)
+        found = self._service.find_pod(namespace, pod)
         return shard_of_job(replace(view.part.whole, pods=() if found is None else (found,)), name) or view.part.name
 
     @contextmanager

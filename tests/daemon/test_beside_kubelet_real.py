@@ -103,7 +103,7 @@ def beside(tmp_path: Path) -> Iterator[KubeletNode]:
                     kubelet.stop(name)
 
 
-def test_kubelet_pods_are_pinned_and_later_pods_avoid_exclusive_cpus(beside: KubeletNode) -> None:
+def test_shared_pods_are_kept_off_exclusive_cpus(beside: KubeletNode) -> None:
     shared = beside.kubelet.run("web")
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
@@ -133,7 +133,7 @@ def test_unplaced_pod_is_pinned_when_a_cpu_becomes_free(beside: KubeletNode) -> 
     beside.agent.until(lambda status: not any(each["unplaced"] for each in status["pods"]))
 
 
-def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(beside: KubeletNode) -> None:
+def test_pods_keep_exclusive_cpus_during_kubelet_outage(beside: KubeletNode) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.kubelet.broken = True
@@ -161,7 +161,7 @@ def test_quota_rewritten_by_kubelet_is_reverted(beside: KubeletNode) -> None:
     beside.agent.until_logged('"kubelet"')
 
 
-def test_release_command_unpins_pods_across_restart_and_resume_pins_them_again(beside: KubeletNode) -> None:
+def test_release_command_unpins_pods_until_resume_command(beside: KubeletNode) -> None:
     shared, pinned = beside.kubelet.run("web"), beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.until_affinity(shared, {0})
@@ -190,7 +190,7 @@ def pinfold(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
-def test_release_without_agent_unpins_all_pods_and_persists_after_agent_start(beside: KubeletNode) -> None:
+def test_release_command_unpins_pods_while_agent_is_stopped(beside: KubeletNode) -> None:
     shared, pinned = beside.kubelet.run("web"), beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.until_affinity(shared, {0})
@@ -217,7 +217,7 @@ def test_release_without_agent_unpins_all_pods_and_persists_after_agent_start(be
     assert affinity(pinned) == {0, 1}
 
 
-def test_doctor_names_processes_of_the_host_that_may_run_on_exclusive_cpus(beside: KubeletNode) -> None:
+def test_doctor_lists_host_processes_that_can_run_on_exclusive_cpus(beside: KubeletNode) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     config = str(beside.agent.directory / "config.yaml")

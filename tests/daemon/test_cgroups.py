@@ -56,7 +56,7 @@ def node(tmp_path, monkeypatch):
     node.kill()
 
 
-def test_exec_command_starts_only_after_its_container_start_is_saved(node):
+def test_exec_fails_if_state_cannot_be_saved(node):
     assert node.state.pods["db"].phase is PodPhase.RUNNING
     node.apply("web")
     node.disk.fault = "full"
@@ -65,7 +65,7 @@ def test_exec_command_starts_only_after_its_container_start_is_saved(node):
     assert not node.group("web").exists()
 
 
-def test_prepared_cgroup_stays_until_the_command_has_finished(node):
+def test_exec_cgroup_is_kept_until_command_finishes(node):
     node.kernel.end(PID)
     node.call("look")
     assert node.group().exists()
@@ -89,7 +89,7 @@ def test_deleted_pod_keeps_its_cpus_until_its_last_task_exits(node, parent):
 
 
 @pytest.mark.parametrize(("running", "cpus"), [(True, "6"), (False, "1")])
-def test_only_cgroups_with_tasks_are_adopted(node, running, cpus):
+def test_cpuset_is_recovered_only_from_cgroups_with_running_tasks(node, running, cpus):
     for group in (node.group().parent, node.group()):
         node.kernel.write(group / "cpuset.cpus", "6")
     if not running:
@@ -100,7 +100,7 @@ def test_only_cgroups_with_tasks_are_adopted(node, running, cpus):
     assert node.granted() == {"db": cpus}
 
 
-def test_shrink_frees_memory_only_when_the_kernel_has_released_it(node):
+def test_memory_scale_down_waits_for_usage_to_drop(node):
     usage = [group / "memory.current" for group in (node.group(), node.group().parent)]
     for path in usage:
         path.write_text(str(3 * GIB))
@@ -116,7 +116,7 @@ def test_shrink_frees_memory_only_when_the_kernel_has_released_it(node):
     assert node.state.pods["db"].resize.state is ResizeState.NONE
 
 
-def test_reload_applies_the_pod_quota(node):
+def test_reload_applies_pod_quota_setting(node):
     assert node.read("../cpu.max") == "max 100000"
     node.sighup(enforcement={"podQuota": "strict"})
     assert node.read("../cpu.max") == "100000 100000"
@@ -143,7 +143,7 @@ def test_failure_to_write_parent_cpu_weight_is_reported_until_fixed(node):
         assert node.views.read()[1].ready
 
 
-def test_restricted_parent_cpuset_fails_readiness_and_is_extended_after_hotplug(node):
+def test_agent_is_not_ready_while_parent_cpuset_is_restricted(node):
     node.kernel.end(PID)
     node.delete("db")
     parent = node.kernel.root / "pinfold"
@@ -154,7 +154,7 @@ def test_restricted_parent_cpuset_fails_readiness_and_is_extended_after_hotplug(
     assert (node.kernel.read(parent / "cpuset.cpus.effective"), node.health.problems()) == ("0-7", ())
 
 
-def test_failed_cgroup_write_is_counted_and_fails_readiness_until_it_succeeds(node):
+def test_agent_is_not_ready_until_failed_cgroup_write_succeeds(node):
     node.kernel.write(node.group() / "cpu.weight", "1")
     node.kernel.fail["cpu.weight"] = errno.EIO
     for expected in ((1, False), (0, True)):
@@ -163,7 +163,7 @@ def test_failed_cgroup_write_is_counted_and_fails_readiness_until_it_succeeds(no
         assert (view.mispinned, view.ready) == expected
 
 
-def test_release_lists_the_cgroups_that_it_cannot_write(node, monkeypatch):
+def test_release_command_reports_unwritable_cgroups(node, monkeypatch):
     def fail(path, text):
         raise OSError(errno.EIO, "Input/output error")
 
@@ -171,7 +171,7 @@ def test_release_lists_the_cgroups_that_it_cannot_write(node, monkeypatch):
     assert str(ContainerCgroup("db", "app")) in node.call("release", apply=True)["failed"]
 
 
-def test_cpuset_is_corrected_after_a_delayed_stale_write(node, monkeypatch):
+def test_cpuset_is_corrected_after_stale_write_completes(node, monkeypatch):
     monkeypatch.setattr("agent.daemon.backends.BoundedCalls", partial(BoundedCalls, 0.05))
     node.restart()
     write, unblocked, written = node.kernel.write, threading.Event(), threading.Event()

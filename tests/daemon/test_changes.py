@@ -76,7 +76,7 @@ OPERATIONS = {
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_in_memory_and_saved_state_agree_after_failed_write(node, name, fault):
+def test_cached_state_matches_state_file_after_failed_write(node, name, fault):
     operation = OPERATIONS[name]
     operation.prepare(node)
     node.disk.fault = fault
@@ -101,7 +101,7 @@ def test_in_memory_and_saved_state_agree_after_failed_write(node, name, fault):
 
 
 @pytest.mark.parametrize("name", ["admit", "sighup", "hotplug", "pause"])
-def test_failed_write_is_retried_without_any_event(node, name, monkeypatch):
+def test_failed_state_write_is_retried_automatically(node, name, monkeypatch):
     monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.0)
     node.sighup(sources={"manifests": {"path": str(node.folder / "manifests"), "periodSeconds": 3600.0}})
     operation, node.disk.fault = OPERATIONS[name], "full"
@@ -146,7 +146,7 @@ def test_resize_completes_on_a_persistently_slow_disk(node):
     assert node.state.pods["db"].resize.state is ResizeState.NONE
 
 
-def test_slow_write_that_fails_is_reported_and_not_applied_to_state(node):
+def test_state_is_unchanged_when_slow_write_fails(node):
     node.disk.fault = "slow"
     node.apply("web")
     node.complete_writes(fail=True)
@@ -179,7 +179,7 @@ def test_removed_state_directory_is_recreated_with_state_and_mode_files(node, no
     node.assert_disk_agrees()
 
 
-def test_delayed_write_of_kubelet_format_files_is_not_repeated(node):
+def test_slow_write_of_kubelet_files_is_not_repeated(node):
     class SlowFiles(KubeletFiles):
         def write(self, contents):
             with (node.directory / NAME).open() as file:
@@ -211,7 +211,7 @@ def test_failed_write_of_the_kubelet_files_is_retried(node):
 
 
 @pytest.mark.parametrize("reload", [Simulation.sighup, lambda node: node.call("reload")], ids=["sighup", "command"])
-def test_reload_writes_cgroups_at_once(node, reload):
+def test_reload_updates_cgroups_immediately(node, reload):
     node.apply("web", "500m")
     node.run_containers()
     node.configure(cpuManagerPolicyOptions={"strict-cpu-reservation": "true"})
@@ -243,7 +243,7 @@ def test_reload_switches_to_new_manifest_directory(node):
 
 
 @pytest.mark.parametrize("reserved", ["nonsense", "0,99"])
-def test_hotplug_uses_last_valid_configuration_after_invalid_reload(node, reserved):
+def test_hotplug_handling_uses_last_valid_configuration(node, reserved):
     node.sighup(reservedSystemCPUs="0,2")
     node.sighup(reservedSystemCPUs=reserved)
     with pytest.raises(AgentError):
@@ -288,14 +288,14 @@ def test_hotplug_event_triggers_topology_rediscovery(node, monkeypatch):
     assert str(node.state.grants.cpu.default) == "0,3-7"
 
 
-def test_resync_notices_hotplug_without_an_event(node):
+def test_periodic_resync_detects_missed_hotplug_event(node):
     for _ in range(2):
         node.hotplug(2, event=False)
         node.call("look")
         assert node.manager.managers.machine.topology.all == node.online
 
 
-def test_idle_node_writes_and_reports_nothing(node):
+def test_idle_node_causes_no_writes_or_reports(node):
     before = len(node.writes), len(node.reports), len(node.answers)
     node.notify(ChangedInput.MACHINE)
     node.call("look")
@@ -308,7 +308,7 @@ def test_idle_node_writes_and_reports_nothing(node):
 # --- modes ---
 
 
-def test_released_mode_survives_pause_restart_and_hotplug_until_resumed(node):
+def test_node_stays_in_released_mode_until_resume_command(node):
     node.hotplug(7)
     planned = node.call("release", apply=False)["changes"]
     assert "0-6" in {each["settings"].get("cpus") for each in planned}
@@ -323,7 +323,7 @@ def test_released_mode_survives_pause_restart_and_hotplug_until_resumed(node):
     assert (node.cgroup_cpus("db"), node.granted()) == ("1", {"db": "1", "web": "2"})
 
 
-def test_status_of_a_released_node_shows_no_exclusive_container(node):
+def test_status_shows_no_exclusive_containers_after_release_command(node):
     node.call("release", apply=True)
     for status in (node.call("status"), node.views.read()[1].status()):
         (container,) = status["pods"][0]["containers"]
@@ -338,7 +338,7 @@ def test_status_of_a_released_node_shows_no_exclusive_container(node):
         assert "exclusive" not in text
 
 
-def test_pause_keeps_pinning_and_reports_no_available_cpus(node):
+def test_paused_agent_keeps_pods_pinned_but_offers_no_cpus(node):
     node.call("pause", on=True)
     manifest = (node.folder / "manifests/db.json").read_text().replace('"db"', '"web"')
     assert not node.call("explain", manifest=manifest)["pods"][0]["json"]["admitted"]
@@ -369,7 +369,7 @@ def test_report_generation_increases_after_upgrade_with_unreadable_epoch(node, c
     assert node.reports[-1].stamp > node.state.stamp
 
 
-def test_node_service_uses_same_report_generation_as_other_targets(node):
+def test_node_service_and_published_reports_share_one_generation(node):
     feed = OccupancyFeed(NodeIdentity("node"))
     feed.get_report(node.views.read()[1])
     node.call("pause", on=True)
@@ -390,7 +390,7 @@ class Kubelet:
         return self.current
 
 
-def test_kubelet_pod_gets_one_event_per_change_and_is_reported_as_bound(node):
+def test_pod_gets_one_kubernetes_event_per_state_change(node):
     node.sources = [kubelet := Kubelet()]
     kubelet.current = SourceView((DesiredPod(pod("api", cpu="1"), "kubelet"),), synced=True, heard=1.0)
     node.events.clear()
@@ -412,7 +412,7 @@ def set_cpus(node: Simulation, uid: str, cpus: str, mems: int | None = None) -> 
     )
 
 
-def test_running_container_is_adopted_when_its_source_responds_late(node):
+def test_running_container_keeps_cpuset_when_pod_source_syncs_late(node):
     node.sources = [kubelet := Kubelet()]
     node.configure(memoryManagerPolicy="Static", reservedMemory=[{"numaNode": 0, "limits": {"memory": "100Mi"}}])
     node.groups.run(["db", "old", "small"])

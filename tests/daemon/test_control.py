@@ -50,7 +50,7 @@ def test_rejects_non_boolean_flag_parameters(agent: Agent, method: str, params: 
         {"exit_code": "0", "signal": None},
     ],
 )
-def test_exec_finished_requires_one_integer_exit_status(ended: dict[str, object]) -> None:
+def test_exec_finished_request_requires_one_integer_exit_status(ended: dict[str, object]) -> None:
     with pytest.raises(ExecGrantError, match="exactly one of exit_code and signal"):
         ExecFinished.decode({"uid": "u", "container": "c", **ended})
 

@@ -132,7 +132,7 @@ ERRORS = [errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES, errno.ENOENT]
 @pytest.mark.parametrize(
     "turn", [0, *(pytest.param(turn, marks=pytest.mark.exhaustive) for turn in range(1, len(ERRORS)))]
 )
-def test_error_at_any_file_operation_rolls_back_and_recovers(tmp_path: Path, case: Case, turn: int) -> None:
+def test_state_is_rolled_back_after_any_file_operation_error(tmp_path: Path, case: Case, turn: int) -> None:
     """The error types rotate over the operations; with --exhaustive, every error is tried at every operation."""
     counting = StruckOps(nothing)
     decide(set_up(tmp_path / "undisturbed", case), case, counting)

@@ -115,7 +115,7 @@ def cpus(pod: Mapping[str, Any]) -> CPUSet:
     return CPUSet.parse(pod["containers"][0]["cpus"])
 
 
-def test_cpus_align_with_device_reported_after_the_pod(tmp_path: Path) -> None:
+def test_cpus_are_aligned_with_device_that_is_reported_late(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path) as node:
         node.pods["a"] = pod_with_device("a")
         waiting = node.until("a", lambda pod: bool(pod["unplaced"]))
@@ -129,7 +129,7 @@ def test_cpus_align_with_device_reported_after_the_pod(tmp_path: Path) -> None:
         assert node.resources.asked < 60
 
 
-def test_cpus_align_with_device_whose_plugin_registered_after_last_poll(tmp_path: Path) -> None:
+def test_cpus_are_aligned_with_device_of_newly_registered_plugin(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path, period=3600.0) as node:
         node.resources.devices = []
         node.pods["first"] = listed("first", 1, "2")
@@ -142,7 +142,7 @@ def test_cpus_align_with_device_whose_plugin_registered_after_last_poll(tmp_path
         assert cpus(node.until("a", has_exclusive_cpus)) <= NODES[1]
 
 
-def test_pod_is_unplaced_when_its_devices_numa_node_has_no_free_cpus(tmp_path: Path) -> None:
+def test_pod_is_unplaced_when_device_numa_node_is_full(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path) as node:
         node.pods["big"] = listed("big", 1, "16")
         node.until("big", has_exclusive_cpus)
@@ -185,7 +185,7 @@ def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> 
         assert [each.misaligned for each in now.pods.values()] == [pod["misaligned"]]
 
 
-def test_missing_upstream_socket_yields_no_topology_hint_and_is_logged_once(tmp_path: Path) -> None:
+def test_pods_are_allocated_cpus_when_upstream_socket_is_missing(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path, wait=300.0, up=False) as node:
         node.pods["a"], node.pods["b"] = pod_with_device("a"), pod_with_device("b")
         for name in node.pods:
@@ -211,7 +211,7 @@ def test_wait_for_unreported_devices_times_out(tmp_path: Path) -> None:
         assert node.until("a", has_exclusive_cpus)["unplaced"] == ""
 
 
-def test_does_not_wait_for_resource_that_is_not_a_device_on_this_node(tmp_path: Path) -> None:
+def test_allocation_does_not_wait_for_non_device_extended_resource(tmp_path: Path) -> None:
     with agent_with_kubelet(tmp_path, wait=300.0) as node:
         node.pods["first"] = pod_with_device("first")
         node.until("first", lambda pod: bool(pod["unplaced"]))
@@ -240,7 +240,7 @@ def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
 
 
 @pytest.mark.shared
-def test_recorded_kubelet_response_without_devices_does_not_affect_allocation(shared_dir: Path) -> None:
+def test_kubelet_response_without_devices_yields_no_device_topology(shared_dir: Path) -> None:
     folder = shared_dir / "samples" / "kubelet" / "vm-v2-2numa-smt"
     listing = v1.ListPodResourcesResponse.FromString(recorded(folder / "podresources-List.txt"))
     all_of_it = v1.AllocatableResourcesResponse.FromString(

@@ -49,7 +49,7 @@ def pod_names(agent: Agent) -> list[str]:
     return [pod["name"] for pod in agent.status()["pods"]]
 
 
-def test_full_disk_rejects_decision_and_recovers_when_space_is_freed(tmp_path: Path, small_disk: Path) -> None:
+def test_allocations_do_not_change_while_disk_is_full(tmp_path: Path, small_disk: Path) -> None:
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -68,7 +68,7 @@ def test_full_disk_rejects_decision_and_recovers_when_space_is_freed(tmp_path: P
         assert pod_names(agent) == ["b"]
 
 
-def test_read_only_disk_rejects_decision_and_recovers(tmp_path: Path, small_disk: Path) -> None:
+def test_pod_admission_waits_while_disk_is_read_only(tmp_path: Path, small_disk: Path) -> None:
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")

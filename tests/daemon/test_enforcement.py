@@ -85,7 +85,7 @@ HELD = State(
 )
 
 
-def test_pins_a_single_container(node: Node) -> None:
+def test_pinning_one_container_leaves_other_containers_unchanged(node: Node) -> None:
     web = ContainerCgroup("web", "app")
     node.start_container(FIRST)
     node.start_container(SECOND, web)
@@ -113,7 +113,7 @@ def test_offline_cpus_are_not_written_or_reported_as_drift(node: Node) -> None:
     assert node.cpus(FIRST) == "4-5"
 
 
-def test_a_container_whose_cpus_are_all_offline_runs_in_the_shared_pool(node: Node) -> None:
+def test_container_falls_back_to_shared_pool_when_all_assigned_cpus_are_offline(node: Node) -> None:
     node.start_container(FIRST)
     node.enforcement.set_kubelet_containers({FIRST: KEY})
     node.kernel.online = CPUSet.parse("0-3,6-7")

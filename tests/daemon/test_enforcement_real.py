@@ -59,7 +59,7 @@ def until_affinity(pid: int, wanted: set[int]) -> None:
     wait_until(lambda: affinity(pid) == wanted, lambda: f"process {pid} may use {affinity(pid)}, not {wanted}")
 
 
-def test_shared_processes_move_off_exclusive_cpus_and_back_after_release(agent: Agent) -> None:
+def test_shared_process_affinity_follows_shared_pool_changes(agent: Agent) -> None:
     """Allocations also survive a SIGKILL of the agent (kubernetes#111705)."""
     agent.manifest("s1", pod_text("s1"))
     agent.manifest("s2", pod_text("s2"))

@@ -76,7 +76,7 @@ def test_evictions_are_separated_by_the_interval() -> None:
     assert [bench.update(now) for now in (101, 109, 110)] == [[], [], ["b"]]
 
 
-def test_disruption_budget_delays_eviction_only_of_pods_it_covers() -> None:
+def test_disruption_budget_does_not_delay_eviction_of_other_pods() -> None:
     bench = EvictionHarness()
     bench.update(0)
     assert bench.update(100) == ["a"]
@@ -100,7 +100,7 @@ def test_server_error_delays_all_evictions() -> None:
     assert [bench.update(now) for now in (101, 160, 161)] == [[], [], ["a"]]
 
 
-def test_unready_agent_evicts_no_pod_and_resets_the_timer() -> None:
+def test_eviction_timer_resets_while_agent_is_not_ready() -> None:
     bench = EvictionHarness()
     bench.update(0)
     assert bench.update(100, ready=False) == []
@@ -201,7 +201,7 @@ def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
         agent.until_logged("unplaced on this node for")
 
 
-def test_retries_after_disruption_budget_and_backs_off_after_error(tmp_path: Path) -> None:
+def test_rejected_or_failed_eviction_is_retried(tmp_path: Path) -> None:
     server = APIServer(
         {"first": controller_owned_pod("first"), "web": controller_owned_pod("web")},
         [(429, {"Retry_After": "1"}), (500, {})],
@@ -227,12 +227,12 @@ def test_a_paused_agent_evicts_no_pod(tmp_path: Path) -> None:
         wait_until(lambda: server.evictions == ["web"])
 
 
-def test_rejects_eviction_config_when_no_pod_could_be_evicted() -> None:
+def test_eviction_config_requires_api_server_source() -> None:
     with pytest.raises(ConfigError, match=r"only kubelet-managed pods can be evicted: configure sources\.apiserver"):
         load(None, {"enforcement.eviction": {}})
 
 
-def test_without_an_api_server_the_agent_does_not_start() -> None:
+def test_agent_with_eviction_enabled_does_not_start_without_api_server() -> None:
     flags = {"enforcement.eviction": {}, "enforcement.backend": "none", "sources.kubelet.url": "http://127.0.0.1:1"}
     config = load(None, flags).config
     assert [str(fault) for fault in config_errors(config) if "sources.apiserver" in str(fault)] == [

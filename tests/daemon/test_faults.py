@@ -65,7 +65,7 @@ def test_unsaved_decision_is_rolled_back(tmp_path: Path, fault: str, shown: str)
         assert agent.log().count('"state failed"') == 1
 
 
-def test_sighup_and_release_on_a_hung_disk_are_applied_when_it_recovers(tmp_path: Path) -> None:
+def test_reload_and_release_commands_complete_after_hung_disk_recovers(tmp_path: Path) -> None:
     with agent_with_faulty_disk(tmp_path) as (agent, faults):
         set_disk_fault(faults, "fsync hang")
         agent.config["reservedSystemCPUs"] = "0,2"
@@ -80,7 +80,7 @@ def test_sighup_and_release_on_a_hung_disk_are_applied_when_it_recovers(tmp_path
         assert (str(stored(agent).policy.reserved_cpus), (agent.state / "mode").read_text()) == ("0,2", "released\n")
 
 
-def test_deleted_state_directory_is_reported_and_reused_once_recreated(tmp_path: Path) -> None:
+def test_agent_recovers_when_deleted_state_directory_is_recreated(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         before = agent.until_pod("a")

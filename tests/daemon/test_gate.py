@@ -193,7 +193,7 @@ def test_shared_containers_start_without_waiting_if_no_cpu_is_exclusive(node: No
     ("uid", "qos"),
     [("small", QOSClass.GUARANTEED), ("unlisted", QOSClass.BURSTABLE), ("unlisted", QOSClass.BEST_EFFORT)],
 )
-def test_shared_container_avoids_exclusive_cpus_before_parent_cgroups_are_restricted(node, uid, qos):
+def test_shared_container_never_starts_on_exclusive_cpus(node, uid, qos):
     group = node.create_cgroup(uid, qos)
     node.runtime.call("StartContainer", request(uid, 0.5, f"/{pod_cgroup(Driver.CGROUPFS, qos, uid)}"))
     assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
@@ -201,7 +201,7 @@ def test_shared_container_avoids_exclusive_cpus_before_parent_cgroups_are_restri
 
 
 @pytest.mark.parametrize("name", ["proxy", "debugger"])
-def test_shared_container_of_a_pinned_pod_starts_outside_its_exclusive_cpus(node, name):
+def test_non_exclusive_container_avoids_exclusive_cpus_of_same_pod(node, name):
     node.list_pod(pod("mixed", cpu="2", proxy="200m"))
     group = node.create_cgroup("mixed")
     node.runtime.call("StartContainer", request("mixed", 0.2, name=name))
@@ -209,7 +209,7 @@ def test_shared_container_of_a_pinned_pod_starts_outside_its_exclusive_cpus(node
     assert node.kernel.read(group.parent / "cpuset.cpus.effective") == "0,2-7"
 
 
-def test_cri_backend_creates_shared_container_of_pinned_pod_in_shared_pool(tmp_path):
+def test_cri_backend_creates_non_exclusive_container_in_shared_pool(tmp_path):
     with gated(tmp_path, in_creation=True) as node:
         node.list_pod(pod("mixed", cpu="2", proxy="200m"))
         response = node.runtime.call("CreateContainer", request("mixed", 0.2, name="proxy"))
@@ -217,13 +217,13 @@ def test_cri_backend_creates_shared_container_of_pinned_pod_in_shared_pool(tmp_p
         assert (cpu.cpus, cpu.quota.value) == ("0,4-7", 20_000)
 
 
-def test_containers_start_without_waiting_on_released_node(node: Node) -> None:
+def test_containers_start_without_waiting_after_release_command(node: Node) -> None:
     node.inbox.submit_and_wait("release", {"apply": True})
     node.runtime.call("StartContainer", request("db"))
     assert (node.cgroups.pinned, node.started()) == ([], {"shared": 1})
 
 
-def test_a_container_waits_until_its_pod_is_known(node: Node) -> None:
+def test_container_start_waits_until_pod_is_listed(node: Node) -> None:
     group = node.create_cgroup("new")
     runtime = threading.Thread(target=node.runtime.call, args=("StartContainer", request("new")))
     runtime.start()
@@ -243,7 +243,7 @@ def test_container_starts_even_if_its_cgroup_cannot_be_written(node: Node, caplo
     assert "a container starts unpinned" in caplog.text
 
 
-def test_stuck_reconcile_loop_delays_at_most_two_containers(tmp_path: Path) -> None:
+def test_at_most_two_requests_queue_up_while_reconcile_loop_is_stuck(tmp_path: Path) -> None:
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.create_cgroup("db")
@@ -269,7 +269,7 @@ def test_container_of_unlisted_pod_waits_until_the_deadline(tmp_path: Path) -> N
         assert not node.requests[0].response.done(), "the expired request was dropped"
 
 
-def test_termination_of_pinned_pod_wakes_the_loop(node: Node) -> None:
+def test_pinned_pod_termination_wakes_reconcile_loop(node: Node) -> None:
     node.create_cgroup("db")
     before = node.woken
     node.runtime.call("StopPodSandbox", request("web"))
@@ -331,7 +331,7 @@ def test_missing_nri_connection_is_reported_and_logged_once(node: Node, caplog: 
     ("memory_policy", "cpus", "uid", "outcome"),
     [("Static", 0.5, "small", "pinned"), ("None", 0.5, "small", "shared"), ("None", 1, "db", "pinned")],
 )
-def test_container_start_waits_if_either_cpu_or_memory_manager_may_pin_it(
+def test_container_start_waits_if_cpu_or_memory_pinning_is_possible(
     tmp_path: Path, memory_policy, cpus, uid, outcome
 ) -> None:
     two_nodes = machine({0: "0-3", 1: "4-7"})
@@ -343,7 +343,7 @@ def test_container_start_waits_if_either_cpu_or_memory_manager_may_pin_it(
         assert node.kernel.read(group / "cpuset.mems.effective") == ("0" if memory_policy == "Static" else "0-1")
 
 
-def test_container_created_during_release_dry_run_gets_its_cpuset(tmp_path: Path, monkeypatch) -> None:
+def test_release_dry_run_does_not_affect_container_creation(tmp_path: Path, monkeypatch) -> None:
     with gated(tmp_path, in_creation=True) as node:
         node.create_cgroup("db")
         read, payloads = node.kernel.read, []
@@ -379,7 +379,7 @@ def test_container_memory_is_pinned_before_start_with_cpu_policy_none(tmp_path):
         assert node.kernel.read(group / "cpuset.mems.effective") == "0"
 
 
-def test_container_of_unknown_pod_is_not_pinned_while_state_cannot_be_saved(tmp_path):
+def test_unknown_pod_is_not_pinned_while_state_is_unwritable(tmp_path):
     with gated(tmp_path, wait=0.05) as node:
         shutil.rmtree(tmp_path / "state")
         (tmp_path / "state").touch()

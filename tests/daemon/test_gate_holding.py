@@ -23,7 +23,7 @@ def create_container(node, uid="large", **fields):
     return node.runtime.call("CreateContainer", request(uid, 7, **fields)).status
 
 
-def test_container_creation_is_rejected_with_reason_until_cpus_are_free(tmp_path):
+def test_container_creation_is_rejected_until_cpus_are_free(tmp_path):
     with gated(tmp_path, unplaced="wait") as node:
         node.list_pod(LARGE)
         for _ in range(2):
@@ -41,7 +41,7 @@ def test_container_creation_is_rejected_with_reason_until_cpus_are_free(tmp_path
         assert [each.reason for each in node.events] == ["Unplaced", "Placed"]
 
 
-def test_unplaced_container_starts_in_shared_pool_by_default_with_warning(tmp_path):
+def test_unplaced_container_starts_in_shared_pool_by_default(tmp_path):
     with gated(tmp_path) as node:
         node.list_pod(LARGE)
         assert create_container(node).code == 0
@@ -59,7 +59,7 @@ def test_unplaced_container_starts_in_shared_pool_by_default_with_warning(tmp_pa
     ("default", "annotation", "code"),
     [("share", "wait", 2), ("wait", "share", 0), ("wait", "Share", 2), ("share", "", 0)],
 )
-def test_pod_annotation_overrides_unplaced_policy_even_if_added_later(tmp_path, default, annotation, code, in_creation):
+def test_pod_annotation_overrides_unplaced_policy_setting(tmp_path, default, annotation, code, in_creation):
     with gated(tmp_path, unplaced=default, in_creation=in_creation) as node:
         node.list_pod(LARGE)
         node.list_pod(replace(LARGE, annotations={ANNOTATION: annotation}))
@@ -92,7 +92,7 @@ def test_release_command_unblocks_waiting_containers(tmp_path):
         assert create_container(node).code == 0
 
 
-def test_only_known_exclusive_pods_are_blocked_while_awaiting_admission(tmp_path):
+def test_pending_admission_blocks_only_pods_known_to_need_exclusive_cpus(tmp_path):
     with gated(tmp_path, unplaced="wait", wait=0.05) as node:
         node.block_loop()
         node.kubelet.pods += [pod("new", cpu="1"), pod("fraction", cpu="300m")]
@@ -119,7 +119,7 @@ def test_detects_runtimes_that_support_validation(name, version, nri_version, ex
     assert Runtime(name, version, nri_version, 2.0).supports_validating_plugins is expected
 
 
-def test_required_nri_plugin_subscribes_to_validation_and_sets_cpuset_at_creation(tmp_path):
+def test_required_nri_plugin_subscribes_to_validation_events(tmp_path):
     with gated(tmp_path, required=True, connect=False) as node:
         node.runtime.version = "v2.2.7"
         node.runtime.shake_hands(timeout_millis=60_000)
@@ -139,7 +139,7 @@ def test_status_reports_runtime_too_old_for_required_nri_plugins(tmp_path):
         )
 
 
-def test_gate_reconnects_without_validation_if_runtime_rejects_that_event(tmp_path):
+def test_gate_reconnects_without_validation_if_runtime_does_not_support_it(tmp_path):
     with gated(tmp_path, connect=False) as node:
         node.runtime.version = "2.2.0"
         node.runtime.accept()

@@ -31,7 +31,7 @@ def test_program_starts_on_its_exclusive_cpu(node: Node) -> None:
     assert node.start("web") == "0"
 
 
-def test_restarted_container_keeps_its_cpu_and_pod_deletion_releases_it(node: Node) -> None:
+def test_exclusive_cpu_stays_allocated_until_pod_is_deleted(node: Node) -> None:
     assert node.start("db", 1) == "1"
     assert node.start("db", 1, attempt=1) == "1"
     assert node.start("next", 1) == "0", "there is no second exclusive CPU here: it runs unplaced"
@@ -39,7 +39,7 @@ def test_restarted_container_keeps_its_cpu_and_pod_deletion_releases_it(node: No
     node.agent.until(lambda status: node.agent.cpus() == {"next": "1"})
 
 
-def test_twenty_concurrent_pods_start_pinned_across_agent_kill_and_restart(node: Node) -> None:
+def test_concurrent_pods_start_on_correct_cpus_despite_agent_restart(node: Node) -> None:
     assert node.start("db", 1) == "1"
     with ThreadPoolExecutor(10) as starting:
         restarted = starting.submit(node.start, "db", 1, 1)
@@ -55,7 +55,7 @@ def test_twenty_concurrent_pods_start_pinned_across_agent_kill_and_restart(node:
     assert node.agent.cpus() == {"db": "1"}
 
 
-def test_containers_start_without_agent_and_gate_reconnects_after_runtime_restart(node: Node) -> None:
+def test_gate_reconnects_after_agent_or_runtime_restart(node: Node) -> None:
     node.agent.kill()
     assert node.start("db", 1) in ("0-1", "0", "1")
     node.agent.start()
@@ -68,7 +68,7 @@ def test_containers_start_without_agent_and_gate_reconnects_after_runtime_restar
     assert node.start("db", 1, attempt=1) == "1"
 
 
-def test_cri_backend_creates_containers_with_their_cpu(runtime: Containerd, tmp_path: Path) -> None:
+def test_cri_backend_creates_containers_on_allocated_cpus(runtime: Containerd, tmp_path: Path) -> None:
     with gated_node(runtime, tmp_path, backend="cri") as node:
         assert node.start("db", 1) == "1"
         assert node.start("web") == "0"

@@ -115,7 +115,7 @@ def test_host_settings_are_restored_when_isolation_is_disabled(node, how):
     assert "hostIsolation" not in node.call("status")
 
 
-def test_restart_and_pause_keep_host_isolated(node):
+def test_host_stays_isolated_after_agent_restart_and_pause(node):
     writes = len(node.host.writes)
     node.restart()
     node.call("pause", on=True)
@@ -123,7 +123,7 @@ def test_restart_and_pause_keep_host_isolated(node):
     assert len(node.host.writes) == writes
 
 
-def test_release_waits_for_host_restore_and_reports_failures(node):
+def test_release_command_reports_host_settings_that_were_not_restored(node):
     planned = node.call("release", apply=False)
     assert {"setting": "cgroup user.slice", "cpus": "1-4"} in planned["host"]
     assert node.host.values()["user.slice"] == "2-4"
@@ -167,7 +167,7 @@ def test_container_start_waits_for_host_isolation(node, monkeypatch):
     assert node.host.values()["workqueues"] == "0,4-7"
 
 
-def test_hung_write_blocks_neither_container_nor_loop(node, monkeypatch):
+def test_hung_host_write_does_not_block_containers_or_reconcile_loop(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_STALLED_SECONDS", 0.0)
     unblocked = threading.Event()
     node.host.strike = lambda name, number: unblocked.wait()
@@ -184,7 +184,7 @@ def test_hung_write_blocks_neither_container_nor_loop(node, monkeypatch):
     assert node.settled()["hostIsolation"]["cpus"] == "1-4"
 
 
-def test_new_or_reset_host_cgroup_is_restricted_without_reconcile_iteration(node, monkeypatch):
+def test_polling_restricts_new_or_reset_host_cgroups(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 3600.0)
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
     for name, cpus, expected in (("user.slice", "1-4", "2-4"), ("machine.slice", "", WITHOUT_1)):
@@ -205,7 +205,7 @@ def test_external_irq_affinity_changes_are_reverted_and_reported(node, monkeypat
     assert "another program" in node.until(lambda status: status["problems"])["problems"][0]
 
 
-def test_release_restores_host_settings_without_agent_or_host_isolation_config(tmp_path):
+def test_release_command_restores_host_settings_while_agent_is_stopped(tmp_path):
     node = Node(tmp_path)
     node.start()
     node.apply("db")

@@ -52,7 +52,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
         yield Machine(root, agent, lambda: trigger.write_text("change"))
 
 
-def test_shared_cpu_goes_offline_and_comes_back(machine: Machine) -> None:
+def test_shared_pool_is_updated_on_cpu_hotplug(machine: Machine) -> None:
     machine.agent.manifest("db", pod_text("db", "2"))
     machine.agent.until_pod("db")
     machine.online("0-30", off=31)
@@ -88,7 +88,7 @@ def test_uevents_without_topology_change_are_ignored(machine: Machine) -> None:
     assert machine.agent.status()["generation"] == before["generation"]
 
 
-def test_unreadable_sysfs_keeps_previous_topology_and_is_reported(machine: Machine) -> None:
+def test_previous_topology_is_kept_when_sysfs_is_unreadable(machine: Machine) -> None:
     machine.agent.manifest("db", pod_text("db", "2"))
     machine.agent.until_pod("db")
     (machine.root / CPUS / "online").rename(machine.root / CPUS / "away")

@@ -27,7 +27,7 @@ def machine(directory: Path, free: int) -> str:
     return str(write_tree(directory, regular(2, 1, 2, 2, 2, hugepages={2048: (64, free)})))
 
 
-def test_hugepage_shortage_warns_and_admits_pod(tmp_path: Path) -> None:
+def test_hugepage_shortage_only_warns_by_default(tmp_path: Path) -> None:
     with running(tmp_path, node={"root": machine(tmp_path / "root", 4)}) as agent:
         agent.manifest("web", manifest("web"))
         agent.until(lambda status: len(status["pods"]) == 1)
@@ -60,7 +60,7 @@ def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Pa
     ],
 )
 @pytest.mark.parametrize("online", [False, True])
-def test_explain_checks_free_hugepages_like_admission(
+def test_explain_applies_same_hugepage_check_as_admission(
     tmp_path: Path, rule: str, status: int, said: str, online: bool
 ) -> None:
     root = machine(tmp_path / "root", 4)

@@ -68,7 +68,7 @@ def disk() -> Iterator[CallGate]:
     tap.open.set()
 
 
-def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path, disk: CallGate) -> None:
+def test_hung_disk_does_not_block_status_requests(tmp_path: Path, disk: CallGate) -> None:
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
@@ -93,9 +93,7 @@ def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path,
     assert stored(tmp_path).grants == shown.grants
 
 
-def test_hung_disk_fails_readiness_until_it_responds(
-    tmp_path: Path, disk: CallGate, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_agent_is_not_ready_while_disk_hangs(tmp_path: Path, disk: CallGate, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agent.daemon.state._SLOW_WRITE_SECONDS", 0.1)
     monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.01)
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
@@ -114,7 +112,7 @@ def test_hung_disk_fails_readiness_until_it_responds(
         assert state_manager.state.pods.keys() == {"a", "b"}
 
 
-def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Path, disk: CallGate) -> None:
+def test_state_directory_stays_locked_while_a_write_hangs(tmp_path: Path, disk: CallGate) -> None:
     """If the lock were released, the delayed write could overwrite the next agent's first write."""
     calls = BoundedCalls(SOON)
     with started(tmp_path, files=StruckOps(disk.pass_through), calls=calls) as state_manager:
@@ -143,7 +141,7 @@ class SlowKernel(ScriptedV2):
         super().write(path, text)
 
 
-def test_hung_cgroup_write_does_not_block_other_writes_and_is_corrected_later(tmp_path: Path, disk: CallGate) -> None:
+def test_hung_cgroup_write_does_not_block_other_writes(tmp_path: Path, disk: CallGate) -> None:
     kernel = SlowKernel(tmp_path / "cgroup", disk)
     inbox = Inbox()
     calls = BoundedCalls(SOON, lambda: inbox.notify(ChangedInput.CGROUPS))
@@ -207,7 +205,7 @@ class HangingManifests(ManifestDirectory):
         return found
 
 
-def test_hung_manifest_file_system_terminates_no_pod(
+def test_pods_are_kept_while_manifest_file_system_hangs(
     tmp_path: Path, disk: CallGate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "manifests").mkdir()

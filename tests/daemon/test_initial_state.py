@@ -126,9 +126,7 @@ ROWS = {
 
 
 @pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
-def test_state_is_repaired_after_machine_or_config_change_with_running_pods(
-    tmp_path: Path, row: RestartScenario
-) -> None:
+def test_state_is_repaired_after_machine_or_config_change(tmp_path: Path, row: RestartScenario) -> None:
     create_initial_state(tmp_path, A, B, under=row.was)
     for _ in range(2):  # the second start finds the same: what waits still waits, and nothing is made twice
         with started(tmp_path, row.under) as state_manager:
@@ -177,7 +175,7 @@ def test_pending_repair_resolves_when_cpu_comes_back_online(tmp_path: Path) -> N
         assert format_cpu_allocations(state_manager) == "a=1-2 b=3-5 shared=0,6-7"
 
 
-def test_new_pods_are_admitted_but_avoid_cpus_with_pending_repairs(tmp_path: Path) -> None:
+def test_new_pods_avoid_cpus_that_await_repair(tmp_path: Path) -> None:
     create_initial_state(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B, pod("c"))
@@ -201,7 +199,7 @@ def test_toggling_cpu_policy_keeps_allocations(tmp_path: Path) -> None:
         assert not state_manager.repair.steps
 
 
-def test_switch_to_policy_none_completes_when_last_exclusive_pod_terminates(tmp_path: Path) -> None:
+def test_disabling_cpu_policy_waits_for_exclusive_pods_to_terminate(tmp_path: Path) -> None:
     create_initial_state(tmp_path, A)
     off = rules(managers(T8, cpu_policy="none"))
     with started(tmp_path, off) as state_manager:
@@ -253,7 +251,7 @@ def allocated_memory_by_pod(state_manager: StateManager) -> dict[str, int]:
     }
 
 
-def test_small_numa_memory_change_across_reboot_is_accepted(tmp_path: Path) -> None:
+def test_small_change_in_numa_memory_size_is_tolerated_after_reboot(tmp_path: Path) -> None:
     """kubernetes#131253: the first start after the NUMA memory sizes have changed."""
     big = pod("big", memory="10Gi")
     create_initial_state(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))
@@ -266,7 +264,7 @@ def test_small_numa_memory_change_across_reboot_is_accepted(tmp_path: Path) -> N
         assert state_manager.state.grants.memory.machine[0].memory["memory"].total == 68676485120
 
 
-def test_missing_memory_degrades_pod_until_repair_is_applied(tmp_path: Path) -> None:
+def test_pod_is_degraded_when_numa_node_loses_allocated_memory(tmp_path: Path) -> None:
     """kubernetes#131253, when the pod no longer fits: the message names the pod, the NUMA node and the missing bytes."""
     big = pod("big", memory="10Gi")
     create_initial_state(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))

@@ -38,7 +38,7 @@ def render_status_text(node, **options):
     return click.unstyle("\n".join(format_node_status(node.call("status"), **options)))
 
 
-def test_single_sample_gives_unknown_reading_and_no_metrics(node):
+def test_interference_is_unknown_after_only_one_sample(node):
     assert node.shares() == UNKNOWN
     assert interference_metrics(node) == {
         'owners{state="quiet"}': 0,
@@ -63,7 +63,7 @@ def test_redacted_status_contains_no_pod_names(node):
     assert not {"db", "main"} & set(reading.values())
 
 
-def test_reports_lost_time_foreign_usage_and_steal_time(node):
+def test_reports_lost_time_steal_time_and_usage_by_other_tasks(node):
     node.elapse(own=14.0, others=5.6, full=2.5, steal=0.4)
     assert node.shares() == ("disturbed", 0.25, 0.28, 0.02)
     found = interference_metrics(node)
@@ -87,7 +87,7 @@ def test_metrics_can_omit_the_names_of_pods(node):
     assert "db" not in "".join(interference_metrics(node, pod_names=False))
 
 
-def test_interference_level_resets_after_a_minute_and_counter_keeps_its_total(node):
+def test_interference_level_resets_after_a_quiet_minute(node):
     node.elapse(own=10.0, others=10.0, full=5.0)
     levels = []
     for _ in range(6):
@@ -107,7 +107,7 @@ def test_sampling_does_not_publish_node_view_or_affect_readiness(node):
     assert (node.reading()["level"], status["ready"], status["problems"]) == ("disturbed", True, [])
 
 
-def test_missing_psi_makes_only_lost_time_unknown(node):
+def test_only_lost_time_is_unknown_when_psi_is_unavailable(node):
     node.has_psi = False
     node.elapse(own=10.0, others=10.0)
     assert node.shares() == ("disturbed", None, 0.5, 0.0)
@@ -183,7 +183,7 @@ def test_admitting_another_pod_does_not_restart_the_measurement(node):
     assert node.reading()["windowSeconds"] == 20
 
 
-def test_released_node_has_no_interference_measurements(node):
+def test_interference_is_not_measured_after_release_command(node):
     node.elapse()
     node.call("release", apply=True)
     assert node.readings() == {}
@@ -204,7 +204,7 @@ def test_pod_level_allocation_is_measured_per_pod_and_per_container(tmp_path):
         assert interference_metrics(node, pod_names=False)['disturbed{cpus="1-2",level="pod"}'] == 1
 
 
-def test_status_page_marks_disturbed_cpus_and_updates_only_on_visible_change(node):
+def test_status_page_highlights_cpus_with_interference(node):
     live = StatusPage(node.views, "n1", lambda: read_topology(TWO_SOCKETS), node.daemon.interference).routes()["/live"]
 
     def poll(seen=""):
@@ -222,7 +222,7 @@ def test_status_page_marks_disturbed_cpus_and_updates_only_on_visible_change(nod
     assert "container main on CPUs 1-2: disturbed in the last 30 s: lost 25%, others 25%, steal 0%" in disturbed
 
 
-def test_interference_is_unknown_with_backend_none(tmp_path):
+def test_interference_is_unknown_when_enforcement_backend_is_none(tmp_path):
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         (reading,) = agent.until_pod("db")["interference"]

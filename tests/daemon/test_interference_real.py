@@ -18,7 +18,7 @@ from tests.serve.browser import free_port
 pytestmark = pytest.mark.real
 
 
-def test_interference_from_busy_host_process_is_measured_and_attributed_to_it(tmp_path: Path) -> None:
+def test_interference_is_attributed_to_busy_host_process(tmp_path: Path) -> None:
     ports = {"http": {"port": free_port()}, "metrics": {"port": free_port()}}
     annotated = pod_text("db", "1").replace(
         "metadata:\n", "metadata:\n  annotations: {cpu-shared.crio.io/main: enable}\n"

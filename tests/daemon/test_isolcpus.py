@@ -26,7 +26,7 @@ def status(node):
     return node.views.read()[1].status()
 
 
-def test_status_and_config_check_warn_until_isolated_cpus_option_is_set(node):
+def test_warns_until_isolated_cpus_option_is_set(node):
     def warnings():
         lines = (
             *describe_config_effects(load(node.folder / "config.yaml"), node.folder / "root"),
@@ -39,7 +39,7 @@ def test_status_and_config_check_warn_until_isolated_cpus_option_is_set(node):
     assert warnings() == []
 
 
-def test_reload_keeps_and_warns_about_allocation_mixing_isolated_and_normal_cpus(node):
+def test_warns_when_allocation_mixes_isolated_and_normal_cpus(node):
     node.apply("db", "5")
     node.apply("web", "")
     before = node.granted()

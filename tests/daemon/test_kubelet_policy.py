@@ -65,7 +65,7 @@ def test_reads_policies_from_kubelet_files(tmp_path: Path, files: dict[str, str]
         pytest.param("static", "none", False, False, True, id="the flags of the next start are unknown"),
     ],
 )
-def test_active_policy_wins_over_conflicting_kubelet_files(
+def test_active_kubelet_policy_is_detected_when_config_and_checkpoint_disagree(
     tmp_path: Path, configured: str, in_force: str, edited: bool, runs: bool, pins: bool
 ) -> None:
     (tmp_path / "config.yaml").write_text(f"cpuManagerPolicy: {configured}")
@@ -77,7 +77,7 @@ def test_active_policy_wins_over_conflicting_kubelet_files(
     assert bool([*read_kubelet_policy(tmp_path, tmp_path).conflicts()]) == pins
 
 
-def test_agent_exits_or_observes_on_conflict_as_configured(tmp_path: Path) -> None:
+def test_kubelet_policy_conflict_is_fatal_unless_observe_mode_is_set(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text("cpuManagerPolicy: static")
     values = {"node": {"kubeletRoot": str(tmp_path)}}
     with pytest.raises(KubeletConflictError, match="the kubelet runs with cpuManagerPolicy static") as refused:

@@ -38,7 +38,7 @@ def test_counts_whole_cpus_reserved_by_kubelet(settings, expected):
         (None, "cannot read the kubelet's CPU reservation, and pinfold reserves 2 (0-1)"),
     ],
 )
-def test_doctor_compares_the_reservations(tmp_path, settings, warning):
+def test_doctor_compares_agent_and_kubelet_reservations(tmp_path, settings, warning):
     write_tree(tmp_path, regular(nodes=2))
     if settings is not None:
         (tmp_path / "var/lib/kubelet").mkdir(parents=True)

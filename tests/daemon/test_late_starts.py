@@ -40,7 +40,7 @@ def pods_started_unpinned(node):
     return [each["uid"] for each in node.inbox.submit_and_wait("status", {})["pods"] if each["startedUnpinned"]]
 
 
-def test_container_that_started_while_the_agent_was_down_is_reported_until_it_exits(tmp_path):
+def test_container_started_during_agent_downtime_is_reported_as_unpinned(tmp_path):
     with gated(tmp_path, connect=False) as node:
         connect(node)
         assert pods_started_unpinned(node) == pods_started_unpinned(node) == ["db"]
@@ -52,7 +52,7 @@ def test_container_that_started_while_the_agent_was_down_is_reported_until_it_ex
         assert pods_started_unpinned(node) == []
 
 
-def test_late_start_stays_reported_after_agent_restart_without_second_event(tmp_path):
+def test_agent_restart_does_not_repeat_late_start_event(tmp_path):
     reasons = []
     for _ in range(2):
         with gated(tmp_path, connect=False) as node:
@@ -79,7 +79,7 @@ def test_container_created_before_nri_connects_is_reported_as_late_start(tmp_pat
         assert pods_started_unpinned(node) == ["db"]
 
 
-def test_shared_container_counts_as_late_start_after_gate_timeout(tmp_path):
+def test_shared_container_is_counted_as_late_after_gate_timeout(tmp_path):
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}"))
@@ -96,7 +96,7 @@ def test_container_is_reported_as_late_start_after_gate_timeout(tmp_path):
         assert pods_started_unpinned(node) == ["db"]
 
 
-def test_container_whose_cgroup_was_written_after_the_deadline_is_reported(tmp_path, monkeypatch):
+def test_cgroup_write_after_deadline_is_reported_as_late_start(tmp_path, monkeypatch):
     with gated(tmp_path, wait=0.05) as node:
         node.create_cgroup("db")
         started, write = threading.Event(), node.kernel.write
@@ -111,7 +111,7 @@ def test_late_start_appears_in_metrics_and_status_page(node):
     assert node.views.read()[1].status()["pods"][0]["startedUnpinned"].startswith("container app started before")
 
 
-def test_unplaced_container_is_reported_as_late_start_once_allocated_cpus(tmp_path):
+def test_unplaced_container_is_reported_as_late_after_cpus_are_allocated(tmp_path):
     with gated(tmp_path) as node:
         node.list_pod(pod("large", cpu="7"))
         node.create_cgroup("large")
@@ -121,7 +121,7 @@ def test_unplaced_container_is_reported_as_late_start_once_allocated_cpus(tmp_pa
         assert pods_started_unpinned(node) == ["large"]
 
 
-def test_release_and_resume_are_not_reported_as_late_starts(tmp_path):
+def test_release_and_resume_commands_cause_no_late_start_reports(tmp_path):
     with gated(tmp_path) as node:
         node.inbox.submit_and_wait("release", {"apply": True})
         node.create_cgroup("db")
@@ -217,7 +217,7 @@ def test_late_starts_file_is_ignored_after_reboot(tmp_path):
 
 
 @pytest.mark.parametrize("content", ['{"schema": 1, "boo', "[]"])
-def test_damaged_file_is_logged_and_causes_no_second_restart(tmp_path, caplog, content):
+def test_damaged_late_starts_file_does_not_cause_second_container_restart(tmp_path, caplog, content):
     stopped = []
     for instance in (ID, OTHER_ID):
         with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:

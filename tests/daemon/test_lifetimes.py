@@ -145,7 +145,7 @@ def test_memory_of_finished_init_container_is_counted_once_across_restarts(tmp_p
         assert state_manager.state.grants.memory.machine[0].memory["memory"].reserved == 0
 
 
-def test_recreated_pod_waits_for_predecessor_with_same_name(tmp_path: Path) -> None:
+def test_recreated_pod_waits_for_old_pod_with_same_name(tmp_path: Path) -> None:
     again = replace(A, uid="a2")
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
@@ -160,7 +160,7 @@ def test_recreated_pod_waits_for_predecessor_with_same_name(tmp_path: Path) -> N
         assert cpus_of(state_manager.state, "a2") == "app=1-2"
 
 
-def test_recreated_manifest_without_uid_is_a_new_pod(tmp_path: Path) -> None:
+def test_recreated_manifest_without_uid_is_treated_as_new_pod(tmp_path: Path) -> None:
     nameless = replace(A, uid="")
     with started(tmp_path) as state_manager:
         reconcile(state_manager, nameless)
@@ -230,7 +230,7 @@ def test_pod_from_removed_source_is_released_only_after_its_processes_exit(tmp_p
         assert not state_manager.state.pods
 
 
-def test_pod_moves_to_another_source_that_lists_it(tmp_path: Path) -> None:
+def test_pod_keeps_cpus_when_pod_source_changes(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile_kubelet_pods(state_manager, DesiredPod(A, "apiserver"))
         before = cpus_of(state_manager.state, "a")
@@ -241,7 +241,7 @@ def test_pod_moves_to_another_source_that_lists_it(tmp_path: Path) -> None:
         assert not state_manager.state.pods
 
 
-def test_allocation_without_pod_record_is_kept_while_pod_has_processes(tmp_path: Path) -> None:
+def test_orphaned_allocation_is_kept_while_pod_has_processes(tmp_path: Path) -> None:
     """Importing kubelet checkpoints without a pod list leaves allocations that have no pod record."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
@@ -257,7 +257,7 @@ def test_allocation_without_pod_record_is_kept_while_pod_has_processes(tmp_path:
         assert str(state_manager.state.grants.cpu.default) == "0-2,6-7"
 
 
-def test_allocation_without_pod_record_is_adopted_when_source_lists_the_pod(tmp_path: Path) -> None:
+def test_orphaned_allocation_is_adopted_when_source_lists_the_pod(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         before = state_manager.state.grants

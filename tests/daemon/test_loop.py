@@ -29,7 +29,7 @@ class HungSource:
         return SourceView(synced=True, heard=1.0)
 
 
-def test_stalled_loop_fails_liveness_until_it_continues(tmp_path, monkeypatch):
+def test_liveness_check_fails_while_loop_is_stalled(tmp_path, monkeypatch):
     monkeypatch.setattr("agent.daemon.loop._STALLED_SECONDS", 1.0)
     monkeypatch.setattr("agent.daemon.loop._LONGEST_WAIT_SECONDS", 0.1)
     source = HungSource()
@@ -44,7 +44,7 @@ def test_stalled_loop_fails_liveness_until_it_continues(tmp_path, monkeypatch):
         assert wait_until(lambda: live()["loop"].ok)
 
 
-def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
+def test_wakeup_backlog_does_not_delay_control_request(tmp_path, monkeypatch):
     """Wakeups must not queue ahead of requests, because under constant pod churn that backlog would never drain."""
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement(), source) as daemon:
@@ -71,7 +71,7 @@ def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
         assert answered[0] < seen + 20
 
 
-def test_crashed_worker_fails_readiness(tmp_path):
+def test_readiness_check_fails_after_worker_crash(tmp_path):
     done = threading.Event()
     worker = Worker("report-writer", crash_once(done.wait), done.set)
     with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement()) as daemon:

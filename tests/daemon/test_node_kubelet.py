@@ -11,7 +11,7 @@ from tests.kube.servers import pod_list, served
 from tests.waiting import wait_until
 
 
-def test_kubelet_started_after_agent_is_discovered_once_it_lists_pods(tmp_path):
+def test_kubelet_settings_are_discovered_when_kubelet_starts_late(tmp_path):
     settings = {}
 
     def kubelet(asked, to):

@@ -23,7 +23,7 @@ def test_podresources_reflect_pod_and_configuration_changes(node):
     assert v1.AllocatableResourcesResponse.FromString(node.answers[-1].allocatable).cpu_ids == [2, 3, 4, 5, 6, 7]
 
 
-def test_agent_is_read_only_if_state_file_is_from_newer_version(node):
+def test_newer_state_file_puts_agent_in_read_only_mode(node):
     (node.directory / NAME).write_bytes(newer_copy(node.directory / NAME, understood=True))
     files = {path: path.read_bytes() for path in node.directory.iterdir()}
     node.restart()
@@ -36,14 +36,14 @@ def test_agent_is_read_only_if_state_file_is_from_newer_version(node):
     assert {path: path.read_bytes() for path in node.directory.iterdir()} == files
 
 
-def test_observe_only_agent_reports_no_policy(node):
+def test_observe_only_agent_reports_cpu_policy_none(node):
     assert node.reports[-1].policies.cpu == "static"
     node.observes = True
     node.restart()
     assert node.reports[-1].policies.cpu == "none"
 
 
-def test_failed_report_is_retried_without_another_change(node, monkeypatch):
+def test_failed_report_is_retried_automatically(node, monkeypatch):
     def fail(report, since):
         raise AgentError("the spool is full")
 
@@ -55,7 +55,7 @@ def test_failed_report_is_retried_without_another_change(node, monkeypatch):
     node.assert_reports_ordered()
 
 
-def test_decision_is_recorded_in_decision_log_after_delayed_state_write(node):
+def test_decision_is_logged_only_after_state_is_saved(node):
     (log := node.folder / "log").mkdir()
     node.outputs = {"decision_log": DecisionLog(log, 1 << 20)}
     node.restart()
@@ -81,7 +81,7 @@ def test_repair_requires_apply_flag_and_matching_state_directory(node):
     assert node.granted() == {"db": "1"}
 
 
-def test_stopping_loop_rejects_queued_requests(node):
+def test_queued_requests_are_rejected_on_shutdown(node):
     node.inbox.stop()
     node.inbox.submit(request := ControlRequest("pause", {"on": True}))
     node.daemon.run()

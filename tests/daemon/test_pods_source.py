@@ -88,9 +88,7 @@ def test_pod_that_does_not_fit_runs_unplaced(tmp_path: Path, agent_config: dict[
 
 
 @pytest.mark.long
-def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(
-    tmp_path: Path, agent_config: dict[str, Any]
-) -> None:
+def test_pods_keep_exclusive_cpus_during_kubelet_outage(tmp_path: Path, agent_config: dict[str, Any]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
 

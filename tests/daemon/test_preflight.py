@@ -66,7 +66,7 @@ def place(tmp_path: Path) -> AgentDirectory:
     return AgentDirectory(tmp_path)
 
 
-def test_valid_configuration_passes_and_creates_nothing(place: AgentDirectory) -> None:
+def test_config_check_accepts_valid_configuration_without_creating_files(place: AgentDirectory) -> None:
     done = place.call("config", "check")
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("the configuration is valid\n")
@@ -109,7 +109,7 @@ def test_valid_configuration_passes_and_creates_nothing(place: AgentDirectory) -
         ("topologyManagerScope", "node", 'topologyManagerScope (--topology-manager-scope) "node" must be one of'),
     ],
 )
-def test_check_and_start_report_same_error_and_leave_no_files(
+def test_config_check_and_agent_startup_report_same_error(
     place: AgentDirectory, section: str, values: Any, said: str
 ) -> None:
     filled = json.loads(json.dumps(values).replace("{dir}", str(place.directory)))
@@ -125,12 +125,12 @@ def test_check_and_start_report_same_error_and_leave_no_files(
     assert (place.directory / "plain").read_text() == "somebody's\n"
 
 
-def test_check_reports_when_all_resources_are_reserved(place: AgentDirectory) -> None:
+def test_config_check_reports_when_all_cpus_are_reserved(place: AgentDirectory) -> None:
     place.values["reservedSystemCPUs"] = "0-31"
     assert "CPUs: online 0-31, reserved 0-31, exclusive none\n" in place.call("config", "check").stdout
 
 
-def test_check_reports_all_errors(place: AgentDirectory) -> None:
+def test_config_check_reports_all_errors(place: AgentDirectory) -> None:
     place.values["podResources"]["group"] = "no-such-group"
     place.values["nodeService"]["group"] = "nor-this-one"
     place.values["reservedSystemCPUs"] = "99"
@@ -148,7 +148,7 @@ def test_unknown_feature_gate_warns_with_suggestion(place: AgentDirectory) -> No
     assert lines[1].endswith("PodLevelResourceManager has no effect on pinfold, did you mean PodLevelResourceManagers?")
 
 
-def test_align_by_socket_without_a_topology_policy_is_a_warning(place: AgentDirectory) -> None:
+def test_align_by_socket_option_warns_without_topology_policy(place: AgentDirectory) -> None:
     place.values["cpuManagerPolicyOptions"] = {"align-by-socket": "true"}
     place.values[GATE] = {"CPUManagerPolicyAlphaOptions": True}
     done = place.call("config", "check")
@@ -166,13 +166,13 @@ def test_feature_gates_in_kubelet_config_are_not_checked(place: AgentDirectory) 
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_check_against_captured_machine_skips_socket_and_group_checks(place: AgentDirectory) -> None:
+def test_sysroot_flag_skips_socket_and_group_checks(place: AgentDirectory) -> None:
     place.values["podResources"]["group"] = "no-such-group"
     done = place.call("config", "check", "--sysroot", str(TWO_SOCKETS))
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_empty_policies_mean_the_defaults_as_in_the_kubelet(place: AgentDirectory) -> None:
+def test_empty_policy_settings_use_kubelet_defaults(place: AgentDirectory) -> None:
     for key in ("cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope"):
         place.values[key] = ""
     place.values["reservedSystemCPUs"] = ""
@@ -180,7 +180,7 @@ def test_empty_policies_mean_the_defaults_as_in_the_kubelet(place: AgentDirector
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_http_port_in_use_fails_before_any_pod_is_touched(place: AgentDirectory) -> None:
+def test_startup_fails_early_when_http_port_is_in_use(place: AgentDirectory) -> None:
     manifests = place.directory / "manifests"
     manifests.mkdir()
     (manifests / "db.yaml").write_text(pod_text("db", "4"))
@@ -197,7 +197,7 @@ def test_http_port_in_use_fails_before_any_pod_is_touched(place: AgentDirectory)
     assert not (place.directory / "state" / "pinfold_state").exists()
 
 
-def test_check_passes_while_agent_is_running(tmp_path: Path) -> None:
+def test_config_check_passes_while_agent_is_running(tmp_path: Path) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -261,9 +261,7 @@ def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UnresponsiveMan
 
 
 @pytest.mark.real
-def test_unresponsive_systemd_is_probed_once_and_warnings_are_logged_once(
-    place: AgentDirectory, silent: UnresponsiveManager
-) -> None:
+def test_unresponsive_systemd_is_probed_only_once(place: AgentDirectory, silent: UnresponsiveManager) -> None:
     place.values.update(silent.parts)
     gates = {"PodLevelResourceManager": True}
     agent = Agent(place.directory, {**place.values, GATE: gates}, launcher=silent.launcher)
@@ -290,7 +288,7 @@ def test_failed_start_probes_systemd_at_most_once(
 
 
 @pytest.mark.real
-def test_check_builds_the_backend_without_side_effects(place: AgentDirectory, silent: UnresponsiveManager) -> None:
+def test_config_check_probes_backend_without_side_effects(place: AgentDirectory, silent: UnresponsiveManager) -> None:
     place.values.update(silent.parts)
     done = place.call("config", "check", launcher=silent.launcher)
     (warning,) = done.stderr.splitlines()
@@ -329,7 +327,7 @@ def test_runtime_client_is_closed_with_its_backend(place: AgentDirectory) -> Non
         kubelet.find()
 
 
-def test_runtime_without_nri_warns_with_the_setting_to_enable_it(place: AgentDirectory) -> None:
+def test_warning_explains_how_to_enable_nri_in_runtime(place: AgentDirectory) -> None:
     place.values["sources"] = {"manifests": None, "kubelet": {"url": "http://127.0.0.1:1"}}
     place.values["enforcement"] = {"backend": "cgroup", "nri": {"socket": str(place.directory / "nri.sock")}}
     checked = place.call("config", "check")

@@ -111,7 +111,7 @@ def test_missing_pod_is_released_as_soon_as_kubelet_lists_a_newer_pod(node):
     assert node.lost() == ["b"]
 
 
-def test_newest_pod_is_released_if_still_missing_after_pod_list_settles(node):
+def test_newest_pod_is_released_if_still_missing_after_settle_period(node):
     node.lists(ETCD, A, B)
     assert node.lost() == []
     node.lists(ETCD, A, B, after=SETTLE_SECONDS)
@@ -140,7 +140,7 @@ def test_allocations_are_kept_if_kubelet_restarts_before_starting_pods(node):
     assert node.lost() == []
 
 
-def test_all_pods_are_released_when_running_kubelet_lists_none(node):
+def test_all_pods_are_released_when_kubelet_pod_list_becomes_empty(node):
     node.lists(ETCD, A, B, C)
     node.lists()
     assert node.granted() == {}
@@ -156,7 +156,7 @@ def test_pod_missing_from_api_server_is_released_unless_static(tmp_path):
 
 
 @pytest.mark.parametrize("end", ["finished", "deleted"])
-def test_watched_pod_termination_frees_cpus_before_the_next_poll(tmp_path, end):
+def test_termination_seen_by_api_server_watch_frees_cpus_immediately(tmp_path, end):
     node = Node(tmp_path, "kubelet", "apiserver")
     new = api_server_pod("new", "2", 4)
     if end == "finished":

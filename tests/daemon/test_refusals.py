@@ -38,7 +38,7 @@ def wait_for_rejection_reason(agent: Agent, reason: str) -> str:
     return uid
 
 
-def test_alternating_rejection_reasons_are_logged_once_and_status_shows_newest(tmp_path: Path) -> None:
+def test_alternating_rejection_reasons_are_each_logged_once(tmp_path: Path) -> None:
     """Pod c requests 20 of 31 CPUs. Pod `own` leaves too few free CPUs; pod `mixed` leaves too little allocatable CPU."""
     with running(tmp_path, http={"port": free_port()}) as agent:
         agent.manifest("own", pod_text("own", "12"))

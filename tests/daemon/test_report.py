@@ -25,7 +25,7 @@ def test_remote_report_delay_is_measured_from_oldest_change() -> None:
     assert observed_report_delays(counters) == (2, 5.0)
 
 
-def test_delivery_without_a_change_records_no_delay() -> None:
+def test_resending_unchanged_report_records_no_delay() -> None:
     counters = Counters()
     DeliveryStatus("kubernetes", counters).record_delivery()  # a resync, or a beat
     assert observed_report_delays(counters) == (0, 0.0)

@@ -68,7 +68,7 @@ def test_spool_reader_sees_every_change_in_order(tmp_path: Path) -> None:
         assert reader.newest.allocatable["cpu"].value() == 31
 
 
-def test_unread_reports_are_limited_and_newest_is_kept(tmp_path: Path) -> None:
+def test_full_spool_drops_oldest_reports(tmp_path: Path) -> None:
     with running(tmp_path, **spool_config(tmp_path, keep=3)) as agent:
         for number in range(4):
             add_pod(agent, number)

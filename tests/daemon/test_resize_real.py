@@ -62,7 +62,7 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
     running.wait()
 
 
-def test_running_process_follows_container_scale_up_and_scale_down(
+def test_process_affinity_is_updated_when_container_is_resized(
     agent: Agent, tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
     """The fixture's agent only provides its cgroup; this test decides, saves and applies the resize itself."""
@@ -129,7 +129,7 @@ def read_memory_limit(pid: int) -> int:
     pytest.skip("no memory controller")
 
 
-def test_memory_limit_below_usage_is_reported_and_applied_once_usage_falls(agent: Agent, tmp_path: Path) -> None:
+def test_memory_limit_decrease_waits_for_usage_to_drop(agent: Agent, tmp_path: Path) -> None:
     agent.manifest("b", burstable_manifest("128Mi"))
     agent.until_pod("b")
     release, script = tmp_path / "release", tmp_path / "hold.py"

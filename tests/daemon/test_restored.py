@@ -117,7 +117,7 @@ def test_pod_level_memory_allocation_with_two_containers_is_restored(tmp_path: P
 
 
 @pytest.mark.parametrize("version", list(CPUVersion))
-def test_checkpoint_versions_are_equivalent_and_bad_checksum_is_detected(version: CPUVersion) -> None:
+def test_bad_checksum_is_detected_in_every_checkpoint_version(version: CPUVersion) -> None:
     """kubernetes#86676: the error names the file, the version and the remedy."""
     state = cpus("0,3-7", a={"app": "1-2"})
     folder = CHECKPOINTS / "cpu_manager" / str(version)

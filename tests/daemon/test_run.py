@@ -58,7 +58,7 @@ def test_two_manifests_with_one_uid_are_distinguished_by_name(tmp_path: Path) ->
         assert agent.cpus() == {"a": "1,17"}
 
 
-def test_pod_larger_than_machine_is_rejected_with_amounts(tmp_path: Path) -> None:
+def test_oversized_pod_rejection_reports_requested_and_available_cpus(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("huge", pod_text("huge", "64"))
         (refused,) = agent.until(lambda status: bool(status["refused"]))["refused"]
@@ -133,7 +133,7 @@ def test_second_agent_on_same_state_directory_is_rejected(tmp_path: Path) -> Non
         assert str(first.process.pid) in second.log()
 
 
-def test_socket_in_use_is_rejected_and_stale_socket_is_replaced(tmp_path: Path) -> None:
+def test_agent_takes_over_socket_only_if_it_is_stale(tmp_path: Path) -> None:
     with running(tmp_path / "one") as first:
         second = Agent(tmp_path / "two", {**first.config, "podResources": {"socket": str(first.socket)}})
         second.manifests.mkdir(parents=True)
@@ -181,7 +181,7 @@ def test_invalid_configuration_exits_at_startup_with_error(
     assert "Traceback" not in agent.log()
 
 
-def test_sighup_applies_reloadable_keys_and_logs_those_that_need_restart(tmp_path: Path) -> None:
+def test_sighup_applies_only_reloadable_settings(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("big", pod_text("big", "31"))
         agent.until(lambda status: len(status["pods"]) == 1)
@@ -198,7 +198,7 @@ def test_sighup_applies_reloadable_keys_and_logs_those_that_need_restart(tmp_pat
         agent.until_logged('"state"')
 
 
-def test_shorter_periods_take_effect_on_reload(tmp_path: Path) -> None:
+def test_shorter_poll_periods_take_effect_on_reload(tmp_path: Path) -> None:
     def config_with_period(seconds: float) -> dict[str, Any]:
         manifests = {"path": str(tmp_path / "manifests"), "periodSeconds": seconds}
         return {"sources": {"manifests": manifests}, "enforcement": {"backend": "none", "periodSeconds": seconds}}
@@ -211,7 +211,7 @@ def test_shorter_periods_take_effect_on_reload(tmp_path: Path) -> None:
         agent.until_pod("a")
 
 
-def test_sighup_during_startup_reloads_afterwards(tmp_path: Path) -> None:
+def test_sighup_during_startup_triggers_reload_after_startup(tmp_path: Path) -> None:
     agent = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}})
     agent.start(wait=False)
     try:
@@ -281,7 +281,7 @@ def test_pause_persists_across_restart_until_resumed(tmp_path: Path) -> None:
         assert agent.cpus() == {"a": "1,17", "b": "2,18"}
 
 
-def test_manifest_broken_while_agent_was_down_terminates_no_pod(tmp_path: Path) -> None:
+def test_pod_survives_manifest_corruption_during_agent_downtime(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         agent.manifest("web", pod_text("web", "1"))

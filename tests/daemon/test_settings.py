@@ -59,7 +59,7 @@ def test_allocatable_memory_equals_that_of_a_recorded_kubelet() -> None:
     assert node.allocatable["memory"].value() == 1801515008 + 2110885888
 
 
-def test_each_numa_zone_subtracts_its_hugepages_from_allocatable_memory() -> None:
+def test_hugepages_are_subtracted_from_allocatable_memory_per_numa_node() -> None:
     memory = {0: {"memory": 8 * GIB, "hugepages-1Gi": 5 * GIB, "hugepages-2Mi": GIB}, 1: {"memory": 8 * GIB}}
     rules = build_rules(replace(DPDK, numa_memory=memory), STATIC)
     state = State(EPOCH, grants=fresh(rules.managers))
@@ -79,7 +79,7 @@ def test_config_check_reports_hugepages(tmp_path: Path) -> None:
     assert "memory: 2 GiB in hugepages" in "\n".join(describe_config_effects(load(tmp_path / "config.yaml"), root))
 
 
-def test_pods_on_an_overcommitted_node_survive_and_can_only_shrink(tmp_path: Path) -> None:
+def test_pods_on_overcommitted_node_can_only_scale_down(tmp_path: Path) -> None:
     rules = build_rules(DPDK, STATIC)
     db, cache = named("db", guaranteed("2", "5Gi")), named("cache", app("memory=9Gi"))
     with started(tmp_path, replace(rules, node=capacity("cpu=7 memory=16Gi"))) as before:

@@ -42,7 +42,7 @@ def test_accepts_kubelet_certificate_for_node_name(tmp_path: Path) -> None:
         ("pinfold-queues.other.svc", "10.96.0.9", "https://pinfold-queues.other.svc:9558", "pinfold-queues.other.svc"),
     ],
 )
-def test_an_accountant_in_the_pods_namespace_is_reached_without_dns(host, address, url, name):
+def test_accountant_in_same_namespace_is_reached_without_dns(host, address, url, name):
     environment = {"PINFOLD_POD": "p", "PINFOLD_NAMESPACE": "ns", "PINFOLD_QUEUES_SERVICE_HOST": address}
     found = resolve_accountant_connection(ServerSource(url=f"https://{host}:9558"), environment)
     assert (found.url, found.tls_server_names) == (url, (name,))

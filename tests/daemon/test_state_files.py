@@ -68,7 +68,7 @@ def newer_copy(path: Path, *, understood: bool) -> bytes:
 
 
 @pytest.mark.parametrize("understood", [True, False])
-def test_newer_state_file_makes_agent_observe_only_with_hint(tmp_path: Path, understood: bool) -> None:
+def test_agent_does_not_modify_state_file_from_newer_version(tmp_path: Path, understood: bool) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         held = agent.until_pod("a")["pods"]
@@ -143,7 +143,7 @@ def test_repair_is_applied_by_running_agent(tmp_path: Path) -> None:
         assert "nowhere" in other.stderr, "not the running agent's state: looked for in its file"
 
 
-def test_repair_plan_for_other_configuration_does_not_affect_running_agent(tmp_path: Path) -> None:
+def test_planning_a_repair_does_not_affect_running_agent(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -159,7 +159,7 @@ def test_repair_plan_for_other_configuration_does_not_affect_running_agent(tmp_p
         assert (agent.state / "pinfold_state").read_bytes() == before
 
 
-def test_reload_that_reserves_allocated_cpus_keeps_allocations(tmp_path: Path) -> None:
+def test_pod_keeps_cpus_that_become_reserved_on_reload(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -267,7 +267,7 @@ def test_node_is_migrated_from_kubelet_and_rolled_back(tmp_path: Path, version: 
     assert pinfold("checkpoint", "verify", back).returncode == 0
 
 
-def test_import_without_pods_keeps_allocations_until_a_source_lists_them(tmp_path: Path) -> None:
+def test_imported_allocations_are_kept_without_pod_list(tmp_path: Path) -> None:
     kubelet, directory = tmp_path / "kubelet", tmp_path / "agent"
     kubelet.mkdir()
     directory.mkdir()

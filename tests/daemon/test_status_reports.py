@@ -59,7 +59,7 @@ def test_pod_annotation_is_updated_when_only_verification_result_changes() -> No
         assert status(cluster, "web") == ""
 
 
-def test_idle_agent_renews_heartbeat_and_reports_stalled_loop() -> None:
+def test_heartbeat_reports_stalled_reconcile_loop() -> None:
     cluster, stalled, errors = Cluster("db", "cache", "web"), [], []
     with serving(cluster):
         options = WriterOptions(status=True, resync_seconds=0.05, topology_interval_seconds=0.0)
@@ -80,14 +80,14 @@ def test_idle_agent_renews_heartbeat_and_reports_stalled_loop() -> None:
     assert errors == []
 
 
-def test_heartbeat_is_written_every_minute_despite_a_longer_resync() -> None:
+def test_heartbeat_is_written_every_minute_despite_longer_resync_period() -> None:
     cluster = Cluster("db", "cache", "web")
     with writing(cluster, status=True, resync_seconds=3600) as running:
         running.writer.submit(worker().reports[-1])
         assert published(cluster).heartbeat.period_seconds == 60
 
 
-def test_denied_annotation_is_reported_and_retried_and_delays_no_other_pod() -> None:
+def test_denied_pod_annotation_does_not_delay_other_pods() -> None:
     cluster = DenyingCluster("db", "cache", "web")
     cluster.denied = ("db",)
     with writing(cluster, status=True, placement=False, resync_seconds=0.05) as running:
@@ -102,6 +102,6 @@ def test_denied_annotation_is_reported_and_retried_and_delays_no_other_pod() -> 
         ]
 
 
-def test_rejects_status_reporting_without_topology_object() -> None:
+def test_status_reporting_requires_node_resource_topology() -> None:
     with pytest.raises(ValidationError, match="set nodeResourceTopology: true"):
         Config.model_validate({"reports": {"kubernetes": {"status": True, "nodeResourceTopology": False}}})

@@ -141,7 +141,7 @@ def test_containers_are_pinned_and_verified_below_any_cgroup_root(node, top):
         assert node.status()["enforcement"] == {"applied": 2, "unknown": 0, "not applied": 0}
 
 
-def test_configured_cgroup_root_is_the_only_one_that_is_written(node):
+def test_agent_writes_only_to_configured_cgroup_root(node):
     (db,) = node.run_pod("db", main="2")
     with node.agent(root="/wrong"):
         assert node.verdict()[0] == "not applied"
@@ -181,7 +181,7 @@ def test_verification_is_unknown_if_container_may_have_just_exited(node):
         assert node.verdict() == ("unknown", "the container's tasks were not found; it may have just exited")
 
 
-def test_verification_of_empty_container_is_unknown_while_kubelet_is_unreachable(node):
+def test_verification_result_is_unknown_while_kubelet_is_unreachable(node):
     node.list_pod("db", main="2")
     with node.agent():
         node.fault = "connection refused"
@@ -244,7 +244,7 @@ def test_results_are_unknown_while_cgroup_hierarchy_is_unreadable(node, monkeypa
 
 
 @pytest.mark.parametrize("name", ["cgroup.procs", "cpuset.cpus.effective"])
-def test_unreadable_task_list_gives_unknown_result_and_other_containers_stay_pinned(node, monkeypatch, name):
+def test_unreadable_task_list_does_not_affect_other_containers(node, monkeypatch, name):
     def read(path):
         if str(path).endswith(f"{inner}/{name}"):
             raise OSError(errno.EIO, "I/O error")
@@ -259,7 +259,7 @@ def test_unreadable_task_list_gives_unknown_result_and_other_containers_stay_pin
         assert (node.verdict()[0], node.allowed(db)) == ("applied", ("1-2", None))
 
 
-def test_container_without_allocation_is_verified_only_if_its_cgroup_is_found(node):
+def test_verification_of_container_without_allocation_requires_a_cgroup(node):
     node.run_pod("db", main="2")
     node.list_pod("web", main="1")
     with node.agent(managers=start(rules().managers.machine, ManagerConfig())):
@@ -275,7 +275,7 @@ def run_with_crun(node, name, cpu, cpus="", subgroup="container"):
     return node.cgroup(scope / subgroup, millis, cpus, tasks=True)
 
 
-def test_nested_crun_cgroup_is_updated_on_pin_and_release(node):
+def test_nested_crun_cgroup_is_updated_when_pinning_and_unpinning(node):
     db, web = run_with_crun(node, "db", "2"), run_with_crun(node, "web", "1.5", cpus="0,7")
     with node.agent():
         assert node.verdict() == node.verdict("web") == ("applied", "")
@@ -315,7 +315,7 @@ def run_in_sandbox(node, runtime, cpu="2", pod_millis=2000):
 
 @pytest.mark.parametrize("pod_millis", [2000, 0], ids=["as the kubelet set it", "lifted earlier"])
 @pytest.mark.parametrize("runtime", ["gvisor", "kata"])
-def test_sandboxed_container_keeps_cpu_limit_and_is_reported_as_not_applied(node, runtime, pod_millis):
+def test_unpinned_sandbox_keeps_cfs_quota(node, runtime, pod_millis):
     sandbox = run_in_sandbox(node, runtime, pod_millis=pod_millis)
     with node.agent():
         outcome, reason = node.verdict()
@@ -324,20 +324,20 @@ def test_sandboxed_container_keeps_cpu_limit_and_is_reported_as_not_applied(node
         assert not node.status()["pods"][0]["startedUnpinned"], "a restart would not help"
 
 
-def test_pod_keeps_its_cpu_limit_until_a_container_has_tasks(node):
+def test_pod_keeps_cfs_quota_until_a_container_is_running(node):
     sandbox = run_in_sandbox(node, "gvisor")
     del node.pods["db"]["status"]["containerStatuses"]
     with node.agent():
         assert (node.verdict()[0], node.allowed(sandbox)) == (None, ("0-7", 200_000))
 
 
-def test_cfs_quota_is_removed_from_sandbox_confined_to_its_cpus(node):
+def test_cfs_quota_is_removed_from_pinned_sandbox(node):
     sandbox = node.cgroup(run_in_sandbox(node, "kata"), cpus="1-2")
     with node.agent():
         assert (node.verdict()[0], node.allowed(sandbox)) == ("unknown", ("1-2", None))
 
 
-def test_cfs_quota_is_removed_from_sandbox_confined_by_pod_level_allocation(node):
+def test_cfs_quota_is_removed_from_sandbox_with_pod_level_allocation(node):
     sandbox = run_in_sandbox(node, "gvisor")
     spec = node.pods["db"]["spec"]
     spec["resources"] = spec["containers"][0]["resources"]
@@ -364,7 +364,7 @@ def test_cfs_quota_stays_removed_if_agent_restarts_during_kubelet_outage(node):
 # --- partitions ---
 
 
-def test_cpuset_partition_in_container_is_neither_drift_nor_error(node, caplog):
+def test_cpuset_partition_in_container_is_not_reported_as_drift(node, caplog):
     main, proxy = node.run_pod("db", main="2", proxy="0.5")
     with node.agent():
         node.status()

@@ -126,7 +126,7 @@ def test_rejects_calls_beyond_stream_limit(loop: ServingLoop, path: Path) -> Non
             assert error == struct.pack(">I", REFUSED_STREAM)
 
 
-def test_calls_are_limited_across_all_connections(loop: ServingLoop, path: Path) -> None:
+def test_concurrent_call_limit_is_shared_by_all_connections(loop: ServingLoop, path: Path) -> None:
     """Calls that never send a request stay open up to the limit; further calls are rejected immediately."""
     needed = BOUNDS.calls // BOUNDS.streams + 2
     with serving(loop, Endpoint(SocketAccess(path))), ExitStack() as stack:
@@ -183,7 +183,7 @@ def node(loop: ServingLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 STATUS = "/pinfold.node.v1.Node/Status"
 
 
-def test_unread_node_service_responses_are_limited(node: Path) -> None:
+def test_node_service_rejects_calls_when_too_many_responses_are_unread(node: Path) -> None:
     with channel(node) as opened, ExitStack() as stack:
         status = raw_call(opened, STATUS)
         size = len(status(b"", timeout=SECONDS))

@@ -66,7 +66,7 @@ def test_connection_limits_fit_within_file_descriptor_budget(listeners: list[int
     assert all(1 <= limit <= usual for limit, usual in zip(allowed, listeners, strict=True))
 
 
-def test_agent_saves_its_state_while_clients_fill_every_socket(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_agent_saves_state_during_connection_flood(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     port, group, queues = free_port(), tmp_path / "group.sock", tmp_path / "q.sock"
     agent = Agent(tmp_path, launcher=launcher_with_fd_limits(LIMIT, LIMIT))
     agent.config = {
@@ -86,7 +86,7 @@ def test_agent_saves_its_state_while_clients_fill_every_socket(tmp_path: Path, p
 
 
 @pytest.mark.long
-def test_accountant_saves_its_ledger_while_clients_fill_every_socket(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_accountant_saves_ledger_during_connection_flood(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     path, port = tmp_path / "grpc.sock", free_port()
     with (
@@ -103,7 +103,7 @@ def test_accountant_saves_its_ledger_while_clients_fill_every_socket(tmp_path: P
 
 
 @pytest.mark.long
-def test_agent_raises_its_soft_limit_instead_of_reducing_connections(tmp_path: Path) -> None:
+def test_agent_raises_soft_file_descriptor_limit_to_fit_all_connections(tmp_path: Path) -> None:
     config = {"node": {"root": str(TWO_SOCKETS)}}
     with launched(Agent(tmp_path, config, launcher=launcher_with_fd_limits(LIMIT, 1024))) as agent:
         with idle_clients(agent.socket, each=320) as clients:

@@ -144,7 +144,7 @@ def test_malformed_request_is_rejected_with_reason(path: Path, request_line: byt
 
 
 @pytest.mark.usefixtures("server")
-def test_a_client_that_hangs_up_disturbs_no_other_client(path: Path) -> None:
+def test_client_disconnects_do_not_affect_other_clients(path: Path) -> None:
     for _ in range(3 * MAX_CONNECTIONS):
         with connect(path) as client:
             client.sendall(b'{"method": "ec')
@@ -182,7 +182,7 @@ def test_excess_connections_get_busy_error(path: Path) -> None:
             client.close()
 
 
-def test_the_handler_is_called_by_one_thread_at_a_time(path: Path) -> None:
+def test_handler_is_never_called_concurrently(path: Path) -> None:
     inside = threading.Semaphore(1)
     overlaps: list[str] = []
 
@@ -204,13 +204,13 @@ def test_the_handler_is_called_by_one_thread_at_a_time(path: Path) -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_the_socket_is_for_its_owner_only(path: Path) -> None:
+def test_only_the_owner_can_access_the_socket(path: Path) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
 @pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
-def test_rejects_other_user_despite_file_permissions() -> None:
+def test_rejects_other_users_even_if_socket_is_world_writable() -> None:
     program = (
         "import os, socket, sys\n"
         "s = socket.socket(socket.AF_UNIX); os.setgid(65534); os.setuid(65534); s.connect(sys.argv[1])\n"
@@ -226,7 +226,7 @@ def test_rejects_other_user_despite_file_permissions() -> None:
     assert "uid 65534 is not allowed to control the agent" in answer
 
 
-def test_second_server_is_rejected_and_stale_socket_is_replaced(path: Path) -> None:
+def test_server_takes_over_socket_only_if_it_is_stale(path: Path) -> None:
     with ControlServer(path, handler):
         second = ControlServer(path, handler)
         with pytest.raises(SocketInUseError):
@@ -290,7 +290,7 @@ GRANT = ExecGrant(
 )
 
 
-def test_exec_messages_round_trip() -> None:
+def test_exec_messages_survive_json_round_trip() -> None:
     assert ExecGrant.decode(json.loads(json.dumps({**GRANT.encode(), "of_a_later_version": 1}))) == GRANT
     for finished in (ExecFinished("u", "db", 0), ExecFinished("u", "db", None, 9)):
         assert ExecFinished.decode(json.loads(json.dumps(finished.encode()))) == finished
@@ -299,7 +299,7 @@ def test_exec_messages_round_trip() -> None:
 @pytest.mark.parametrize(
     "damage", [{"cgroups": ["relative"]}, {"cgroups": None}, {"cgroups": [5]}], ids=["relative", "absent", "number"]
 )
-def test_rejects_malformed_exec_grant(damage: dict[str, Any]) -> None:
+def test_rejects_malformed_exec_grant_message(damage: dict[str, Any]) -> None:
     with pytest.raises(ExecGrantError):
         ExecGrant.decode({**GRANT.encode(), **damage})
     with pytest.raises(ExecGrantError):
@@ -316,6 +316,6 @@ def test_rejects_malformed_exec_grant(damage: dict[str, Any]) -> None:
         {"uid": 5, "container": "db", "exit_code": 0, "signal": None},
     ],
 )
-def test_rejects_malformed_exec_finished(params: dict[str, Any]) -> None:
+def test_rejects_malformed_exec_finished_message(params: dict[str, Any]) -> None:
     with pytest.raises(AgentError):
         ExecFinished.decode(params)

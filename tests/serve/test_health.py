@@ -24,13 +24,13 @@ def test_returns_ok_when_all_checks_pass() -> None:
         assert get_health_response(health_checks(state=True), path) == Response("ok")
 
 
-def test_verbose_lists_the_checks() -> None:
+def test_verbose_parameter_lists_every_check() -> None:
     assert get_health_response(health_checks(state=True), "/readyz", verbose="") == Response(
         "[+]loop ok\n[+]state ok\nreadyz check passed\n"
     )
 
 
-def test_a_failed_check_shows_its_reason_without_verbose() -> None:
+def test_failure_reason_is_shown_without_verbose_parameter() -> None:
     answer = get_health_response(health_checks(state=False), "/readyz")
     assert answer.status == 503
     assert answer.body == "[+]loop ok\n[-]state failed: the disk is full\nreadyz check failed\n"
@@ -40,7 +40,7 @@ def test_readiness_only_check_does_not_affect_liveness() -> None:
     assert get_health_response(health_checks(state=False), "/livez") == Response("ok")
 
 
-def test_updated_check_keeps_its_position() -> None:
+def test_updating_a_check_preserves_check_order() -> None:
     made = health_checks(state=False, sources=True)
     assert not made.is_ready()
     made.set("state", HealthCheckResult(True))

@@ -62,7 +62,7 @@ def test_garbage_input_closes_the_connection(server: PodResourcesServer, path: P
     assert responds_normally(path)
 
 
-def test_undecodable_request_is_rejected_like_go_server(server: PodResourcesServer, path: Path) -> None:
+def test_undecodable_request_returns_internal_error(server: PodResourcesServer, path: Path) -> None:
     with channel(path) as opened:
         for method in ("List", "Get", "GetAllocatableResources"):
             with pytest.raises(grpc.RpcError, match="error unmarshalling request") as refusal:
@@ -89,7 +89,7 @@ def test_random_requests_never_hang(server: PodResourcesServer, path: Path, seed
     assert responds_normally(path)
 
 
-def test_calls_that_never_send_a_request_do_not_block_others(server: PodResourcesServer, path: Path) -> None:
+def test_incomplete_calls_do_not_block_other_clients(server: PodResourcesServer, path: Path) -> None:
     with closing(RawClient(path)) as stranger:
         for _ in range(100):
             stranger.open_call(LIST)
@@ -124,9 +124,7 @@ def resident_kib() -> int:
     return int(line.split()[1])
 
 
-def test_client_that_never_reads_uses_bounded_memory_and_affects_only_its_group(
-    server: PodResourcesServer, path: Path
-) -> None:
+def test_stalled_client_does_not_affect_other_client_groups(server: PodResourcesServer, path: Path) -> None:
     assert responds_normally(path)
     before = resident_kib()
     strangers = [RawClient(path, window=0) for _ in range(8)]

@@ -89,7 +89,7 @@ def test_one_connection_serves_many_requests(start: Start) -> None:
         assert connection.getresponse().read() == f"hello {number}\n".encode()
 
 
-def test_head_returns_only_headers(start: Start) -> None:
+def test_head_request_returns_only_headers(start: Start) -> None:
     connection = connect(start())
     connection.request("HEAD", "/hello")
     answer = connection.getresponse()
@@ -198,7 +198,7 @@ def test_client_that_does_not_read_response_is_disconnected(start: Start, loop: 
     assert send_request(server, "/hello")[0] == 200
 
 
-def test_excess_connection_closes_the_oldest(start: Start) -> None:
+def test_oldest_connection_is_closed_when_limit_is_exceeded(start: Start) -> None:
     server = start(connections=4)
     idle = [socket.create_connection((server.address, server.port), timeout=20) for _ in range(4)]
     assert send_request(server, "/hello")[0] == 200
@@ -228,7 +228,7 @@ def test_reports_port_in_use(start: Start) -> None:
     assert "another port" in refusal.value.hint
 
 
-def test_stop_closes_connections_and_the_port_can_be_used_again(start: Start) -> None:
+def test_port_can_be_reused_after_server_stops(start: Start) -> None:
     server = start()
     connection = connect(server)
     connection.request("GET", "/hello")
@@ -237,7 +237,7 @@ def test_stop_closes_connections_and_the_port_can_be_used_again(start: Start) ->
     assert send_request(start(port=server.port), "/hello")[0] == 200
 
 
-def test_client_still_sending_rejected_body_receives_the_error(start: Start) -> None:
+def test_client_receives_413_while_still_sending_oversized_body(start: Start) -> None:
     """If the server closed immediately, the connection would be reset and the error response lost."""
     server = start()
     with socket.create_connection((server.address, server.port), timeout=20) as client:

@@ -130,7 +130,9 @@ def test_cpu_policy_none_has_no_shared_pool_or_numa_series() -> None:
 
 
 @given(st.integers(0, 255), st.integers(0, 255), st.integers(0, 255), st.integers(0, 3))
-def test_every_online_cpu_is_allocated_reserved_or_free(held: int, pod_cpus: int, default: int, reserved: int) -> None:
+def test_allocated_reserved_and_free_cpus_add_up_to_online_cpus(
+    held: int, pod_cpus: int, default: int, reserved: int
+) -> None:
     text = scrape(
         state(str(CPUSet(default)), str(CPUSet(reserved)), {"u2": str(CPUSet(pod_cpus))}, main=str(CPUSet(held)))
     )
@@ -155,7 +157,7 @@ def test_unusable_cpus_of_pod_level_allocation_are_counted_as_idle() -> None:
     assert value(scrape(with_pod), "pinfold_grants", resource_name="cpu", level="container") == 2
 
 
-def test_memory_is_listed_per_node_and_type() -> None:
+def test_memory_is_reported_per_numa_node_and_memory_type() -> None:
     tables = {"memory": MemoryTable(100, 10, 90, 30, 60), "hugepages-2Mi": MemoryTable(8, 0, 8, 8, 0)}
     text = scrape(State(EPOCH, grants=Grants(memory=MemoryState({1: NUMANodeState(1, 2, tables)}))))
     found = {part: value(text, "pinfold_numa_memory_bytes", numa_node="1", type="memory", state=part)
@@ -164,7 +166,7 @@ def test_memory_is_listed_per_node_and_type() -> None:
     assert value(text, "pinfold_numa_memory_bytes", numa_node="1", type="hugepages-2Mi", state="held") == 8
 
 
-def test_gauges_count_pods_resizes_and_unplaced_or_degraded_pods() -> None:
+def test_gauges_report_pod_and_resize_counts() -> None:
     records = {
         "a": PodRecord(Pod("a", "a"), resize=Resize(ResizeState.DEFERRED)),
         "b": PodRecord(Pod("b", "b"), resize=Resize(ResizeState.INFEASIBLE), phase=PodPhase.RUNNING),
@@ -243,7 +245,7 @@ CALLS = {
 }
 
 
-def test_podresources_calls_are_counted_as_the_kubelet_counts_them() -> None:
+def test_podresources_call_counters_follow_kubelet_semantics() -> None:
     text = scrape(state(), calls=CALLS)
     prefix = "kubelet_pod_resources_endpoint"
     assert value(text, f"{prefix}_requests_total", server_api_version="v1") == 11
@@ -274,7 +276,7 @@ def test_prometheus_parser_accepts_output() -> None:
     assert sum(len(family.samples) for family in families) == len(samples(text))
 
 
-def test_process_metrics_can_be_served_too() -> None:
+def test_process_metrics_can_be_exported() -> None:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     text = format_metrics(registry.collect())
@@ -282,7 +284,7 @@ def test_process_metrics_can_be_served_too() -> None:
     assert value(text, "process_resident_memory_bytes") > 0
 
 
-def test_names_and_help_pass_promtool_rules() -> None:
+def test_metric_names_and_help_texts_pass_promtool_lint_rules() -> None:
     for name, (kind, help_text) in declared_metrics(scrape(state(), calls=CALLS)).items():
         assert help_text
         if name.startswith("pinfold_"):
@@ -323,7 +325,7 @@ def label_names_except(labels: Iterable[tuple[str, str]], *names: str) -> frozen
 
 
 @pytest.mark.shared
-def test_real_kubelet_series_match_in_types_labels_and_buckets(shared_dir: Path) -> None:
+def test_metric_types_labels_and_buckets_match_real_kubelet(shared_dir: Path) -> None:
     ours = scrape(state(), calls=CALLS)
     our_types = {name: kind for name, (kind, _) in declared_metrics(ours).items()}
     our_labels = {(name, label_names_except(labels)) for name, labels in samples(ours)}
@@ -340,7 +342,7 @@ def test_real_kubelet_series_match_in_types_labels_and_buckets(shared_dir: Path)
 
 
 @pytest.mark.shared
-def test_gauges_match_those_of_real_kubelet_for_same_state(shared_dir: Path) -> None:
+def test_gauge_values_match_real_kubelet_for_same_state(shared_dir: Path) -> None:
     node = shared_dir / "samples" / "kubelet" / "vm-v2-2numa-smt"
     grants = Grants(
         cpu_state(read_cpu_checkpoint((node / "cpu_manager_state").read_bytes())),

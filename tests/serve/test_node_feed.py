@@ -18,7 +18,7 @@ from tests.serve.views import empty_view
         pytest.param(2 * KEPT_BYTES, 1, id="the newest in any case"),
     ],
 )
-def test_retained_changes_are_limited(size: int, kept: int) -> None:
+def test_change_history_size_is_bounded(size: int, kept: int) -> None:
     feed, view = NodeFeed("n1"), empty_view()
     for number in range(KEPT_CHANGES + 20):
         feed.set_view(replace(view, problems=(str(number), "x" * size)))

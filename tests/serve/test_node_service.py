@@ -115,7 +115,7 @@ def test_resumed_watch_sends_only_later_changes(served: Served) -> None:
     assert [pod_names(next(events).state), list(next(events).removed_uids)] == [["b"], ["a"]]
 
 
-def test_unread_node_updates_merge_into_one_change_event(served: Served) -> None:
+def test_consecutive_updates_are_coalesced_into_one_change_event(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 1)))
     seen = served.client.stub.Status(v1.StatusRequest()).state.position  # a stream could still be reading
     served.show(with_pods(served.view, exclusive("a", 1), exclusive("b", 1), shared("c")))
@@ -124,7 +124,7 @@ def test_unread_node_updates_merge_into_one_change_event(served: Served) -> None
     assert (pod_names(event.state), list(event.removed_uids)) == (["b", "c"], ["a"])
 
 
-def test_watch_resumed_at_newest_position_sends_node_state_immediately(served: Served) -> None:
+def test_resumed_watch_responds_immediately_even_without_changes(served: Served) -> None:
     seen = next(served.events()).state.position
     event = next(served.events(seen))
     assert (event.kind, event.state.node.name, pod_names(event.state)) == (v1.WatchEvent.CHANGE, "node-1", [])
@@ -137,7 +137,7 @@ def test_watch_from_unknown_epoch_starts_with_full_state(served: Served, unknown
     assert next(served.events(unknown)).kind == v1.WatchEvent.WHOLE
 
 
-def test_slow_watcher_gets_count_of_missed_changes_and_does_not_block_others(served: Served) -> None:
+def test_slow_watcher_receives_count_of_dropped_changes(served: Served) -> None:
     problems = tuple(f"{number} " + "x" * 4000 for number in range(25))  # 100 kB a change: more than a connection holds
     slow, quick = served.events(), served.events()
     assert next(slow).kind == next(quick).kind == v1.WatchEvent.WHOLE
@@ -163,7 +163,7 @@ def test_idle_watch_sends_heartbeats(served: Served) -> None:
     assert (beat.kind, beat.state.position) == (v1.WatchEvent.BEAT, whole.state.position)
 
 
-def test_explain_handles_known_pods_and_manifests(served: Served) -> None:
+def test_explain_accepts_pod_name_or_manifest(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 7), exclusive("b", 8), exclusive("late", 3)))
     stub = served.client.stub
     known = stub.Explain(v1.ExplainRequest(pod="default/late")).explanations[0]
@@ -203,7 +203,7 @@ def test_explain_reports_invalid_requests(served: Served, request_: v1.ExplainRe
     assert refusal.value.code() is code
 
 
-def test_health_follows_readiness_and_reflection_names_the_services(served: Served) -> None:
+def test_server_supports_grpc_health_checks_and_reflection(served: Served) -> None:
     with grpc.insecure_channel(f"unix:{served.socket}") as channel:
         health = health_pb2_grpc.HealthStub(channel)
         serving = health_pb2.HealthCheckResponse

@@ -40,7 +40,7 @@ def get_current_report(served: Served) -> tuple[v1.Position, dict[str, Any]]:
     return answer.position, json.loads(answer.report_json)
 
 
-def test_get_occupancy_returns_applied_state(served: Served) -> None:
+def test_get_occupancy_returns_current_allocations(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("db", 4), shared("web")))
     position, report = get_current_report(served)
     assert (report["node"], report["generation"]) == ("node-1", position.generation)
@@ -49,7 +49,7 @@ def test_get_occupancy_returns_applied_state(served: Served) -> None:
     assert held["web"] == {}
 
 
-def test_applied_deltas_equal_full_report(served: Served) -> None:
+def test_applying_deltas_reproduces_full_report(served: Served) -> None:
     reader = Reader()
     events = iter(served.client.stub.WatchOccupancy(v1.WatchOccupancyRequest(), timeout=PATIENCE_SECONDS))
     reader.take(next(events))
@@ -60,7 +60,7 @@ def test_applied_deltas_equal_full_report(served: Served) -> None:
     assert reader.kinds == [v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.CHANGE, v1.OccupancyEvent.CHANGE]
 
 
-def test_resumed_watch_sends_delta_for_known_position_and_full_report_otherwise(served: Served) -> None:
+def test_resumed_watch_sends_delta_only_if_position_is_known(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 2)))
     reader = Reader()
     first = served.client.stub.WatchOccupancy(v1.WatchOccupancyRequest(), timeout=PATIENCE_SECONDS)

@@ -72,7 +72,7 @@ def test_hovering_container_highlights_its_cpus(agent: Agent, browser: Browser) 
     assert browser.run(_LIT) == held
 
 
-def test_the_page_follows_changes_and_outlives_a_restart_of_the_agent(agent: Agent, browser: Browser) -> None:
+def test_page_keeps_updating_after_agent_restart(agent: Agent, browser: Browser) -> None:
     browser.open(address(agent))
     browser.run("window.sameDocument = true")
     agent.manifest("late", pod_text("late", "2"))

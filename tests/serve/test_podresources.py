@@ -110,14 +110,14 @@ def test_unknown_pod_error_matches_kubelet_code_and_message(
     )
 
 
-def test_a_method_that_does_not_exist_is_unimplemented(start: Start, path: Path) -> None:
+def test_unknown_method_returns_unimplemented_status(start: Start, path: Path) -> None:
     start()
     with channel(path) as opened, pytest.raises(grpc.RpcError) as refusal:
         raw_call(opened, "/v1.PodResourcesLister/Delete")(b"", timeout=SECONDS)
     assert refusal.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_a_change_is_seen_by_the_next_call(start: Start, path: Path) -> None:
+def test_update_is_visible_to_the_next_call(start: Start, path: Path) -> None:
     server = start(answers=pods("a"))
     with client(path) as stub:
         assert names(stub) == ["a"]
@@ -158,7 +158,7 @@ def test_default_rate_limit_matches_kubelet() -> None:
     assert Endpoint(SocketAccess(Path("kubelet.sock"))).limit is KUBELET_LIMIT
 
 
-def test_rate_limited_calls_get_kubelets_code_and_message(start: Start, path: Path) -> None:
+def test_rate_limit_error_matches_kubelet_code_and_message(start: Start, path: Path) -> None:
     start(Endpoint(SocketAccess(path), limit=RateLimit(per_second=0.0001, burst=3)))
     with client(path) as stub:
         codes = [list_status_code(stub) for _ in range(5)]
@@ -204,7 +204,7 @@ def test_calls_are_counted_by_method_version_and_status(start: Start, path: Path
     }
 
 
-def test_stopped_server_removes_socket_and_new_server_can_start(start: Start, path: Path) -> None:
+def test_server_removes_socket_on_stop(start: Start, path: Path) -> None:
     start().stop()
     assert list(path.parent.iterdir()) == []
     start(answers=pods("after"))
@@ -212,7 +212,7 @@ def test_stopped_server_removes_socket_and_new_server_can_start(start: Start, pa
         assert names(stub) == ["after"]
 
 
-def test_socket_in_use_fails_start_and_leaves_nothing_open(start: Start, loop: ServingLoop, path: Path) -> None:
+def test_server_cleans_up_after_socket_in_use_error(start: Start, loop: ServingLoop, path: Path) -> None:
     start()
     free = path.with_name("free.sock")
     second = PodResourcesServer(loop, [Endpoint(SocketAccess(free)), Endpoint(SocketAccess(path))])

@@ -139,7 +139,7 @@ def test_reports_node_without_pods(server: PodResourcesServer, path: Path) -> No
     assert "no active pods" in check(path)
 
 
-def test_devices_of_a_kubelet_are_shown(server: PodResourcesServer, path: Path) -> None:
+def test_shows_devices_reported_by_kubelet(server: PodResourcesServer, path: Path) -> None:
     device = v1.ContainerDevices(resource_name="nvidia.com/gpu", device_ids=["GPU-0", "GPU-1"])
     container = v1.ContainerResources(name="c", devices=[device])
     listing = v1.ListPodResourcesResponse(
@@ -174,7 +174,7 @@ def test_suggests_pod_with_same_name_in_other_namespace(server: PodResourcesServ
     assert "team-a/trainer" in refusal.value.hint
 
 
-def test_the_rate_limit_is_explained(server: PodResourcesServer, path: Path) -> None:
+def test_rate_limit_error_suggests_qps_setting(server: PodResourcesServer, path: Path) -> None:
     for _ in range(4):
         check(path)  # two calls each, of eight
     with pytest.raises(PodResourcesCallError, match="RESOURCE_EXHAUSTED: rejected by rate limit") as refusal:

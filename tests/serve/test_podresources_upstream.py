@@ -59,7 +59,7 @@ def upstream(path: Path, period: float = 0.1) -> dict[str, object]:
     return {"socket": str(path), "periodSeconds": period, "timeoutSeconds": 0.3}
 
 
-def test_only_devices_are_merged_per_container(tmp_path: Path) -> None:
+def test_only_device_data_is_merged_from_upstream(tmp_path: Path) -> None:
     path = tmp_path / "kubelet.sock"
     with serving(Kubelet(pod("a"), pod("elsewhere"), devices=[GPU]), path), running(tmp_path) as agent:
         agent.stop()
@@ -87,7 +87,7 @@ def test_only_devices_are_merged_per_container(tmp_path: Path) -> None:
             ]
 
 
-def test_hung_upstream_keeps_last_response(tmp_path: Path) -> None:
+def test_last_response_is_served_while_upstream_hangs(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     kubelet = Kubelet(pod("a"))
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
@@ -104,7 +104,7 @@ def test_hung_upstream_keeps_last_response(tmp_path: Path) -> None:
             wait_for_value(lambda: sample(port, "pinfold_source_readable"), 1.0)
 
 
-def test_upstream_outage_keeps_last_response_and_reports_its_age(tmp_path: Path) -> None:
+def test_last_response_is_served_during_upstream_outage(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
     with running(tmp_path, podResources=section, http={"port": port}) as agent, podresources_stub(agent) as stub:
@@ -138,7 +138,7 @@ def test_new_pod_triggers_immediate_poll(tmp_path: Path) -> None:
             wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
 
 
-def test_resources_prepared_after_admission_are_picked_up_soon(tmp_path: Path) -> None:
+def test_dynamic_resources_prepared_after_admission_are_detected_promptly(tmp_path: Path) -> None:
     path = tmp_path / "kubelet.sock"
     unprepared, prepared = pod("a"), pod("a")
     unprepared.containers[0].ClearField("dynamic_resources")
@@ -155,7 +155,7 @@ def test_resources_prepared_after_admission_are_picked_up_soon(tmp_path: Path) -
 
 
 @pytest.mark.long
-def test_devices_discovered_gradually_after_kubelet_restart_are_all_picked_up(tmp_path: Path) -> None:
+def test_devices_registered_after_kubelet_restart_are_detected(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path, 3600)}
     kubelet = Kubelet(devices=[GPU])
@@ -189,9 +189,7 @@ def test_polling_backs_off_while_nothing_changes(tmp_path: Path, monkeypatch: py
         asker.stop()
 
 
-def test_devices_reported_after_wait_timeout_are_picked_up_soon(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_polling_backoff_resets_when_device_wait_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(podresources_upstream, "FIRST_QUIET_SECONDS", 0.05)
     monkeypatch.setattr(podresources_upstream, "LONGEST_PAUSE_SECONDS", 0.01)
     kubelet, awaited = Kubelet(), [True]
@@ -273,7 +271,7 @@ def sample(port: int, name: str) -> float:
     return found[0].value if found else -1.0
 
 
-def test_nonexistent_numa_nodes_are_removed_and_counted():
+def test_unknown_numa_nodes_are_removed_from_device_topology():
     stated = [v1.NUMANode(ID=node) for node in (1, -1, 7, 1, 0)]
     devices = [
         v1.ContainerDevices(resource_name="gpu", device_ids=["a"], topology=v1.TopologyInfo(nodes=stated)),

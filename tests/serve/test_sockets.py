@@ -71,7 +71,7 @@ def test_existing_directory_keeps_its_mode(path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may give a file to any group")
-def test_group_owns_socket_and_created_directory(path: Path) -> None:
+def test_configured_group_owns_socket_and_new_directory(path: Path) -> None:
     with serve(SocketFile(SocketAccess(path, group=12345))):
         assert (path.stat().st_gid, path.parent.stat().st_gid) == (12345, 12345)
 
@@ -105,7 +105,7 @@ def test_socket_in_use_error_names_the_process(path: Path, other_process: subpro
     assert can_connect(path)
 
 
-def test_rejects_socket_of_unresponsive_process(path: Path) -> None:
+def test_does_not_replace_socket_of_unresponsive_process(path: Path) -> None:
     path.parent.mkdir()
     with (
         socket.socket(socket.AF_UNIX) as listener,
@@ -147,14 +147,14 @@ def test_reports_why_directory_cannot_be_created(tmp_path: Path) -> None:
         SocketFile(SocketAccess(path)).prepare_bind_path()
 
 
-def test_release_removes_our_socket(path: Path) -> None:
+def test_cleanup_removes_own_socket_file(path: Path) -> None:
     file = SocketFile(SocketAccess(path))
     with serve(file):
         file.remove_if_owned()
     assert list(path.parent.iterdir()) == []
 
 
-def test_release_keeps_socket_replaced_by_another_server(path: Path) -> None:
+def test_cleanup_does_not_remove_socket_of_another_server(path: Path) -> None:
     ours, successors = SocketFile(SocketAccess(path)), SocketFile(SocketAccess(path))
     serve(ours).close()
     with serve(successors):

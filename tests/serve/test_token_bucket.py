@@ -39,7 +39,7 @@ def test_idle_bucket_is_capped_at_burst() -> None:
 
 
 @given(st.lists(st.floats(0, 0.5), max_size=60), st.integers(1, 20), st.floats(0.5, 200))
-def test_calls_never_exceed_burst_plus_rate(pauses: list[float], burst: int, rate: float) -> None:
+def test_allowed_calls_never_exceed_burst_plus_refilled_tokens(pauses: list[float], burst: int, rate: float) -> None:
     clock = Clock()
     bucket = TokenBucket(RateLimit(rate, burst), clock)
     allowed = 0

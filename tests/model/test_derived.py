@@ -20,7 +20,7 @@ def test_cached_results_match_recomputed_results(calls) -> None:
 
 
 @given(st.lists(st.booleans(), max_size=5), st.lists(st.booleans(), max_size=5))
-def test_changed_span_covers_all_differences_between_sequences(before, after) -> None:
+def test_changed_slices_cover_all_differences_between_sequences(before, after) -> None:
     old, new = find_changed_slices(before, after)
     assert bool(before[old] or after[new]) == (before != after)
     before[old] = after[new]

@@ -13,7 +13,7 @@ def lists(masks: dict[int, int]) -> dict[int, str]:
     return {element: format_list(mask) for element, mask in masks.items()}
 
 
-def test_core_id_is_its_lowest_cpu() -> None:
+def test_core_id_equals_lowest_cpu_id_in_core() -> None:
     topology = discover([RawCPU(cpu, core=10 + cpu % 2, socket=0, numa=0) for cpu in (3, 2, 1, 0)])
     assert [cpu.id for cpu in topology.cpus] == [0, 1, 2, 3]
     assert lists(dict(topology.core_masks)) == {0: "0,2", 1: "1,3"}
@@ -48,7 +48,7 @@ def test_uncore_cache_ids_are_global_across_sockets() -> None:
         (discover([]), 0, 0, 0),
     ],
 )
-def test_averages_round_down_like_kubelet(
+def test_cpus_per_core_socket_and_cache_are_rounded_down(
     topology: CPUTopology, per_core: int, per_socket: int, per_uncore: int
 ) -> None:
     assert (topology.cpus_per_core, topology.cpus_per_socket, topology.cpus_per_uncore) == (
@@ -69,7 +69,7 @@ def test_averages_round_down_like_kubelet(
         ),
     ],
 )
-def test_sockets_and_numa_nodes_are_nested_in_allocation_order(
+def test_topology_detects_nesting_order_of_sockets_and_numa_nodes(
     drawing: str, numa_is_outer: bool, outer: list[str], inner: list[list[str]]
 ) -> None:
     topology = drawn(drawing)
@@ -78,7 +78,7 @@ def test_sockets_and_numa_nodes_are_nested_in_allocation_order(
     assert [[format_list(mask) for mask in topology.inner_of[element]] for element in topology.outer_masks] == inner
 
 
-def test_maps_numa_nodes_and_sockets_to_cores_and_caches() -> None:
+def test_topology_lists_cores_and_uncore_caches_of_each_numa_node() -> None:
     topology = drawn("0+4 1+5 / 2+6 |; 3+7")
     first, second = topology.numa_masks.values()
     assert [format_list(core) for core in topology.cores_of[first]] == ["0,4", "1,5", "2,6"]

@@ -148,7 +148,7 @@ def test_formats_quantity_in_canonical_form(text: str, canonical: str) -> None:
         ("0.0005", 1, 1, False),
     ],
 )
-def test_whole_units_and_thousandths_are_rounded_away_from_zero(text: str, value: int, milli: int, whole: bool) -> None:
+def test_conversion_to_integer_rounds_away_from_zero(text: str, value: int, milli: int, whole: bool) -> None:
     quantity = Quantity.parse(text)
     assert (quantity.value(), quantity.milli_value(), quantity.is_whole) == (value, milli, whole)
 

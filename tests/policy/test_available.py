@@ -45,16 +45,18 @@ def cpus(managers: Managers, *held: str) -> list[int]:
         pytest.param(node(regular(8, smt=2), "0,1"), [], [6], id="without full-pcpus-only they count"),
     ],
 )
-def test_cpus_available_to_one_pod(managers: Managers, held: list[str], expected: list[int]) -> None:
+def test_reports_cpus_available_to_one_pod_per_numa_node(
+    managers: Managers, held: list[str], expected: list[int]
+) -> None:
     assert cpus(managers, *held) == expected
 
 
-def test_nothing_is_available_while_paused() -> None:
+def test_no_resources_are_available_while_agent_is_paused() -> None:
     managers = node(TWO, memory_policy="Static", memory_gib=8)
     assert available(managers, fresh(managers), paused=True) == {node: {"cpu": 0, "memory": 0} for node in (0, 1)}
 
 
-def test_memory_of_multi_node_group_is_unavailable_to_single_node_pod() -> None:
+def test_memory_in_multi_numa_group_is_reported_as_unavailable() -> None:
     managers = node(TWO, memory_policy="Static", memory_gib=8)
     assert [each["memory"] // GIB for each in available(managers, fresh(managers)).values()] == [7, 8]
     grants = admitted(managers, named("wide", guaranteed("1", "10Gi")))
@@ -100,7 +102,7 @@ def test_memory_is_available_once_scale_down_completes() -> None:
 
 
 @given(histories().filter(lambda history: history[0].cpu is not None), st.data())
-def test_admission_allocates_exactly_what_is_available(history: tuple, data: st.DataObject) -> None:
+def test_reported_available_cpu_count_matches_what_admission_allows(history: tuple, data: st.DataObject) -> None:
     """A device ties the pod to the NUMA node under test."""
     managers, ops = history
     *_, (grants, _) = play(managers, ops)

@@ -32,7 +32,7 @@ def with_llc(topology: Topology, *caches: tuple[str, int | None, int | None]) ->
     return replace(topology, llc=llc)
 
 
-def test_uniform_machine_keeps_kernel_ids(topology: Topology) -> None:
+def test_symmetric_topology_keeps_ids_assigned_by_kernel(topology: Topology) -> None:
     cpus = cpu_topology(topology)
     assert {socket: str(CPUSet(mask)) for socket, mask in cpus.socket_masks.items()} == {0: "0-7", 1: "8-15"}
     assert {core: str(CPUSet(mask)) for core, mask in cpus.core_masks.items()} == {
@@ -73,20 +73,20 @@ def test_socket_ids_come_from_kernel_when_unique(
         pytest.param([("0-7", None, None)], [], id="no cache shown"),
     ],
 )
-def test_only_reliable_caches_become_uncore_groups(
+def test_unreliable_cache_information_is_ignored_for_uncore_grouping(
     topology: Topology, caches: list[tuple[str, int | None, int | None]], groups: list[str]
 ) -> None:
     assert [str(cpus) for cpus in uncore_groups(with_llc(topology, *caches))] == groups
 
 
-def test_socket_id_is_used_without_uncore_caches(topology: Topology) -> None:
+def test_uncore_id_falls_back_to_socket_id_without_uncore_caches(topology: Topology) -> None:
     machine = with_llc(topology, ("0-15", 3, 0))
     assert uncore_ids(machine) == {}
     assert [cpu.uncore for cpu in cpu_topology(machine).cpus] == [0] * 8 + [1] * 8
 
 
 @pytest.mark.parametrize("ids", [(7, 7, 7, 7), (None, None, None, None), (0, 1, 2, None)])
-def test_ambiguous_uncore_ids_are_replaced_by_lowest_cpu(topology: Topology, ids: tuple[int | None, ...]) -> None:
+def test_ambiguous_uncore_ids_are_replaced_by_lowest_cpu_id(topology: Topology, ids: tuple[int | None, ...]) -> None:
     machine = with_llc(topology, *((f"{4 * n}-{4 * n + 3}", 3, cache_id) for n, cache_id in enumerate(ids)))
     assert uncore_ids(machine) == {cpu: cpu // 4 * 4 for cpu in range(16)}
 
@@ -118,7 +118,7 @@ def test_cores_without_l3_are_selected_last_for_uncore_alignment(
     assert str(take_cpus(machine, CPUSet.parse(free), count, PickOptions(prefer_uncore=True))) == expected
 
 
-def test_cores_come_from_sibling_lists_when_ids_repeat() -> None:
+def test_duplicate_core_ids_are_resolved_using_sibling_lists() -> None:
     """arm64 with a device tree: core ids restart in every cluster, and the only cache spans both sockets."""
     machine = policy_machine(read_topology(FIXTURES / "q-arm64-2s2c3n"))
     assert len(machine.topology.core_masks) == 16
@@ -127,7 +127,7 @@ def test_cores_come_from_sibling_lists_when_ids_repeat() -> None:
     assert machine.distances[2] == (80, 80, 10)
 
 
-def test_per_numa_l3_cache_without_id_is_detected_as_uncore_cache() -> None:
+def test_uncore_caches_are_detected_when_l3_cache_ids_are_missing() -> None:
     machine = policy_machine(read_topology(FIXTURES / "arm64-l3-per-node"))
     assert sorted(machine.topology.uncore_masks.values()) == sorted(machine.topology.numa_masks.values())
     assert list(machine.topology.socket_masks) == [36, 8442]

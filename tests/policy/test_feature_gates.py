@@ -53,7 +53,7 @@ def non_default_gates(gates: Mapping[str, bool], version: str = "1.36") -> set[s
         ),
     ],
 )
-def test_explicit_gate_overrides_all_alpha_and_all_beta(
+def test_explicit_gate_overrides_allalpha_and_allbeta_gates(
     gates: Mapping[str, bool], version: str, differs: set[str]
 ) -> None:
     assert non_default_gates(gates, version) == differs
@@ -64,5 +64,5 @@ def test_pod_level_managers_gate_requires_pod_level_resources() -> None:
         FeatureGates.of({"AllBeta": False, "PodLevelResourceManagers": True})
 
 
-def test_every_gate_is_known_by_name() -> None:
+def test_known_gates_list_includes_every_feature_gate() -> None:
     assert len(known_gates()) == len(fields(DEFAULTS)) + 2

@@ -26,7 +26,7 @@ from agent.policy.go_text import print_bytes, print_map, quote
         (1 << 70, "1024Ei"),
     ],
 )
-def test_bytes_use_largest_unit_that_gives_integer(amount: int, text: str) -> None:
+def test_byte_count_is_printed_in_largest_exact_unit(amount: int, text: str) -> None:
     assert print_bytes(amount) == text
 
 

@@ -27,7 +27,7 @@ from tests.policy.cpu_machines import drawn, regular
         pytest.param({"cpu_policy": "none", "reserved_cpus": CPUSet()}, 0, id="policy none"),
     ],
 )
-def test_minimum_shared_pool_default_and_override(config: dict[str, Any], expected: int) -> None:
+def test_minimum_shared_pool_size_depends_on_configuration(config: dict[str, Any], expected: int) -> None:
     assert node(regular(8), **config).min_shared_cpus == expected
 
 
@@ -58,7 +58,7 @@ def test_kubelet_version_determines_default_feature_gates(version: str, gates: d
     assert start(machine(regular(4)), config).gates.pod_level_resource_managers is expected
 
 
-def test_reserved_cpus_are_selected_with_policy_options() -> None:
+def test_reserved_cpu_selection_honors_cpu_policy_options() -> None:
     threads = regular(8, smt=2)
     packed = node(threads, "", reserved_cpu_millis=1500)
     spread = node(
@@ -83,7 +83,7 @@ def test_reserved_memory_sum_must_match_node_reservation() -> None:
     assert node(regular(8), node_reserved_memory={"memory": GIB}, **config).memory is not None
 
 
-def test_uneven_cores_are_detected() -> None:
+def test_detects_cores_with_different_thread_counts() -> None:
     even, uneven = node(regular(8, smt=2)).cpu, node(drawn("0+4 1+5 2 3")).cpu
     assert even is not None
     assert uneven is not None
@@ -101,7 +101,7 @@ def test_uneven_cores_are_detected() -> None:
         ({"reserved_cpus": CPUSet(), "reserved_cpu_millis": 0}, "reservedSystemCPUs"),
     ],
 )
-def test_start_error_has_hint(config: dict[str, Any], hint: str) -> None:
+def test_startup_error_includes_hint(config: dict[str, Any], hint: str) -> None:
     with pytest.raises(StartError) as caught:
         node(regular(8), **config)
     assert hint in caught.value.hint

@@ -58,7 +58,7 @@ def format_allocation(report: Occupancy, uid: str) -> str:
         (4, 4, 8, ResizeState.IN_PROGRESS, 8),
     ],
 )
-def test_effective_request_in_each_resize_state(
+def test_effective_request_depends_on_resize_state(
     spec: int, allocated: int, actual: int, state: ResizeState, expected: int
 ) -> None:
     """The effective request counts the right sizes in each state of a resize (kubernetes#117765)."""
@@ -137,7 +137,7 @@ def test_report_shows_sizes_and_shortfall_of_deferred_resize() -> None:
     assert (pod.resize.state, pod.resize.shortfall[0].amount) == (ResizeState.DEFERRED, 2000)
 
 
-def test_memory_split_per_numa_node_matches_tables() -> None:
+def test_reported_memory_per_numa_node_matches_memory_manager_tables() -> None:
     """The per-node memory split depends on allocation order, so the report must follow the memory tables."""
     managers = node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=23)
     node_ = Node(managers, capacity("cpu=7 memory=64Gi"))
@@ -252,7 +252,7 @@ def expected_effective_requests(record: PodRecord) -> dict[str, Fraction]:
 
 
 @given(histories())
-def test_every_report_matches_state_of_its_generation(history: list[tuple[Node, Occupancy]]) -> None:
+def test_report_always_matches_state_it_was_built_from(history: list[tuple[Node, Occupancy]]) -> None:
     for node_, report in history:
         state = node_.state
         assert (report.epoch, report.generation) == state.stamp
@@ -300,7 +300,7 @@ def test_totals_do_not_drop_before_scale_down_is_applied(history: list[tuple[Nod
 
 
 @given(histories())
-def test_per_node_memory_of_pods_adds_up_to_memory_tables(history: list[tuple[Node, Occupancy]]) -> None:
+def test_pod_memory_adds_up_to_numa_node_totals(history: list[tuple[Node, Occupancy]]) -> None:
     for node_, _ in history:
         memory = node_.state.grants.memory
         summed: dict[tuple[int, str], int] = {}
@@ -319,7 +319,7 @@ def test_zones_show_machine_memory_without_memory_manager() -> None:
     assert [zone.resources["memory"].free for zone in report_of(node_).zones] == [8 * GIB, 8 * GIB]
 
 
-def test_reserved_is_capacity_minus_allocatable() -> None:
+def test_reserved_amount_equals_capacity_minus_allocatable() -> None:
     full, left = capacity("cpu=8 memory=8Gi").capacity, capacity("cpu=7500m memory=7Gi").capacity
     node_ = Node(node(regular(8)), NodeCapacity(full, left))
     report: Any = report_of(node_)

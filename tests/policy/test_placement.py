@@ -29,7 +29,7 @@ def test_only_exclusive_container_has_quota_disabled() -> None:
     assert not shared.quota_disabled
 
 
-def test_disabled_feature_gate_keeps_quota_on_exclusive_cpus() -> None:
+def test_exclusive_container_keeps_quota_when_feature_gate_is_off() -> None:
     gates = FeatureGates.of({"DisableCPUQuotaWithExclusiveCPUs": False})
     assert not placements_by_container(node(regular(8)), named("p", guaranteed("2")), gates)["app"].quota_disabled
 
@@ -53,7 +53,7 @@ def test_container_scope_runs_shared_containers_in_node_shared_pool() -> None:
     assert (found["side"].isolation, str(found["side"].cpus)) == (Isolation.HOST, "0,3-7")
 
 
-def test_memory_nodes_are_union_of_all_blocks() -> None:
+def test_cpuset_mems_covers_numa_nodes_of_all_memory_blocks() -> None:
     managers = node(regular(8, numa=2), memory_policy="Static", memory_gib=4)
     found = placements_by_container(managers, named("p", guaranteed("1", "6Gi")))
     assert found["app"].mems == 0b11

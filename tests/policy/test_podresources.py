@@ -52,7 +52,7 @@ def reported_memory(one: Pod, held: Grants, shape: Shape = Shape.V1_37) -> dict[
     return {"": view.memory, **{container.name: container.memory for container in view.containers}}
 
 
-def test_lists_sidecars_then_apps_and_omits_init_containers() -> None:
+def test_lists_sidecar_and_app_containers_but_not_init_containers() -> None:
     one = pod(init(name="migrate"), sidecar(name="proxy"), init(name="seed"), sidecar(name="log"), app(name="web"))
     (view,) = podresources_view([one], Grants(), CPUSet()).pods
     assert [container.name for container in view.containers] == ["proxy", "log", "web"]
@@ -97,11 +97,11 @@ AT_POD_LEVEL = grants({"proxy": "4-5", "own": "2-3", "shared": "4-5"}, pod_cpus=
         ),
     ],
 )
-def test_pod_level_allocation_is_reported_in_both_formats(shape: Shape, expected: dict[str, str]) -> None:
+def test_pod_level_allocation_is_reported_in_v1_36_and_v1_37_formats(shape: Shape, expected: dict[str, str]) -> None:
     assert reported_cpus(POD_LEVEL, AT_POD_LEVEL, shape) == expected
 
 
-def test_containers_in_pod_shared_pool_report_no_cpus_in_1_37_format() -> None:
+def test_v1_37_format_omits_cpus_of_shared_containers() -> None:
     one = pod(app(name="a"), app(name="b"), resources=WHOLE)
     assert reported_cpus(one, grants({"a": "2-5", "b": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "a": "", "b": ""}
 
@@ -138,7 +138,7 @@ def test_zero_sized_memory_block_is_listed_in_response(shape: Shape) -> None:
     assert reported_memory(one, grants({}, {"seed": "1@0", "app": "0@0"}), shape) == {"": (), "app": blocks("0@0")}
 
 
-def test_allocatable_memory_has_one_block_per_node_and_nonempty_type() -> None:
+def test_allocatable_memory_is_listed_by_numa_node_and_type() -> None:
     full, none = MemoryTable(8, 1, 7, 0, 7), MemoryTable(0, 0, 0, 0, 0)
     machine = {
         1: NUMANodeState(0, 2, {"memory": full, "hugepages-2Mi": full}),

@@ -64,7 +64,7 @@ def test_hint_suggests_valid_cpu_count() -> None:
     assert "at most 4 CPUs" in SMTAlignmentError.not_enough(5, 6, 2).hint
 
 
-def test_rule_passed_to_rejection_overrides_class_default() -> None:
+def test_explicit_rule_argument_overrides_default_rule_of_error_class() -> None:
     assert TopologyAffinityError("no", rule="because").rule == "because"
     assert AllocationError("no", rule="because").rule == "because"
     assert AllocationError("no").rule == AllocationError.rule

@@ -73,13 +73,13 @@ def test_unsupported_pod_fields_produce_warning_or_note(spec, container, severit
 
 
 @pytest.mark.parametrize(("gates", "expected"), [({}, False), ({"AllBeta": True}, True), ({"AllAlpha": True}, False)])
-def test_pod_level_managers_are_off_in_a_kubelet_of_1_37(tmp_path, gates, expected):
+def test_pod_level_managers_gate_defaults_to_off_in_kubelet_1_37(tmp_path, gates, expected):
     (tmp_path / "kubelet.yaml").write_text(json.dumps({"kind": "KubeletConfiguration", "featureGates": gates}))
     config = load_config_with(tmp_path, kubeletVersion="1.37", kubeletConfig=str(tmp_path / "kubelet.yaml")).config
     assert feature_gates(config)["PodLevelResourceManagers"] is expected, "named, because replay has another default"
 
 
-def test_decisions_of_release_0_1_replay_with_its_default_feature_gates():
+def test_version_0_1_records_replay_with_original_feature_gate_defaults():
     assert decode_config({"cpu_policy": "static", "kubelet_version": "1.37"}).feature_gates["PodLevelResourceManagers"]
 
 
@@ -108,7 +108,7 @@ def test_unsupported_kubelet_versions_are_rejected(tmp_path, version):
 
 
 @pytest.mark.parametrize(("version", "expected"), [("1.37", "2-5"), ("1.38", "2,4,6,8")])
-def test_distribute_cpus_across_cores_depends_on_kubelet_version(tmp_path, version, expected):
+def test_distribute_cpus_across_cores_option_depends_on_kubelet_version(tmp_path, version, expected):
     options = {"distribute-cpus-across-cores": "true"}
     gates = {"CPUManagerPolicyAlphaOptions": True}
     config = load_config_with(
@@ -120,7 +120,7 @@ def test_distribute_cpus_across_cores_depends_on_kubelet_version(tmp_path, versi
     assert str(picked) == expected
 
 
-def test_pods_per_core_limits_the_capacity(tmp_path):
+def test_pods_per_core_setting_limits_pod_capacity(tmp_path):
     machine = policy_machine(read_topology(write_tree(tmp_path, regular(nodes=2))))
     assert (
         node_capacity(machine, load_config_with(tmp_path, node={"podsPerCore": 2}).config).capacity["pods"].value()

@@ -47,7 +47,7 @@ def test_invalid_config_returns_error_and_empty_outcomes() -> None:
     assert output["ops"] == [{}, {}]
 
 
-def test_while_agent_is_down_pods_are_rejected_and_removals_are_applied() -> None:
+def test_failed_restart_rejects_new_pods_but_still_applies_removals() -> None:
     down = {"op": "restart", "readmit": True, "config": {"cpu_policy": "dynamic"}}
     up = {"op": "restart", "readmit": True, "config": {"cpu_policy": "static"}}
     ended = {"op": "remove", "uid": "a"}
@@ -59,7 +59,7 @@ def test_while_agent_is_down_pods_are_rejected_and_removals_are_applied() -> Non
     assert again["readmitted"] == []
 
 
-def test_unknown_op_is_bad_record() -> None:
+def test_unknown_operation_returns_error() -> None:
     assert "unknown op 'evict'" in replay_ops({"op": "evict"})["error"]
 
 

@@ -31,7 +31,7 @@ def test_malformed_input_never_aborts_replay(kind: str, value: object) -> None:
     assert "error" in line or "output" in line
 
 
-def test_out_of_range_queue_amount_fails_only_its_record() -> None:
+def test_infinite_queue_amount_returns_error_instead_of_crashing() -> None:
     queue = {"name": "q", "gpu": {"allocatedNonPreemptible": float("inf")}}
     record = {"kind": "capacity_policy", "id": "x", "input": {"queues": [queue], "job": {"queue": "q"}}}
     assert "Error" in str(answer(record, Context()))
@@ -48,7 +48,7 @@ def test_integers_compare_exactly_and_floats_with_tolerance() -> None:
     assert compare(2.1, 2) is not None
 
 
-def test_whole_number_shares_compare_as_floats() -> None:
+def test_integer_fair_shares_are_compared_with_float_tolerance() -> None:
     record = {"kind": "fair_share", "id": "x", "want": {"fairShare": {"q": {"memory": 34359738368}}}}
     for have, right in ((34359738369, True), (34359739368, False)):
         line = {"kind": "fair_share", "id": "x", "output": {"fairShare": {"q": {"memory": have}}}}

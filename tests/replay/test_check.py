@@ -145,7 +145,7 @@ STATE = {
         pytest.param(("machine_state", "0", "memory", "hugepages-1Gi"), {"free": 1}, id="a resource more"),
     ],
 )
-def test_detects_unexpected_keys_in_maps_keyed_by_name(path: Path, extra: Any) -> None:
+def test_detects_unexpected_entries_in_allocation_state(path: Path, extra: Any) -> None:
     record = scenario({"ops": [{"state": STATE}], "init": {}})
     assert check_output(record, {"init": {}, "ops": [{"state": STATE}]}) is None
     assert check_output(record, {"init": {}, "ops": [{"state": changed(STATE, path, extra)}]}) is not None
@@ -161,7 +161,7 @@ def scenario(want: dict[str, Any] | None, ops: int = 1, **more: Any) -> dict[str
     } | more
 
 
-def test_memory_blocks_and_hints_compare_unordered_and_null_equals_empty() -> None:
+def test_comparison_ignores_list_order_and_null_versus_empty() -> None:
     record = scenario({"init": {}, "ops": [{"state": STATE}]})
     state = changed(STATE, ("memory_pod_entries", "a"), list(reversed(STATE["memory_pod_entries"]["a"])))  # type: ignore[index]
     assert check_output(record, {"init": {}, "ops": [{"state": {**state, "more": 1}}]}) is None
@@ -228,7 +228,9 @@ def test_only_the_kubelet_part_of_a_rejection_message_is_compared(kubelet_messag
         ),
     ],
 )
-def test_safety_is_checked_even_without_expected_result(outcomes: list[dict[str, Any]], found: str) -> None:
+def test_allocation_invariants_are_checked_even_without_expected_result(
+    outcomes: list[dict[str, Any]], found: str
+) -> None:
     said = check_output(scenario(None, ops=2), {"init": {}, "ops": outcomes})
     assert said is not None
     if found != "no outcome":
@@ -237,7 +239,7 @@ def test_safety_is_checked_even_without_expected_result(outcomes: list[dict[str,
     assert check_output(until, {"init": {}, "ops": outcomes}) is not None
 
 
-def test_cpu_selection_size_and_availability_are_checked_without_expected_result() -> None:
+def test_invalid_cpu_selection_is_detected_without_expected_result() -> None:
     record = {"kind": "take_cpus", "id": "x", "input": {"n": 2, "available": "1-3"}, "want": None}
     for output, right in (
         ({"cpus": "1-2"}, True),
@@ -259,7 +261,7 @@ def test_cpu_selection_size_and_availability_are_checked_without_expected_result
         ({"cpus": "1"}, {"cpus": ""}),
     ],
 )
-def test_error_and_success_do_not_match_each_other(want: dict[str, Any], output: dict[str, Any]) -> None:
+def test_error_result_never_matches_successful_result(want: dict[str, Any], output: dict[str, Any]) -> None:
     record = {"kind": "take_cpus", "id": "x", "input": {"n": 1, "available": "1"}, "want": want}
     assert check_output(record, output) is not None
 
@@ -270,7 +272,7 @@ def test_error_must_be_one_of_the_recorded_alternatives() -> None:
         assert (check_output(record, output) is None) is right, output
 
 
-def test_invalid_record_and_missing_expected_result_count_as_differences() -> None:
+def test_unusable_records_are_counted_as_differences() -> None:
     tally = Tally()
     assert check({"kind": "startup"}, {"error": "bad record"}, tally) == "bad record"
     assert check({"kind": "startup"}, {"output": {}}, tally) is not None

@@ -13,7 +13,7 @@ from agent.replay.runner import Context
 from tests.shared import KUBELET, records
 
 
-def test_returns_verdict_and_state() -> None:
+def test_checkpoint_replay_returns_validity_and_decoded_state() -> None:
     file = '{"policyName":"static","defaultCpuSet":"0-1","checksum":1636926438}'
     output = replay({"manager": "cpu", "file": file}, Context())
     assert json.loads(json.dumps(output))["verdict"] == "valid"
@@ -39,7 +39,7 @@ def test_rejects_unknown_manager() -> None:
 
 
 @pytest.mark.shared
-def test_recorded_checkpoints_match_verdict_and_state() -> None:
+def test_recorded_checkpoints_replay_with_expected_results() -> None:
     seen = 0
     for record in records(KUBELET / "checkpoint.jsonl.gz"):
         if record["kind"] != "checkpoint" or record["want"] is None:

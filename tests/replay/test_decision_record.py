@@ -121,7 +121,7 @@ def test_incremental_record_requires_previous_record() -> None:
     assert "must directly follow" in differences([machine, second])[0]
 
 
-def test_replays_pod_that_is_allocated_cpus_after_it_started() -> None:
+def test_late_cpu_allocation_to_running_pod_replays_identically() -> None:
     full = [DesiredPod(PODS["large"], "kubelet"), DesiredPod(PODS["middle"], "kubelet")]
     records = list(record_iterations(NODE, [full, full[1:]]))
     ops = records[-1]["input"]["ops"]
@@ -151,7 +151,7 @@ def test_record_includes_devices_used_in_decision() -> None:
         ([Decision(DecisionKind.ADOPTED, POD_LEVEL)], False),
     ],
 )
-def test_next_record_is_incremental_only_after_replayable_decisions(decisions: list[Decision], follows: bool) -> None:
+def test_incremental_record_can_follow_only_replayable_decisions(decisions: list[Decision], follows: bool) -> None:
     assert can_follow(decisions) is follows
 
 

@@ -25,7 +25,7 @@ def record(gate: bool | None) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("gate", "qos"), [(True, "Guaranteed"), (False, "Burstable"), (None, "Guaranteed")])
-def test_returns_qos_class_from_spec_status_and_containers(gate: bool | None, qos: str) -> None:
+def test_replay_returns_qos_class_of_pod_and_containers(gate: bool | None, qos: str) -> None:
     assert replay(record(gate), Context()) == {
         "qos": qos,
         "get_pod_qos": "BestEffort",

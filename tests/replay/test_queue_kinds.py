@@ -30,7 +30,7 @@ def test_recorded_queue_decisions_match(kind: str, profile: Profile) -> None:
     assert not tally.known
 
 
-def test_result_is_one_of_the_results_upstream_can_produce() -> None:
+def test_order_dependent_fair_share_matches_one_upstream_outcome() -> None:
     decide = handler("fair_share")
     assert decide is not None
     for record in records(SELECTED / "queues" / "fair_share_order_dependent.jsonl.gz"):
@@ -93,7 +93,7 @@ def test_replays_minimal_record_of_each_kind(
     assert answer({"kind": kind, "id": "x", "input": record_input}, Context())["output"] == output
 
 
-def test_unknown_reclaimer_queue_error_names_the_queue() -> None:
+def test_reclaim_error_names_unknown_queue() -> None:
     record = {
         "queues": [],
         "reclaimer": {"queue": "gone", "preemptible": True, "resources": {}},
@@ -182,7 +182,7 @@ def gpus(name: str, deserved: float, allocated: float, priority: int = 100) -> d
     return {"name": name, "priority": priority, "gpu": amounts}
 
 
-def test_reclaim_is_replayed_with_queue_priority_flag_off_and_on() -> None:
+def test_reclaim_replay_covers_both_queue_priority_settings() -> None:
     record_input: dict[str, Any] = {
         "queues": [gpus("poor", 4, 1), gpus("rich", 4, 7), gpus("under", 4, 3)],
         "reclaimer": {"queue": "poor", "preemptible": True, "resources": {"gpu": 2}},

@@ -44,7 +44,7 @@ def test_decisions_match_kai_scheduler(name: str, profile: Profile) -> None:
     assert tally == Tally(ok=QUEUES[name])
 
 
-def test_order_dependent_reclaims_match_in_deterministic_fields() -> None:
+def test_deterministic_fields_of_reclaim_results_match_upstream() -> None:
     recorded = list(records(SELECTED / "queues" / "reclaimable_order_dependent.jsonl.gz"))
     assert recorded
     for record in recorded:

@@ -28,7 +28,7 @@ def results_by_record() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ids(OURS, "startup"))
-def test_config_starts_or_is_rejected_as_expected(name: str, results_by_record: dict[str, Any]) -> None:
+def test_startup_accepts_or_rejects_each_config_as_expected(name: str, results_by_record: dict[str, Any]) -> None:
     difference, known, output, want = results_by_record[name]
     assert difference is None
     assert known == (name == "many-nodes")
@@ -37,7 +37,7 @@ def test_config_starts_or_is_rejected_as_expected(name: str, results_by_record: 
 
 
 @pytest.mark.shared
-def test_recorded_startups_match() -> None:
+def test_startup_results_match_recorded_kubelet_results() -> None:
     tally, found = differences(KUBELET / "startup.jsonl.gz")
     assert found == []
     assert tally.ok > 300

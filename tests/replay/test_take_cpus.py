@@ -61,7 +61,7 @@ def test_topology_record_returns_discovered_topology() -> None:
         ),
     ],
 )
-def test_take_cpus_returns_cpus_or_error(asked: dict[str, Any], answer: dict[str, str]) -> None:
+def test_replay_returns_selected_cpus_or_error(asked: dict[str, Any], answer: dict[str, str]) -> None:
     context = Context(machines={"two-cores": decode_machine(TWO_CORES)})
     assert take_cpus.replay({"topology": "two-cores", "available": "1-3", **asked}, context) == answer
 

@@ -77,7 +77,7 @@ def with_amount(pod: Pod, resource: str, amount: int) -> Pod:
 
 
 @pytest.mark.parametrize("seed", range(0, 80, 8))
-def test_following_the_hint_gets_the_pod_admitted(seed: int) -> None:
+def test_rejected_pod_is_admitted_after_applying_suggested_fix(seed: int) -> None:
     followed = 0
     for case in map(Case, range(seed, seed + 8)):
         for pod, told in case.refusals():
@@ -98,7 +98,7 @@ def test_following_the_hint_gets_the_pod_admitted(seed: int) -> None:
     assert followed > 3
 
 
-def test_hint_does_not_suggest_waiting_for_pod_larger_than_node() -> None:
+def test_hint_does_not_suggest_waiting_when_pod_exceeds_node_capacity() -> None:
     managers = node(regular(2))
     room = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
     state = State(Epoch(1, "0" * 16), grants=fresh(managers))

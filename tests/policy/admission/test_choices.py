@@ -32,7 +32,7 @@ def with_memory(topology: str, memory: dict[int, dict[str, int]], policy: str, r
 
 
 @pytest.mark.parametrize(("policy", "given"), [("none", "3-8"), ("best-effort", "8-13")])
-def test_align_by_socket_needs_a_topology_policy(policy: str, given: str) -> None:
+def test_align_by_socket_option_has_no_effect_without_topology_policy(policy: str, given: str) -> None:
     managers = node(
         regular(16, sockets=2, numa=2),
         topology_policy=policy,
@@ -55,7 +55,7 @@ def test_best_effort_policy_can_reject_pod_on_emulated_numa_nodes() -> None:
     assert memory_of(outcomes["none"].grants, "large") == f"app={600 / 1024:g}@1"
 
 
-def test_best_effort_prefers_hugepages_locality_over_free_cpus() -> None:
+def test_best_effort_policy_prefers_hugepages_locality_over_free_cpus() -> None:
     """kubernetes#106270, with 1 GiB hugepages instead of a device."""
     memory = {0: {"memory": 8 * GIB, "hugepages-1Gi": 4 * GIB}, 1: {"memory": 8 * GIB, "hugepages-1Gi": 0}}
     managers = with_memory("0 1 2 3 4 5 6 7 |; 8 9 10 11 12 13 14 15", memory, "best-effort", {0: GIB})

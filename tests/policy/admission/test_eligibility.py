@@ -44,7 +44,7 @@ HALF = "cpu=1500m memory=1Gi"
         ),
     ],
 )
-def test_eligibility_for_exclusive_cpus_and_pinned_memory(
+def test_only_guaranteed_pods_are_eligible_for_cpu_and_memory_pinning(
     what: Pod, gates: FeatureGates, cpus: dict[str, int], memory: dict[str, int]
 ) -> None:
     asked = exclusive_requests(what, gates)
@@ -58,7 +58,7 @@ def test_qos_class_in_status_overrides_spec() -> None:
     assert (asked.qos, asked.cpus) == (QOSClass.BURSTABLE, {})
 
 
-def test_pod_level_cpu_request_sets_allocation_size_only_if_integer() -> None:
+def test_pod_level_cpu_allocation_requires_integer_request() -> None:
     asked = exclusive_requests(pod(guaranteed("2"), resources=BUDGET), ON)
     assert (asked.pod_level, asked.pod_cpus, asked.pod_memory) == (True, 4, {"memory": 4 * GIB})
     assert asked.qos is QOSClass.GUARANTEED
@@ -84,5 +84,5 @@ def test_pod_level_resources_without_cpu_memory_or_hugepages_are_ignored() -> No
         (sized("example.com/device=1"), False),
     ],
 )
-def test_eligibility_with_pod_level_resources(resources: ResourceRequirements | None, expected: bool) -> None:
+def test_detects_whether_pod_sets_pod_level_resources(resources: ResourceRequirements | None, expected: bool) -> None:
     assert pod_level_resources_set(pod(app(), resources=resources)) is expected

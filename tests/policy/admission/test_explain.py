@@ -38,7 +38,7 @@ def small_pods(count: int, cpus: str = "1") -> list[Pod]:
     return [named(f"p{number}", guaranteed(cpus, "1Mi")) for number in range(count)]
 
 
-def test_shows_capacity_free_amount_and_owners_of_each_numa_node() -> None:
+def test_shows_capacity_and_usage_of_each_numa_node() -> None:
     managers = node(TWO, memory_policy="Static", topology_policy="single-numa-node", memory_gib=8)
     held = [named("a", guaranteed("3", "2Gi")), named("b", guaranteed("6", "1Gi"))]
     cpu, memory = explain_admission(managers, held, named("p", guaranteed("4", "3Gi"))).resources
@@ -88,7 +88,7 @@ def test_suggests_smaller_memory_request_when_cpus_fit() -> None:
     assert nearest == Nearest("app", "memory", 9 * GIB, 7 * GIB)
 
 
-def test_lists_pods_whose_deletion_alone_would_admit_pod() -> None:
+def test_lists_pods_that_could_each_be_deleted_to_make_room() -> None:
     managers = node(regular(8))
     running = [named("small", guaranteed("1")), named("large", guaranteed("4")), named("also", guaranteed("2"))]
     found = explain_admission(managers, running, named("p", guaranteed("2")))
@@ -111,7 +111,7 @@ def test_list_of_pods_to_delete_is_minimal() -> None:
     assert found.all_in_the_way == ("default/p3", "default/p2")
 
 
-def test_lists_no_pods_to_delete_for_pod_larger_than_node() -> None:
+def test_suggests_no_deletions_when_pod_exceeds_node_capacity() -> None:
     found = explain_admission(node(regular(8)), small_pods(3), named("p", guaranteed("8")))
     assert (found.pods_in_the_way, found.all_in_the_way) == ((), ())
     assert found.nearest == Nearest("app", "cpu", 8, 4)
@@ -135,13 +135,13 @@ def test_lists_no_pods_to_delete_for_pod_larger_than_node() -> None:
         ("none", named("a", guaranteed("2")), "already admitted; its allocation is unchanged"),
     ],
 )
-def test_describes_the_deciding_rule(policy: str, pod: Pod, rule: str) -> None:
+def test_explanation_names_rule_that_decided_admission(policy: str, pod: Pod, rule: str) -> None:
     managers = node(TWO, topology_policy=policy)
     running = [named("a", guaranteed("4")), named("b", guaranteed("4"))]
     assert explain_admission(managers, running, pod).rule.startswith(rule)
 
 
-def test_shared_pool_pod_is_explained_as_admitted() -> None:
+def test_pod_without_exclusive_cpus_is_reported_as_admitted() -> None:
     found = explain_admission(node(TWO), [], named("p", app("cpu=1", "cpu=2")))
     assert found.admitted
     assert [report.asked for report in found.resources] == [0]
@@ -174,7 +174,7 @@ def test_number_of_trial_admissions_is_bounded() -> None:
         ),
     ],
 )
-def test_reports_actual_numa_nodes_of_cpus_when_they_differ_from_hint(running: list[Pod], said: str) -> None:
+def test_reports_actual_numa_placement_when_it_differs_from_topology_hint(running: list[Pod], said: str) -> None:
     """Only node 0 has memory; node 1 and the empty node 2 have none."""
     managers = node(TWO, topology_policy="best-effort", memory_policy="Static")
     memory = {0: {"memory": 64 * GIB}, 1: {"memory": 0}, 2: {"memory": 0}}
@@ -195,7 +195,7 @@ def explanation_text(managers: Managers, running: Sequence[Pod], holding: Sequen
     return explain(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records), pod).text
 
 
-def test_explanation_shows_shared_cpus_for_pod_that_predates_static_policy() -> None:
+def test_pod_admitted_before_static_policy_is_shown_with_shared_cpus() -> None:
     pod = named("db", guaranteed("2"))
     text = explanation_text(node(regular(8)), [pod], [], pod)
     assert "  app  CPUs 0-7 (shared)" in text
@@ -211,7 +211,7 @@ def test_edited_manifest_is_evaluated_as_replacement_for_running_pod() -> None:
     assert "a pod with this name is running" in text
 
 
-def test_cpu_policy_none_is_reported_as_giving_no_exclusive_cpus() -> None:
+def test_explains_that_none_cpu_policy_allocates_no_exclusive_cpus() -> None:
     text = explanation_text(node(regular(8), cpu_policy="none"), [], [], named("db", guaranteed("2")))
     assert "rule: cpuManagerPolicy is none: no container gets exclusive CPUs" in text
 

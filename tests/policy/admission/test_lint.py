@@ -185,7 +185,7 @@ def test_warns_about_pod_level_resources_with_only_hugepages() -> None:
     assert finding_rules_and_paths(web) == [("invalid", "spec.resources"), ("hugepages-alone", "spec.resources")]
 
 
-def test_warns_about_empty_pod_level_resources_that_override_containers() -> None:
+def test_warns_when_pod_level_resources_field_is_empty() -> None:
     assert finding_rules_and_paths(pod(guaranteed("1"), resources=sized())) == [("empty-pod-level", "spec.resources")]
     assert finding_rules_and_paths(pod(app(), resources=sized())) == []
 
@@ -205,13 +205,13 @@ def test_warns_about_empty_pod_level_resources_that_override_containers() -> Non
         ),
     ],
 )
-def test_warns_when_container_in_pod_level_allocation_gets_no_exclusive_cpus(
+def test_reports_container_without_exclusive_cpus_in_pod_level_allocation(
     container: Container, expected: tuple[str, str]
 ) -> None:
     assert finding_rules_and_paths(pod(app(name="a"), container, resources=pod_level_resources_of("4"))) == [expected]
 
 
-def test_notes_sidecar_without_exclusive_cpus() -> None:
+def test_sidecar_without_exclusive_cpus_is_reported_as_note() -> None:
     web = pod(sidecar("cpu=100m"), guaranteed("1"), resources=pod_level_resources_of("2"))
     (finding,) = lint(web)
     assert (finding.rule, finding.severity) == ("sidecar-shares", LintSeverity.NOTE)
@@ -247,7 +247,7 @@ def test_findings_are_sorted_by_severity() -> None:
     st.sampled_from([MANAGERS, FeatureGates(), FeatureGates(pod_level_resources=False)]),
     st.sampled_from([None, POD]),
 )
-def test_every_finding_for_any_pod_has_advice(any_pod: Pod, gates: FeatureGates, scope: TopologyScope | None) -> None:
+def test_every_finding_includes_advice(any_pod: Pod, gates: FeatureGates, scope: TopologyScope | None) -> None:
     for finding in lint(any_pod, gates, scope):
         assert finding.path
         assert finding.message

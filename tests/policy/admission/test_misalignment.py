@@ -39,12 +39,12 @@ def test_message_shows_free_and_assignable_cpus_of_each_numa_node() -> None:
     assert verdict.hint.startswith("at most 2 CPUs would fit on one NUMA node now")
 
 
-def test_single_numa_node_rule_requires_one_node() -> None:
+def test_rejection_explains_single_numa_node_requirement() -> None:
     assert "a single NUMA node; there is no such placement for cpu" in admit_on_fragmented_node("single-numa-node").rule
     assert admit_on_fragmented_node("single-numa-node", "5").hint.startswith("at most 2 CPUs")
 
 
-def test_single_numa_node_explains_request_larger_than_any_node() -> None:
+def test_rejection_explains_that_no_numa_node_is_large_enough() -> None:
     managers = node(regular(8, numa=2), topology_policy="single-numa-node")
     verdict = assert_rejected(admit(managers, admitted(managers), named("p", guaranteed("6"))))
     assert verdict.hint == "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
@@ -64,7 +64,7 @@ def test_hint_names_init_container_that_ties_pod_to_numa_node() -> None:
     assert "too large for that node" in hint
 
 
-def test_names_resources_that_fit_only_on_different_numa_nodes() -> None:
+def test_rejection_names_resources_that_cannot_share_a_numa_node() -> None:
     """CPUs are free on node 1 only, memory on node 0 only."""
     managers = node(regular(8, numa=2), memory_gib=4, memory_policy="Static", topology_policy="single-numa-node")
     fillers = (named("cpus", guaranteed("3", "1Mi")), named("bytes", guaranteed("1", "3Gi")))
@@ -74,7 +74,7 @@ def test_names_resources_that_fit_only_on_different_numa_nodes() -> None:
     assert verdict.hint.startswith("request less cpu or memory")
 
 
-def test_hint_reports_total_free_when_request_exceeds_it() -> None:
+def test_hint_reports_free_cpu_count_when_request_is_too_large() -> None:
     managers = node(regular(8, numa=2), topology_policy="restricted")
     verdict = assert_rejected(
         admit(managers, admitted(managers, named("a", guaranteed("2"))), named("p", guaranteed("6")))
@@ -88,7 +88,7 @@ def test_message_summarizes_numa_nodes_beyond_the_first_eight() -> None:
     assert "NUMA node 7 has 2 of 2 assignable CPUs free, 12 more nodes have 24 free" in verdict.message
 
 
-def test_rejection_names_hint_provider_that_returned_no_hint() -> None:
+def test_rejection_names_device_that_cannot_be_numa_aligned() -> None:
     managers = node(regular(8, numa=2), topology_policy="restricted")
     devices = DeviceHints({"app": {"example.com/nic": (Hint(0b11, False),)}})
     verdict = admit(managers, admitted(managers), named("p", guaranteed("2")), devices)

@@ -79,7 +79,7 @@ ROOM = NodeCapacity(
         ),
     ],
 )
-def test_pod_fit_against_allocatable_resources(
+def test_pod_is_rejected_if_requests_exceed_allocatable_resources(
     running: list[Pod], pod: Pod, reason: str | None, numbers: tuple[int, int, int] | None
 ) -> None:
     if reason is None:
@@ -112,7 +112,7 @@ def test_cached_requests_are_recomputed_when_pod_changes() -> None:
                 check_node_fit(ROOM, running, new)
 
 
-def test_cache_follows_added_and_removed_pods() -> None:
+def test_cached_usage_is_updated_when_pods_are_added_or_removed() -> None:
     new = named("p", guaranteed("1"))
     first, second = named("a", guaranteed("4")), named("b", guaranteed("3"))
     check_node_fit(ROOM, [first], new)
@@ -123,7 +123,7 @@ def test_cache_follows_added_and_removed_pods() -> None:
         check_node_fit(ROOM, [first, second], named("q", app("cpu=501m")))
 
 
-def test_running_pod_counts_with_its_current_size() -> None:
+def test_fit_check_uses_current_size_of_running_pods() -> None:
     coming = named("p", app("cpu=1"))
     small, large = named("a", guaranteed("1")), named("a", guaranteed("7"))
     check_node_fit(ROOM, [small], coming)

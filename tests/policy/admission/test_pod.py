@@ -67,7 +67,7 @@ def cpu_and_memory(cpus: str, memory: str = "1Gi") -> str:
         ),
     ],
 )
-def test_which_containers_get_exclusive_cpus(pod: Pod, expected: str) -> None:
+def test_admission_allocates_exclusive_cpus_to_eligible_containers(pod: Pod, expected: str) -> None:
     managers = node(regular(8))
     assert outcome(admit(managers, fresh(managers), pod)) == expected
 
@@ -116,7 +116,7 @@ def test_full_pcpus_only_rejection_includes_cpu_counts(count: str, expected: str
     assert (verdict.reason, verdict.message) == ("SMTAlignmentError", expected)
 
 
-def test_hybrid_cpu_cores_are_sized_by_sibling_lists() -> None:
+def test_full_pcpus_only_handles_mixed_core_sizes_on_hybrid_cpu() -> None:
     """kubernetes#140495: one thread of a two-thread core is reserved, so no CPU of that core is allocated."""
     managers = node(drawn("0+1 2+3 4 5 6 7 8 9"), cpu_options={"full-pcpus-only": "true"})
     grants = admitted(managers, named("p", guaranteed("8")))
@@ -169,7 +169,7 @@ def test_container_without_exclusive_request_produces_no_hints() -> None:
     assert step.providers == (None, None, None)
 
 
-def test_memory_spanning_numa_nodes_does_not_spread_cpus() -> None:
+def test_multi_numa_memory_does_not_force_cpus_across_numa_nodes() -> None:
     """Devices on both nodes would spread the CPUs, but memory does not."""
     spread = {"distribute-cpus-across-numa": "true"}
     managers = node(
@@ -181,7 +181,7 @@ def test_memory_spanning_numa_nodes_does_not_spread_cpus() -> None:
 
 
 @pytest.mark.parametrize(("option", "expected"), [("true", "p/app=1-4 "), ("false", "TopologyAffinityError")])
-def test_align_by_socket_accepts_nodes_of_one_socket(option: str, expected: str) -> None:
+def test_align_by_socket_option_allows_spanning_numa_nodes_within_socket(option: str, expected: str) -> None:
     """Four NUMA nodes of four CPUs in two sockets, three free in each: a request of four fits into no node, but into a socket."""
     managers = node(
         regular(16, sockets=2, numa=4),
@@ -194,7 +194,9 @@ def test_align_by_socket_accepts_nodes_of_one_socket(option: str, expected: str)
 
 
 @pytest.mark.parametrize(("scope", "merges", "refused"), [("container", ["app", "side"], ["app"]), ("pod", [""], [""])])
-def test_result_includes_merges_and_hint_of_each_container(scope: str, merges: list[str], refused: list[str]) -> None:
+def test_admission_result_includes_topology_hint_of_each_container(
+    scope: str, merges: list[str], refused: list[str]
+) -> None:
     managers = node(T8N2, topology_policy="single-numa-node", topology_scope=scope)
     pod = named("p", guaranteed("2"), guaranteed("1", name="side"))
     verdict = admit(managers, fresh(managers), pod)
@@ -232,7 +234,7 @@ def test_pod_scope_does_not_align_memory_of_non_guaranteed_pod() -> None:
     assert verdict.grants.memory.entries == {}
 
 
-def test_prefer_closest_allocates_memory_on_nearest_numa_nodes() -> None:
+def test_prefer_closest_option_allocates_memory_on_nearest_numa_nodes() -> None:
     """Node 2 is closer to node 1 than node 0 is, so a two-node request gets nodes 1 and 2."""
     rows = {0: (10, 30, 30), 1: (30, 10, 12), 2: (30, 12, 10)}
     for closest, nodes in (("true", "1,2"), ("false", "0,1")):
@@ -247,7 +249,7 @@ def test_prefer_closest_allocates_memory_on_nearest_numa_nodes() -> None:
         assert memory_of(admitted(managers, named("p", guaranteed("1500m", "15Gi"))), "p") == f"app=15@{nodes}"
 
 
-def test_rejection_for_memory_reports_requested_and_free_amounts() -> None:
+def test_memory_rejection_reports_requested_and_free_amounts() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", topology_policy="single-numa-node", memory_gib=10)
     verdict = admit(managers, fresh(managers), named("p", guaranteed("1", "15Gi")))
     assert verdict.reason == "TopologyAffinityError"
@@ -258,7 +260,7 @@ def test_rejection_for_memory_reports_requested_and_free_amounts() -> None:
     assert verdict.hint
 
 
-def test_cpus_are_distributed_across_all_numa_nodes_with_pod_devices() -> None:
+def test_cpus_are_spread_over_numa_nodes_that_have_pod_devices() -> None:
     """kubernetes#139430: the pod gets five CPUs on each of the four NUMA nodes that have its devices."""
     managers = node(
         regular(32, numa=4), cpu_options={"distribute-cpus-across-numa": "true"}, topology_policy="best-effort"
@@ -293,7 +295,7 @@ def test_container_start_releases_memory_of_earlier_init_containers() -> None:
     assert after.cpu == grants.cpu
 
 
-def test_numa_node_never_mixes_single_and_multi_node_memory() -> None:
+def test_small_pod_joins_existing_multi_numa_memory_group() -> None:
     managers = node(T8N2, memory_policy="Static", topology_policy="best-effort", memory_gib=10)
     grants = admitted(managers, named("wide", guaranteed("1", "15Gi")))
     assert memory_of(grants, "wide") == "app=15@0,1"
@@ -382,7 +384,7 @@ def test_pod_level_memory_is_divided_among_containers(policy: str) -> None:
     assert remove(managers, verdict.grants, "b") == first
 
 
-def test_pod_level_rejection_uses_pod_scope_message() -> None:
+def test_rejection_message_names_pod_scope_topology_manager() -> None:
     managers = node(T8N2, **config_with_scope("pod", "single-numa-node"))
     verdict = admit(
         managers, fresh(managers), pod_with_pod_level_resources("5", guaranteed("2", name="main"), app(name="side"))
@@ -392,7 +394,7 @@ def test_pod_level_rejection_uses_pod_scope_message() -> None:
     )
 
 
-def test_pod_level_memory_shortage_is_reported_before_empty_cpu_pool() -> None:
+def test_memory_shortage_error_takes_precedence_over_empty_cpu_pool_error() -> None:
     managers = node(
         T8N2, cpu_policy="none", memory_policy="Static", memory_gib=10, **config_with_scope("pod", "single-numa-node")
     )
@@ -404,7 +406,7 @@ def test_pod_level_memory_shortage_is_reported_before_empty_cpu_pool() -> None:
     )
 
 
-def test_pod_level_cpu_shortage_is_reported_before_empty_memory_pool() -> None:
+def test_cpu_shortage_error_takes_precedence_over_empty_memory_pool_error() -> None:
     managers = node(T8N2, **config_with_scope("pod", "single-numa-node"))
     pod = pod_with_pod_level_resources("5", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
     assert (
@@ -452,7 +454,7 @@ def test_rejection_has_hint_when_containers_exceed_pod_level_allocation() -> Non
     assert admit(managers, fresh(managers), pod).hint == "request fewer CPUs, or wait for other pods to terminate"
 
 
-def test_devices_set_minimum_numa_node_count_for_pod_level_allocation() -> None:
+def test_pod_level_cpus_span_numa_nodes_required_by_devices() -> None:
     spread = {"distribute-cpus-across-numa": "true"}
     managers = node(regular(16, numa=2), cpu_options=spread, **config_with_scope("pod"))
     devices = DeviceHints(pod={"example.com/nic": (Hint(0b11, True),)})
@@ -461,7 +463,7 @@ def test_devices_set_minimum_numa_node_count_for_pod_level_allocation() -> None:
     assert admit(managers, fresh(managers), pod).grants.cpu.pod_entries["b"] == CPUSet.parse("1-4")
 
 
-def test_strict_policy_reports_empty_pod_shared_pool_as_affinity_error() -> None:
+def test_restricted_policy_reports_empty_pod_shared_pool_as_affinity_error() -> None:
     managers = node(regular(8), **config_with_scope("pod", "restricted"))
     verdict = admit(
         managers, fresh(managers), pod_with_pod_level_resources("2", guaranteed("2", name="main"), app(name="side"))
@@ -504,7 +506,7 @@ def test_pod_level_allocation_must_leave_memory_for_shared_containers(
         assert verdict.rule.startswith("exclusive containers must leave")
 
 
-def test_empty_pod_shared_cpu_pool_is_ignored_without_cpu_manager() -> None:
+def test_none_cpu_policy_skips_pod_shared_cpu_pool_check() -> None:
     managers = node(regular(8), cpu_policy="none", memory_policy="Static", **config_with_scope("pod", "restricted"))
     pod = pod_with_pod_level_resources("2", guaranteed("2", "1Gi", name="main"), app(name="side"))
     (entry,) = admitted(managers, pod).memory.pod_entries.values()
@@ -524,7 +526,7 @@ def test_removing_pod_level_allocation_does_not_affect_other_pods() -> None:
     assert after.cpu.pod_entries.keys() == after.memory.pod_entries.keys() == {"first"}
 
 
-def test_memory_only_allocation_survives_readmission_and_is_released_on_removal() -> None:
+def test_pinned_memory_stays_allocated_until_pod_is_removed() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static")
     pod = named("p", guaranteed("1", "2Gi"))
     grants = admitted(managers, pod)
@@ -533,7 +535,7 @@ def test_memory_only_allocation_survives_readmission_and_is_released_on_removal(
     assert remove(managers, grants, "q") is grants
 
 
-def test_cpu_allocated_to_two_pods_is_released_after_both_are_removed() -> None:
+def test_doubly_allocated_cpu_is_released_only_after_both_pods_are_removed() -> None:
     managers = node(regular(8))
     both = {"a": {"app": CPUSet.parse("1-2")}, "b": {"app": CPUSet.parse("2-3")}}
     grants = Grants(CPUState(CPUSet.parse("0,4-7"), both, {}), fresh(managers).memory)
@@ -574,7 +576,7 @@ def test_container_scope_allocates_exclusive_cpus_directly_from_node() -> None:
     assert outcome(verdict) == "b/main=1-2 shared=0,3-7"
 
 
-def test_pod_level_rejection_in_container_scope_uses_container_scope_message() -> None:
+def test_rejection_message_names_container_scope_topology_manager() -> None:
     managers = node(T8N2, **config_with_scope("container", "single-numa-node"))
     verdict = admit(
         managers, fresh(managers), pod_with_pod_level_resources("6", guaranteed("5", name="main"), app(name="side"))
@@ -586,7 +588,7 @@ def test_pod_level_rejection_in_container_scope_uses_container_scope_message() -
 
 
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted", "single-numa-node"])
-def test_shared_container_never_causes_rejection(policy: str) -> None:
+def test_shared_container_is_not_rejected_for_memory_alignment(policy: str) -> None:
     """The kubelet 1.36 rejects such pods once any NUMA node holds a single-node block (docs/reference/differences.md)."""
     managers = node(T8N2, memory_policy="Static", **config_with_scope("container", policy))
     grants = admitted(managers, named("first", guaranteed("1")))
@@ -594,7 +596,7 @@ def test_shared_container_never_causes_rejection(policy: str) -> None:
     assert verdict.admitted, verdict.message
 
 
-def test_pod_level_resources_get_no_exclusive_cpus_with_managers_gate_off() -> None:
+def test_pod_level_cpus_are_not_pinned_when_feature_gate_is_off() -> None:
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod")
     verdict = admit(managers, fresh(managers), pod_with_pod_level_resources("4", guaranteed("2", name="main")))
     assert outcome(verdict) == "shared=0-7"
@@ -639,7 +641,7 @@ def test_strict_reservation_leaves_one_cpu_in_shared_pool() -> None:
         pytest.param("", "", None, id="a shared pod is admitted with an empty pool"),
     ],
 )
-def test_allocation_leaves_minimum_shared_pool(before: str, after: str, why: str | None) -> None:
+def test_allocation_preserves_minimum_shared_pool_size(before: str, after: str, why: str | None) -> None:
     managers = replace(node(regular(8)), min_shared_cpus=4)
     pools = CPUSet.parse(before), CPUSet.parse(after)
     if why is None:
@@ -664,7 +666,7 @@ def test_removing_pod_with_init_containers_releases_everything() -> None:
     assert cpus_of(remove(managers, grants, "j")) == "shared=0-5"
 
 
-def test_odd_cpu_request_is_aligned_to_one_uncore_cache() -> None:
+def test_odd_cpu_count_is_aligned_to_one_uncore_cache() -> None:
     """kubernetes#131610."""
     managers = node(U16, cpu_options={"prefer-align-cpus-by-uncorecache": "true"})
     assert cpus_of(admitted(managers, named("p", guaranteed("7")))) == "p/app=1-3,8-11 shared=0,4-7,12-15"

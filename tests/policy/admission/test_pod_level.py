@@ -52,7 +52,7 @@ INIT = "pod has shared init containers but no cpus available for them"
         ),
     ],
 )
-def test_pod_shared_pool_must_not_be_empty_for_shared_containers(
+def test_pod_is_rejected_if_shared_containers_have_no_cpus_left(
     containers: list[Container], slices: dict[str, int], refused: str | None
 ) -> None:
     if refused is None:
@@ -64,7 +64,7 @@ def test_pod_shared_pool_must_not_be_empty_for_shared_containers(
     assert caught.value.reason == "EmptyPodSharedPoolError"
 
 
-def test_empty_pool_message_names_the_resource() -> None:
+def test_empty_shared_pool_error_names_exhausted_resource() -> None:
     with pytest.raises(EmptyPodSharedPoolError, match="leaving no memory for shared containers"):
         check_shared_pool("memory", (app(name="a"), app(name="b")), {"a": 4}, 4)
 

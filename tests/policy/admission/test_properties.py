@@ -131,7 +131,7 @@ def own(grants: Grants, uid: str) -> CPUSet:
 
 
 @given(histories())
-def test_cpus_are_never_double_allocated_leaked_or_taken_from_reserved_set(
+def test_exclusive_shared_and_reserved_cpus_stay_consistent(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
     managers, ops = history
@@ -147,7 +147,7 @@ def test_cpus_are_never_double_allocated_leaked_or_taken_from_reserved_set(
 
 
 @given(histories())
-def test_memory_is_never_allocated_twice_and_tables_add_up(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
+def test_memory_tables_always_match_allocated_memory(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     for grants, _ in play(managers, ops):
         charged = sum(block.size for blocks in grants.memory.pod_entries.values() for block in blocks) + sum(
@@ -163,7 +163,7 @@ def test_memory_is_never_allocated_twice_and_tables_add_up(history: tuple[Manage
 
 
 @given(histories())
-def test_running_allocations_never_change_and_terminated_pods_have_none(
+def test_allocations_of_running_pods_never_change(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
     managers, ops = history

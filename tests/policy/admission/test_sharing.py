@@ -115,7 +115,7 @@ def enlarge_pod_level_resources(spec: Json) -> None:
 
 @settings(max_examples=max(300, settings().max_examples))
 @given(configs, specs(), st.data())
-def test_applying_suggested_changes_gets_container_exclusive_cpus(
+def test_container_gets_exclusive_cpus_after_applying_suggested_changes(
     config: Json, spec: Json, data: st.DataObject
 ) -> None:
     name = data.draw(st.sampled_from([each["name"] for each in spec["initContainers"] + spec["containers"]]))
@@ -182,11 +182,11 @@ def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: 
         (STATIC, replace(named("a", guaranteed("2")), status=PodStatus(qos_class="Burstable")), "status.qosClass"),
     ],
 )  # fmt: skip
-def test_reason_names_the_field_or_setting(managers: Managers, pod: Pod, text: str) -> None:
+def test_reason_for_shared_cpus_names_responsible_field_or_setting(managers: Managers, pod: Pod, text: str) -> None:
     assert text in str(main_sharing_reason(pod, find_sharing_reasons(pod, managers)))
 
 
-def test_advises_recreating_pod_admitted_before_scope_change() -> None:
+def test_advises_recreating_pod_after_topology_scope_changes() -> None:
     pod = named("a", app(), resources=FOUR)
     reason = find_sharing_reasons(pod, POD_SCOPE, (PodRecord(pod), admitted(STATIC, pod)))["app"]
     assert (reason.cause, reason.advice) == (SharingCause.ADMITTED_EARLIER, "recreate the pod")
@@ -198,7 +198,7 @@ def test_unplaced_pod_reports_its_rejection_reason() -> None:
     assert str(find_sharing_reasons(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"
 
 
-def test_deprecated_why_not_pinned_api_reports_only_pods_that_need_recreation() -> None:
+def test_deprecated_why_not_pinned_function_advises_recreating_unpinned_pod() -> None:
     with pytest.deprecated_call():
         from agent.policy.admission.explain import why_not_pinned
     pod = named("a", guaranteed("2"))

@@ -37,7 +37,7 @@ def desired_cpus(name: str, held: Grants, one: Pod | None, rules: CgroupOptions 
     return "-" if cpus is None else str(cpus)
 
 
-def test_all_cgroup_settings_are_managed_for_shared_container_of_manifest_pod() -> None:
+def test_manifest_pod_gets_cpuset_quota_shares_and_memory_limit() -> None:
     one = pod(app("cpu=250m memory=1Gi", "cpu=500m memory=1Gi", "web"))
     assert desired_settings("web", grants("0-3"), one) == Intent(
         Settings(CPUSet.parse("0-3"), quota_us=50_000, shares=256, memory_bytes=GIB)
@@ -77,7 +77,7 @@ def test_cfs_quota_is_set_when_limit_drops_below_exclusive_cpu_count() -> None:
     assert desired_settings("db", held, pod(guaranteed("2", name="db"))).settings.quota_us == NO_LIMIT
 
 
-def test_memory_nodes_are_union_of_all_blocks() -> None:
+def test_cpuset_mems_covers_numa_nodes_of_all_memory_blocks() -> None:
     blocks = (MemoryBlock("memory", GIB, 0b01), MemoryBlock("hugepages-2Mi", GIB, 0b10))
     held = Grants(grants("0,3", db="1-2").cpu, MemoryState(entries={"u1": {"db": blocks}}))
     one = pod(guaranteed("2", name="db"))
@@ -88,7 +88,7 @@ def test_memory_nodes_are_union_of_all_blocks() -> None:
 MIXED = pod(guaranteed("2", name="db"), app("cpu=500m memory=1Gi", "cpu=3 memory=1Gi", "side"))
 
 
-def test_container_scope_removes_pod_quota_if_container_has_exclusive_cpus() -> None:
+def test_pod_quota_is_removed_when_a_container_has_exclusive_cpus() -> None:
     assert desired_settings("pod", grants("0,3", db="1-2"), MIXED).settings.quota_us == NO_LIMIT
     assert desired_settings("pod", grants("0-3"), MIXED).settings.quota_us == 500_000
     assert desired_settings("side", grants("0,3", db="1-2"), MIXED).settings.quota_us == 300_000
@@ -152,7 +152,7 @@ def test_init_container_quota_ignores_exclusive_cpus_of_later_containers() -> No
     assert desired_settings("side", held, one).settings.quota_us == 100_000
 
 
-def test_strict_pod_quota_keeps_pod_and_container_quotas() -> None:
+def test_strict_pod_quota_setting_keeps_pod_and_container_quotas() -> None:
     strict = CgroupOptions(owned=frozenset({"u1"}), strict_pod_quota=True)
     held = grants("0,3", db="1-2")
     assert desired_settings("pod", held, MIXED, strict).settings.quota_us == 500_000
@@ -181,7 +181,7 @@ def test_pod_scope_removes_pod_quota_and_keeps_shared_container_quotas() -> None
     assert desired_cpus("a", AT_POD_LEVEL, POD_LEVEL) == "3-4"
 
 
-def test_unknown_container_stays_inside_pod_level_allocation() -> None:
+def test_container_missing_from_spec_stays_within_pod_level_cpus() -> None:
     assert desired_cpus("debugger", grants("0,5-7", pod_cpus="1-4", db="1-2"), POD_LEVEL) == "3-4"
     assert desired_cpus("debugger", grants("0,5-7", pod_cpus="1-2", db="1-2"), POD_LEVEL) == "1-2"
     assert desired_cpus("debugger", grants("0-3"), POD_LEVEL) == "0-3"
@@ -192,7 +192,7 @@ def test_debug_container_uses_pod_shared_pool_and_pod_memory_nodes():
     assert desired_settings("debugger", held, POD_LEVEL).settings == Settings(CPUSet.parse("3-4"), 0b10)
 
 
-def test_only_allocation_related_settings_are_written_for_kubelet_pods() -> None:
+def test_kubelet_pods_get_only_cpu_pinning_settings() -> None:
     theirs = CgroupOptions()
     held = grants("0,3", db="1-2")
     assert desired_settings("db", held, MIXED, theirs).settings == Settings(CPUSet.parse("1-2"), quota_us=NO_LIMIT)
@@ -202,7 +202,7 @@ def test_only_allocation_related_settings_are_written_for_kubelet_pods() -> None
     assert desired_settings("pod", grants("0-3"), MIXED, theirs).settings == Settings(CPUSet.parse("0-3"))
 
 
-def test_pod_missing_from_all_sources_keeps_its_cpus() -> None:
+def test_pod_keeps_allocated_cpus_when_pod_spec_is_missing() -> None:
     held = grants("0,3", db="1-2")
     assert desired_settings("db", held, None) == Intent(Settings(CPUSet.parse("1-2")), own=CPUSet.parse("1-2"))
     assert desired_cpus("other", held, None) == "0,3"

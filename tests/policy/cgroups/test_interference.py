@@ -75,7 +75,7 @@ _KNOWN = st.none() | _SECONDS
         )
     )
 )
-def test_interference_fractions_are_in_range_and_unknown_values_have_a_reason(samples):
+def test_interference_fractions_stay_between_zero_and_one(samples):
     track = START
     for sample in samples:
         track = add_sample(track, sample)

@@ -90,7 +90,9 @@ RIGHT = Observed(MINE, MINE, 1, NO_LIMIT, 512, None, 4096)
         ),
     ],
 )
-def test_drift_names_changed_setting_and_probable_writer(seen: Observed, expected: list[tuple[str, ...]]) -> None:
+def test_drift_report_names_changed_setting_and_probable_writer(
+    seen: Observed, expected: list[tuple[str, ...]]
+) -> None:
     assert drift({DB: WROTE}, {DB: seen}) == tuple(Drift(DB, *each) for each in expected)
 
 

@@ -70,7 +70,7 @@ def test_containers_never_exceed_pod_limit_during_resize(
     assert observed == observed_cgroups(after)
 
 
-def test_memory_limit_below_usage_postpones_all_size_changes_of_pod() -> None:
+def test_resize_is_postponed_while_memory_usage_exceeds_new_limit() -> None:
     observed = observed_cgroups(two_container_pod((500, 64), (500, 64)))
     plan = pins_of(
         Intents(
@@ -93,7 +93,7 @@ def test_memory_limit_below_usage_postpones_all_size_changes_of_pod() -> None:
     assert all(pin.settings == Settings(cpus=CPUSet.parse("0-2")) for pin in kept.pins)
 
 
-def test_postponed_pod_memory_limit_message_refers_to_pod() -> None:
+def test_postponed_resize_message_reports_pod_memory_limit_and_usage() -> None:
     observed = observed_cgroups(two_container_pod((500, 64), (500, 64)))
     plan = pins_of(
         Intents(Grants(CPUState(ALL)), {"p": two_container_pod((500, 32), (500, 32))}, CgroupOptions(frozenset({"p"}))),

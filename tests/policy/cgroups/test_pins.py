@@ -78,27 +78,27 @@ def test_new_container_is_pinned_after_other_containers_vacate_its_cpus() -> Non
     assert format_writes(plan) == ["shrink s_web 0,3-7", "grant u_db 1-2"]
 
 
-def test_shared_cpusets_widen_last() -> None:
+def test_shared_cpusets_are_widened_after_exclusive_cpusets_are_applied() -> None:
     observed = observed_cgroups(s_web="0,3", u_db="1-2", v_db="4-6")
     plan = pins(make_grants("0,2-3,7", u_db="1", v_db="4-6"), {}, observed, THEIRS)
     assert format_writes(plan) == ["shrink u_db 1", "widen s_web 0,2-3,7"]
 
 
-def test_the_shared_pool_grows_back_when_a_pinned_pod_is_gone() -> None:
+def test_shared_pool_grows_when_pinned_pod_is_removed() -> None:
     assert format_writes(pins(make_grants("0-7"), {}, observed_cgroups(s_web="0-3,5-7"), THEIRS)) == ["widen s_web 0-7"]
 
 
-def test_changed_shared_cpuset_is_shrunk_before_it_is_widened() -> None:
+def test_shared_cpuset_drops_old_cpus_before_adding_new_cpus() -> None:
     plan = pins(make_grants("0,3", u_db="1-2"), {}, observed_cgroups(s_web="0-2", u_db="1-2"), THEIRS)
     assert format_writes(plan) == ["shrink s_web 0", "widen s_web 0,3"]
 
 
-def test_disjoint_shared_cpuset_moves_in_one_write() -> None:
+def test_shared_cpuset_moves_to_disjoint_cpus_in_one_write() -> None:
     plan = pins(make_grants("4-7", u_db="0-3"), {}, observed_cgroups(s_web="0-3", u_db="4"), THEIRS)
     assert format_writes(plan) == ["shrink s_web 4-7", "grant u_db 0-3"]
 
 
-def test_parents_shrink_after_their_children_and_grow_before_them() -> None:
+def test_parent_cpusets_shrink_after_children_and_grow_before_children() -> None:
     shrink = pins(
         make_grants("0", u_db="1-7"),
         {},
@@ -130,17 +130,17 @@ def test_nothing_is_written_when_settings_already_match() -> None:
         pytest.param("0,3:0-7", ["widen s_web 0,3"], id="configured but not effective is rewritten"),
     ],
 )
-def test_cpuset_must_be_both_configured_and_effective(configured: str, writes: list[str]) -> None:
+def test_cpuset_is_rewritten_if_configured_or_effective_value_differs(configured: str, writes: list[str]) -> None:
     assert format_writes(pins(make_grants("0,3", u_db="1-2"), {}, observed_cgroups(s_web=configured), THEIRS)) == writes
 
 
-def test_empty_shared_pool_leaves_containers_unchanged_and_reports_them() -> None:
+def test_containers_are_reported_as_starved_when_shared_pool_is_empty() -> None:
     plan = pins(make_grants("", u_db="0-7"), {}, observed_cgroups(s_web="0-7", u_db="0-7"), THEIRS)
     assert plan.pins == ()
     assert plan.starved == (ContainerCgroup("s", "web"),)
 
 
-def test_cached_desired_settings_produce_same_writes() -> None:
+def test_caching_desired_settings_does_not_change_planned_writes() -> None:
     kept = Intents(make_grants("0,3", u_db="1-2"), {}, THEIRS)
     for observed in (
         observed_cgroups(s_web="0-7", u_db="0"),
@@ -150,7 +150,7 @@ def test_cached_desired_settings_produce_same_writes() -> None:
         assert pins_of(kept, observed) == pins(make_grants("0,3", u_db="1-2"), {}, observed, THEIRS)
 
 
-def test_cpu_policy_none_writes_no_cpusets() -> None:
+def test_none_cpu_policy_writes_no_cpusets() -> None:
     assert pins(Grants(), {}, observed_cgroups(s_web="0-7"), THEIRS) == PinPlan()
 
 
@@ -193,7 +193,7 @@ def test_missing_cgroup_file_is_not_written() -> None:
     assert pins(make_grants("0-7"), {"u1": one}, {ContainerCgroup("u1", "web"): Observed(ALL, ALL)}, OURS).pins == ()
 
 
-def test_memory_nodes_are_written_with_exclusive_cpuset() -> None:
+def test_cpuset_mems_is_written_in_exclusive_pinning_step() -> None:
     memory = MemoryState(entries={"u": {"db": (MemoryBlock("memory", 1, 0b10),)}})
     held = Grants(make_grants("0,3", u_db="1-2").cpu, memory)
     (pin,) = pins(held, {}, observed_cgroups(u_db="1-2"), THEIRS).pins

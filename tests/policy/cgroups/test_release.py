@@ -16,7 +16,7 @@ from tests.policy.cpu_machines import regular
 ALL = CPUSet.parse("0-7")
 
 
-def test_node_release_restores_all_cpus_and_cfs_quotas() -> None:
+def test_releasing_node_restores_all_cpus_and_cfs_quotas() -> None:
     managers = node(regular(8, numa=2), memory_policy="Static")
     db, web = named("db", guaranteed("2")), named("web", app("cpu=100m", "cpu=500m"))
     grants = admitted(managers, db, web)
@@ -30,7 +30,7 @@ def test_node_release_restores_all_cpus_and_cfs_quotas() -> None:
     assert (other.cpus, other.mems, other.quota_us) == (ALL, None, 50_000)
 
 
-def test_node_release_resets_only_cpuset_for_shared_pod() -> None:
+def test_releasing_node_resets_only_cpuset_of_unpinned_pod() -> None:
     managers = node(regular(8))
     web = named("web", app("cpu=100m", "cpu=500m"))
     intents = released(admitted(managers, web), {"web": web}, CgroupOptions(), ALL, 1)
@@ -38,7 +38,7 @@ def test_node_release_resets_only_cpuset_for_shared_pod() -> None:
     assert (settings.cpus, settings.quota_us, settings.memory_bytes) == (ALL, None, None)
 
 
-def test_node_release_restores_only_quotas_that_pinfold_changed():
+def test_releasing_node_restores_only_quotas_that_pinfold_changed():
     pool = replace(named("db", guaranteed("2"), app(name="side")), resources=guaranteed("4").resources)
     grants = admitted(
         node(regular(8), topology_scope="pod", topology_policy="best-effort", feature_gates=PODS_ON), pool

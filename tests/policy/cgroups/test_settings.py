@@ -22,7 +22,7 @@ def test_cpu_limit_converts_to_valid_cfs_quota(millis: int, quota: int) -> None:
     assert quota_of(millis) == quota
 
 
-def test_empty_settings_are_falsy_and_later_settings_override() -> None:
+def test_settings_support_truth_testing_and_merging() -> None:
     assert not Settings()
     assert Settings(shares=2)
     assert Settings(quota_us=NO_LIMIT)

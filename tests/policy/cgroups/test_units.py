@@ -96,7 +96,7 @@ def test_exec_unit_names_round_trip(uid: str, container: str) -> None:
 
 
 @given(UIDS, NAMES, UIDS, NAMES)
-def test_no_two_containers_share_a_scope(uid: str, name: str, other_uid: str, other_name: str) -> None:
+def test_each_container_gets_unique_systemd_scope(uid: str, name: str, other_uid: str, other_name: str) -> None:
     same = container_scope(ROOT, uid, name).name == container_scope(ROOT, other_uid, other_name).name
     assert same == ((uid, name) == (other_uid, other_name))
 

@@ -56,7 +56,7 @@ def select_cpus(topology: CPUTopology, available: str, n: int, options: PickOpti
         pytest.param(CACHES_OF_TWO_SIZES, "0-7", 2, "0-1", id="caches are ignored without the option"),
     ],
 )
-def test_packed_cpu_selection(topology: CPUTopology, available: str, n: int, expected: str) -> None:
+def test_packed_strategy_selects_expected_cpus(topology: CPUTopology, available: str, n: int, expected: str) -> None:
     assert select_cpus(topology, available, n, PACKED) == expected
 
 
@@ -112,7 +112,9 @@ def test_distributes_cpus_across_cores(topology: CPUTopology, available: str, n:
         pytest.param(NODES_IN_SOCKETS, "1-7", 2, "2-3", id="no caches reported: the socket is used"),
     ],
 )
-def test_uncore_alignment(topology: CPUTopology, available: str, n: int, expected: str) -> None:
+def test_uncore_cache_alignment_selects_expected_cpus(
+    topology: CPUTopology, available: str, n: int, expected: str
+) -> None:
     assert select_cpus(topology, available, n, UNCORE) == expected
 
 
@@ -128,12 +130,12 @@ def test_uncore_alignment_handles_cache_spanning_numa_nodes() -> None:
     assert select_cpus(topology, "1-7", 6, UNCORE) == select_cpus(shared, "1-7", 6, UNCORE) == "1-2,4-7"
 
 
-def test_numa_node_spanning_sockets_is_ordered_by_its_free_cpus() -> None:
+def test_cross_socket_numa_node_is_ordered_by_location_of_free_cpus() -> None:
     """The middle node spans both sockets, but its free CPUs are in the second, so it is ordered within that socket."""
     assert select_cpus(drawn("0 1 | 2 3 ; 4 5 | 6 7"), "0,4-6", 2, PACKED) == "0,6"
 
 
-def test_too_few_cpus_are_rejected_with_kubelet_message() -> None:
+def test_cpu_shortage_is_reported_with_kubelet_message() -> None:
     with pytest.raises(NotEnoughCPUs) as refusal:
         select_cpus(ONE_SOCKET, "1-3", 4, PACKED)
     assert str(refusal.value) == "not enough cpus available to satisfy request: requested=4, available=3"
@@ -169,7 +171,7 @@ UNEVEN_SOCKETS = drawn("0+8 1+9 |; 2+10 3+11 4+12 5+13")
         ),
     ],
 )
-def test_uneven_cores_are_sized_by_actual_siblings(
+def test_selection_handles_cores_with_different_thread_counts(
     topology: CPUTopology, available: str, n: int, expected: str
 ) -> None:
     assert select_cpus(topology, available, n, PACKED) == expected
@@ -189,7 +191,7 @@ def test_selects_cpus_on_large_machine() -> None:
         pytest.param("2-3,5-6,14-18", "5-6,16-18", id="the first cores have five free CPUs on six threads"),
     ],
 )
-def test_request_stays_in_one_uncore_cache_on_exact_fit(free: str, expected: str) -> None:
+def test_request_uses_single_uncore_cache_when_it_fits_exactly(free: str, expected: str) -> None:
     """Each of three caches has four two-thread cores; in both cases the second cache has five free CPUs."""
     topology = drawn("0+12 1+13 2+14 3+15 / 4+16 5+17 6+18 7+19 / 8+20 9+21 10+22 11+23")
     assert str(take_cpus(topology, CPUSet.parse(free), 5, PickOptions(prefer_uncore=True))) == expected

@@ -114,7 +114,7 @@ def test_distribution_spreads_across_cores_within_each_node() -> None:
         pytest.param((1, 1, 2), 2, 3, 1, (1, 0, 2), id="the node with spare CPUs is last"),
     ],
 )
-def test_best_split_balances_free_cpus(
+def test_distribution_balances_free_cpus_across_numa_nodes(
     free: Sequence[int], width: int, groups: int, size: int, expected: Sequence[int] | None
 ) -> None:
     assert best_split(free, width, groups, size) == expected
@@ -135,27 +135,27 @@ def distribution_inputs(draw: st.DrawFn, most_nodes: int) -> tuple[list[int], in
 
 
 @given(distribution_inputs(most_nodes=7))
-def test_split_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
+def test_numa_distribution_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
 
 
 @pytest.mark.exhaustive
 @given(distribution_inputs(most_nodes=9))
-def test_split_over_more_nodes_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
+def test_distribution_over_many_numa_nodes_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
 
 
 @pytest.mark.parametrize("nodes", [12, 16])
-def test_split_is_exact_for_more_than_eight_nodes(nodes: int) -> None:
+def test_distribution_is_optimal_for_more_than_eight_numa_nodes(nodes: int) -> None:
     counts = [4 + node % 5 for node in range(nodes)]
     for width, groups in ((2, 13), (3, 20), (nodes - 1, 4 * nodes - 1), (nodes, 5 * nodes + 1)):
         assert best_split(counts, width, groups, 1) == split(counts, width, groups, 1)
 
 
 @given(distribution_inputs(most_nodes=64))
-def test_cpus_distributed_over_any_number_of_nodes_add_up_to_request(case: tuple[list[int], int, int, int]) -> None:
+def test_distributed_cpus_add_up_to_requested_count(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     found = best_split(counts, width, groups, size)
     if found is not None:
@@ -165,7 +165,7 @@ def test_cpus_distributed_over_any_number_of_nodes_add_up_to_request(case: tuple
         assert min(given for given in found if given) == groups // width
 
 
-def test_split_is_valid_when_work_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_distribution_stays_valid_when_search_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cpu_balance, "MAX_WORK", 0)
     found = best_split((3, 9, 2, 8, 7, 5), 3, 20, 1)
     assert found is not None
@@ -175,7 +175,7 @@ def test_split_is_valid_when_work_limit_is_reached(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("nodes", [16, 34, 64])
 @pytest.mark.parametrize("size", [1, 2])
-def test_search_work_does_not_grow_with_number_of_free_nodes(nodes: int, size: int) -> None:
+def test_distribution_succeeds_with_many_free_numa_nodes(nodes: int, size: int) -> None:
     topology = regular(nodes * 8, numa=nodes, smt=2)
     options = PickOptions(distribute_across_numa=True, cpu_group_size=size)
     for n in (2, 10, 8 * nodes // 2 + 2, 8 * nodes - 2):
@@ -209,7 +209,7 @@ def test_distribution_estimates_numa_node_count_from_average_node_size() -> None
     assert select_cpus(UNEVEN_NODES, "0-7", 6, SINGLE) == "0-3,6-7"
 
 
-def test_average_node_size_is_counted_in_cpu_groups() -> None:
+def test_average_numa_node_size_is_measured_in_whole_cores() -> None:
     """The machine has four two-CPU groups, or two per average NUMA node, so a three-group request needs two nodes."""
     uneven = drawn("0+1 2+3 4+5 |; 6+7")
     assert select_cpus(uneven, "0-7", 6, CORES) == "0-3,6-7"
@@ -233,7 +233,7 @@ def test_request_not_divisible_by_smt_width_falls_back_to_packing() -> None:
     assert select_cpus(THREE_SMT, "0-17", 3, spread) == "0-2"
 
 
-def test_devices_on_every_numa_node_spread_cpus_to_every_node() -> None:
+def test_cpus_span_all_numa_nodes_when_minimum_count_requires_all() -> None:
     topology = regular(32, sockets=4, numa=4)
     assert select_cpus(topology, "1-31", 20, SINGLE, min_numa_nodes=4) == "1-5,8-12,16-20,24-28"
     assert select_cpus(topology, "1-31", 20, SINGLE) == "8-14,16-22,24-29"

@@ -68,7 +68,7 @@ def test_selection_is_deterministic(pick: Pick) -> None:
 
 
 @given(selection_inputs(any_machines()), st.integers(1, 5))
-def test_request_above_free_cpus_is_rejected(pick: Pick, excess: int) -> None:
+def test_request_for_more_cpus_than_are_free_is_rejected(pick: Pick, excess: int) -> None:
     topology, available, _, way = pick
     with pytest.raises(NotEnoughCPUs):
         take_cpus(topology, available, len(available) + excess, way)

@@ -74,7 +74,7 @@ def manager(topology: CPUTopology, options: StaticOptions, reserved: str = "0") 
         ),
     ],
 )
-def test_cpuset_grows_into_nearest_cpus(
+def test_scale_up_adds_nearest_free_cpus(
     topology: CPUTopology,
     options: StaticOptions,
     free: str,
@@ -87,19 +87,19 @@ def test_cpuset_grows_into_nearest_cpus(
     assert str(grown) == expected
 
 
-def test_growth_beyond_free_cpus_is_rejected() -> None:
+def test_scale_up_is_rejected_when_too_few_cpus_are_free() -> None:
     with pytest.raises(NotEnoughCPUs, match="requested=2, available=1"):
         grow(manager(TWO_NODES, PLAIN), CPUSet.parse("0-3"), CPUSet.parse("1-2"), 2, None)
     with pytest.raises(NotEnoughCPUs, match="requested=4, available=2"):
         grow(manager(SMT, WHOLE), CPUSet.parse("2-4,10"), CPUSet.parse("1,9"), 4, None)
 
 
-def test_growth_does_not_favor_cpu_0() -> None:
+def test_scale_up_does_not_favor_cpu_0() -> None:
     grown = grow(manager(TWO_NODES, PLAIN, reserved="4"), CPUSet.parse("0,2,6"), CPUSet.parse("7"), 1, None)
     assert str(grown) == "6-7"
 
 
-def test_full_pcpus_only_rejects_growth_by_partial_core() -> None:
+def test_full_pcpus_only_rejects_scale_up_by_partial_core() -> None:
     with pytest.raises(SMTAlignmentError, match="requested 3 cpus"):
         grow(manager(SMT, WHOLE), CPUSet.parse("2-3,10-11"), CPUSet.parse("1,9"), 1, None)
 
@@ -118,7 +118,7 @@ def test_full_pcpus_only_rejects_growth_by_partial_core() -> None:
         pytest.param(PLAIN, "1,4,6", "4", 2, "4,6", id="remote CPUs are released first"),
     ],
 )
-def test_shrinking_selects_cpus_by_regrowing_from_initial_allocation(
+def test_scale_down_keeps_cpus_closest_to_initial_allocation(
     options: StaticOptions, held: str, first: str, total: int, expected: str
 ) -> None:
     assert str(shrink(manager(SMT, options), CPUSet.parse(held), CPUSet.parse(first), total)) == expected
@@ -128,7 +128,7 @@ MACHINES = (TWO_NODES, FOUR_NODES, SMT, CACHES, regular(32, sockets=2, numa=4, s
 
 
 @given(st.sampled_from(MACHINES), st.sampled_from([PLAIN, OVER_NUMA, OVER_CORES, UNCORE, WHOLE]), st.data())
-def test_grow_then_shrink_keeps_initial_cpus_and_requested_size(
+def test_initial_cpus_survive_scale_up_and_scale_down(
     topology: CPUTopology, options: StaticOptions, data: st.DataObject
 ) -> None:
     policy = manager(topology, options)

@@ -78,12 +78,12 @@ def resizable_node(managers: Managers) -> Node:
         pytest.param(pod("p", {PREFER_ISOLATED: "maybe"}, a=2), "p/a=1-2 shared=0,3", id="invalid value"),
     ],
 )
-def test_preference_between_isolated_and_ordinary_cpus(wanted: Pod, expected: str) -> None:
+def test_request_size_and_annotations_decide_use_of_isolated_cpus(wanted: Pod, expected: str) -> None:
     grants = admitted(managers_with_isolated_cpus(), wanted)
     assert sorted(cpus_of(grants).split()) == sorted(expected.split())
 
 
-def test_rejection_reports_free_ordinary_and_isolated_cpus() -> None:
+def test_rejection_reports_free_isolated_and_non_isolated_cpus() -> None:
     managers = managers_with_isolated_cpus()
     message = admit(managers, fresh(managers), pod(a=5)).message
     assert "requested=5, available=4" in message
@@ -91,18 +91,18 @@ def test_rejection_reports_free_ordinary_and_isolated_cpus() -> None:
     assert not admit(managers, fresh(managers), pod("p", {PREFER_ISOLATED: "false"}, a=4)).admitted
 
 
-def test_minimum_shared_pool_counts_ordinary_cpus_only() -> None:
+def test_minimum_shared_pool_size_excludes_isolated_cpus() -> None:
     assert cpus_of(admitted(managers_with_isolated_cpus(min_shared_cpus=3), pod(a=2))) == "p/a=4-5 shared=0-3"
 
 
-def test_hints_count_ordinary_and_isolated_cpus_separately() -> None:
+def test_topology_hints_count_isolated_cpus_separately() -> None:
     managers = managers_with_isolated_cpus("2-3,7", numa=2, topology_policy="single-numa-node")
     assert cpus_of(admitted(managers, pod(a=3))) == "p/a=4-6 shared=0-1"
     assert admit(managers, fresh(managers), pod(a=4)).reason == "TopologyAffinityError"
     assert available(managers, fresh(managers)) == {0: {"cpu": 2}, 1: {"cpu": 3}}
 
 
-def test_pod_scope_finds_numa_node_with_ordinary_and_isolated_cpus() -> None:
+def test_pod_scope_aligns_isolated_and_non_isolated_cpus_together() -> None:
     managers = managers_with_isolated_cpus("7", numa=2, topology_policy="single-numa-node", topology_scope="pod")
     assert cpus_of(admitted(managers, pod(a=2, b=1))) == "p/a=4-5 p/b=7 shared=0-3,6"
 
@@ -114,7 +114,7 @@ def test_full_pcpus_only_skips_partly_isolated_core() -> None:
     assert not admit(managers, grants, pod("r", a=2)).admitted
 
 
-def test_reservation_with_isolated_cpus() -> None:
+def test_cpu_reservation_accounts_for_isolated_cpus() -> None:
     assert str(managers_with_isolated_cpus("0-3", "", reserved_cpu_millis=1000).cpu.reserved) == "4"
     assert cpus_of(admitted(managers_with_isolated_cpus("1-7"), pod(a=7))) == "p/a=1-7 shared=0"
     managers = managers_with_isolated_cpus("0,4-7")
@@ -123,7 +123,7 @@ def test_reservation_with_isolated_cpus() -> None:
         managers_with_isolated_cpus("1-7", cpu_options={"strict-cpu-reservation": "true"})
 
 
-def test_resize_stays_on_isolated_cpus_and_reports_missing_load_balancing() -> None:
+def test_container_on_isolated_cpus_scales_up_only_onto_isolated_cpus() -> None:
     host, small = resizable_node(managers_with_isolated_cpus()), pod(app=1)
     host.want(small, pod("q", {PREFER_ISOLATED: "true"}, app=3))
     assert describe_missing_load_balancing(host.managers.cpu, host.state.grants.cpu, small) == ""
@@ -141,7 +141,7 @@ def test_resize_stays_on_isolated_cpus_and_reports_missing_load_balancing() -> N
 
 
 @pytest.mark.parametrize("scope", ["container", "pod"])
-def test_resize_of_isolated_cpuset_ignores_free_ordinary_cpus(scope: str) -> None:
+def test_resize_of_isolated_cpuset_ignores_non_isolated_cpus(scope: str) -> None:
     host = resizable_node(
         managers_with_isolated_cpus("3-7", numa=2, topology_policy="single-numa-node", topology_scope=scope)
     )
@@ -150,7 +150,7 @@ def test_resize_of_isolated_cpuset_ignores_free_ordinary_cpus(scope: str) -> Non
     assert (host.cpus("p"), host.record("p").resize.reason) == ("3", "TopologyAffinityError")
 
 
-def test_growing_init_container_never_mixes_isolated_and_ordinary_cpus() -> None:
+def test_growing_init_container_never_mixes_isolated_and_non_isolated_cpus() -> None:
     managers, old = managers_with_isolated_cpus(), pod(init=2, app=1)
     resized = resize_pinned(managers, admitted(managers, old), FirstGrant(), old, pod(init=3, app=1))
     assert cpus_of(resized.grants) == "p/init=1-3 p/app=4 shared=0"
@@ -184,7 +184,9 @@ def without_cpu(managers: Managers, cpu: int) -> Managers:
         ("7", 1, 7, "p/a=1 shared=0,2-6"),
     ],
 )
-def test_repair_does_not_mix_isolated_and_ordinary_cpus(isolated: str, count: int, offline: int, expected: str) -> None:
+def test_state_repair_never_mixes_isolated_and_non_isolated_cpus(
+    isolated: str, count: int, offline: int, expected: str
+) -> None:
     managers = managers_with_isolated_cpus(isolated)
     plan = plan_repair_after_change(managers, without_cpu(managers, offline), admitted(managers, pod(a=count)))
     assert cpus_of(plan.whole) == expected
@@ -229,7 +231,9 @@ def assert_isolated_cpus_not_mixed(managers: Managers, grants: Grants) -> None:
 
 
 @given(nodes(), st.lists(pods(), min_size=2, max_size=10), st.data())
-def test_isolated_cpus_are_never_shared_or_mixed(managers: Managers, wanted: list[Pod], data: st.DataObject) -> None:
+def test_isolated_cpus_are_never_shared_or_mixed_with_other_cpus(
+    managers: Managers, wanted: list[Pod], data: st.DataObject
+) -> None:
     host = resizable_node(managers)
     for each in wanted:
         known = host.wanted.get(each.name)
@@ -268,7 +272,7 @@ def test_reported_availability_agrees_with_admission(managers: Managers, before:
 
 
 @given(nodes(), st.lists(pods(), max_size=4))
-def test_changing_isolated_cpus_setting_moves_no_pod(managers: Managers, wanted: list[Pod]) -> None:
+def test_changing_isolated_cpus_setting_preserves_existing_allocations(managers: Managers, wanted: list[Pod]) -> None:
     ignoring = start(managers.machine, replace(managers.config, isolated_cpus=CPUSet()))
     grants = fresh(ignoring)
     for each in wanted:

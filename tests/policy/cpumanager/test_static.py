@@ -79,7 +79,7 @@ def test_policy_options_map_to_selection_options(
         pytest.param(StaticOptions(distribute_across_cores=True), "", 3, "0-1,4", "0-1,4-5", id="picked thread by thread"),
     ],
 )  # fmt: skip
-def test_reserved_cpus_are_explicit_set_or_selected_by_count(
+def test_cpus_can_be_reserved_by_list_or_by_count(
     options: StaticOptions, explicit: str, count: int, reserved: str, physical: str
 ) -> None:
     made = reserve(SMT, options, CPUSet.parse(explicit), count)
@@ -101,7 +101,7 @@ def test_invalid_reservation_is_rejected_with_kubelet_message(explicit: str, cou
     assert "reservedSystemCPUs" in refusal.value.hint
 
 
-def test_allocatable_and_managed_cpus() -> None:
+def test_strict_reservation_excludes_reserved_cpus_from_managed_set() -> None:
     relaxed, strict = manager(), manager(options=StaticOptions(strict_reservation=True))
     assert (str(relaxed.allocatable), str(relaxed.managed)) == ("1-7", "0-7")
     assert (str(strict.allocatable), str(strict.managed)) == ("1-7", "1-7")
@@ -112,7 +112,7 @@ def test_allocatable_and_managed_cpus() -> None:
     ("cpu", "count"),
     [("", 0), ("0", 0), ("1", 1), ("1000m", 1), ("3", 3), ("1500m", 0), ("100m", 0), ("2.0", 2)],
 )
-def test_only_whole_cpus_are_exclusive(cpu: str, count: int) -> None:
+def test_only_integer_cpu_requests_get_exclusive_cpus(cpu: str, count: int) -> None:
     assert exclusive_cpus(app(f"cpu={cpu}" if cpu else "memory=1Gi")) == count
 
 
@@ -134,7 +134,7 @@ def test_cpu_request_is_rounded_up_to_millicores_before_integer_check() -> None:
         ([(SIDECAR, 1), (SIDECAR, 1), (INIT, 2), (APP, 1)], 4),
     ],
 )
-def test_peak_cpu_count_of_pod(counts: list[tuple[ContainerKind, int]], most: int) -> None:
+def test_computes_peak_concurrent_cpu_count_of_pod(counts: list[tuple[ContainerKind, int]], most: int) -> None:
     assert most_at_once(counts) == most
 
 
@@ -177,7 +177,7 @@ def test_full_pcpus_only_validates_cpu_count(options: StaticOptions, shared: str
         pytest.param(HYBRID, WHOLE, "4", [1, 2, 3, 4], id="uneven cores: by their real siblings"),
     ],
 )
-def test_full_pcpus_only_restricts_usable_cpus_and_allowed_counts(
+def test_full_pcpus_only_option_allows_only_whole_cores(
     topology: CPUTopology, options: StaticOptions, usable: str, allowed: list[int]
 ) -> None:
     made = manager(topology, options)
@@ -237,7 +237,7 @@ def test_full_pcpus_only_allocates_whole_cores_on_asymmetric_topology() -> None:
         (1 << 9, "", ""),
     ],
 )
-def test_align_by_socket_widens_a_hint_to_whole_sockets(affinity: int, by_node: str, by_socket: str) -> None:
+def test_align_by_socket_option_widens_hint_to_whole_sockets(affinity: int, by_node: str, by_socket: str) -> None:
     nodes, sockets = (manager(NODES_IN_SOCKETS, StaticOptions(align_by_socket=wide)) for wide in (False, True))
     assert (str(affine_cpus(nodes, affinity)), str(affine_cpus(sockets, affinity))) == (by_node, by_socket)
 

@@ -41,7 +41,7 @@ def deferred(host: Node) -> Node:
     ("requests", "reason", "held", "withdrawing_helps"),
     [("memory=28Gi", "OutOfmemory", "26 GiB of memory", False), ("cpu=1", "OutOfcpu", "8 CPUs", True)],
 )
-def test_a_rejection_names_the_deferred_resize(
+def test_rejection_names_deferred_resize_that_reserves_the_resources(
     deferred: Node, requests: str, reason: str, held: str, withdrawing_helps: bool
 ) -> None:
     (refused,) = deferred.want(pod("new", requests))
@@ -51,7 +51,7 @@ def test_a_rejection_names_the_deferred_resize(
     assert refused.message in explain(deferred.managers, deferred.node, deferred.state, pod("new", requests)).text
 
 
-def test_pod_is_admitted_if_it_fits_with_deferred_resize_counted(deferred: Node) -> None:
+def test_pod_is_admitted_if_it_fits_alongside_deferred_resize(deferred: Node) -> None:
     assert said(deferred.want(pod("new", "memory=3Gi"))) == ["admitted"]
 
 
@@ -61,7 +61,7 @@ def test_rejection_omits_unrelated_resize(host: Node) -> None:
     assert (refused.reason, "resize" in refused.message) == ("OutOfmemory", False)
 
 
-def test_explain_mentions_the_resize_of_a_running_pod(deferred: Node) -> None:
+def test_explain_output_mentions_resize_of_running_pod(deferred: Node) -> None:
     text = explain(deferred.managers, deferred.node, deferred.state, deferred.record("cache").pod).text
     assert "note: resize deferred: Node didn't have enough resource: cpu" in text
 
@@ -77,7 +77,7 @@ def test_a_deferred_resize_does_not_block_another_resize(deferred: Node) -> None
 
 
 @pytest.mark.parametrize(("name", "outcome"), [("new", "admitted"), ("batch", "resize-started")])
-def test_memory_stays_charged_until_scale_down_is_applied(host: Node, name: str, outcome: str) -> None:
+def test_memory_stays_reserved_until_scale_down_is_applied(host: Node, name: str, outcome: str) -> None:
     host.want(pod("cache", "cpu=4 memory=2Gi"))
     host.kernel({"cache": "memory usage exceeds the limit"})
     *_, waits = host.want(pod(name, "cpu=1 memory=20Gi"))
@@ -86,7 +86,7 @@ def test_memory_stays_charged_until_scale_down_is_applied(host: Node, name: str,
     assert said(host.reconcile(retry=True)) == [outcome]
 
 
-def test_resizing_pod_is_charged_maximum_per_container_and_resource() -> None:
+def test_resizing_pod_is_charged_largest_request_of_each_container() -> None:
     def two(first: str, second: str) -> Pod:
         return named("p", app(first, name="a"), app(second, name="b"))
 

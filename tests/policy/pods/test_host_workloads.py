@@ -22,7 +22,7 @@ ROOT = PurePosixPath("pinfold.slice")
 
 
 @given(st.text(max_size=300) | st.text("ab-_@.\\", max_size=80))
-def test_any_workload_name_maps_to_valid_slice_and_back_to_its_pod(name: str) -> None:
+def test_workload_name_round_trips_through_systemd_slice_name(name: str) -> None:
     uid = pod_uid(pod_name(name))
     group = workload_slice(ROOT, uid)
     assert (unit_of(group), group.name.count("-")) == (group.name, 1)

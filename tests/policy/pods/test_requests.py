@@ -43,7 +43,7 @@ def test_overhead_is_added_to_requests_and_to_nonzero_limits() -> None:
     assert spelt(pod_limits(web, bare)) == "cpu=0 memory=1Gi"
 
 
-def test_pod_level_resources_override_only_what_they_list() -> None:
+def test_pod_level_resources_override_only_listed_resource_types() -> None:
     web = pod(app("cpu=1 memory=1Gi", "memory=2Gi"), resources=sized("cpu=4", "cpu=8"))
     assert spelt(pod_requests(web, SPEC)) == "cpu=4 memory=1Gi"
     assert spelt(pod_limits(web, SPEC)) == "cpu=8 memory=2Gi"
@@ -57,7 +57,7 @@ def test_unsupported_pod_level_resources_are_ignored() -> None:
     assert spelt(pod_requests(web, SPEC)) == "cpu=1 ephemeral-storage=1Gi"
 
 
-def test_skip_container_level_resources_option_applies_only_to_requests() -> None:
+def test_option_to_skip_container_resources_does_not_affect_limits() -> None:
     web = pod(app("cpu=1 memory=1Gi", "cpu=1"), resources=sized("cpu=4"))
     alone = SizingOptions(skip_container_level_resources=True)
     assert spelt(pod_requests(web, alone)) == "cpu=4"
@@ -101,7 +101,9 @@ def test_missing_container_requests_can_be_defaulted() -> None:
         ),
     ],
 )
-def test_during_a_resize_the_largest_size_counts(status: ContainerStatus | None, requests: str, limits: str) -> None:
+def test_resizing_pod_uses_maximum_of_spec_and_status_resources(
+    status: ContainerStatus | None, requests: str, limits: str
+) -> None:
     statuses = () if status is None else (status,)
     web = pod(app("cpu=2 memory=1Gi", "cpu=2"), status=PodStatus(container_statuses=statuses, conditions=(DEFERRED,)))
     assert spelt(pod_requests(web, STATUS)) == requests
@@ -141,14 +143,14 @@ def test_status_resources_count_for_sidecars_but_not_init_containers() -> None:
         ),
     ],
 )
-def test_first_resize_pending_condition_determines_reason(
+def test_first_resize_pending_condition_decides_between_deferred_and_infeasible(
     conditions: tuple[PodCondition, ...], infeasible: bool, deferred: bool
 ) -> None:
     web = pod(status=PodStatus(conditions=conditions))
     assert (resize_infeasible(web), resize_deferred(web)) == (infeasible, deferred)
 
 
-def test_pod_level_resize_counts_when_gate_is_on() -> None:
+def test_pod_level_status_resources_are_used_when_gate_is_on() -> None:
     status = PodStatus(
         resources=PodStatusResources(amounts("cpu=2"), amounts("cpu=9")), allocated_resources=amounts("cpu=3")
     )
@@ -158,7 +160,7 @@ def test_pod_level_resize_counts_when_gate_is_on() -> None:
     assert spelt(pod_requests(web, STATUS)) == "cpu=1 memory=1Gi"
 
 
-def test_infeasible_pod_level_resize_counts_missing_status_values_as_zero() -> None:
+def test_missing_status_values_count_as_zero_during_infeasible_pod_resize() -> None:
     status = PodStatus(resources=PodStatusResources(amounts("cpu=2"), {}), conditions=(INFEASIBLE,))
     web = pod(app("memory=1Gi"), resources=sized("cpu=8 memory=8Gi", "cpu=8"), status=status)
     assert spelt(pod_requests(web, POD_STATUS)) == "cpu=2 memory=0"
@@ -171,7 +173,7 @@ def test_limits_missing_from_status_fall_back_to_spec() -> None:
     assert spelt(pod_limits(web, POD_STATUS)) == "cpu=8"
 
 
-def test_pod_level_status_is_ignored_without_actual_resources() -> None:
+def test_pod_level_status_is_ignored_unless_actual_resources_are_reported() -> None:
     web = pod(app(), resources=sized("cpu=1"), status=PodStatus(allocated_resources=amounts("cpu=5")))
     assert spelt(pod_requests(web, POD_STATUS)) == "cpu=1"
 
@@ -186,7 +188,7 @@ def test_pod_level_status_is_ignored_without_actual_resources() -> None:
         ("", "", (False, False, False)),
     ],
 )
-def test_any_supported_resource_marks_pod_level_resources_as_set(
+def test_pod_level_resources_are_detected_for_any_supported_resource(
     requests: str, limits: str, expected: tuple[bool, bool, bool]
 ) -> None:
     web = pod(resources=sized(requests, limits))
@@ -203,6 +205,6 @@ def test_requests_are_at_least_spec_values_unless_resize_is_infeasible(any_pod: 
 
 
 @given(pods)
-def test_excluding_overhead_changes_requests_only_by_overhead(any_pod: Pod) -> None:
+def test_excluding_overhead_subtracts_only_overhead_from_requests(any_pod: Pod) -> None:
     without = pod_requests(any_pod, SizingOptions(exclude_overhead=True))
     assert pod_requests(any_pod, SPEC) == add(without, any_pod.overhead)

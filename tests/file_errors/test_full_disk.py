@@ -56,13 +56,13 @@ def test_accountant_keeps_last_node_report_when_disk_is_full(leave_free: LeaveFr
         assert list(store.load_reports()) == [report(2, {"p1": 2.0})]
 
 
-def test_failed_ledger_compaction_frees_its_space(leave_free: LeaveFree) -> None:
+def test_failed_ledger_compaction_does_not_leak_disk_space(leave_free: LeaveFree) -> None:
     with AccountantStore(Path("/data")) as store:
         store.load_ledger()
         fails_then_succeeds(store.rewrite_journal, StoreError, leave_free)
 
 
-def test_support_archive_can_be_retried_with_same_name_after_disk_full_error(leave_free: LeaveFree) -> None:
+def test_support_archive_write_can_be_retried_after_disk_full_error(leave_free: LeaveFree) -> None:
     path = Path("/data/support.tar.gz")
     fails_then_succeeds(lambda: SupportArchive(1 << 20).write(path, {}, 0), AgentError, leave_free)
     assert is_support_archive(path)

@@ -62,7 +62,7 @@ def test_cpu_that_goes_offline_during_the_read_is_omitted(root: Path, before_ope
 
 
 @pytest.mark.parametrize("moment", [f"{CPU}/possible", f"{CPU}/cpu3/topology/core_id", f"{NODE}/node1/meminfo"])
-def test_topology_is_unchanged_if_cpu_goes_offline_and_online_during_the_read(
+def test_cpu_that_is_briefly_offline_during_read_stays_in_topology(
     root: Path, before_open: BeforeOpen, moment: str
 ) -> None:
     expected = read_topology(root)

@@ -65,7 +65,7 @@ def test_decodes_resize_request_and_its_pods() -> None:
         {"resource": {"resource": "deployments"}},
     ],
 )
-def test_other_requests_are_not_resizes(changes: dict[str, Any]) -> None:
+def test_unrelated_requests_are_not_classified_as_pod_resizes(changes: dict[str, Any]) -> None:
     assert not decoded(**changes).is_pod_resize
 
 
@@ -116,7 +116,7 @@ def test_rejects_review_without_valid_old_and_new_pod(changes: dict[str, Any], w
         lambda deeper: st.lists(deeper) | st.dictionaries(st.text(), deeper),
     )
 )
-def test_arbitrary_json_decodes_or_raises_review_error(value: Any) -> None:
+def test_decoding_arbitrary_json_raises_only_review_errors(value: Any) -> None:
     for document in (value, review(object=value), {**review(), "request": value}):
         try:
             request = decode_review(json.dumps(document).encode())

@@ -35,7 +35,7 @@ def test_recorded_devices_round_trip(devices: PodDevices) -> None:
         ),
     ],
 )
-def test_invalid_devices_error_names_the_field(value: object, where: str) -> None:
+def test_invalid_device_list_is_reported_with_field_name(value: object, where: str) -> None:
     with pytest.raises(FieldError) as raised:
         decode_devices(value, "devices")
     assert str(raised.value).startswith(f"{where}: ")

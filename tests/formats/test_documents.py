@@ -95,14 +95,14 @@ def test_rejects_oversized_and_non_text_files() -> None:
         ("<<", "<<"),
     ],
 )
-def test_scalars_resolve_as_in_kubernetes(text: str, value: object) -> None:
+def test_yaml_scalar_types_match_kubernetes(text: str, value: object) -> None:
     found = read_yaml(f"a: {text}").value
     assert found == {"a": value}
     assert isinstance(found, dict)
     assert type(found["a"]) is type(value)
 
 
-def test_keys_are_not_resolved_as_scalars() -> None:
+def test_yaml_keys_are_always_parsed_as_strings() -> None:
     assert read_yaml("{1: a, yes: b, on: c, '': d}").value == {"1": "a", "yes": "b", "on": "c", "": "d"}
 
 
@@ -172,7 +172,7 @@ def test_invalid_json_error_has_line_number(text: str, line: int, why: str) -> N
     assert refused.value.line == line
 
 
-def test_json_numbers_have_same_limits_as_yaml() -> None:
+def test_out_of_range_json_numbers_are_parsed_as_strings() -> None:
     text = f'{{"a": [1, -2.5, 1e999, {"9" * 5000}, NaN, -Infinity], "b": "\\ud83d\\ude00"}}'
     assert read_json(text).value == {"a": [1, -2.5, "1e999", "9" * 5000, "NaN", "-Infinity"], "b": "😀"}
 
@@ -188,7 +188,7 @@ def test_json_numbers_have_same_limits_as_yaml() -> None:
         ("metadata.name", 10),
     ],
 )
-def test_finds_line_of_field_or_nearest_ancestor(path: str, line: int) -> None:
+def test_line_lookup_falls_back_to_nearest_parent_field(path: str, line: int) -> None:
     text = """kind: Pod
 spec:
   containers:
@@ -224,7 +224,7 @@ def test_dumped_values_round_trip(value: object) -> None:
 
 
 @given(st.text(max_size=200))
-def test_arbitrary_text_parses_or_raises_document_error(text: str) -> None:
+def test_parsing_arbitrary_text_raises_only_document_error(text: str) -> None:
     for first, part in split_documents(text):
         with suppress(DocumentError):
             assert read_yaml(part, first).lines.line >= first
@@ -280,7 +280,7 @@ def test_parse_error_states_likely_cause(data: bytes, line: int, why: str) -> No
     assert refused.value.line == line
 
 
-def test_go_mode_uses_last_duplicate_key_and_first_document() -> None:
+def test_go_compatible_parsing_uses_last_value_of_duplicate_key() -> None:
     assert read_document(b"a: 1\na: 2\n---\nb: 3\n", as_go=True).value == {"a": 2}
 
 
@@ -291,7 +291,7 @@ def test_list_items_are_yielded_before_the_enclosing_list() -> None:
     assert found[3:] == [{"apiVersion": "v1", "items": [{"name": "c"}], "kind": "List"}]
 
 
-def test_value_limit_applies_per_list_item() -> None:
+def test_document_size_limit_applies_to_each_list_item_separately() -> None:
     """The limit must apply per item, because kubectl exports a whole cluster as one List."""
     text = "items:\n" + "- {kind: A, b: [1, 2, 3]}\n" * 50
     assert len(list(read_yaml_objects(text, most=10))) == 51

@@ -77,7 +77,7 @@ def test_devices_round_trip() -> None:
         ({"x/y": [[MAX_NODES]]}, "devices.allocatable[x/y][0]: NUMA node IDs must not exceed 1023"),
     ],
 )
-def test_malformed_devices_error_names_the_path(allocatable: object, why: str) -> None:
+def test_malformed_device_list_is_reported_with_field_path(allocatable: object, why: str) -> None:
     with pytest.raises(FieldError) as refusal:
         decode_devices({"containers": {}, "allocatable": allocatable}, "devices")
     assert why in str(refusal.value)

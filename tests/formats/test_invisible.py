@@ -56,7 +56,7 @@ def variants_with_character(text: str, character: str) -> list[tuple[int, str]]:
 
 @pytest.mark.parametrize("character", CHARACTERS, ids=ascii)
 @pytest.mark.parametrize("text", [POD, POD.replace("\n", "\r\n"), JSON], ids=["yaml", "crlf", "json"])
-def test_manifest_error_has_the_line_and_the_code_point(text: str, character: str) -> None:
+def test_invisible_character_in_manifest_is_reported_with_line_number(text: str, character: str) -> None:
     for line, each in variants_with_character(text, character):
         found = decode_manifests(each.replace("\n", "\r\n" if "\r" in text else "\n").encode(), "web.yaml")
         assert not found.pods, each
@@ -65,13 +65,13 @@ def test_manifest_error_has_the_line_and_the_code_point(text: str, character: st
 
 @pytest.mark.parametrize("character", "\u00a0\u200b\u3164", ids=ascii)
 @pytest.mark.parametrize("text", [POD, LIST, JSON], ids=["yaml", "kubectl", "json"])
-def test_queue_file_error_has_the_line_and_the_code_point(text: str, character: str) -> None:
+def test_invisible_character_in_queue_file_is_reported_with_line_number(text: str, character: str) -> None:
     for line, each in variants_with_character(text, character):
         with pytest.raises(ObjectFileError, match=rf"q.yaml:{line}: invisible character U\+{ord(character):04X}"):
             list(read_objects(each, "q.yaml"))
 
 
-def test_invisible_character_is_rejected_in_pinfold_config_but_not_in_kubelet_config(tmp_path: Path) -> None:
+def test_invisible_character_is_rejected_in_pinfold_config_but_allowed_in_kubelet_config(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text("cpuManagerPolicy: static\nfeatureGates:\n  \u00a0PodLevelResources: false\n")
     with pytest.raises(ConfigError, match=r"config.yaml:3: invisible character U\+00A0 \(no-break space\)"):
@@ -79,7 +79,7 @@ def test_invisible_character_is_rejected_in_pinfold_config_but_not_in_kubelet_co
     assert read_yaml(path, as_kubelet=True)[0]["cpuManagerPolicy"] == "static"
 
 
-def test_byte_order_mark_of_a_concatenated_file_is_reported() -> None:
+def test_byte_order_mark_in_middle_of_file_is_reported() -> None:
     found = decode_manifests(f"\ufeff{POD}---\n\ufeff{POD}".encode(), "all.yaml")
     assert len(found.pods) == 1
     assert "all.yaml:18: invisible character U+FEFF" in str(found.problems[0])

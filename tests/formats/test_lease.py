@@ -51,7 +51,7 @@ def test_lease_that_was_never_acquired_omits_acquire_time() -> None:
     assert made["spec"] == {"holderIdentity": "", "leaseDurationSeconds": 15, "renewTime": "now", "leaseTransitions": 0}
 
 
-def test_renew_time_always_differs_from_previous() -> None:
+def test_each_renewal_changes_the_renew_time() -> None:
     text = micro_time(1_800_000_000.0)
     assert text == "2027-01-15T08:00:00.000000Z"
     assert micro_time(1_800_000_000.0, unlike=text) == "2027-01-15T08:00:00.000001Z"

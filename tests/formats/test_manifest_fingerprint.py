@@ -41,7 +41,7 @@ def fingerprint_of(text: str) -> str:
         ),
     ],
 )
-def test_cpu_and_memory_edits_keep_the_fingerprint(old: str, new: str) -> None:
+def test_cpu_and_memory_edits_do_not_change_the_fingerprint(old: str, new: str) -> None:
     assert old in WEB
     assert fingerprint_of(WEB.replace(old, new)) == fingerprint_of(WEB)
 

@@ -140,7 +140,7 @@ def test_invalid_document_is_reported_and_others_are_decoded(text: str, expected
     assert problem.startswith(expected)
 
 
-def test_invalid_json_error_has_file_line_number() -> None:
+def test_invalid_json_error_includes_file_name_and_line() -> None:
     assert problems(decode('{"apiVersion": "v1",\n "kind": "Pod"\n "metadata": {}}')) == [
         "web.yaml:3: invalid JSON: Expecting ',' delimiter"
     ]
@@ -155,13 +155,13 @@ def test_invalid_json_error_has_file_line_number() -> None:
         (b"[" * 10**5, "web.yaml:1: "),
     ],
 )
-def test_binary_file_yields_one_problem(data: bytes, expected: str) -> None:
+def test_binary_file_is_reported_as_invalid(data: bytes, expected: str) -> None:
     manifests = decode_manifests(data, "web.yaml")
     assert manifests.pods == ()
     assert problems(manifests)[0].startswith(expected)
 
 
-def test_limits_pods_per_file() -> None:
+def test_number_of_pods_per_file_is_limited() -> None:
     items = [{"metadata": {"name": f"p{index}"}} for index in range(MAX_PODS + 2)]
     manifests = decode(json.dumps({"apiVersion": "v1", "kind": "PodList", "items": items}))
     assert len(manifests.pods) == MAX_PODS
@@ -171,7 +171,7 @@ def test_limits_pods_per_file() -> None:
 
 
 @given(st.binary(max_size=300))
-def test_arbitrary_bytes_never_raise(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_never_raises(data: bytes) -> None:
     decode_manifests(data, "f")
     decode_manifests(WEB.encode() + b"---\n" + data, "f")
 

@@ -61,7 +61,7 @@ def test_uses_pod_level_resources_allocated_by_kubelet() -> None:
     assert (spelt(resources.requests), spelt(resources.limits)) == ("cpu=3", "cpu=3")
 
 
-def test_pod_level_status_resources_include_overhead() -> None:
+def test_overhead_is_excluded_from_decoded_pod_level_requests() -> None:
     """The kubelet reports the pod's total request, including overhead (kubelet_pods.go)."""
     obj = pod(TWO)
     own = {"requests": {"cpu": "4"}, "limits": {"cpu": "4"}}
@@ -135,7 +135,7 @@ def test_drops_status_and_last_applied_annotation() -> None:
     assert (found.instances, found.running, found.terminal) == ({ID: "app"}, "app", False)
 
 
-def test_reports_last_running_container() -> None:
+def test_reports_name_of_last_running_container() -> None:
     obj = pod(TWO)
     obj["spec"]["initContainers"] = [{"name": "one"}, {"name": "side", "restartPolicy": "Always"}]
     obj["status"]["containerStatuses"][0]["state"] = {"waiting": {}}
@@ -192,7 +192,7 @@ def test_parses_container_id(text: str, expected: str) -> None:
     ("name", "stays"),
     [("deferred", True), ("infeasible", True), ("inprogress", False), ("error", False), ("done", False)],
 )
-def test_only_deferred_and_infeasible_resizes_keep_their_previous_allocation(
+def test_allocation_differs_from_spec_only_for_deferred_or_infeasible_resize(
     shared_dir: Path, name: str, stays: bool
 ) -> None:
     """The kubelet has accepted every recorded resize except the deferred and infeasible ones."""

@@ -60,7 +60,7 @@ def test_registration_and_responses_match_recorded_plugin_bytes() -> None:
     assert nri.answer(nri.read_call(configure), every) == frames["Configure", "answer"]
 
 
-def test_long_response_starts_with_4096_byte_frame() -> None:
+def test_long_response_is_split_at_4096_bytes() -> None:
     sent = nri.encode_message(WireMessage(MuxConnection.RUNTIME_CALLS, 3, MessageKind.ANSWER, bytes(10_000)))
     assert struct.unpack_from(">II", sent) == (1, 4096)
     assert struct.unpack_from(">II", sent, 8 + 4096) == (1, 10_010 - 4096)
@@ -77,7 +77,7 @@ def test_decodes_runtime_identity_and_request_timeout(name: str, runtime: str, s
     assert found.request_seconds == seconds
 
 
-def test_decodes_container_events_from_state_change_and_dedicated_calls() -> None:
+def test_state_change_call_and_per_event_call_decode_identically() -> None:
     start = nri.read_event(recorded_call("start"))
     web = NRIContainer(
         "b8f5f09f6b7809356ecbb79562a4283c17c89605d25868070f399cc0ff71dd15",
@@ -177,7 +177,7 @@ def test_adjustments_match_recorded_bytes() -> None:
     assert nri.updated("abc", Settings()).SerializeToString() == b""
 
 
-def test_subscription_encodes_events_and_rejects_empty_set() -> None:
+def test_subscription_is_encoded_as_nonempty_event_bitmask() -> None:
     assert nri.subscription([Event.START_CONTAINER, Event.STOP_CONTAINER]).events == 1 << 5 | 1 << 9
     with pytest.raises(ValueError, match="all events"):
         nri.subscription([])

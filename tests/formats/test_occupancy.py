@@ -92,7 +92,7 @@ def test_cached_encoding_equals_uncached_encoding(history: list[tuple[Node, Occu
 
 
 @given(histories())
-def test_incremental_report_decodes_to_same_result_as_full_report(history: list[tuple[Node, Occupancy]]) -> None:
+def test_incremental_reports_reconstruct_the_full_report(history: list[tuple[Node, Occupancy]]) -> None:
     base, known = None, dict[str, Any]()
     for _, report in history:
         read = decode_report(encode_occupancy(report).encode())
@@ -159,7 +159,7 @@ def test_encodes_node_resource_topology() -> None:
 @pytest.mark.parametrize(
     ("running_only", "counted"), [(False, ["web", "job", "lost"]), (True, ["web"])], ids=["Dedicated", "Shared"]
 )
-def test_fingerprint_covers_same_pods_as_scheduler(running_only: bool, counted: list[str]) -> None:
+def test_fingerprint_includes_the_pods_that_the_scheduler_counts(running_only: bool, counted: list[str]) -> None:
     phases = {"web": "Running", "job": "Succeeded", "lost": "Failed", "new": "Pending"}
     node_ = small_node()
     node_.want(named("db", guaranteed("2")))
@@ -202,7 +202,7 @@ def test_rejects_numa_node_count_that_stalls_schedulers(count: int, policy: str,
         check_schedulers(report)
 
 
-def test_attributes_and_optional_fingerprint_are_encoded() -> None:
+def test_node_resource_topology_includes_policy_and_fingerprint_attributes() -> None:
     node_ = small_node()
     node_.want(named("db", guaranteed("2")))
     found = encode_node_resource_topology(report_of(node_), pods_fingerprint=True)
@@ -234,6 +234,6 @@ def test_xxh64_matches_known_hashes(data: bytes, expected: int) -> None:
     assert xxh64(data) == expected
 
 
-def test_fingerprint_matches_upstream_in_any_order() -> None:
+def test_fingerprint_matches_upstream_regardless_of_pod_order() -> None:
     pods = [("ns1", "n1"), ("ns1", "n2"), ("ns2", "n1"), ("ns3", "n1"), ("ns3", "n2")]
     assert fingerprint(pods) == fingerprint(reversed(pods)) == "pfp0v001b92008c14168b3a6"

@@ -52,7 +52,7 @@ def pod_level(name: str) -> Pod:
     )
 
 
-def test_every_cpu_has_the_colour_of_its_owner() -> None:
+def test_cpus_are_coloured_by_owner() -> None:
     view = with_pods(two_sockets(), exclusive("db", 4), pod_level("ml"), shared("web"))
     found = Outline(body(view))
     classes = {int(a["data-cpu"]): a["class"].split()[1:] for tag, a in found.elements if "data-cpu" in a}
@@ -133,7 +133,7 @@ def test_content_security_policy_allows_only_inline_script() -> None:
     assert "default-src 'none'" in policy
 
 
-def test_elements_with_cpus_are_keyboard_focusable() -> None:
+def test_cpu_elements_are_keyboard_focusable() -> None:
     found = Outline(body(with_pods(two_sockets(), exclusive("a", 2), pod_level("ml"))))
     holders = [a for _, a in found.elements if "data-cpus" in a]
     assert all(a["tabindex"] == "0" and CPUSet.parse(a["data-cpus"]) for a in holders)

@@ -27,7 +27,7 @@ def test_pod_with_only_limits_is_guaranteed() -> None:
     assert qos_class(apply_defaults(web, pod_level_resources=True), pod_level_resources=True) == "Guaranteed"
 
 
-def test_amounts_finer_than_a_thousandth_are_rounded_up() -> None:
+def test_quantities_are_rounded_up_to_milli_units() -> None:
     web = pod(app("cpu=1.0001 memory=0.1Ki"), resources=sized("cpu=1u"), overhead="cpu=1n")
     web = apply_defaults(web, pod_level_resources=True)
     assert spelt(web.containers[0].resources.requests) == "cpu=1001m memory=102400m"

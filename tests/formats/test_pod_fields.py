@@ -61,7 +61,7 @@ def test_reports_unknown_and_misplaced_fields(pod: dict[str, Any], path: str, ad
     assert [(each.path, each.advice) for each in unknown_fields(pod)] == [(path, advice)]
 
 
-def test_valid_pods_and_newer_fields_have_no_errors() -> None:
+def test_fields_from_newer_kubernetes_versions_are_only_warnings() -> None:
     found = unknown_fields(manifest({"resources": WHOLE, "zzz": 1}, quux={}, resources=WHOLE))
     assert [(each.path, each.severity) for each in found] == [
         ("spec.quux", "warning"),
@@ -108,7 +108,7 @@ def test_non_pod_objects_are_ignored_with_hint() -> None:
         ("apiversion: v1\nkind: Pod\n", "did you mean apiVersion?"),
     ],
 )
-def test_reports_hard_to_see_syntax_errors(text: str, why: str) -> None:
+def test_explains_subtle_syntax_errors(text: str, why: str) -> None:
     assert why in str(decode_manifests(text.encode(), "a.yaml").problems[0])
 
 

@@ -159,7 +159,7 @@ def test_decodes_upstream_wire_format() -> None:
     assert (late.state, late.listed) == (ContainerState.WAITING, StatusList.EPHEMERAL)
 
 
-def test_zero_time_decodes_as_empty() -> None:
+def test_zero_timestamp_decodes_as_empty_string() -> None:
     assert decode_pod_message(field(1, field(1, "web") + field(8, b""))) == {
         "metadata": {"name": "web", "creationTimestamp": ""}
     }

@@ -52,7 +52,7 @@ def test_each_workload_kind_yields_pod_template_and_replica_count(
     assert str(found.desired.pod.containers[0].resources.requests["cpu"]) == "2"
 
 
-def test_decodes_lists_generated_names_and_helm_hooks() -> None:
+def test_decodes_templates_from_lists_and_helm_hooks() -> None:
     item = {key: value for key, value in workload("Deployment").items() if key in ("metadata", "spec")}
     hook = workload("Pod", {"name": "test", "annotations": {"helm.sh/hook": "test"}})
     found = read(
@@ -90,7 +90,7 @@ def test_skipped_objects_are_summarized_in_one_line() -> None:
     )
 
 
-def test_filtered_text_keeps_pod_documents_at_original_line_numbers() -> None:
+def test_filtering_out_other_objects_preserves_line_numbers() -> None:
     other = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "secret\n" * 9}}
     found = read(other, workload("Job"), workload("Pod"), other, workload("CronJob"), other)
     again = decode_templates(found.text.encode(), "all.yaml")
@@ -99,7 +99,7 @@ def test_filtered_text_keeps_pod_documents_at_original_line_numbers() -> None:
     assert [each.desired.line for each in again.templates] == [each.desired.line for each in found.templates]
 
 
-def test_duplicate_key_is_a_warning_in_a_workload_and_an_error_in_a_pod() -> None:
+def test_duplicate_key_is_an_error_in_pods_but_only_a_warning_in_workloads() -> None:
     def with_duplicate(kind: str) -> bytes:
         return yaml.safe_dump(workload(kind)).replace("  name: web\n", "  name: old\n  name: web\n").encode()
 

@@ -50,7 +50,7 @@ def test_zero_sized_memory_block_is_encoded_without_size() -> None:
     assert (entry.memory_type, entry.size, len(entry.topology.nodes)) == ("memory", 0, 1)
 
 
-def test_memory_entries_are_sorted_and_multi_numa_block_is_one_entry() -> None:
+def test_memory_blocks_are_encoded_as_sorted_entries() -> None:
     memory = (
         MemoryBlock("memory", 5, 0b10),
         MemoryBlock("memory", 5, 0b101),
@@ -79,7 +79,7 @@ def test_v1alpha1_lists_only_app_container_names() -> None:
     assert answers.list_v1alpha1 == wanted.SerializeToString()
 
 
-def test_get_returns_latest_pod_with_duplicate_name_and_list_returns_both() -> None:
+def test_get_call_returns_newest_pod_when_names_collide() -> None:
     old, new = PodView("db-0", "n", (ContainerView("old"),)), PodView("db-0", "n", (ContainerView("new"),))
     answers = AnswersEncoder().encode(PodResourcesView((old, new)))
     assert answers.get[("n", "db-0")] == encode_get(new)
@@ -180,7 +180,7 @@ def sample_nodes() -> list[Any]:
 
 @pytest.mark.shared
 @pytest.mark.parametrize(("node", "shape"), sample_nodes())
-def test_responses_match_real_kubelet_bytes_after_sorting(node: Path, shape: Shape) -> None:
+def test_sorted_responses_are_byte_identical_to_real_kubelet_responses(node: Path, shape: Shape) -> None:
     answers = responses_for_kubelet_state(node, shape)
     listing = v1.ListPodResourcesResponse.FromString(recorded(node / "podresources-List.txt"))
     assert answers.list == sort_response(listing).SerializeToString()

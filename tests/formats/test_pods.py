@@ -38,7 +38,7 @@ def test_pod_round_trips(pod: Pod) -> None:
 
 
 @given(pods, pods)
-def test_reusing_previously_decoded_pod_gives_same_result(before: Pod, after: Pod) -> None:
+def test_cached_pod_decoding_matches_uncached_decoding(before: Pod, after: Pod) -> None:
     earlier = encode_pod(before)
     known = earlier, decode_pod(earlier)
     for later in (encode_pod(after), {**encode_pod(after), "status": earlier.get("status", {})}):
@@ -60,13 +60,13 @@ def test_init_container_with_restart_policy_always_is_sidecar() -> None:
     assert [str(container.kind) for container in pod.containers] == ["sidecar", "init", "init", "init", "init", "app"]
 
 
-def test_only_namespace_is_defaulted() -> None:
+def test_decoder_defaults_namespace_but_not_resource_requests() -> None:
     pod = decode_pod(with_container(resources={"limits": {"cpu": "1"}}))
     assert pod.containers[0].resources.requests == {}
     assert pod.namespace == "default"
 
 
-def test_empty_pod_level_resources_differ_from_absent() -> None:
+def test_empty_pod_level_resources_are_distinguished_from_unset_resources() -> None:
     assert decode_pod(manifest(resources={})).resources == ResourceRequirements()
     assert decode_pod(manifest(resources=None)).resources is None
 

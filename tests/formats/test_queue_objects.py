@@ -32,7 +32,7 @@ def test_queue_is_converted_to_scheduler_units() -> None:
     assert queue.status.allocated["memory"].value() == 2**30
 
 
-def test_queue_without_resources_is_flagged_and_has_default_priority() -> None:
+def test_queue_without_spec_has_no_resources_and_default_priority() -> None:
     queue = decode_queue(obj("Queue"))
     assert not queue.has_resources
     assert queue.priority == 100

@@ -72,7 +72,7 @@ def test_pseudonyms_are_stable_within_bundle_and_differ_between_bundles() -> Non
     assert one.full_name("treasury/payroll") == f"{one.name('treasury', 'ns')}/{one.name('payroll', 'pod')}"
 
 
-def test_messages_redact_only_whole_known_names() -> None:
+def test_only_whole_known_names_are_redacted_in_messages() -> None:
     hidden = redaction()
     pod, container = hidden.name("payroll", "pod"), hidden.name("cpu", "c")
     assert (
@@ -129,7 +129,7 @@ def status() -> dict[str, Any]:
     }
 
 
-def test_redacted_status_keeps_structure_numbers_and_problem_count() -> None:
+def test_status_redaction_preserves_structure_and_numbers() -> None:
     hidden = redaction().status(status())
     assert [secret for secret in SECRETS if secret in json.dumps(hidden)] == []
     [pod] = hidden["pods"]

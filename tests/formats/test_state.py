@@ -40,7 +40,7 @@ def payload_of(state: State) -> dict[str, object]:
 
 
 @given(states)
-def test_state_round_trips_with_pod_order(state: State) -> None:
+def test_round_trip_preserves_state_and_pod_order(state: State) -> None:
     back = decode(encode(state))
     assert back == state
     assert list(back.pods) == list(state.pods)
@@ -89,7 +89,7 @@ def test_detects_truncation_at_any_offset() -> None:
         pytest.param(b"x" * (MAX_BYTES + 1), id="larger than allowed"),
     ],
 )
-def test_invalid_header_or_checksum_is_damaged(data: bytes) -> None:
+def test_invalid_header_or_checksum_raises_damaged_state_error(data: bytes) -> None:
     with pytest.raises(DamagedStateError):
         decode(data)
 
@@ -153,7 +153,7 @@ def test_rejects_duplicate_pod_uid() -> None:
         decode(file_with_valid_checksum(payload))
 
 
-def test_deeply_nested_json_is_unreadable_without_crash() -> None:
+def test_deeply_nested_json_raises_unreadable_state_error() -> None:
     text = b"[" * 200_000
     header = b'{"schema":%d,"bytes":%d,"sha256":"%s"}\n' % (
         SCHEMA,
@@ -176,7 +176,7 @@ def test_newer_schema_error_includes_partially_decoded_state() -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 20])
-def test_damaged_file_with_newer_schema_is_reported_as_newer(cut: int) -> None:
+def test_newer_schema_error_takes_precedence_over_damaged_state_error(cut: int) -> None:
     data = file_with_valid_checksum({"all": "different"}, schema=SCHEMA + 1)
     with pytest.raises(NewerStateError) as caught:
         decode(data[: len(data) - cut])
@@ -184,7 +184,7 @@ def test_damaged_file_with_newer_schema_is_reported_as_newer(cut: int) -> None:
 
 
 @given(epochs, st.integers(0, (1 << 48) - 1), st.integers(0, (1 << 64) - 1))
-def test_new_epoch_sorts_after_previous_as_value_and_string(epoch: Epoch, now: int, nonce: int) -> None:
+def test_epochs_increase_in_both_numeric_and_string_order(epoch: Epoch, now: int, nonce: int) -> None:
     if epoch.number < (1 << 48) - 1:
         after = Epoch.after(epoch, now_millis=now, nonce=f"{nonce:016x}")
         assert after > epoch
@@ -198,7 +198,7 @@ def test_rejects_invalid_epoch(text: str) -> None:
         Epoch.parse(text)
 
 
-def test_file_size_grows_only_with_allocations() -> None:
+def test_state_file_without_allocations_is_small() -> None:
     assert len(encode(small_state(pods=0))) < 700
     terminal = replace(small_state().pods["uid-0"], phase=PodPhase.TERMINAL)
     assert len(encode(replace(small_state(pods=0), pods={"uid-0": terminal}))) < 1200

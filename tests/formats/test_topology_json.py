@@ -15,7 +15,7 @@ MACHINES = sorted(path.name for path in FIXTURES.iterdir())
 
 
 @pytest.mark.parametrize("machine", MACHINES)
-def test_rendered_json_parses_to_topology_object(machine: str) -> None:
+def test_rendered_json_matches_topology_object(machine: str) -> None:
     topology = read_topology(FIXTURES / machine)
     assert json.loads(render_json(topology)) == topology_object(topology)
 
@@ -27,14 +27,14 @@ def test_every_machine_has_the_same_fields() -> None:
         assert len({tuple(row) for found in objects for row in found[table]}) == 1
 
 
-def test_each_row_is_one_line() -> None:
+def test_changing_one_cpu_changes_one_output_line() -> None:
     topology = read_topology(FIXTURES / "q-no-l3")
     changed = replace(topology, cpus=(*topology.cpus[:-1], replace(topology.cpus[-1], capacity=512)))
     before, after = render_json(topology).splitlines(), render_json(changed).splitlines()
     assert sum(1 for old, new in zip(before, after, strict=True) if old != new) == 1
 
 
-def test_heterogeneous_machines_report_lists_instead_of_single_values() -> None:
+def test_hybrid_machine_reports_each_distinct_smt_thread_count() -> None:
     even = topology_object(read_topology(FIXTURES / "two-socket-smt"))["counts"]
     uneven = topology_object(read_topology(FIXTURES / "hybrid-p-e-cores"))["counts"]
     assert isinstance(even, dict)

@@ -36,7 +36,7 @@ def leaf_blocks(blocks: tuple[Block, ...]) -> list[Block]:
         pytest.param("q-arm64-2s2c3n", ["socket 0", "NUMA node 0"], id="a cache that spans sockets is hidden"),
     ],
 )
-def test_coarser_topology_level_is_outermost_in_tree(machine: str, order: list[str]) -> None:
+def test_tree_nests_topology_levels_from_largest_to_smallest(machine: str, order: list[str]) -> None:
     assert names(topology_blocks(read_topology(FIXTURES / machine))) == order
 
 
@@ -48,7 +48,7 @@ def test_tree_leaves_contain_every_cpu_exactly_once(machine: str) -> None:
     assert union(core for leaf in leaves for core in leaf.cores) == topology.lists.online
 
 
-def test_block_spanning_several_parents_is_marked_partial(tmp_path: Path) -> None:
+def test_numa_node_spanning_two_sockets_is_marked_partial(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=2)
     nodes = (replace(machine.nodes[0], cpus=CPUSet.parse("0-2")), replace(machine.nodes[1], cpus=CPUSet.parse("3")))
     lines = render_text(read_topology(write_tree(tmp_path, replace(machine, nodes=nodes)))).splitlines()
@@ -116,13 +116,13 @@ def test_summary_reports_missing_caches(tmp_path: Path) -> None:
         ("", "NUMA node 7: memory-only, 4 GiB"),
     ],
 )
-def test_cpuless_node_is_listed_below_tree_with_nearest_cpus(local: str, line: str, tmp_path: Path) -> None:
+def test_cpuless_numa_node_is_shown_with_nearest_cpus(local: str, line: str, tmp_path: Path) -> None:
     topology = read_topology(write_tree(tmp_path, regular()))
     far = NUMANode(7, NodeKind.MEMORY_ONLY, CPUSet(), 4 << 30, None, (), CPUSet.parse(local))
     assert line in lines_of(replace(topology, numa=(*topology.numa, far)))
 
 
-def test_distance_table_is_shown_only_for_several_numa_nodes_with_distances(tmp_path: Path) -> None:
+def test_distance_table_requires_multiple_numa_nodes_with_known_distances(tmp_path: Path) -> None:
     alone = read_topology(write_tree(tmp_path / "alone", regular()))
     pair = read_topology(write_tree(tmp_path / "pair", regular(packages=2)))
     untold = replace(pair, numa=tuple(replace(node, distances=None) for node in pair.numa))

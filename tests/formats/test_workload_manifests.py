@@ -33,7 +33,7 @@ def workload(kind: str, api: str, metadata: dict[str, Any] | None = None, **spec
         (workload("Job", "batch/v1", {"uid": "exported from a cluster with its pods"}, parallelism=3), 0),
     ],
 )
-def test_unapplied_workload_expands_to_its_pods(document: dict[str, Any], pods: int) -> None:
+def test_workload_manifest_expands_to_pending_pods(document: dict[str, Any], pods: int) -> None:
     found = decode_objects([document])
     assert found.problems == ()
     assert [pod.namespaced_name for pod in found.pods] == [f"t/w-{number}" for number in range(pods)]
@@ -46,7 +46,7 @@ def test_unapplied_workload_expands_to_its_pods(document: dict[str, Any], pods: 
         assert pod.containers[0].resources.requests["nvidia.com/gpu"].value() == 1
 
 
-def test_job_listed_with_its_pods_is_not_counted_twice() -> None:
+def test_job_is_not_expanded_when_job_pods_are_already_listed() -> None:
     pod = {
         "apiVersion": "v1",
         "kind": "Pod",

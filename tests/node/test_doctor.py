@@ -114,7 +114,7 @@ def test_checks_the_clock(tmp_path: Path) -> None:
     assert levels(doctor.check_system_clock(tmp_path, now, [])) == [WARNING]
 
 
-def test_missing_directory_is_checked_through_its_nearest_ancestor(tmp_path: Path) -> None:
+def test_checks_nearest_ancestor_when_directory_is_missing(tmp_path: Path) -> None:
     (finding,) = doctor.check_writable_directories({"state.directory": tmp_path / "a" / "b"})
     assert (finding.level, finding.text) == (OK, f"state.directory: {tmp_path}")
 

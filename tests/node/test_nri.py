@@ -99,7 +99,7 @@ def test_client_registers_and_forwards_events(runtime: FakeRuntime, recorder: Re
     assert recorder.next() == ("STOP_CONTAINER", "demo/greedy")
 
 
-def test_methods_of_newer_nri_versions_get_a_response(runtime: FakeRuntime, recorder: Recorder) -> None:
+def test_client_responds_to_calls_from_newer_nri_versions(runtime: FakeRuntime, recorder: Recorder) -> None:
     runtime.shake_hands()
     change = messages.StateChangeEvent.FromString(START)
     start = messages.StartContainerRequest(pod=change.pod, container=change.container)
@@ -109,7 +109,7 @@ def test_methods_of_newer_nri_versions_get_a_response(runtime: FakeRuntime, reco
     assert runtime.call("Shutdown", b"").status.code == 0
 
 
-def test_create_response_contains_the_container_settings(runtime: FakeRuntime, recorder: Recorder) -> None:
+def test_create_container_response_includes_cgroup_settings(runtime: FakeRuntime, recorder: Recorder) -> None:
     recorder.settings = Settings(cpus=CPUSet.of([2, 3]), mems=1)
     runtime.shake_hands()
     created = messages.CreateContainerResponse.FromString(runtime.call("CreateContainer", CREATE).payload)
@@ -151,7 +151,7 @@ def test_subscriber_bug_does_not_block_the_container_start(
         struct.pack(">IIIIBB", 2, 10, 0, 1, 1, 0),
     ],
 )
-def test_reports_a_socket_that_is_not_an_nri_runtime(runtime: FakeRuntime, recorder: Recorder, data: bytes) -> None:
+def test_disconnects_when_peer_sends_non_nri_data(runtime: FakeRuntime, recorder: Recorder, data: bytes) -> None:
     runtime.accept()
     runtime.send_bytes(data)
     assert runtime.plugin_has_gone()
@@ -220,5 +220,5 @@ def test_missing_socket_hint_explains_how_to_enable_nri(tmp_path: Path) -> None:
     assert "connection refused" in str(check_socket(tmp_path / "file"))
 
 
-def test_check_passes_for_a_listening_socket(runtime: FakeRuntime) -> None:
+def test_socket_check_passes_when_runtime_is_listening(runtime: FakeRuntime) -> None:
     assert check_socket(runtime.path) is None

@@ -29,7 +29,7 @@ def lines(heard: socket.socket) -> list[str]:
 
 
 @pytest.mark.parametrize("abstract", [False, True], ids=["path", "abstract"])
-def test_readiness_and_status_arrive_together(tmp_path: Path, abstract: bool) -> None:
+def test_ready_notification_includes_status_text(tmp_path: Path, abstract: bool) -> None:
     address = f"@pinfold-test-{secrets.token_hex(8)}" if abstract else str(tmp_path / "notify")
     with systemd(address) as heard:
         ServiceManager.from_variables({"NOTIFY_SOCKET": address}, PID).notify_ready("ready: 2 pods")
@@ -63,7 +63,7 @@ def test_reload_notification_includes_a_timestamp(tmp_path: Path) -> None:
         pytest.param({}, None, id="none"),
     ],
 )
-def test_watchdog_is_notified_only_if_it_is_meant_for_this_pid(
+def test_watchdog_is_notified_only_when_watchdog_pid_matches(
     tmp_path: Path, environment: dict[str, str], seconds: float | None
 ) -> None:
     address = str(tmp_path / "notify")

@@ -63,7 +63,7 @@ def test_checkpoint_is_classified_as_valid_damaged_or_unreadable(data: bytes, ve
     assert read_allocated_pods(data).verdict is verdict
 
 
-def test_newer_format_with_pod_list_is_read_from_its_entries() -> None:
+def test_newer_checkpoint_with_pod_list_field_is_still_readable() -> None:
     data = checkpoint_with_data(
         '{"podList":"AAAA","entries":{"u":{"ContainerResources":{"c":{}},"EmptyDirVolumeLimits":null}}}'
     )

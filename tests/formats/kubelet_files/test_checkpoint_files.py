@@ -61,7 +61,7 @@ def test_every_checkpoint_version_has_a_sample_file() -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.parent.name}-{path.parent.name}")
-def test_sample_matches_expected_state_and_reencodes_byte_for_byte(path: Path) -> None:
+def test_sample_checkpoints_round_trip_byte_for_byte(path: Path) -> None:
     version = path.parent.name
     reading = READERS[path.name](path.read_bytes())
     assert reading.verdict is ChecksumResult.VALID
@@ -71,7 +71,7 @@ def test_sample_matches_expected_state_and_reencodes_byte_for_byte(path: Path) -
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.parent.name}-{path.parent.name}")
-def test_corrupted_checkpoint_is_reported_as_damaged_and_yields_no_fields(path: Path) -> None:
+def test_corrupted_checkpoint_is_reported_as_damaged(path: Path) -> None:
     reading = READERS[path.name](path.with_name(f"{path.name}.damaged").read_bytes())
     assert (reading.verdict, reading.fields) == (ChecksumResult.DAMAGED, None)
     assert "does not match" in reading.why
@@ -84,7 +84,7 @@ def test_truncated_checkpoint_is_unreadable(path: Path) -> None:
         assert READERS[path.name](data[:length]).verdict is ChecksumResult.UNREADABLE
 
 
-def test_pinfold_state_samples_load_and_corrupted_copies_do_not() -> None:
+def test_only_uncorrupted_sample_state_files_can_be_loaded() -> None:
     newest = (FOLDER / "pinfold_state" / str(pinfold_state.SCHEMA) / "pinfold_state").read_bytes()
     state = pinfold_state.decode(newest)
     assert pinfold_state.encode(state) == newest
@@ -97,7 +97,7 @@ def test_pinfold_state_samples_load_and_corrupted_copies_do_not() -> None:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("name", READERS)
-def test_real_kubelet_checkpoints_verify_and_reencode_byte_for_byte(name: str) -> None:
+def test_real_kubelet_checkpoints_round_trip_byte_for_byte(name: str) -> None:
     found = sorted(SAMPLES.glob(f"*/{name}"))
     assert found
     for path in found:

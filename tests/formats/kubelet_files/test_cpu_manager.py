@@ -31,11 +31,11 @@ def checkpoint_file(version: CPUVersion, state: CPUState = STATE, **changes: Any
 
 
 @pytest.mark.parametrize("version", [CPUVersion.V3, CPUVersion.V4, CPUVersion.V4_INTERIM])
-def test_versions_with_pod_level_allocations_round_trip(version: CPUVersion) -> None:
+def test_pod_level_cpu_allocations_round_trip_in_newer_formats(version: CPUVersion) -> None:
     assert cpu_state(read_cpu_checkpoint(checkpoint_file(version))) == STATE
 
 
-def test_v1_and_v2_drop_only_pod_level_allocations() -> None:
+def test_v1_and_v2_checkpoints_omit_pod_level_allocations() -> None:
     known = {container_id: key for key, container_id in IDS.items()}
     assert cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V1)), known) == NO_POD_LEVEL
     assert cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V2))) == NO_POD_LEVEL
@@ -50,7 +50,7 @@ sets = st.builds(CPUSet, st.integers(0, (1 << 300) - 1))
     st.dictionaries(names, st.dictionaries(names, sets, min_size=1, max_size=3), max_size=3),
     st.dictionaries(names, sets),
 )
-def test_any_state_round_trips_in_versions_that_support_it(
+def test_arbitrary_cpu_state_round_trips(
     default: CPUSet, entries: dict[str, dict[str, CPUSet]], pods: dict[str, CPUSet]
 ) -> None:
     state = CPUState(default, entries, pods)
@@ -153,7 +153,7 @@ def test_accepts_checksum_computed_with_versioned_go_type_name(name: str, versio
     assert (reading.verdict, reading.version) == (ChecksumResult.VALID, name.lower())
 
 
-def test_null_entries_differ_from_absent_entries() -> None:
+def test_null_entries_field_is_distinguished_from_missing_field() -> None:
     data = write_cpu_checkpoint("static", CPUState(CPUSet.parse("0-3")), CPUVersion.V2)
     assert (
         read_cpu_checkpoint(data.replace(b',"checksum"', b',"entries":null,"checksum"')).verdict
@@ -167,7 +167,7 @@ def test_unknown_fields_are_ignored() -> None:
     assert cpu_state(reading) == STATE
 
 
-def test_data_field_overrides_top_level_fields_and_mismatch_is_reported() -> None:
+def test_data_field_takes_precedence_over_top_level_fields() -> None:
     assert not read_cpu_checkpoint(checkpoint_file(CPUVersion.V4)).inline_differs
     edited = read_cpu_checkpoint(checkpoint_file(CPUVersion.V4, checksum=0, defaultCpuSet="0-7"))
     assert edited.inline_differs
@@ -181,7 +181,7 @@ def test_invalid_top_level_cpu_set_is_ignored_when_data_field_is_present() -> No
     )
 
 
-def test_v1_import_error_names_container_whose_id_is_unknown() -> None:
+def test_v1_import_fails_on_unknown_container_id() -> None:
     with pytest.raises(CheckpointError, match="cid-1"):
         cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V1)))
 
@@ -204,7 +204,7 @@ def test_checkpoint_without_content_cannot_be_imported() -> None:
         cpu_state(read_cpu_checkpoint(checkpoint_file(CPUVersion.V2, checksum=1)))
 
 
-def test_html_characters_are_escaped_twice_in_data() -> None:
+def test_html_characters_are_double_escaped_in_data_field() -> None:
     state = CPUState(CPUSet.parse("0"), {"<&>": {"c": CPUSet.parse("1")}})
     data = write_cpu_checkpoint("static", state, CPUVersion.V4)
     assert b'"\\u003c\\u0026\\u003e":{"c"' in data

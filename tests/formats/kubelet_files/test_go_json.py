@@ -136,7 +136,7 @@ def test_string_escaping_matches_go(text: str, quoted: str) -> None:
     assert quote(text) == quoted
 
 
-def test_encoding_sorts_keys_as_strings_and_honours_omitempty() -> None:
+def test_encoder_orders_and_omits_keys_like_go() -> None:
     value = {**zero(OUTER), "map": {}, "nodes": {10: None, 2: {"name": "b", "ids": []}}}
     assert encode(OUTER, value) == (
         '{"text":"","count":0,"signed":0,"nodes":{"10":null,"2":{"name":"b","ids":[]}},"list":null}'

@@ -47,7 +47,7 @@ def test_fnv1a_matches_published_vectors(text: str, hash_: int) -> None:
     assert fnv1a(text) == hash_
 
 
-def test_dump_prints_field_types_and_sorts_integer_keys_numerically() -> None:
+def test_struct_dump_matches_go_spew_format() -> None:
     nodes = {10: {"tables": {}, "cells": []}, 9: {"tables": {"b": {"size": 2}, "a": {"size": 1}}, "cells": [9, 10]}}
     assert dump(WHOLE, {"name": "n", "nodes": nodes, "cpus": "7,2-3"}) == (
         "{Name:(string)n Nodes:(x.Nodes)map["
@@ -97,7 +97,7 @@ def test_rejects_cpu_sets_that_go_rejects(text: str) -> None:
         parse_ranges(text)
 
 
-def test_only_cpuset_parser_rejects_out_of_range_cpu_id() -> None:
+def test_cpu_id_limit_applies_to_cpu_sets_but_not_raw_ranges() -> None:
     assert parse_ranges("0-99999999999") == [(0, 99999999999)]
     with pytest.raises(GoCPUSetError, match="99999999999 exceeds"):
         parse_cpuset("0-99999999999")

@@ -87,7 +87,7 @@ def test_export_round_trips_with_pod_level_allocations(version: str, gate: bool)
     assert back.allocated["b"].pod == STATE.pods["b"].pod.resources
 
 
-def test_export_to_older_format_moves_unused_pod_level_cpus_to_shared_pool() -> None:
+def test_old_format_export_releases_unused_pod_level_cpus() -> None:
     made = export(STATE, forms_for("1.30", pod_level_managers=False))
     assert not made.refused
     assert set(made.files) == {"cpu_manager_state", "memory_manager_state"}
@@ -132,7 +132,7 @@ def test_export_predicts_kubelet_startup_failures(state: object, why: str) -> No
     assert why in "\n".join(made.refused)
 
 
-def test_node_without_policies_exports_none_policy_checkpoints() -> None:
+def test_export_writes_policy_none_when_no_policy_is_configured() -> None:
     made = export(State(Epoch(1, "0" * 16), policy=PolicyInForce()), forms_for("1.36", pod_level_managers=False))
     assert b'"policyName":"none"' in made.files["cpu_manager_state"]
     assert made.files["memory_manager_state"] == b'{"policyName":"None","machineState":{},"checksum":4236770233}'
@@ -146,7 +146,7 @@ def test_import_error_names_the_damaged_file() -> None:
             read_files({**files, name: data.replace(b"1", b"2", 1)})
 
 
-def test_file_without_checksum_requires_accept_unverified() -> None:
+def test_importing_file_without_checksum_requires_accept_unverified_flag() -> None:
     file = {"cpu_manager_state": b'{"policyName":"static","defaultCpuSet":"0-7"}'}
     with pytest.raises(CheckpointError, match="has no checksum"):
         read_files(file)
@@ -186,7 +186,7 @@ def kubelet_pod(name: str, uid: str, *, source: str = "api", created: str = "") 
     )
 
 
-def test_import_records_pods_in_creation_order_and_strips_static_pod_suffix() -> None:
+def test_import_records_pods_in_creation_order() -> None:
     imported = read_files(export(STATE, forms_for("1.37", pod_level_managers=False)).files)
     pods = [
         kubelet_pod("late", "b", created="2025-01-02T00:00:00Z"),
@@ -202,7 +202,7 @@ def test_import_records_pods_in_creation_order_and_strips_static_pod_suffix() ->
     assert uids == {"test/web": "a"}
 
 
-def test_static_pods_keep_kubelet_names_on_kubernetes_node() -> None:
+def test_static_pod_names_keep_node_suffix_on_kubernetes_node() -> None:
     imported = read_files(export(STATE, forms_for("1.37", pod_level_managers=False)).files)
     pods = [kubelet_pod("web-vm", "a", source="file"), kubelet_pod("dns-vm", "b", source="http")]
     records, uids = record_pods(imported, pods, beside_kubelet=True)  # type: ignore[arg-type]

@@ -37,11 +37,11 @@ def checkpoint_file(version: MemoryVersion, **changes: Any) -> bytes:
 
 
 @pytest.mark.parametrize("version", [MemoryVersion.V2, MemoryVersion.V3, MemoryVersion.V3_INTERIM])
-def test_versions_with_pod_level_allocations_round_trip(version: MemoryVersion) -> None:
+def test_pod_level_memory_allocations_round_trip_in_newer_formats(version: MemoryVersion) -> None:
     assert memory_state(read_memory_checkpoint(checkpoint_file(version))) == STATE
 
 
-def test_v1_drops_only_pod_level_allocations() -> None:
+def test_v1_checkpoint_omits_pod_level_allocations() -> None:
     assert memory_state(read_memory_checkpoint(checkpoint_file(MemoryVersion.V1))) == MemoryState(
         STATE.machine, STATE.entries
     )
@@ -66,7 +66,7 @@ states = st.builds(
 
 
 @given(states)
-def test_any_memory_state_round_trips(state: MemoryState) -> None:
+def test_arbitrary_memory_state_round_trips(state: MemoryState) -> None:
     for version in (MemoryVersion.V2, MemoryVersion.V3, MemoryVersion.V3_INTERIM):
         reading = read_memory_checkpoint(write_memory_checkpoint("Static", state, version))
         assert (reading.verdict, memory_state(reading)) == (ChecksumResult.VALID, state)
@@ -108,7 +108,7 @@ def test_memory_checkpoint_is_classified_as_valid_damaged_or_unreadable(data: by
     assert read_memory_checkpoint(data).verdict is verdict
 
 
-def test_null_machine_state_differs_from_empty() -> None:
+def test_checksum_distinguishes_null_from_empty_machine_state() -> None:
     data = write_memory_checkpoint("None", MemoryState(), MemoryVersion.V1)
     assert read_memory_checkpoint(data).verdict is ChecksumResult.VALID
     assert read_memory_checkpoint(data.replace(b"{},", b"null,")).verdict is ChecksumResult.DAMAGED
@@ -123,14 +123,14 @@ def test_null_machine_state_differs_from_empty() -> None:
         ({"-1": {}}, "NUMA node -1 is not between"),
     ],
 )
-def test_invalid_content_passes_checksum_but_cannot_be_imported(machine: Any, message: str) -> None:
+def test_import_rejects_invalid_machine_state(machine: Any, message: str) -> None:
     reading = read_memory_checkpoint(json.dumps({"policyName": "Static", "machineState": machine}).encode())
     assert reading.verdict is ChecksumResult.UNVERIFIED
     with pytest.raises(CheckpointError, match=message):
         memory_state(reading)
 
 
-def test_data_field_overrides_top_level_fields_and_mismatch_is_reported() -> None:
+def test_data_field_takes_precedence_over_top_level_fields() -> None:
     reading = read_memory_checkpoint(checkpoint_file(MemoryVersion.V3, checksum=0, entries=None))
     assert reading.inline_differs
     assert memory_state(reading) == STATE

@@ -103,11 +103,11 @@ def node(runtime: Containerd) -> Iterator[Node]:
                 Path(group).rmdir()
 
 
-def test_version_returns_the_runtime_name(node: Node) -> None:
+def test_version_call_returns_the_runtime_name(node: Node) -> None:
     assert node.client.version().startswith("containerd ")
 
 
-def test_containers_are_found_by_kubelet_labels_and_sandboxes_are_skipped(node: Node) -> None:
+def test_containers_are_discovered_by_kubelet_labels(node: Node) -> None:
     one, two = node.pod("u-1"), node.pod("u-2")
     first, second = node.runtime.container(one, "main"), node.runtime.container(two, "main")
     side = node.runtime.container(one, "side")
@@ -128,7 +128,7 @@ def test_exclusive_and_shared_containers_run_on_their_allocated_cpus(node: Node)
     assert node.affinities(pinned) == node.affinities(shared) == {"0-1"}
 
 
-def test_new_container_avoids_exclusive_cpus_even_before_its_cpuset_is_updated(node: Node) -> None:
+def test_new_container_never_starts_on_cpus_exclusive_to_another_container(node: Node) -> None:
     db = node.pod("db")
     pinned = node.runtime.container(db, "main")
     burstable, guaranteed = node.pod("web", "/burstable"), node.pod("later")
@@ -183,7 +183,7 @@ def test_quota_update_leaves_the_cpuset_unchanged(node: Node) -> None:
     assert node.hierarchy.observe(node.group(made)).quota_us == -1
 
 
-def test_rejected_update_reports_the_runtime_message_and_changes_nothing(node: Node) -> None:
+def test_rejected_update_leaves_the_cpuset_unchanged(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
     with pytest.raises(RuntimeCallError, match="UNKNOWN"):
@@ -251,7 +251,7 @@ def test_runtime_crash_preserves_cpusets_and_the_client_reconnects(node: Node) -
     assert node.affinities(made) == {"0-1"}
 
 
-def test_cfs_quota_stays_removed_from_exclusive_container_after_hand_back_to_kubelet(node: Node) -> None:
+def test_cpu_quota_removal_persists_after_switching_back_to_kubelet(node: Node) -> None:
     made = {uid: node.runtime.create(node.pod(uid), "main", "sleep 600", cpus=1) for uid in ("db", "web")}
     for instance in made.values():
         node.runtime.call("StartContainer", {1: instance})

@@ -88,7 +88,7 @@ def allowed_cpus(*pids: int) -> list[str]:
     return [str(read_cpu_affinity(pid)) for pid in pids]
 
 
-def test_shared_processes_are_moved_off_exclusive_cpus_and_back(subtree: Subtree) -> None:
+def test_shared_containers_follow_changes_to_the_shared_pool(subtree: Subtree) -> None:
     every, rest, last = str(subtree.all), str(subtree.rest), str(subtree.last)
     with subtree.running(WEB, subtree.shared) as web, subtree.running(JOB, subtree.shared) as job:
         assert allowed_cpus(web, job) == [every, every]
@@ -102,7 +102,7 @@ def test_shared_processes_are_moved_off_exclusive_cpus_and_back(subtree: Subtree
         assert allowed_cpus(web, job) == [every, every]
 
 
-def test_cpus_become_exclusive_only_after_other_containers_are_moved_off_them(subtree: Subtree) -> None:
+def test_shared_containers_are_moved_before_cpus_become_exclusive(subtree: Subtree) -> None:
     with subtree.running(WEB, subtree.shared) as web, subtree.running(DB, subtree.shared) as db:
         applied = subtree.apply(subtree.granted)
         assert allowed_cpus(web, db) == [str(subtree.rest), str(subtree.last)]
@@ -138,7 +138,7 @@ def test_external_cpuset_change_is_detected_as_drift_and_repaired(subtree: Subtr
         assert applied.gap_seconds > 0
 
 
-def test_container_that_starts_before_the_next_scan_stays_off_exclusive_cpus(subtree: Subtree) -> None:
+def test_new_container_avoids_exclusive_cpus_before_the_next_scan(subtree: Subtree) -> None:
     subtree.groups.create_container_cgroup(WEB, Settings(cpus=subtree.rest), Settings())
     with sleeper() as pid:
         join(subtree.hierarchy, subtree.groups.container_cgroup_path(WEB), pid)
@@ -152,7 +152,7 @@ def test_host_processes_on_exclusive_cpus_are_detected(subtree: Subtree) -> None
         assert not found & {db, web}
 
 
-def test_cpus_missing_from_parent_cgroup_are_reported_for_every_affected_cgroup(subtree: Subtree) -> None:
+def test_too_narrow_parent_cpuset_is_reported_for_each_affected_cgroup(subtree: Subtree) -> None:
     with subtree.running(WEB, subtree.granted):
         subtree.hierarchy.write(subtree.parent, Settings(cpus=subtree.rest))
         assert subtree.hierarchy.read_effective_cpuset(subtree.parent)[0] == subtree.rest
@@ -178,7 +178,7 @@ def kubepods(subtree: Subtree) -> tuple[Callable[[], Mapping[CgroupKey, PurePosi
     return lambda: scan_kubepods_cgroups(subtree.hierarchy, top, ids), two
 
 
-def test_kubelet_cgroups_shrink_together_with_their_pause_containers(subtree: Subtree) -> None:
+def test_shrinking_kubelet_cgroups_also_restricts_pause_containers(subtree: Subtree) -> None:
     find, burstable = kubepods(subtree)
     enforcer = CgroupEnforcer(subtree.hierarchy, find, time.monotonic)
     with sleeper() as pause:
@@ -196,7 +196,7 @@ def test_kubelet_cgroups_shrink_together_with_their_pause_containers(subtree: Su
     }
 
 
-def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_start(subtree: Subtree) -> None:
+def test_restarted_container_keeps_exclusive_cpus_in_any_event_order(subtree: Subtree) -> None:
     root = f"/{subtree.parent}"
     ids: dict[str, ContainerCgroup] = {}
     pod = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "e", root)
@@ -224,7 +224,7 @@ def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_sta
     assert enforcer.observe().drift == ()
 
 
-def test_cpu_quota_is_raised_on_parent_first_and_lowered_on_child_first(subtree: Subtree) -> None:
+def test_cpu_quota_can_be_raised_by_updating_parent_cgroup_first(subtree: Subtree) -> None:
     pod = subtree.groups.container_cgroup_path(DB).parent
     if "cpu" not in subtree.hierarchy.controllers:
         pytest.skip("no cpu controller here")

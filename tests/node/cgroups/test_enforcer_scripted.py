@@ -65,7 +65,7 @@ def effective(enforcer: Enforcer) -> dict[CgroupKey, str]:
     return {key: str(seen.effective) for key, seen in enforcer.observe().groups.items()}
 
 
-def test_change_is_applied_in_order_and_a_second_pass_writes_nothing(
+def test_cpuset_changes_are_written_once_in_safe_order(
     kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     for key in (DB, WEB):
@@ -115,9 +115,7 @@ def test_drift_is_detected_reported_and_repaired(
     assert enforcer.observe().drift == ()
 
 
-def test_new_desired_settings_and_recreated_cgroups_are_not_reported_as_drift(
-    groups: ExecCgroups, enforcer: CgroupEnforcer
-) -> None:
+def test_intended_cgroup_changes_are_not_reported_as_drift(groups: ExecCgroups, enforcer: CgroupEnforcer) -> None:
     prepare(groups, WEB, SHARED)
     change(enforcer, GRANTED)
     change(enforcer, SHARED)
@@ -129,7 +127,7 @@ def test_new_desired_settings_and_recreated_cgroups_are_not_reported_as_drift(
     assert enforcer.observe().drift == ()
 
 
-def test_a_failed_write_is_reported_and_does_not_stop_the_rest(
+def test_failed_write_does_not_block_remaining_writes(
     kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     for key in (WEB, JOB):
@@ -142,9 +140,7 @@ def test_a_failed_write_is_reported_and_does_not_stop_the_rest(
     assert effective(enforcer)[WEB] == "0,3-7"
 
 
-def test_cgroup_removed_before_the_write_counts_as_gone_not_failed(
-    groups: ExecCgroups, enforcer: CgroupEnforcer
-) -> None:
+def test_write_to_removed_cgroup_is_not_counted_as_failure(groups: ExecCgroups, enforcer: CgroupEnforcer) -> None:
     for key in (WEB, JOB):
         prepare(groups, key, SHARED)
     plan = pins(GRANTED, {}, enforcer.observe().groups, CgroupOptions())
@@ -154,7 +150,7 @@ def test_cgroup_removed_before_the_write_counts_as_gone_not_failed(
     assert applied.failed == {}
 
 
-def test_cpus_missing_from_parent_cgroup_are_reported_for_every_affected_container(
+def test_too_narrow_parent_cpuset_is_reported_for_each_affected_container(
     kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     prepare(groups, WEB, SHARED)
@@ -179,13 +175,13 @@ def test_unreadable_cgroup_does_not_prevent_reading_the_others(
     assert WEB in observation.groups
 
 
-def test_backend_none_reads_and_writes_nothing() -> None:
+def test_noop_enforcer_reads_and_writes_nothing() -> None:
     enforcer: Enforcer = NoOpEnforcer()
     assert enforcer.observe() == CgroupSnapshot()
     assert enforcer.apply(PinPlan()) == ApplyResult()
 
 
-def test_exec_cgroups_are_alive_while_they_have_processes(
+def test_container_counts_as_running_while_cgroup_has_processes(
     kernel: ScriptedV2, groups: ExecCgroups, hierarchy: Hierarchy
 ) -> None:
     prepare(groups, WEB, SHARED)
@@ -225,7 +221,7 @@ def test_invalid_name_is_never_used_in_a_path(groups: ExecCgroups, key: Containe
 
 
 @pytest.mark.parametrize("is_own", [True, False])
-def test_agents_own_cgroup_inherits_pod_cpuset_without_error_or_drift(kernel, groups, enforcer, is_own):
+def test_read_only_agent_cgroup_is_not_reported_as_error_or_drift(kernel, groups, enforcer, is_own):
     """With nsdelegate, the kernel rejects writes to that cgroup with EPERM."""
     (directory,) = prepare(groups, WEB, SHARED)
     group = PurePosixPath(directory.relative_to(kernel.root))

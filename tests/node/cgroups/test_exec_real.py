@@ -172,7 +172,7 @@ def test_command_inherits_stdio_arguments_and_environment(node: Node) -> None:
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "in\n--option=a b from outside\n", "problem\n")
 
 
-def test_double_dash_is_optional_but_the_command_is_required(node: Node) -> None:
+def test_double_dash_before_command_is_optional(node: Node) -> None:
     argv = [part for part in node.argv("sh", "-c", "exit 4") if part != "--"]
     assert subprocess.run(argv, timeout=SECONDS, check=False).returncode == 4
     empty = node.run()
@@ -223,7 +223,7 @@ def test_agent_rejection_is_printed_with_its_hint(node: Node) -> None:
     assert (ran.returncode, ran.stderr) == (2, "pinfold: error: no pod nobody\n         hint:  see pinfold status\n")
 
 
-def test_command_does_not_run_if_its_cgroup_is_removed_before_it_joins(node: Node) -> None:
+def test_command_does_not_run_if_cgroup_is_removed_during_startup(node: Node) -> None:
     real = node.groups.create_container_cgroup
 
     def prepare_and_remove(
@@ -288,7 +288,7 @@ def test_the_command_outlives_the_agent(node: Node) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
-def test_command_and_descendants_terminate_with_the_client(node: Node, number: signal.Signals) -> None:
+def test_killing_the_client_terminates_the_command_and_descendants(node: Node, number: signal.Signals) -> None:
     with node.running("sh", "-c", "echo up; exec sleep 600") as other:
         bystanders = node.groups.list_pids(DB)
         with node.running("sh", "-c", "(setsid sleep 600 &); sleep 600 & echo up; wait") as client:
@@ -329,7 +329,7 @@ def test_restarted_agent_is_notified_of_init_container_exit(node: Node) -> None:
         assert node.finished == [ExecFinished("uid-1", "setup", 0)]
 
 
-def test_method_names_match_the_client() -> None:
+def test_agent_and_client_use_the_same_method_names() -> None:
     assert (PREPARE, FINISHED) == ("exec-prepare", "exec-finished")
     assert issubclass(BadInputError, AgentError)
 

@@ -29,7 +29,7 @@ def test_detects_unified_hierarchy(tmp_path: Path) -> None:
     assert found.directories(PurePosixPath("a")) == (tmp_path / "a",)
 
 
-def test_v1_with_several_controllers_on_one_mount(tmp_path: Path) -> None:
+def test_detects_cgroup_v1_with_controllers_sharing_a_mount(tmp_path: Path) -> None:
     found = detect_hierarchy(tree(tmp_path, *V1))
     assert (found.version, found.controllers) == (1, frozenset({"cpuset", "cpu", "memory"}))
     assert set(found.directories(PurePosixPath("a"))) == {
@@ -39,12 +39,12 @@ def test_v1_with_several_controllers_on_one_mount(tmp_path: Path) -> None:
     }
 
 
-def test_hybrid_with_cpuset_on_v1(tmp_path: Path) -> None:
+def test_hybrid_hierarchy_uses_v1_when_cpuset_is_on_v1(tmp_path: Path) -> None:
     found = detect_hierarchy(tree(tmp_path, *V1, "unified/cgroup.controllers=hugetlb"))
     assert found.version == 1
 
 
-def test_hybrid_with_cpuset_on_v2(tmp_path: Path) -> None:
+def test_hybrid_hierarchy_uses_v2_when_cpuset_is_on_v2(tmp_path: Path) -> None:
     found = detect_hierarchy(tree(tmp_path, "memory/memory.limit_in_bytes=1", "unified/cgroup.controllers=cpuset cpu"))
     assert (found.version, found.controllers) == (2, frozenset({"cpuset", "cpu"}))
     assert found.directories(PurePosixPath("a")) == (tmp_path / "unified/a",)

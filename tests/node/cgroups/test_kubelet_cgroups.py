@@ -80,7 +80,7 @@ def test_runtime_is_not_queried_for_a_container_in_the_pod_status(node: Node) ->
     assert node.asked_in(20) == 0
 
 
-def test_exited_container_with_leftover_cgroup_expires_after_ten_minutes(node: Node) -> None:
+def test_exited_container_is_forgotten_after_ten_minutes(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     assert node.find() == {"db"}
@@ -88,7 +88,7 @@ def test_exited_container_with_leftover_cgroup_expires_after_ten_minutes(node: N
     assert node.find(60) == set()
 
 
-def test_runtime_queries_for_unidentified_pause_container_stop_after_one_minute(node: Node) -> None:
+def test_pause_container_lookups_stop_after_one_minute(node: Node) -> None:
     node.make("u-1", DB, PAUSE)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     assert node.asked_in(50) == 6
@@ -103,7 +103,7 @@ def test_container_is_found_even_if_runtime_lists_it_late(node: Node) -> None:
     assert node.find() == {"db"}
 
 
-def test_unreachable_runtime_is_retried_and_its_last_response_is_kept(node: Node) -> None:
+def test_known_containers_are_retained_while_runtime_is_unreachable(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     node.find()
@@ -114,7 +114,7 @@ def test_unreachable_runtime_is_retried_and_its_last_response_is_kept(node: Node
     assert node.find() == {"db", "web"}
 
 
-def test_runtime_is_not_queried_while_waiting_for_the_agents_response(node: Node) -> None:
+def test_runtime_is_not_queried_during_single_pod_scan(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     with node.cgroups.restrict_to_pod("u-1"):

@@ -49,7 +49,9 @@ def node(hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str) -> t
 @pytest.mark.parametrize("root", ["/", "/kubelet"])
 @pytest.mark.parametrize("runtime", Runtime)
 @pytest.mark.parametrize("driver", Driver)
-def test_pods_and_known_containers_are_found(hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str) -> None:
+def test_scan_finds_pod_and_container_cgroups(
+    hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str
+) -> None:
     assert locate_kubepods(hierarchy, root) is None
     one, two = node(hierarchy, driver, runtime, root)
     top = KubepodsCgroup.from_cgroup_root(driver, root)

@@ -115,7 +115,7 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
     assert runtime.updates == [("a", "0-1"), ("a", "0")]
 
 
-def test_hand_back_replaces_the_cpuset_stored_in_the_runtime():
+def test_cpuset_stored_in_the_runtime_can_be_replaced():
     runtime: Any = StoringRuntime(a="0", b="0-3", c="")
     for name in "abc":
         RuntimeCpusetSyncer(runtime).replace_stored_cpuset(name * 64, CPUSet.parse("0-3"))

@@ -38,13 +38,13 @@ def reply_with_error(name: str, text: str) -> Any:
     return act
 
 
-def test_properties_are_set_as_runtime_only(manager: ScriptedManager) -> None:
+def test_unit_properties_are_set_with_runtime_flag(manager: ScriptedManager) -> None:
     with manager.listening():
         SystemdBus(manager.root).set_properties(SLICE, properties_of(Settings(cpus=CPUSet.parse("0-2"))))
     assert manager.calls == [("SetUnitProperties", (SLICE, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
 
 
-def test_scope_is_delegated_and_starts_with_the_process(manager: ScriptedManager) -> None:
+def test_starts_delegated_scope_containing_the_process(manager: ScriptedManager) -> None:
     with manager.listening():
         bus = SystemdBus(manager.root)
         bus.start_scope("a.scope", "pinfold.slice", 4711, "it", properties_of(Settings(mems=1)))
@@ -55,7 +55,7 @@ def test_scope_is_delegated_and_starts_with_the_process(manager: ScriptedManager
     assert said["AllowedMemoryNodes"] == ("ay", b"\x01")
 
 
-def test_signals_before_the_reply_are_skipped(manager: ScriptedManager) -> None:
+def test_dbus_signals_are_ignored_while_waiting_for_reply(manager: ScriptedManager) -> None:
     manager.noise = 50
     with manager.listening():
         assert SystemdBus(manager.root).version() == 252
@@ -77,7 +77,9 @@ def test_falls_back_to_the_system_bus_without_the_private_socket(manager: Script
         ("org.freedesktop.DBus.Error.InvalidArgs", SystemdError),
     ],
 )
-def test_error_contains_unit_reason_and_hint(manager: ScriptedManager, name: str, kind: type[SystemdError]) -> None:
+def test_error_includes_unit_name_reason_and_hint(
+    manager: ScriptedManager, name: str, kind: type[SystemdError]
+) -> None:
     manager.act = reply_with_error(name, "because of this")
     with manager.listening(), pytest.raises(SystemdError) as caught:
         SystemdBus(manager.root).stop(SLICE)
@@ -162,7 +164,7 @@ def test_warns_if_the_systemd_socket_is_not_mounted(manager: ScriptedManager) ->
     assert (found.odd, found.text) == (True, "systemd manages the cgroups, but /run/systemd/private does not exist")
 
 
-def test_writes_directly_without_systemd_or_cgroup_v2(manager: ScriptedManager) -> None:
+def test_systemd_is_not_used_when_stopped_or_on_cgroup_v1(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
     hierarchy = detect_hierarchy(kernel.root, kernel)
     assert detect_systemd(hierarchy, kernel.root, SystemdBus(manager.root)).text == "systemd is not running"

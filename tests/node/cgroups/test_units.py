@@ -118,7 +118,7 @@ def test_cgroup_without_a_unit_is_written_directly(subtree: Subtree) -> None:
     assert (subtree.asked, subtree.says(PLAIN)) == ([], "0-2")
 
 
-def test_setting_rejected_by_systemd_is_written_directly_and_reported(subtree: Subtree) -> None:
+def test_falls_back_to_direct_write_when_systemd_rejects_setting(subtree: Subtree) -> None:
     subtree.refuses = "no such unit here"
     subtree.writer.write(QOS, NARROW)
     assert subtree.says(QOS) == "0-2"
@@ -127,7 +127,7 @@ def test_setting_rejected_by_systemd_is_written_directly_and_reported(subtree: S
     assert "kubepods-burstable.slice: systemd rejected SetUnitProperties: no such unit here" in problem
 
 
-def test_setting_that_systemd_does_not_apply_is_written_directly_and_reported(subtree: Subtree) -> None:
+def test_falls_back_to_direct_write_when_systemd_ignores_setting(subtree: Subtree) -> None:
     subtree.lost = {"AllowedCPUs"}
     subtree.writer.write(QOS, Settings(cpus=CPUSet.parse("0-2"), mems=1))
     assert (subtree.says(QOS), subtree.says(QOS, "cpuset.mems")) == ("0-2", "0")
@@ -155,12 +155,12 @@ def test_release_clears_the_cpuset_properties_of_units(subtree: Subtree, lost: s
     assert len(subtree.asked) == asked
 
 
-def test_release_also_clears_properties_set_by_an_earlier_process(subtree: Subtree) -> None:
+def test_release_clears_unit_properties_left_by_previous_agent(subtree: Subtree) -> None:
     subtree.writer.clear_cpuset_properties(CPUSet.parse("0-7"), [QOS])
     assert dict(subtree.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
 
 
-def test_fractional_percent_cpu_quota_is_rounded_for_systemd_but_exact_in_cgroup(subtree: Subtree) -> None:
+def test_cgroup_keeps_exact_cpu_quota_despite_systemd_rounding(subtree: Subtree) -> None:
     subtree.writer.write(QOS, Settings(quota_us=12_500))
     assert subtree.says(QOS, "cpu.max") == "12500 100000"
     subtree.writer.persist_as_properties({QOS: Settings(quota_us=12_500)})
@@ -168,14 +168,14 @@ def test_fractional_percent_cpu_quota_is_rounded_for_systemd_but_exact_in_cgroup
     assert subtree.writer.list_warnings() == ()
 
 
-def test_fractional_percent_cpu_quota_is_not_rewritten_when_already_correct(subtree: Subtree) -> None:
+def test_correct_fractional_cpu_quota_is_not_sent_to_systemd(subtree: Subtree) -> None:
     subtree.kernel.write(subtree.kernel.root / QOS / "cpu.max", "12500 100000")
     subtree.writer.persist_as_properties({QOS: Settings(cpus=CPUSet.parse("0-2"), quota_us=12_500)})
     assert subtree.manager.calls == [("SetUnitProperties", (QOS.name, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
     assert subtree.says(QOS, "cpu.max") == "12500 100000"
 
 
-def test_already_applied_settings_are_stored_as_unit_properties_only_once(subtree: Subtree) -> None:
+def test_unchanged_settings_are_sent_to_systemd_only_once(subtree: Subtree) -> None:
     for _ in range(3):
         subtree.writer.persist_as_properties({QOS: NARROW})
     assert subtree.asked == ["SetUnitProperties"]
@@ -191,7 +191,7 @@ def test_rejected_property_is_retried_in_every_iteration(subtree: Subtree) -> No
     assert (subtree.asked, subtree.writer.list_warnings()) == (["SetUnitProperties"] * 3, ())
 
 
-def test_systemd_warning_is_cleared_when_its_cgroup_is_removed(subtree: Subtree) -> None:
+def test_removing_cgroup_clears_related_systemd_warning(subtree: Subtree) -> None:
     subtree.refuses = "not now"
     subtree.writer.write(QOS, NARROW)
     subtree.writer.persist_as_properties({QOS: NARROW})
@@ -213,7 +213,7 @@ def scope(subtree: Subtree) -> PurePosixPath:
     return PurePosixPath(r"pinfold.slice/pinfold-podu\x2d1.slice/pinfold-u-1.main.scope")
 
 
-def test_weight_of_the_parent_slice_is_set_once_as_a_unit_property(subtree: Subtree, process: Process) -> None:
+def test_parent_slice_cpu_weight_is_set_only_once(subtree: Subtree, process: Process) -> None:
     subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, process)
     subtree.manager.calls.clear()
     for _ in range(2):
@@ -221,7 +221,7 @@ def test_weight_of_the_parent_slice_is_set_once_as_a_unit_property(subtree: Subt
     assert subtree.manager.calls == [("SetUnitProperties", ("pinfold.slice", True, [("CPUWeight", ("t", 235))]))]
 
 
-def test_exec_starts_a_scope_with_the_process_in_the_pod_slice(subtree: Subtree, process: Process) -> None:
+def test_exec_command_runs_in_new_scope_under_pod_slice(subtree: Subtree, process: Process) -> None:
     directories = subtree.exec.create_container_cgroup(MAIN, Settings(cpus=CPUSet.parse("0-3")), NARROW, process)
     assert directories == (subtree.kernel.root / scope(subtree),)
     assert subtree.exec.list_pids(MAIN) == (process.pid,)
@@ -229,7 +229,7 @@ def test_exec_starts_a_scope_with_the_process_in_the_pod_slice(subtree: Subtree,
     assert subtree.asked.count("StartTransientUnit") == 2
 
 
-def test_restarted_agent_finds_the_units_regardless_of_its_configuration(subtree: Subtree, process: Process) -> None:
+def test_restarted_agent_finds_existing_systemd_units(subtree: Subtree, process: Process) -> None:
     subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, process)
     (subtree.kernel.root / "pinfold.slice/pinfold-admins.slice").mkdir()
     expected = {PodCgroup("u-1"): scope(subtree).parent, MAIN: scope(subtree)}
@@ -265,7 +265,7 @@ def test_slice_is_stopped_only_when_it_has_no_processes(subtree: Subtree, proces
     assert not subtree.hierarchy.exists(scope(subtree).parent)
 
 
-def test_reused_pid_or_pid_from_another_namespace_is_not_moved(subtree: Subtree) -> None:
+def test_process_is_not_moved_if_pid_cannot_be_verified(subtree: Subtree) -> None:
     other = Process(os.getpid(), Process.from_pid(os.getpid()).started + 1)
     with pytest.raises(TaskError, match="is not the process that sent the request"):
         subtree.exec.create_container_cgroup(MAIN, Settings(), NARROW, other)
@@ -281,7 +281,7 @@ def test_scope_rejected_by_systemd_raises_error_and_creates_no_cgroup(subtree: S
     assert subtree.exec.find() == {}
 
 
-def test_slice_without_the_cpuset_controller_inherits_its_cpus(subtree: Subtree) -> None:
+def test_slice_without_cpuset_controller_inherits_parent_cpus(subtree: Subtree) -> None:
     """The kubelet's slices have no cpuset controller until their first container starts."""
     subtree.hierarchy.write(QOS, NARROW)
     empty, plain = QOS / "kubepods-burstable-podu_1.slice", PLAIN / "podu-1"

@@ -31,7 +31,7 @@ def hierarchy_with(root, files):
         ({}, None),
     ],
 )
-def test_cgroup_v1_reads_usage_from_cpuacct_and_has_no_pressure_data(tmp_path, files, seconds):
+def test_cgroup_v1_usage_is_read_from_cpuacct(tmp_path, files, seconds):
     hierarchy = hierarchy_with(tmp_path, {f"cpu,cpuacct/db/{name}": text for name, text in files.items()})
     times = read_cpu_counters(hierarchy, GROUP)
     assert (times.usage_seconds, times.full_seconds) == (seconds, None)

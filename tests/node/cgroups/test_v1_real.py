@@ -67,7 +67,7 @@ def test_written_settings_are_read_back(subtree: tuple[Hierarchy, PurePosixPath]
     assert hierarchy.observe(group).quota_us == NO_LIMIT
 
 
-def test_quota_with_another_period_is_normalized(
+def test_cpu_quota_is_normalized_to_default_period(
     subtree: tuple[Hierarchy, PurePosixPath],
 ) -> None:
     hierarchy, parent = subtree
@@ -80,7 +80,7 @@ def test_quota_with_another_period_is_normalized(
     assert (directory / "cpu.cfs_period_us").read_text() == "100000\n"
 
 
-def test_memory_limit_is_read_back_and_removed() -> None:
+def test_memory_limit_can_be_set_and_removed() -> None:
     with real_parent(frozenset({"cpuset", "memory"})) as (hierarchy, parent):
         if "memory" not in hierarchy.controllers:
             pytest.skip("no memory controller here")
@@ -164,7 +164,7 @@ def test_removed_cgroup_is_reported_as_gone(subtree: tuple[Hierarchy, PurePosixP
     hierarchy.remove(parent / "gone")
 
 
-def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_cgroup_can_be_removed_only_after_all_tasks_exit(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = subtree
     hierarchy.create(parent / "a" / "b")
     with sleeper() as pid:

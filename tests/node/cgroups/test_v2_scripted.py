@@ -46,7 +46,7 @@ def hierarchy(kernel: ScriptedV2) -> Hierarchy:
     return found
 
 
-def test_create_enables_controllers_in_ancestors_and_inherits_cpus(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_creating_cgroup_enables_controllers_in_ancestors(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     assert hierarchy.version == 2
     assert hierarchy.controllers == {"cpuset", "cpu", "memory"}
     assert hierarchy.directories(GROUP) == (kernel.root / GROUP,)
@@ -77,7 +77,7 @@ def test_written_settings_are_read_back(kernel: ScriptedV2, hierarchy: Hierarchy
     assert (seen.quota_us, seen.memory_bytes) == (NO_LIMIT, NO_LIMIT)
 
 
-def test_cpuset_that_is_accepted_but_not_effective_is_an_error(hierarchy: Hierarchy) -> None:
+def test_write_fails_when_effective_cpuset_differs_from_requested_cpuset(hierarchy: Hierarchy) -> None:
     hierarchy.write(POD, Settings(cpus=cpus("0-3")))
     with pytest.raises(
         NotEffectiveError, match="'5' was accepted, but the effective set is '0-3'; the parent cgroup has '0-3'"
@@ -142,7 +142,7 @@ def test_only_leaf_cgroups_can_have_processes(kernel: ScriptedV2, hierarchy: Hie
         hierarchy.create(GROUP / "inner")
 
 
-def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_cgroup_can_be_removed_only_after_all_tasks_exit(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     kernel.run(GROUP, 42)
     with pytest.raises(CgroupBusyError, match="still contains tasks"):
         hierarchy.remove(POD)

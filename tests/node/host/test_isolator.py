@@ -33,7 +33,7 @@ def changed(before, after):
     return {name: cpus for name, cpus in after.items() if before.get(name) != cpus}
 
 
-def test_only_exclusive_cpus_are_removed_from_each_host_setting(host):
+def test_isolation_removes_only_exclusive_cpus_from_host_affinities(host):
     before, result = host.values(), host.isolator().apply(goal("2-3"))
     rest = dict.fromkeys(("system.slice", "24", "default", "workqueues"), "0-1,4-7")
     assert changed(before, host.values()) == {**rest, "user.slice": "1,4", "25": "0-1"}
@@ -56,14 +56,14 @@ def test_writes_nothing_when_host_is_already_isolated(host):
     assert operations == []
 
 
-def test_disabling_one_kind_of_isolation_restores_its_settings(host):
+def test_disabling_an_isolation_target_restores_original_affinities(host):
     before, isolator = host.values(), host.isolator()
     isolator.apply(goal("2-3"))
     isolator.apply(goal("2-3", IsolationTarget.WORKQUEUES))
     assert changed(before, host.values()) == {"workqueues": "0-1,4-7"}
 
 
-def test_originally_empty_cpuset_is_restored_as_all_cpus_if_cgroup_has_tasks(host):
+def test_originally_empty_cpuset_of_busy_cgroup_is_restored_as_all_cpus(host):
     host.cgroup("machine.slice")
     host.isolator().apply(goal("2"))
     host.isolator().apply(DesiredIsolation())
@@ -107,7 +107,7 @@ def test_original_host_settings_survive_a_crash_at_any_write(host, restarted):
     assert point > 60
 
 
-def test_externally_changed_setting_is_saved_as_the_value_to_restore(host):
+def test_restore_preserves_external_changes_made_during_isolation(host):
     isolator = host.isolator()
     isolator.apply(goal("2"))
     isolator.apply(goal("3"))
@@ -120,7 +120,7 @@ def test_externally_changed_setting_is_saved_as_the_value_to_restore(host):
     assert [host.values()[name] for name in ("system.slice", "user.slice", "24")] == ["0-5", "6", "0-1,3-7"]
 
 
-def test_cgroup_limited_to_exclusive_cpus_is_reported_and_left_unchanged(host):
+def test_host_cgroup_with_only_exclusive_cpus_is_left_unchanged(host):
     result = host.isolator().apply(goal("1-4"))
     assert host.values()["user.slice"] == "1-4"
     assert failures(result) == {"cgroup user.slice": "the CPU affinity is restricted to exclusive CPUs (1-4)"}
@@ -159,7 +159,7 @@ def test_cgroup_that_contains_pods_is_never_restricted(host, pods, kubelet_root,
     assert changed(before, host.values()).keys() == restricted
 
 
-def test_a_restricted_cgroup_is_restored_when_pods_appear_in_it(host):
+def test_restricted_cgroup_is_restored_once_pods_are_added(host):
     isolator = host.isolator()
     isolator.apply(goal("2"))
     host.cgroup("system.slice/k3s.service/kubepods")
@@ -168,7 +168,7 @@ def test_a_restricted_cgroup_is_restored_when_pods_appear_in_it(host):
     assert "cgroup system.slice/k3s.service" in map(str, result.parts[IsolationTarget.SERVICES].exempt)
 
 
-def test_partitions_and_passthrough_irqs_are_not_modified(host):
+def test_cpuset_partitions_and_passthrough_irqs_are_not_modified(host):
     host.cgroup("realtime", "2,6")
     host.put("sys/fs/cgroup/realtime/cpuset.cpus.partition", "root")
     host.irq(40, "vfio-msix[0](0000:3b:00.1)", "2")
@@ -176,7 +176,7 @@ def test_partitions_and_passthrough_irqs_are_not_modified(host):
     assert (host.values()["realtime"], host.values()["40"]) == ("2,6", "2")
 
 
-def test_irq_created_during_isolation_gets_original_default_affinity_on_restore(host):
+def test_restore_resets_new_irqs_to_original_default_affinity(host):
     host.irq(27, "old", "0-1,4-7")
     host.isolator().apply(goal("2-3"))
     host.irq(41, "new", "0-1,4-7")
@@ -186,7 +186,7 @@ def test_irq_created_during_isolation_gets_original_default_affinity_on_restore(
     assert [host.values()[name] for name in ("27", "41", "42", "25")] == ["0-1,4-7", "0-7", "0-3", "0-1"]
 
 
-def test_irq_affinity_is_restored_after_its_device_is_closed_and_reopened(host):
+def test_affinity_of_reopened_device_irq_is_restored(host):
     isolator = host.isolator()
     isolator.apply(goal("2"))
     host.irq(25, "", host.values()["25"])
@@ -196,7 +196,7 @@ def test_irq_affinity_is_restored_after_its_device_is_closed_and_reopened(host):
     assert host.values()["25"] == "2"
 
 
-def test_removed_cgroups_and_irqs_are_dropped_from_the_record(host):
+def test_removed_cgroups_and_irqs_are_dropped_from_isolation_record(host):
     host.isolator().apply(goal("2"))
     shutil.rmtree(host.cgroups / "user.slice")
     shutil.rmtree(host.root / "proc/irq/25")
@@ -204,7 +204,7 @@ def test_removed_cgroups_and_irqs_are_dropped_from_the_record(host):
     assert not (host.state / NAME).exists()
 
 
-def test_missing_cpuset_controller_fails_isolation_and_is_ignored_on_restore(host):
+def test_isolation_fails_without_cpuset_controller_but_restore_succeeds(host):
     host.isolator().apply(goal("2"))
     for name in ("system.slice", "user.slice"):
         (host.cgroups / name / "cpuset.cpus").unlink()
@@ -224,7 +224,7 @@ def test_failed_write_is_reported_and_does_not_block_others(host):
 
 
 @pytest.mark.parametrize("fault", ["read-only", "hidden", "unreadable"])
-def test_setting_that_cannot_be_restored_stays_in_the_record(host, fault):
+def test_setting_stays_in_isolation_record_when_restore_fails(host, fault):
     before, irqs = host.values(), host.root / "proc/irq"
     host.isolator().apply(goal("2"))
     if fault == "read-only":
@@ -275,7 +275,7 @@ def test_deleted_isolation_record_is_recreated(host):
 
 
 @pytest.mark.parametrize("damage", [lambda text: text[:40], lambda text: text.replace("user.slice", "../x")])
-def test_a_damaged_record_is_reported_and_the_host_stays_restricted(host, damage):
+def test_host_stays_isolated_when_isolation_record_is_damaged(host, damage):
     host.isolator().apply(goal("2"))
     (host.state / NAME).write_text(damage((host.state / NAME).read_text()))
     result = host.isolator().apply(DesiredIsolation())
@@ -290,7 +290,7 @@ def test_isolation_record_from_newer_version_is_not_overwritten(host):
     assert ((host.state / NAME).read_text(), host.writes) == (text, [])
 
 
-def test_cgroup_v1_reports_services_as_unsupported_but_isolates_irqs_and_workqueues(host):
+def test_only_irqs_and_workqueues_are_isolated_on_cgroup_v1(host):
     (host.cgroups / "cpuset.cpus.effective").unlink()
     result = host.isolator().apply(goal("2"))
     assert failures(result).keys() == {"services"}
@@ -314,7 +314,7 @@ def test_workqueue_mask_is_restored_despite_an_isolated_partition(host):
     assert host.values()["workqueues"] == "0-7"
 
 
-def test_masks_of_large_machines_are_written_in_words_of_32_bits(host):
+def test_large_cpu_masks_are_written_as_32_bit_words(host):
     host.put("proc/irq/default_smp_affinity", "ff,ffffffff,ffffffff")
     host.isolator().apply(replace(goal("1,32-59"), nodes={0: CPUSet.parse("0-71")}))
     assert host.read(f"{host.root}/proc/irq/default_smp_affinity") == "ff,f0000000,fffffffd"
@@ -326,7 +326,7 @@ def wait_for_bans(isolator, wanted, balancer, count):
 
 
 @pytest.mark.parametrize(("own", "expected"), [("00", ["2", "3", "3", "NULL"]), ("80", ["2,7", "3,7", "3,7", "7"])])
-def test_irqbalance_keeps_its_configured_banned_cpus_across_changes_and_agent_restarts(host, own, expected):
+def test_user_configured_irqbalance_cpu_bans_are_preserved(host, own, expected):
     with ScriptedIrqbalance(host, 50, own).running() as balancer:
         isolator = host.isolator()
         wait_for_bans(isolator, goal("2"), balancer, 1)
@@ -346,7 +346,7 @@ def test_banned_cpus_are_sent_again_after_irqbalance_restarts(host):
     assert not (host.state / NAME).exists()
 
 
-def test_busy_irqbalance_is_queried_once_and_receives_banned_cpus_later(host):
+def test_cpu_bans_are_retried_when_irqbalance_is_busy(host):
     isolator = host.isolator()
     with ScriptedIrqbalance(host, 50).running() as balancer:
         balancer.accepting.clear()
@@ -356,14 +356,14 @@ def test_busy_irqbalance_is_queried_once_and_receives_banned_cpus_later(host):
         assert (wait_for_bans(isolator, goal("2"), balancer, 1), balancer.queries) == (["2"], 1)
 
 
-def test_banned_cpu_list_too_long_for_irqbalance_is_not_sent(host):
+def test_oversized_cpu_ban_list_is_not_sent_to_irqbalance(host):
     isolator, every_other = host.isolator(), ",".join(map(str, range(0, 400, 2)))
     with ScriptedIrqbalance(host, 50).running() as balancer:
         wait_until(lambda: "too long" in str(isolator.update_irqbalance_bans(goal(every_other))), "the error")
     assert balancer.bans == []
 
 
-def test_release_clears_irqbalance_banned_cpus_after_a_crash_at_any_write(host):
+def test_irqbalance_cpu_bans_are_restored_after_agent_crash(host):
     with ScriptedIrqbalance(host, 50, "80").running() as balancer:
         for point in itertools.count():
             host.strike, isolator = kill_at_write(point), host.isolator()

@@ -49,7 +49,7 @@ def archive(tmp_path: Path, content: bytes) -> Path:
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
 @pytest.mark.parametrize("prefix", ["", "./", "machine/"])
-def test_unpacked_archive_matches_source_tree_and_is_removed_afterwards(
+def test_unpacked_archive_has_same_topology_as_source_directory(
     tmp_path: Path, compress: Callable[[bytes], bytes], prefix: str
 ) -> None:
     tree = write_tree(tmp_path / "tree", regular(packages=2, hugepages={2048: (1, 1)}))
@@ -59,13 +59,13 @@ def test_unpacked_archive_matches_source_tree_and_is_removed_afterwards(
     assert not root.exists()
 
 
-def test_a_directory_is_used_in_place(tmp_path: Path) -> None:
+def test_directory_is_read_without_being_copied(tmp_path: Path) -> None:
     with open_sysroot(tmp_path) as root:
         assert root == tmp_path
     assert tmp_path.exists()
 
 
-def test_links_become_empty_files_and_other_members_are_skipped(tmp_path: Path) -> None:
+def test_archived_symlinks_are_extracted_as_empty_files(tmp_path: Path) -> None:
     members = (
         link("sys/devices/system/node/node0/cpu0", "../../../../../../../etc/passwd"),
         link("sys/devices/system/cpu/leak", "/etc/passwd"),
@@ -94,7 +94,7 @@ def test_links_become_empty_files_and_other_members_are_skipped(tmp_path: Path) 
         ),
     ],
 )
-def test_invalid_archives_are_rejected_with_their_name(tmp_path: Path, content: bytes, message: str) -> None:
+def test_invalid_archive_error_includes_file_name(tmp_path: Path, content: bytes, message: str) -> None:
     path = archive(tmp_path, content)
     with pytest.raises(ArchiveError, match=message) as caught, open_sysroot(path):
         pass

@@ -15,14 +15,14 @@ from tests.node.machine.sysfs_tree import regular, write_tree
 MIB = 2**20
 
 
-def test_free_pages_are_counted_per_node_and_size_in_bytes(tmp_path: Path) -> None:
+def test_free_hugepage_bytes_are_reported_per_numa_node_and_page_size(tmp_path: Path) -> None:
     root = write_tree(tmp_path, regular(2, 1, 2, 2, 2, hugepages={2048: (512, 500), 1048576: (4, 1)}))
     assert free_hugepages(read_hugepages(Sysfs(root))) == {
         node: {"hugepages-2Mi": 1000 * MIB, "hugepages-1Gi": 1024 * MIB} for node in (0, 1)
     }
 
 
-def test_hugepages_are_on_node_0_without_numa_directories(tmp_path: Path) -> None:
+def test_hugepages_default_to_node_0_on_non_numa_machine(tmp_path: Path) -> None:
     pages = tmp_path / "sys/kernel/mm/hugepages/hugepages-2048kB"
     pages.mkdir(parents=True)
     (pages / "free_hugepages").write_text("3\n")

@@ -96,7 +96,7 @@ def test_receives_real_kernel_hotplug_events() -> None:
 
 
 @pytest.mark.real
-def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
+def test_event_buffer_overflow_is_reported_once() -> None:
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
     try:
         events = KernelEventSource()
@@ -113,7 +113,7 @@ def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
         assert told.get(timeout=10) == f"change {trigger.parent.name}"
 
 
-def test_crash_is_reported_as_lost_events() -> None:
+def test_watcher_crash_is_reported_as_lost_events() -> None:
     events = FakeEvents()
     events.next = crash_once(events.next)
     with watch_hotplug(events) as told:

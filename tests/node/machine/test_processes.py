@@ -34,12 +34,12 @@ def test_kernel_threads_are_not_reported_as_host_processes():
     assert 2 not in {each.pid for each in find_host_processes_on_cpus(CPUSet.of(os.sched_getaffinity(0)), set())}
 
 
-def test_missing_process_is_an_error_with_its_pid():
+def test_missing_process_error_includes_pid():
     with pytest.raises(TaskError, match="4194304"):
         read_cpu_affinity(4_194_304)
 
 
-def test_reused_pid_is_a_different_process(child):
+def test_pid_reuse_is_detected_by_start_time(child):
     asked = Process.from_pid(child.pid)
     asked.ensure_running()
     with pytest.raises(TaskError, match="is not the process that sent the request"):

@@ -42,21 +42,21 @@ def test_missing_file_returns_none(tmp_path: Path) -> None:
     assert Sysfs(tmp_path).list_directory("nothing") == frozenset()
 
 
-def test_a_file_that_cannot_be_read_is_an_error_with_its_full_path(tmp_path: Path) -> None:
+def test_read_error_includes_full_path(tmp_path: Path) -> None:
     (tmp_path / "online").mkdir()
     with pytest.raises(SysfsError, match=f"{tmp_path}/online: Is a directory"):
         Sysfs(tmp_path).read("online")
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_file_without_permission_is_an_error_with_its_full_path(tmp_path: Path) -> None:
+def test_permission_error_includes_full_path(tmp_path: Path) -> None:
     sysfs = sysfs_with(tmp_path, online=b"0\n")
     (tmp_path / "online").chmod(0)
     with pytest.raises(SysfsError, match=f"{tmp_path}/online: Permission denied"):
         sysfs.read("online")
 
 
-def test_a_fifo_in_a_tree_does_not_block(tmp_path: Path) -> None:
+def test_reading_a_fifo_does_not_block(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "online")
     assert Sysfs(tmp_path).read("online") == ""
 
@@ -72,14 +72,14 @@ def test_files_longer_than_a_page_are_read_whole(tmp_path: Path) -> None:
     assert sysfs_with(tmp_path, cpulist=f"{every_second}\n".encode()).read_cpu_list("cpulist") == every_second
 
 
-def test_file_without_final_newline_is_read_with_a_note(tmp_path: Path) -> None:
+def test_missing_final_newline_produces_a_warning(tmp_path: Path) -> None:
     sysfs = sysfs_with(tmp_path, cpulist=b"0-1")
     assert sysfs.read_cpu_list("cpulist") == CPUSet.parse("0-1")
     assert sysfs.notes.lines() == ("cpulist does not end with a newline: truncated or edited manually",)
 
 
 @pytest.mark.parametrize("text", ["0-", "3-0", "a", "0-3;5", "0-99999", "\xff\xfe"])
-def test_invalid_list_returns_none_with_a_note(tmp_path: Path, text: str) -> None:
+def test_invalid_cpu_list_is_ignored_with_a_warning(tmp_path: Path, text: str) -> None:
     sysfs = sysfs_with(tmp_path, cpulist=f"{text}\n".encode("latin-1"))
     assert sysfs.read_cpu_list("cpulist") is None
     assert "cpulist is not a CPU set" in sysfs.notes.lines()[0]
@@ -125,7 +125,7 @@ def test_mask_format_round_trips(cpus: set[int]) -> None:
     assert parse_mask(format_mask(CPUSet.of(cpus))) == CPUSet.of(cpus)
 
 
-def test_identical_notes_are_merged_into_one_line() -> None:
+def test_identical_warnings_are_merged_into_one_line() -> None:
     notes = SysfsWarnings()
     for cpu in (3, 1, 2):
         notes.add("odd", CPUSet.of([cpu]))
@@ -134,7 +134,7 @@ def test_identical_notes_are_merged_into_one_line() -> None:
     assert notes.lines() == ("odd: CPUs 1-3", "plain")
 
 
-def test_same_problem_on_many_cpus_gives_one_note(tmp_path: Path) -> None:
+def test_same_problem_on_many_cpus_produces_one_warning(tmp_path: Path) -> None:
     sysfs = Sysfs(tmp_path)
     for cpu in range(4):
         sysfs.warn_invalid_file(f"sys/cpu{cpu}/topology/core_id", "is not a number")

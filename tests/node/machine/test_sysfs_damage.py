@@ -36,7 +36,7 @@ def tree(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 @pytest.mark.long
 @given(st.data())
-def test_corrupt_tree_gives_a_consistent_topology_or_an_error(tree: Path, data: st.DataObject) -> None:
+def test_corrupt_sysfs_never_produces_inconsistent_topology(tree: Path, data: st.DataObject) -> None:
     whole = tree_files(tree)
     damage = data.draw(st.dictionaries(st.sampled_from(sorted(whole)), CONTENTS, max_size=6))
     for name, content in damage.items():

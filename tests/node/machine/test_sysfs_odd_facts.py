@@ -30,7 +30,7 @@ def test_reads_the_topology_of_this_host() -> None:
     assert [cpu.id for cpu in topology.cpus] == list(topology.lists.online)
 
 
-def test_cpu_defaults_to_online_if_its_online_file_and_cpu_lists_are_missing(tmp_path: Path) -> None:
+def test_cpu_is_assumed_online_when_online_files_are_missing(tmp_path: Path) -> None:
     machine = regular(cores=4)
     cpus = tuple(replace(cpu, online=cpu.id != 2) for cpu in machine.cpus)
     topology = read_edited(tmp_path, replace(machine, cpus=cpus), {f"{CPU}/cpu3/online": None}, Style(cpu_lists=False))
@@ -45,7 +45,7 @@ def test_cpu_without_topology_or_online_file_is_treated_as_offline(tmp_path: Pat
     assert str(topology.lists.online) == "0-2"
 
 
-def test_online_cpus_are_derived_from_offline_list_if_topology_files_are_missing(tmp_path: Path) -> None:
+def test_online_cpus_can_be_derived_from_offline_list(tmp_path: Path) -> None:
     for cpu in range(4):
         (tmp_path / CPU / f"cpu{cpu}").mkdir(parents=True)
     (tmp_path / CPU / "offline").write_text("3-1023\n")
@@ -56,13 +56,13 @@ def test_online_cpus_are_derived_from_offline_list_if_topology_files_are_missing
     assert topology.llc_is_package
 
 
-def test_empty_online_list_falls_back_to_per_cpu_files_with_a_note(tmp_path: Path) -> None:
+def test_empty_online_list_falls_back_to_per_cpu_files(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(), {f"{CPU}/online": "\n"})
     assert str(topology.lists.online) == "0-3"
     assert f"{CPU}/online is empty; using the per-CPU files instead" in topology.notes
 
 
-def test_truncated_online_list_is_an_error_if_cpus_are_missing(tmp_path: Path) -> None:
+def test_truncated_online_cpu_list_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SysfsError, match=r"cpu/online: truncated: it ends after 0-1, but cpu2/online is 1"):
         read_edited(tmp_path, regular(), {f"{CPU}/online": "0-1"})
 
@@ -83,7 +83,7 @@ def test_offline_cpus_are_removed_from_masks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("part", ["", "sys", CPU])
-def test_directory_that_is_not_sysfs_is_an_error_with_its_path(tmp_path: Path, part: str) -> None:
+def test_non_sysfs_directory_is_rejected(tmp_path: Path, part: str) -> None:
     (tmp_path / part).mkdir(parents=True, exist_ok=True)
     with pytest.raises(SysfsError, match=f"{tmp_path}/{CPU}: no online CPU found"):
         read_topology(tmp_path)
@@ -95,7 +95,7 @@ def test_cpu_numbers_beyond_the_kernel_limit_are_rejected(tmp_path: Path) -> Non
         read_topology(tmp_path)
 
 
-def test_topology_that_changes_during_every_read_attempt_is_an_error(tmp_path: Path) -> None:
+def test_read_fails_when_topology_keeps_changing(tmp_path: Path) -> None:
     write_tree(tmp_path, replace(regular(), nodes=()))
     (tmp_path / NODE).mkdir()
     (tmp_path / NODE / "online").symlink_to("/proc/sys/kernel/random/uuid")  # different content on every read
@@ -114,27 +114,27 @@ def test_packages_are_derived_from_sibling_lists_if_package_ids_are_missing(tmp_
     assert [package.id for package in topology.packages] == [-1, -1]
 
 
-def test_without_ids_and_siblings_there_is_one_package(tmp_path: Path) -> None:
+def test_assumes_one_package_when_package_information_is_missing(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=2)
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/package_cpus_list": None for n in range(4)}
     cpus = tuple(replace(cpu, package_id=None) for cpu in machine.cpus)
     assert groups(read_edited(tmp_path, replace(machine, cpus=cpus), edits).packages) == ["0-3"]
 
 
-def test_cpu_without_package_id_is_assigned_to_package_of_its_siblings(tmp_path: Path) -> None:
+def test_missing_package_id_is_inferred_from_sibling_cpus(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(packages=2, cores=2), {f"{CPU}/cpu3/topology/physical_package_id": "-1\n"})
     assert groups(topology.packages) == ["0-1", "2-3"]
     assert any("using core_siblings instead" in note for note in topology.notes)
 
 
-def test_per_numa_node_sibling_lists_do_not_split_a_package(tmp_path: Path) -> None:
+def test_package_is_not_split_when_sibling_lists_follow_numa_nodes(tmp_path: Path) -> None:
     """Some kernels did this with several nodes per package. The package ID is correct."""
     machine = regular(packages=2, nodes=2, cores=2)
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/package_cpus_list": f"{n & ~1}-{n | 1}\n" for n in range(8)}
     assert groups(read_edited(tmp_path, machine, edits).packages) == ["0-3", "4-7"]
 
 
-def test_sibling_lists_split_packages_that_share_a_package_id(tmp_path: Path) -> None:
+def test_packages_with_duplicate_ids_are_distinguished_by_sibling_lists(tmp_path: Path) -> None:
     """On some ia64 kernels the ID is per node, while the sibling sets and repeated core IDs show two packages."""
     machine = regular(packages=2, nodes=1, cores=4)
     edits: dict[str, str | None] = {}
@@ -171,14 +171,14 @@ def test_a_damaged_sibling_list_falls_back_to_the_mask(tmp_path: Path, text: str
         assert groups(topology.cores) == ["0-1", "2-3"]
 
 
-def test_without_sibling_lists_equal_core_ids_are_treated_as_siblings(tmp_path: Path) -> None:
+def test_siblings_are_inferred_from_core_ids_when_sibling_lists_are_missing(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/core_cpus_list": None for n in range(4)}
     topology = read_edited(tmp_path, regular(cores=2, threads=2), edits)
     assert groups(topology.cores) == ["0-1", "2-3"]
     assert any("no usable sibling list" in note for note in topology.notes)
 
 
-def test_dies_are_grouped_by_package_and_die_id_or_else_by_cpu_list(tmp_path: Path) -> None:
+def test_dies_are_detected_from_die_ids_or_cpu_lists(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=4)
     by_id = tuple(replace(cpu, die_id=cpu.id % 4 // 2) for cpu in machine.cpus)
     by_list = tuple(replace(cpu, die_id=-1, die=CPUSet.of([cpu.id & ~1, cpu.id | 1])) for cpu in machine.cpus)
@@ -187,7 +187,7 @@ def test_dies_are_grouped_by_package_and_die_id_or_else_by_cpu_list(tmp_path: Pa
     assert groups(read_edited(tmp_path / "list", replace(machine, cpus=by_list), {}).dies) == expected
 
 
-def test_clusters_equal_to_cores_are_ignored(tmp_path: Path) -> None:
+def test_single_core_clusters_are_ignored(tmp_path: Path) -> None:
     single: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/cluster_cpus_list": f"{n}\n" for n in range(4)}
     pairs: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/cluster_cpus_list": f"{n & ~1}-{n | 1}\n" for n in range(4)}
     assert read_edited(tmp_path / "single", regular(), single).clusters is None
@@ -197,12 +197,12 @@ def test_clusters_equal_to_cores_are_ignored(tmp_path: Path) -> None:
 # --- caches ---
 
 
-def test_caches_are_identified_by_their_cpus_not_by_their_id(tmp_path: Path) -> None:
+def test_caches_are_identified_by_cpu_set_instead_of_id(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/cache/index3/id": "0\n" for n in range(8)}
     assert groups(read_edited(tmp_path, regular(caches=2), edits).llc) == ["0-3", "4-7"]
 
 
-def test_last_level_cache_is_chosen_by_level_and_ignores_instruction_caches(tmp_path: Path) -> None:
+def test_last_level_cache_is_the_highest_level_non_instruction_cache(tmp_path: Path) -> None:
     machine = regular(cores=2)
     cpus = tuple(
         replace(cpu, caches=(cpu.caches[3], cpu.caches[0], cpu.caches[2], cpu.caches[1])) for cpu in machine.cpus
@@ -211,14 +211,14 @@ def test_last_level_cache_is_chosen_by_level_and_ignores_instruction_caches(tmp_
     assert [(cache.level, str(cache.cpus)) for cache in topology.llc] == [(3, "0-1")]  # CPU 1 names CPU 0
 
 
-def test_a_machine_without_cache_directories_falls_back_to_packages(tmp_path: Path) -> None:
+def test_last_level_cache_defaults_to_package_without_cache_information(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=2)
     topology = read_edited(tmp_path, replace(machine, cpus=tuple(replace(cpu, caches=()) for cpu in machine.cpus)), {})
     assert groups(topology.llc) == ["0-1", "2-3"]
     assert topology.llc_is_package
 
 
-def test_cache_with_empty_shared_cpu_list_falls_back_to_next_level(tmp_path: Path) -> None:
+def test_cache_level_with_empty_cpu_list_is_skipped(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/cache/index3/shared_cpu_list": "\n" for n in range(4)}
     topology = read_edited(tmp_path, regular(cores=2, threads=2), edits)
     assert [(cache.level, str(cache.cpus)) for cache in topology.llc] == [(2, "0-1"), (2, "2-3")]
@@ -234,7 +234,7 @@ def test_last_level_cache_is_determined_per_cpu_if_cache_layouts_differ(tmp_path
     assert [(cache.level, str(cache.cpus)) for cache in topology.llc] == [(3, "0-1"), (2, "2"), (2, "3")]
 
 
-def test_cache_that_spans_packages_is_noted(tmp_path: Path) -> None:
+def test_cache_spanning_several_packages_produces_a_warning(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/cache/index3/shared_cpu_list": "0-3\n" for n in range(4)}
     topology = read_edited(tmp_path, regular(packages=2, cores=2), edits)
     assert (
@@ -269,7 +269,7 @@ def test_classifies_numa_node_kinds(tmp_path: Path, edits: dict[str, str | None]
     assert read_edited(tmp_path, regular(packages=2), edits).numa[1].kind is kind
 
 
-def test_memory_only_node_takes_local_cpus_from_initiators_or_nearest_node(tmp_path: Path) -> None:
+def test_memory_only_numa_node_reports_nearest_cpus(tmp_path: Path) -> None:
     machine = regular(packages=3, cores=1)
     empty: dict[str, str | None] = {f"{NODE}/node2/cpulist": "\n", f"{NODE}/node2/distance": "30 20 10\n"}
     told = {**empty, f"{NODE}/node2/access0/initiators/node0/uevent": "\n"}
@@ -277,14 +277,14 @@ def test_memory_only_node_takes_local_cpus_from_initiators_or_nearest_node(tmp_p
     assert str(read_edited(tmp_path / "initiators", machine, told).numa[2].local_cpus) == "0"
 
 
-def test_sparse_node_ids_keep_one_distance_column_per_node(tmp_path: Path) -> None:
+def test_distances_are_read_correctly_with_sparse_numa_node_ids(tmp_path: Path) -> None:
     machine = regular(packages=2)
     nodes = (machine.nodes[0], replace(machine.nodes[1], id=8))
     topology = read_edited(tmp_path, replace(machine, nodes=nodes), {})
     assert [(node.id, node.distances) for node in topology.numa] == [(0, (10, 21)), (8, (21, 10))]
 
 
-def test_cpu_is_assigned_to_lowest_numa_node_that_lists_it(tmp_path: Path) -> None:
+def test_cpu_listed_by_several_numa_nodes_belongs_to_the_lowest(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{NODE}/node1/cpulist": "2,4-6\n"}
     topology = read_edited(tmp_path, regular(packages=2), edits)
     assert [cpu.node for cpu in topology.cpus] == [0, 0, 0, 0, 1, 1, 1, None]
@@ -292,7 +292,7 @@ def test_cpu_is_assigned_to_lowest_numa_node_that_lists_it(tmp_path: Path) -> No
     assert "some CPUs are listed by no NUMA node: CPUs 7" in topology.notes
 
 
-def test_corrupt_cpulist_falls_back_to_cpumap_then_to_cpu_symlinks(tmp_path: Path) -> None:
+def test_corrupt_numa_cpulist_falls_back_to_cpumap_or_symlinks(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {
         f"{NODE}/node0/cpulist": "0-\n",
         f"{NODE}/node0/cpumap": "0000000f\n",
@@ -304,7 +304,7 @@ def test_corrupt_cpulist_falls_back_to_cpumap_then_to_cpu_symlinks(tmp_path: Pat
     assert [str(node.cpus) for node in topology.numa] == ["0-3", "5"]
 
 
-def test_all_cpus_go_to_the_lowest_node_if_no_node_lists_any(tmp_path: Path) -> None:
+def test_cpus_default_to_first_numa_node_when_cpulists_are_missing(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{NODE}/node{n}/cpulist": None for n in (0, 1)}
     topology = read_edited(tmp_path, regular(packages=2), edits)
     assert {cpu.node for cpu in topology.cpus} == {0}
@@ -312,7 +312,7 @@ def test_all_cpus_go_to_the_lowest_node_if_no_node_lists_any(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("row", ["10 x\n", "10,21\n", "-1 3\n"])
-def test_corrupt_numa_distances_are_ignored_with_a_note(tmp_path: Path, row: str) -> None:
+def test_corrupt_numa_distances_are_ignored_with_a_warning(tmp_path: Path, row: str) -> None:
     topology = read_edited(tmp_path, regular(packages=2), {f"{NODE}/node0/distance": row})
     assert topology.numa[0].distances is None
     assert any("distance" in note for note in topology.notes)
@@ -343,7 +343,7 @@ def test_differing_capacities_indicate_hybrid_cores(tmp_path: Path) -> None:
         pytest.param(64 << 20, 32 << 30, False, id="all of it"),
     ],
 )
-def test_system_container_memory_limit_is_used_as_capacity(
+def test_memory_capacity_is_capped_by_enclosing_container_limit(
     tmp_path: Path, total_kib: int, each: int, *, noted: bool
 ) -> None:
     """Source: lxc/lxcfs#731. A kubelet takes its capacity from /proc/meminfo."""

@@ -31,13 +31,13 @@ def parse_reported_sets(text: str) -> dict[int, CPUSet]:
         pytest.param("0-1", "0:0-1,7 1:0-1,7", [], "0-1", id="a set that leaves the machine is not believed"),
     ],
 )
-def test_partition_groups_the_reported_sets(cpus: str, claims: str, groups: list[str], left: str) -> None:
+def test_builds_cpu_groups_from_sibling_lists(cpus: str, claims: str, groups: list[str], left: str) -> None:
     found, rest = build_sibling_groups(parse_reported_sets(claims), CPUSet.parse(cpus))
     assert ([str(group) for group in found], str(rest)) == (groups, left)
 
 
 @given(st.dictionaries(st.integers(0, 9), st.integers(0, 1023).map(CPUSet), max_size=10))
-def test_groups_are_disjoint_and_lose_no_cpu(claims: dict[int, CPUSet]) -> None:
+def test_every_cpu_appears_exactly_once_in_result(claims: dict[int, CPUSet]) -> None:
     cpus = CPUSet.of(range(10))
     groups, rest = build_sibling_groups(claims, cpus)
     assert sum(len(group) for group in groups) + len(rest) == len(cpus)
@@ -46,7 +46,7 @@ def test_groups_are_disjoint_and_lose_no_cpu(claims: dict[int, CPUSet]) -> None:
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=12))
-def test_consistent_reports_give_the_true_groups(group_of: list[int]) -> None:
+def test_consistent_sibling_lists_reproduce_original_groups(group_of: list[int]) -> None:
     true = split_groups_by_key([CPUSet.of(range(len(group_of)))], dict(enumerate(group_of)))
     claims = {cpu: group for group in true for cpu in group}
     assert build_sibling_groups(claims, CPUSet.of(claims)) == (true, CPUSet())

@@ -48,7 +48,7 @@ def test_generated_fixtures_are_up_to_date(name: str, tmp_path: Path) -> None:
     assert tree_files(write_tree(tmp_path, machine, style)) == tree_files(FIXTURES / name)
 
 
-def test_the_example_archive_is_the_two_socket_machine() -> None:
+def test_example_archive_matches_two_socket_fixture() -> None:
     with open_sysroot(EXAMPLE_ARCHIVE) as root:
         assert read_topology(root) == read_topology(FIXTURES / "two-socket-smt")
 
@@ -89,7 +89,7 @@ def rows_that_differ(table: str, rows: list[dict[str, Any]], expected: list[dict
 
 @pytest.mark.shared
 @pytest.mark.parametrize("expectation", EXPECTATIONS, ids=lambda path: str(path.stem))
-def test_corpus_topology_matches_its_expectation_file(expectation: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_captured_machines_have_expected_topology(expectation: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if MEMORY_DIRECTORY.is_dir():
         monkeypatch.setattr(tempfile, "tempdir", str(MEMORY_DIRECTORY))
     with open_sysroot(expectation.with_suffix(".tar.xz")) as root:

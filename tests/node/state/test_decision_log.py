@@ -73,7 +73,7 @@ def log_and_replay(directory, *listings, restart_at=None, node=NODE):
 A, B, C = (DesiredPod(pod(name, cpu="1"), "kubelet") for name in "abc")
 
 
-def test_decisions_about_isolated_cpus_replay_with_their_annotations(tmp_path):
+def test_replay_preserves_isolated_cpu_annotations(tmp_path):
     node = start(NODE.machine, replace(NODE.config, isolated_cpus=CPUSet.parse("4-7")))
     asking = DesiredPod(replace(pod("asking", cpu="2"), annotations={PREFER_ISOLATED: "true"}), "kubelet")
     records = log_and_replay(tmp_path, [A], [A, asking], restart_at=1, node=node)
@@ -93,7 +93,7 @@ def test_state_change_without_a_decision_forces_a_new_snapshot(tmp_path, admitte
     assert "before" in records[-1]["input"]
 
 
-def test_topology_is_logged_even_if_first_decision_produces_no_record(tmp_path):
+def test_topology_is_logged_even_if_first_decision_is_not_logged(tmp_path):
     ending = replace(A, pod=replace(A.pod, deletion_timestamp="2026-01-01T00:00:00Z"))
     records = log_and_replay(tmp_path, [A], [ending], [], restart_at=1)
     assert [each["kind"] for each in records] == ["topology", "admission"] * 2

@@ -19,7 +19,7 @@ def test_mode_persists_across_restarts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"nonsense", b"\xff\xfe", b"paused" * 50])
-def test_invalid_mode_file_means_paused(tmp_path: Path, content: bytes) -> None:
+def test_invalid_mode_file_defaults_to_paused_mode(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "mode").write_bytes(content)
     assert ModeFile(tmp_path / "mode").mode is Mode.PAUSED
 

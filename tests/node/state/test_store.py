@@ -147,7 +147,7 @@ def kill(name: str) -> None:
 @pytest.mark.parametrize("kind", [Faulty, NoHardLinks])
 @pytest.mark.parametrize("half", [False, True])
 @pytest.mark.parametrize("saves_before", [0, 1, 2])
-def test_kill_at_any_file_operation_leaves_the_old_or_the_new_state(
+def test_save_is_atomic_when_process_is_killed(
     tmp_path: Path, kind: type[Faulty], half: bool, saves_before: int
 ) -> None:
     before = [small_state(number) for number in range(1, saves_before + 1)]
@@ -176,7 +176,7 @@ def test_kill_at_any_file_operation_leaves_the_old_or_the_new_state(
 @pytest.mark.parametrize("kind", [Faulty, NoHardLinks])
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES])
 @pytest.mark.parametrize("saves_before", [0, 1, 2])
-def test_an_error_at_any_file_operation_keeps_the_old_state_and_the_next_save_works(
+def test_failed_save_preserves_previous_state(
     tmp_path: Path, kind: type[Faulty], number: int, saves_before: int
 ) -> None:
     def fail(name: str) -> None:
@@ -230,7 +230,7 @@ def test_failed_rollback_is_reported(tmp_path: Path) -> None:
     assert not caught.value.undone
 
 
-def test_the_previous_generation_is_kept(tmp_path: Path) -> None:
+def test_save_keeps_previous_state_as_backup(tmp_path: Path) -> None:
     save_states(tmp_path, small_state(1), small_state(2), small_state(3))
     assert (tmp_path / "pinfold_state").read_bytes() == encode(small_state(3))
     assert (tmp_path / "pinfold_state.previous").read_bytes() == encode(small_state(2))
@@ -239,7 +239,7 @@ def test_the_previous_generation_is_kept(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "bad", [b"", b"\0" * 100, encode(small_state(2))[:-40], encode(small_state(2)).replace(b'"0,9-15"', b'"0-15"')]
 )
-def test_a_damaged_file_is_moved_aside_and_the_previous_generation_loaded(tmp_path: Path, bad: bytes) -> None:
+def test_backup_is_loaded_when_state_file_is_damaged(tmp_path: Path, bad: bytes) -> None:
     save_states(tmp_path, small_state(1), small_state(2))
     (tmp_path / "pinfold_state").write_bytes(bad)
     with StateStore(tmp_path) as store:
@@ -268,7 +268,7 @@ def test_first_start_loads_no_state_and_renames_no_files(tmp_path: Path) -> None
         assert store.load(NOW).origin is StateOrigin.FRESH
 
 
-def test_corrupt_state_file_that_cannot_be_renamed_is_never_used_as_backup(tmp_path: Path) -> None:
+def test_corrupt_state_file_never_overwrites_backup(tmp_path: Path) -> None:
     class ReadOnly(FileOps):
         on = True
 
@@ -307,7 +307,7 @@ def test_state_of_a_newer_version_is_never_overwritten(tmp_path: Path, name: str
     assert {path.name for path in tmp_path.iterdir()} == {name, "pinfold_state.pid"}
 
 
-def test_second_agent_is_rejected_with_the_pid_of_the_lock_holder(tmp_path: Path) -> None:
+def test_lock_error_includes_pid_of_running_agent(tmp_path: Path) -> None:
     script = (
         "import sys, pathlib; from agent.node.state.store import StateStore\n"
         "store = StateStore(pathlib.Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
@@ -333,7 +333,7 @@ def test_save_before_load_is_a_programming_error(tmp_path: Path) -> None:
         store.save(small_state())
 
 
-def test_save_fails_if_state_directory_is_deleted_and_recovers_when_it_is_recreated(tmp_path: Path) -> None:
+def test_save_succeeds_again_after_state_directory_is_recreated(tmp_path: Path) -> None:
     directory = tmp_path / "state"
     with StateStore(directory) as store:
         store.load(NOW)
@@ -349,7 +349,7 @@ def test_save_fails_if_state_directory_is_deleted_and_recovers_when_it_is_recrea
     assert load_state(directory) == small_state(2)
 
 
-def test_a_symbolic_link_in_place_of_the_state_is_not_followed(tmp_path: Path) -> None:
+def test_symlinked_state_file_is_not_followed(tmp_path: Path) -> None:
     other = tmp_path / "elsewhere"
     other.write_bytes(encode(small_state(4)))
     directory = tmp_path / "state"
@@ -362,7 +362,7 @@ def test_a_symbolic_link_in_place_of_the_state_is_not_followed(tmp_path: Path) -
     assert other.read_bytes() == encode(small_state(4))
 
 
-def test_state_file_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
+def test_state_file_has_owner_only_permissions(tmp_path: Path) -> None:
     save_states(tmp_path, small_state(1))
     assert (tmp_path / "pinfold_state").stat().st_mode & 0o777 == 0o600
 
@@ -382,7 +382,7 @@ def mounted_tmpfs(at: Path, options: str) -> Iterator[None]:
 
 
 @pytest.mark.real
-def test_real_full_disk_keeps_the_old_state_and_recovers_automatically(tmp_path: Path) -> None:
+def test_previous_state_survives_real_full_disk(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=256k"), StateStore(disk / "state") as store:
         store.load(NOW)
@@ -401,7 +401,7 @@ def test_real_full_disk_keeps_the_old_state_and_recovers_automatically(tmp_path:
 
 
 @pytest.mark.real
-def test_read_only_remount_fails_saves_allows_reads_and_recovers(tmp_path: Path) -> None:
+def test_save_fails_only_while_filesystem_is_read_only(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=1m"):
         save_states(disk, small_state(1))
@@ -448,7 +448,7 @@ def test_low_disk_space_is_reported_before_a_save(tmp_path, monkeypatch):
 
 
 @pytest.mark.real
-def test_inode_exhaustion_is_reported_and_triggers_a_new_save(tmp_path):
+def test_inode_exhaustion_is_reported_as_storage_problem(tmp_path):
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=64m,nr_inodes=4"):
         (disk / "state").touch()

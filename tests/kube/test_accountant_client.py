@@ -170,7 +170,7 @@ def test_heartbeats_keep_idle_node_from_going_stale() -> None:
         assert accountant.whole == 1
 
 
-def test_heartbeat_interval_honors_accountants_request() -> None:
+def test_client_uses_heartbeat_interval_requested_by_accountant() -> None:
     accountant, began = Accountant(), time.monotonic()
     accountant.more = {"beatSeconds": 1}
     with running_client(accountant, beat_seconds=0.001) as (client, _):

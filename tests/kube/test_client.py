@@ -18,7 +18,7 @@ def send_get(url: str, ca: Path) -> bytes:
     return HTTPClient(ConnectionSettings(url, ca_file=ca)).get("/", limit=100)
 
 
-def test_intermediate_certificate_is_a_trust_anchor(tmp_path: Path) -> None:
+def test_intermediate_certificate_is_accepted_as_trust_anchor(tmp_path: Path) -> None:
     root = make_ca(tmp_path)
     between = sign(root, tmp_path, "between", "between", "basicConstraints=critical,CA:TRUE\n")
     server = make_pair(between, tmp_path, "server", "server")
@@ -119,7 +119,7 @@ def test_environment_proxy_is_used_and_named_in_errors(tmp_path: Path, monkeypat
         send_get("https://api.invalid:6443", ca.certificate)
 
 
-def test_timeout_error_reports_elapsed_timeout(tmp_path: Path) -> None:
+def test_timeout_error_includes_timeout_duration(tmp_path: Path) -> None:
     done = threading.Event()
 
     def hangs(asked: Asked, to: Answer) -> None:

@@ -16,7 +16,7 @@ def echo(asked, to):
     to.json({"path": asked.path}, 503 if asked.path == "/down" else 200)
 
 
-def test_requests_share_a_connection_until_the_server_closes_it_or_fails():
+def test_connection_is_reused_until_closed_or_request_fails():
     with served(echo, keep_alive=True) as part:
         server = HTTPClient(ConnectionSettings(part.url))
         server.get("/a", limit=100)
@@ -37,7 +37,7 @@ def test_unread_response_body_does_not_leak_into_next_response():
         assert server.get("/b", limit=100) == b'{"path": "/b"}'
 
 
-def test_connection_survives_token_renewal_and_is_reopened_on_certificate_renewal(tmp_path):
+def test_certificate_renewal_reopens_connection_but_token_renewal_does_not(tmp_path):
     ca = make_ca(tmp_path)
     own, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "client", "first")
     token = tmp_path / "token"

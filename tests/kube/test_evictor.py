@@ -108,7 +108,7 @@ def test_unreachable_server_fails_eviction() -> None:
     assert answers[0].outcome is EvictionOutcome.FAILED
 
 
-def test_eviction_that_crashes_the_worker_fails_and_the_next_succeeds(monkeypatch) -> None:
+def test_evictor_recovers_after_worker_crash(monkeypatch) -> None:
     monkeypatch.setattr(HTTPClient, "send", crash_once(lambda *_, **__: b"{}"))
     with running_evictor(201) as (evictor, _, answers):
         evictor.evict(POD)

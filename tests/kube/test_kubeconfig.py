@@ -226,7 +226,7 @@ def test_plugin_failure_is_reported_with_reason(tmp_path: Path, change: dict[str
 
 
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
-def test_connects_through_proxy_url_with_tls_server_name(tmp_path: Path, scheme: str) -> None:
+def test_proxy_url_and_tls_server_name_settings_are_honored(tmp_path: Path, scheme: str) -> None:
     ca = make_ca(tmp_path)
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=DNS:kubernetes\n")
     cluster = {"server": "https://api.cluster.invalid:6443", "tls-server-name": "kubernetes"}

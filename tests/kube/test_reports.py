@@ -215,7 +215,7 @@ def busy_node() -> Node:
 VALUE = '[{"zone":"node-0","amount":{"cpu":"2","memory":"1073741824"}}]'
 
 
-def test_topology_object_and_annotations_are_updated_without_rereading() -> None:
+def test_report_updates_need_no_extra_api_reads() -> None:
     cluster, node = Cluster("db", "web"), busy_node()
     with writing(cluster) as running:
         running.show(node)
@@ -234,7 +234,7 @@ def test_topology_object_and_annotations_are_updated_without_rereading() -> None
         assert cluster.reads() == reads
 
 
-def test_writes_newest_state_after_rate_limit_wait() -> None:
+def test_rate_limited_writer_sends_only_newest_state() -> None:
     cluster, node = Cluster(), small_node()
     with writing(cluster, topology_interval_seconds=0.5, topology_burst=1, placement=False) as running:
         running.show(node)
@@ -314,7 +314,7 @@ def test_topology_object_is_rewritten_once_after_changes_stop() -> None:
         assert cluster.writes() == 2
 
 
-def test_removes_obsolete_annotation_and_ignores_unknown_pods() -> None:
+def test_obsolete_annotation_is_removed_only_from_known_pods() -> None:
     cluster, node = Cluster("web", "stranger"), busy_node()
     cluster.pods["web"]["annotations"][OBSERVED] = VALUE  # from before the pod shared
     cluster.pods["stranger"]["annotations"][OBSERVED] = "its own"
@@ -347,7 +347,7 @@ def test_terminated_pods_leave_no_references_in_memory() -> None:
         assert not running.errors
 
 
-def test_another_pod_of_the_same_name_is_never_annotated() -> None:
+def test_pod_with_same_name_but_different_uid_is_not_annotated() -> None:
     cluster = Cluster("db")
     cluster.pods["db"]["uid"] = "another"
     with writing(cluster) as running:
@@ -423,7 +423,7 @@ def test_idle_writer_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert next(turns) < 20
 
 
-def test_object_owned_by_another_exporter_is_reported_and_unchanged() -> None:
+def test_object_owned_by_another_exporter_is_not_overwritten() -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.own_topology("rte")
     with writing(cluster) as running:
@@ -437,7 +437,7 @@ def test_object_owned_by_another_exporter_is_reported_and_unchanged() -> None:
         assert cluster.placement("db") is not None
 
 
-def test_force_overwrites_another_exporter() -> None:
+def test_force_option_overwrites_object_of_another_exporter() -> None:
     cluster = Cluster("db")
     cluster.own_topology("rte")
     with writing(cluster, force=True) as running:
@@ -445,7 +445,7 @@ def test_force_overwrites_another_exporter() -> None:
         assert "zones" in cluster.topologies["worker-1"]
 
 
-def test_overwritten_annotation_is_restored_once_then_reported_as_a_conflict() -> None:
+def test_repeatedly_overwritten_annotation_is_reported_as_conflict() -> None:
     cluster, node = Cluster("db"), busy_node()
     with writing(cluster, resync_seconds=0.05) as running:
         running.show(node)
@@ -460,7 +460,7 @@ def test_overwritten_annotation_is_restored_once_then_reported_as_a_conflict() -
         assert cluster.placement("db") == "[]"
 
 
-def test_annotations_are_written_immediately_and_topology_object_once_crd_is_installed() -> None:
+def test_missing_crd_delays_topology_object_but_not_annotations() -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.topologies_known = False
     with writing(cluster) as running:
@@ -491,7 +491,7 @@ def test_topology_object_is_written_after_competing_exporter_is_gone(object_goes
         assert len(running.errors) == 1
 
 
-def test_manual_edit_or_deletion_is_restored_and_reported_once() -> None:
+def test_manually_edited_or_deleted_topology_object_is_restored() -> None:
     cluster, node = Cluster(), busy_node()
     with writing(cluster, resync_seconds=0.05, placement=False) as running:
         running.show(node)

@@ -105,7 +105,7 @@ def test_json_and_yaml_output_contain_the_same_list(user: User) -> None:
     assert json.loads(output(user, "pods", "db", "-o", "json")) == listed["items"][0]
 
 
-def test_identity_flags_reach_the_server(user: User, server: APIServer) -> None:
+def test_token_and_impersonation_flags_are_sent_to_api_server(user: User, server: APIServer) -> None:
     output(user, "--token=other", "nodes", "--as", "dev", "--as-group=a", "--as-group=b")
     for request in server.requests:
         impersonated = sorted(value for name, value in request.headers if name.startswith("Impersonate"))
@@ -140,7 +140,7 @@ def test_server_url_with_a_path_prefix_is_supported(server: APIServer, tmp_path:
             assert output(user, "nodes", "n1", "-o", "name") == "node/n1\n"
 
 
-def test_fit_lists_nodes_and_sets_exit_status(user: User) -> None:
+def test_fit_command_lists_nodes_and_sets_exit_status(user: User) -> None:
     done = user.kubectl("pinfold", "fit", "-f", "-", stdin=pod_text("big", "4"))
     assert done.returncode == 0
     assert [line.split()[:3] for line in done.stdout.splitlines()[1:]] == [
@@ -183,9 +183,7 @@ def test_missing_crd_is_an_error(user: User, server: APIServer) -> None:
     assert "no CustomResourceDefinition noderesourcetopologies.topology.node.k8s.io" in done.stderr
 
 
-def test_without_list_permission_nodes_command_fails_and_pods_command_uses_heartbeats(
-    user: User, server: APIServer
-) -> None:
+def test_missing_list_permission_fails_nodes_command_but_not_pods_command(user: User, server: APIServer) -> None:
     server.forbidden = {"/api/v1/nodes", "/api/v1/pods"}
     done = user.kubectl("pinfold", "nodes")
     assert done.returncode == 3

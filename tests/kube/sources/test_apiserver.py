@@ -75,7 +75,7 @@ def count_list_requests(part: RunningHTTPServer) -> int:
     return sum(not asked.watch for asked in part.asked)
 
 
-def test_lists_once_then_watches_only_this_node() -> None:
+def test_source_lists_once_then_watches_pods_of_own_node() -> None:
     change = watch_response(event("ADDED", pod("b", 12)), event("DELETED", pod("a", 13)), end=False)
     with running_source([pod_list(pod("a", 9), version=10)], [change]) as (source, part):
         wait_until(lambda: pod_names(source) == ["b"])
@@ -150,7 +150,7 @@ def test_relists_when_watch_cannot_resume(gone: Watch) -> None:
         wait_until(lambda: not source.view().fault)
 
 
-def test_retries_busy_or_failing_server_and_keeps_pods() -> None:
+def test_pods_are_kept_while_failing_watch_is_retried() -> None:
     bad = [error_response(500), error_response(429, Retry_After="1"), lambda to, version: to.raw(b"<html>", 200)]
     with running_source([pod_list(pod("a", 9), version=10)], list(bad)) as (source, part):
         part.until(lambda: not source.view().fault and len(part.asked) == 5)
@@ -158,7 +158,7 @@ def test_retries_busy_or_failing_server_and_keeps_pods() -> None:
         assert count_list_requests(part) == 1
 
 
-def test_server_outage_is_reported_and_releases_nothing() -> None:
+def test_server_outage_is_reported_and_removes_no_pod() -> None:
     with running_source([pod_list(pod("a", 9), version=10)], [error_response(503)]) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         view = source.view()
@@ -167,7 +167,7 @@ def test_server_outage_is_reported_and_releases_nothing() -> None:
         assert "known pods keep their allocations" in view.fault
 
 
-def test_token_is_reread_for_every_request_and_rejection_has_hint(tmp_path: Path) -> None:
+def test_token_file_is_reread_for_every_request(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("old\n")
     tls = certificate(tmp_path)
@@ -231,7 +231,7 @@ def test_invalid_page_terminates_no_pod() -> None:
         wait_until(lambda: pod_names(source) == [])
 
 
-def test_undecodable_pod_keeps_last_version_and_is_reported() -> None:
+def test_undecodable_pod_update_falls_back_to_last_valid_version() -> None:
     broken = pod("a", 12)
     broken["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "many"}}
     watch = watch_response(event("MODIFIED", broken), event("ADDED", {**pod("b", 13), "spec": 5}), end=False)
@@ -262,7 +262,7 @@ def test_aborts_oversized_event() -> None:
         assert pod_names(source) == ["a"]
 
 
-def test_server_is_considered_dead_if_watch_outlasts_its_timeout() -> None:
+def test_hung_watch_is_reopened_after_timeout() -> None:
     def hangs(to: Answer, version: str) -> None:
         to.open()
         threading.Event().wait(20)

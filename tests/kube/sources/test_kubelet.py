@@ -104,7 +104,7 @@ def test_slow_kubelet_times_out_and_is_retried() -> None:
         wait_until(lambda: pod_names(source) == ["a"])
 
 
-def test_unchanged_response_updates_only_last_contact() -> None:
+def test_unchanged_response_updates_only_last_contact_time() -> None:
     with running_source(pod_list_response(pod("a"))) as (source, part):
         wait_until(lambda: bool(source.view().wanted))
         before = source.view()
@@ -137,7 +137,7 @@ def test_pod_list_from_another_node_is_reported_and_removes_no_pod() -> None:
         assert pod_names(source) == ["a"]
 
 
-def test_reads_kubelet_with_self_signed_certificate_on_loopback(tmp_path: Path) -> None:
+def test_connects_to_loopback_kubelet_with_self_signed_certificate(tmp_path: Path) -> None:
     tls = certificate(tmp_path, address="10.0.0.7")
     with served(lambda asked, to: to.json(pod_list(pod("a"))), tls) as part:
         source = KubeletSource(ConnectionSettings(part.url, verify=False), 0.02).feed

@@ -29,7 +29,7 @@ def source(tmp_path: Path) -> ManifestDirectory:
         pytest.param(pod_text("a", "2", label="x"), id="another pod of the same name"),
     ],
 )
-def test_pod_removed_from_manifest_is_dropped_after_two_identical_reads(source: ManifestDirectory, short: str) -> None:
+def test_pod_removal_from_manifest_is_confirmed_by_second_read(source: ManifestDirectory, short: str) -> None:
     before = source.list_pods().pods
     path = source.path / "a.yaml"
     path.write_text(short)
@@ -102,7 +102,7 @@ def test_non_utf8_file_name_is_escaped_in_message(source: ManifestDirectory) -> 
     assert "\\xff.yaml" in problem.encode().decode()
 
 
-def test_file_beyond_count_limit_is_reported_and_removes_no_pod(
+def test_exceeding_file_limit_is_reported_and_removes_no_pod(
     source: ManifestDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifest_directory, "MAX_FILES", 2)
@@ -123,7 +123,7 @@ def test_duplicate_pod_name_in_two_files_is_reported(source: ManifestDirectory) 
     assert "pod default/a is also defined in a.yaml" in problem
 
 
-def test_a_directory_that_cannot_be_listed_keeps_its_pods(source: ManifestDirectory, tmp_path: Path) -> None:
+def test_pods_are_kept_when_manifest_directory_is_unreadable(source: ManifestDirectory, tmp_path: Path) -> None:
     source.list_pods()
     moved = tmp_path.rename(tmp_path.with_name("moved"))
     tmp_path.write_text("a file in its place")

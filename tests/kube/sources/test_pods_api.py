@@ -85,7 +85,7 @@ def kubelet_with_pods(*pods: Any) -> Kubelet:
     return Kubelet(pods={each["metadata"]["uid"]: each for each in pods})
 
 
-def test_watch_stream_alone_provides_initial_list_and_changes(tmp_path: Path) -> None:
+def test_watch_stream_provides_both_initial_list_and_changes(tmp_path: Path) -> None:
     kubelet = kubelet_with_pods(A, B)
     with running_source(tmp_path, kubelet) as feed:
         wait_for_pod_names(feed, "a", "b")
@@ -105,7 +105,7 @@ def test_empty_pod_list_is_valid(tmp_path: Path) -> None:
         assert feed.view().wanted == ()
 
 
-def test_list_applies_only_when_complete(tmp_path: Path) -> None:
+def test_initial_pod_list_is_applied_only_when_complete(tmp_path: Path) -> None:
     rest: Events = queue.SimpleQueue()
 
     def slowly(context: grpc.ServicerContext) -> Iterator[Event]:
@@ -120,7 +120,7 @@ def test_list_applies_only_when_complete(tmp_path: Path) -> None:
         wait_for_pod_names(feed, "a", "b")
 
 
-def test_partial_list_removes_no_pod_and_complete_list_replaces_all(tmp_path: Path) -> None:
+def test_interrupted_relist_removes_no_pods(tmp_path: Path) -> None:
     first = scripted_stream(added(A), added(B), SYNCED, then=CUT, text="shutting down")
     half = scripted_stream(added(A), then=CUT, text="half")
     gate: Events = queue.SimpleQueue()
@@ -268,7 +268,7 @@ def test_unknown_event_type_triggers_relist(tmp_path: Path) -> None:
     ],
     ids=["no message", "empty", "no uid"],
 )
-def test_undecodable_pod_is_reported_and_removes_no_pod(tmp_path: Path, data: bytes, said: str) -> None:
+def test_undecodable_pod_is_reported_without_removing_known_pods(tmp_path: Path, data: bytes, said: str) -> None:
     bad = Event(type=v1alpha1.ADDED, pod=data)
     whole = scripted_stream(added(A), SYNCED, then=CUT)
     kubelet = Kubelet(
@@ -288,7 +288,7 @@ def test_undecodable_event_is_reported_and_removes_no_pod(tmp_path: Path, kind: 
         assert len(feed.view().problems) == 1
 
 
-def test_invalid_pod_keeps_last_version_and_others_are_updated(tmp_path: Path) -> None:
+def test_invalid_pod_update_does_not_block_other_updates(tmp_path: Path) -> None:
     broken = pod("a", 1, "two")
     with running_source(tmp_path, Kubelet(scripted_stream(added(A), SYNCED, modified(broken), added(B)))) as feed:
         wait_for_pod_names(feed, "a", "b")
@@ -451,7 +451,7 @@ def test_rejects_socket_owned_by_another_user(tmp_path: Path) -> None:
             assert not feed.view().synced
 
 
-def test_probe_error_has_hint(tmp_path: Path) -> None:
+def test_failed_probe_suggests_pods_api_feature_gate(tmp_path: Path) -> None:
     with serving(tmp_path / "pods.sock", None), pytest.raises(PodsError, match="UNIMPLEMENTED") as found:
         probe_pods_api(tmp_path / "pods.sock", 5.0)
     assert "PodsAPI" in found.value.hint

@@ -34,7 +34,9 @@ HELD = {
         pytest.param(9, 0, None, id="nowhere"),
     ],
 )
-def test_best_hint_contains_given_mask(request_gib: int, containing: int, expected: Hint | None) -> None:
+def test_best_memory_hint_includes_required_numa_nodes(
+    request_gib: int, containing: int, expected: Hint | None
+) -> None:
     assert best_memory_hint(HELD, {"memory": request_gib * GIB}, {}, containing=containing) == expected
 
 
@@ -62,7 +64,7 @@ def test_free_memory_is_summed_over_all_nodes_of_mask() -> None:
 
 
 @given(memory_machines(6), requests(), st.data())
-def test_best_hint_matches_enumeration(
+def test_best_memory_hint_matches_brute_force_result(
     machine: dict[int, NUMANodeState], request: dict[str, int], data: st.DataObject
 ) -> None:
     reusable = data.draw(reusable_memory(len(machine)))

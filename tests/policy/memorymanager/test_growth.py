@@ -27,7 +27,7 @@ GROUP = {  # one pod has a part of nodes 0 and 1 together
 }
 
 
-def test_numa_nodes_and_bytes_are_derived_from_blocks() -> None:
+def test_numa_mask_and_byte_totals_are_computed_from_memory_blocks() -> None:
     assert nodes_of(BLOCKS) == 0b111
     assert nodes_of(()) == 0
     assert bytes_of({"app": (*BLOCKS, MemoryBlock("memory", GIB, 0b1))}, "app") == {
@@ -58,7 +58,7 @@ def test_numa_nodes_and_bytes_are_derived_from_blocks() -> None:
         pytest.param(FOUR, 25, 0b01, 0b01, UNALIGNED, None, id="more than the machine has"),
     ],
 )  # fmt: skip
-def test_numa_nodes_of_resized_memory(
+def test_resized_memory_is_placed_on_expected_numa_nodes(
     machine: MachineState, gib: int, held: int, floor: int, affinity: Hint | None, nodes: int | None
 ) -> None:
     request = {"memory": gib * GIB}
@@ -70,7 +70,7 @@ def test_numa_nodes_of_resized_memory(
     assert blocks == (MemoryBlock("memory", gib * GIB, nodes),)
 
 
-def test_resize_fails_if_extended_hint_is_no_longer_preferred() -> None:
+def test_resize_fails_if_memory_needs_non_preferred_numa_nodes() -> None:
     """The request would fit on the large NUMA node alone, but pod-scope alignment has put the container on another."""
     machine = {0: memory_node(0, 4), 1: memory_node(1, 8), 2: memory_node(2, 32)}
     request = {"memory": 6 * GIB}
@@ -122,7 +122,7 @@ def test_hints_are_filtered_to_those_containing_current_nodes(family: CapacityHi
         assert [narrowed.prefers(mask) for mask in expected] == [family.prefers(mask) for mask in expected]
 
 
-def test_hints_for_increased_memory_request() -> None:
+def test_hints_for_memory_increase_include_current_numa_nodes() -> None:
     request = {"memory": 6 * GIB, "hugepages-2Mi": 0}
     hints = growth_hints(NEIGHBOUR, request, 0b100)
     assert hints is not None
@@ -145,5 +145,5 @@ def test_hints_for_increased_memory_request() -> None:
         pytest.param(6, 0, None, id="no current allocation"),
     ],
 )
-def test_hint_for_unchanged_memory_is_its_current_numa_nodes(gib: int, held: int, hints: object) -> None:
+def test_unchanged_memory_request_gets_hint_for_current_numa_nodes(gib: int, held: int, hints: object) -> None:
     assert staying_hints(FOUR, {"memory": gib * GIB}, held) == hints

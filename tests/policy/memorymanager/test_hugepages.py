@@ -61,14 +61,14 @@ def test_free_hugepages_are_checked_on_numa_nodes_of_pod(there: dict[int, dict[s
     assert [str(each) for each in missing_hugepages(grants, hugepages_pod(), there)] == expected
 
 
-def test_reused_init_container_hugepages_count_once() -> None:
+def test_hugepages_reused_from_init_container_are_counted_once() -> None:
     managers = machine()
     pod = named("p", init(HUGE, HUGE), app(HUGE, HUGE))
     grants = admit(managers, fresh(managers), pod).grants
     assert missing_hugepages(grants, pod, free_hugepages_by_node(512, 0)) == ()
 
 
-def test_hugepages_of_all_nodes_count_without_memory_manager() -> None:
+def test_free_hugepages_are_summed_across_nodes_when_memory_manager_is_off() -> None:
     managers = machine("None")
     grants = admit(managers, fresh(managers), hugepages_pod()).grants
     assert missing_hugepages(grants, hugepages_pod(), free_hugepages_by_node(256, 256)) == ()
@@ -90,7 +90,7 @@ def reconcile(rule: FreeHugepagesRule | None, *mib: int) -> Plan:
     return decide(managers, ROOM, state, Observation([DesiredPod(hugepages_pod())], hugepages=facts), {})
 
 
-def test_free_hugepages_setting_admits_warns_or_rejects() -> None:
+def test_hugepage_shortage_is_handled_according_to_free_hugepages_setting() -> None:
     [silent] = reconcile(None).decisions
     assert (silent.event, silent.reason) == (DecisionKind.ADMITTED, "")
     [ignored] = reconcile(FreeHugepagesRule.IGNORE, 0, 1024).decisions

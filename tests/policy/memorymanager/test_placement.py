@@ -50,7 +50,7 @@ def allocated_numa_nodes(state: dict[int, NUMANodeState], gib: int, hint: Hint, 
         pytest.param({"n01": 2}, 1, Hint(0b11, False), [0, 1], id="an existing group is reused"),
     ],
 )
-def test_memory_is_allocated_on_nodes_with_enough_free(
+def test_memory_is_allocated_on_numa_nodes_with_enough_free_memory(
     held: dict[str, int], gib: int, hint: Hint, nodes: list[int]
 ) -> None:
     assert allocated_numa_nodes(machine(**held), gib, hint) == nodes
@@ -89,12 +89,12 @@ def test_rejection_uses_kubelet_message(held: dict[str, int], gib: int, hint: Hi
     assert caught.value.hint
 
 
-def test_non_preferred_placement_is_rejected_when_merged_hint_is_preferred() -> None:
+def test_non_preferred_placement_is_rejected_when_hint_is_preferred() -> None:
     with pytest.raises(AllocationError, match="failed to find the default preferred hint"):
         allocated_numa_nodes(machine(n01=2, n23=2), 3, Hint(None, True))
 
 
-def test_allocation_fails_if_extended_hint_is_no_longer_preferred() -> None:
+def test_allocation_fails_if_extended_numa_mask_is_not_preferred() -> None:
     with pytest.raises(AllocationError, match="failed to find the extended preferred hint"):
         allocated_numa_nodes(machine(), 4, Hint(0b1, True))
 
@@ -108,7 +108,7 @@ def test_rejection_shows_free_memory_per_numa_node() -> None:
     )
 
 
-def test_unknown_hugepage_size_is_rejected_by_name() -> None:
+def test_rejection_names_unknown_hugepage_size() -> None:
     """Kubelet 1.36 crashes on such a request."""
     with pytest.raises(AllocationError) as caught:
         check_page_sizes(machine(), {"memory": 1, "hugepages-1Gi": GIB})

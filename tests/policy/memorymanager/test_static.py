@@ -75,7 +75,7 @@ def format_memory_tables(state: Mapping[int, NUMANodeState], resource: str = "me
         pytest.param({}, {}, "[memorymanager] you should specify the system reserved memory", id="nothing reserved"),
     ],
 )
-def test_reserved_memory_that_does_not_add_up_is_rejected(
+def test_reserved_memory_must_match_node_allocatable_reservation(
     reserved: Mapping[int, Mapping[str, int]], node_allocatable: Mapping[str, int], message: str
 ) -> None:
     with pytest.raises(MemoryReservationError) as caught:
@@ -107,7 +107,7 @@ def test_allocatable_memory_excludes_reservation_and_hugepages() -> None:
     }
 
 
-def test_numa_node_without_memory_has_no_tables() -> None:
+def test_memoryless_numa_node_has_no_memory_tables() -> None:
     manager = reserve(Machine(regular(8, numa=2), {0: {"memory": 8 * GIB}}, {}), RESERVED, {"memory": GIB})
     assert fresh_machine_state(manager)[1] == NUMANodeState(0, 0b10, {})
 
@@ -129,7 +129,7 @@ def test_multi_node_block_is_charged_and_released_in_node_order() -> None:
     assert release(after, [MemoryBlock("memory", 3 * GIB, 0b11)]) == machine()
 
 
-def test_allocation_groups_all_numa_nodes_in_mask_even_without_hugepages() -> None:
+def test_hugepage_allocation_groups_every_numa_node_in_mask() -> None:
     state = charge(machine(), 0b11, "hugepages-2Mi", GIB)
     assert format_memory_tables(state) == "0: 0/6 1x{0,1} 1: 0/8 1x{0,1}"
     assert format_memory_tables(state, "hugepages-2Mi") == "0: 1/1 1x{0,1}"
@@ -177,7 +177,7 @@ def test_memory_request_includes_only_memory_and_hugepages() -> None:
         ),
     ],
 )
-def test_peak_memory_request_of_pod(containers: list[object], gib: int) -> None:
+def test_pod_memory_request_is_peak_of_concurrent_containers(containers: list[object], gib: int) -> None:
     assert pod_request(named("p", *containers)) == {"memory": gib * GIB}  # type: ignore[arg-type]
 
 
@@ -213,7 +213,7 @@ def test_later_containers_reuse_largest_init_container_block() -> None:
     assert reusable_after(ContainerKind.SIDECAR, spare, (MemoryBlock("memory", 9, 1),)) == {1: {"memory": 0}}
 
 
-def test_init_container_memory_shrinks_by_amount_reused() -> None:
+def test_reused_memory_is_subtracted_from_init_container_block() -> None:
     containers = (init(name="i1"), init(name="i2"), app(name="a"))
     entries = {"i1": (MemoryBlock("memory", 3, 1),), "i2": (MemoryBlock("memory", 4, 2),)}
     taken = (MemoryBlock("memory", 5, 1),)

@@ -16,7 +16,7 @@ def node(reserved: int, nodes: int) -> NUMANodeState:
     return NUMANodeState(1, nodes, {"memory": MemoryTable(100, 0, 100, reserved, 100 - reserved)})
 
 
-def test_single_node_blocks_are_attributed_before_multi_node_blocks() -> None:
+def test_per_node_usage_counts_single_node_blocks_first() -> None:
     machine = {0: node(30, 0b11), 1: node(20, 0b11), 2: node(5, 0b100)}
     held = {"a": {"app": (block(25, 0b11),)}, "b": {"app": (block(20, 0b11),)}, "c": {"app": (block(5, 0b100),)}}
     state = MemoryState(machine, held, {"d": (block(5, 0b1),)})
@@ -28,7 +28,7 @@ def test_single_node_blocks_are_attributed_before_multi_node_blocks() -> None:
     }
 
 
-def test_excess_memory_is_attributed_to_last_node_of_group() -> None:
+def test_excess_memory_is_attributed_to_last_node_of_numa_group() -> None:
     state = MemoryState({0: node(10, 0b11), 1: node(0, 0b11)}, {"a": {"app": (block(25, 0b11),)}})
     assert pod_splits(state, ["a"]) == {"a": {"app": {0: {"memory": 10}, 1: {"memory": 15}}}}
 

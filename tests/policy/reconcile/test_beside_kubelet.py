@@ -67,7 +67,7 @@ def listed(name: str, cpus: str = "", *, terminal: bool = False, running: str = 
     return DesiredPod(replace(pod, deletion_timestamp=deleted), "kubelet", terminal=terminal, running=running)
 
 
-def test_pod_that_does_not_fit_is_marked_unplaced_and_runs_in_shared_pool() -> None:
+def test_pod_that_does_not_fit_runs_unplaced_in_shared_pool() -> None:
     here = Node()
     assert here.reconcile(listed("a", "5"), listed("b", "4")) == [
         (DecisionKind.ADMITTED, "a"),
@@ -83,7 +83,7 @@ def test_pod_that_does_not_fit_is_marked_unplaced_and_runs_in_shared_pool() -> N
     assert here.cpus == "a/app=1-5 shared=0,6-7"
 
 
-def test_unplaced_pod_gets_exclusive_cpus_once_they_are_released() -> None:
+def test_unplaced_pod_gets_exclusive_cpus_when_cpus_become_free() -> None:
     here = Node()
     here.reconcile(listed("a", "5"), listed("b", "4"))
     before = here.state
@@ -129,7 +129,7 @@ def test_node_fit_is_not_checked_for_kubelet_pods() -> None:
     )
 
 
-def test_terminating_pod_keeps_cpus_until_it_is_deleted_and_its_tasks_exit() -> None:
+def test_terminating_pod_keeps_cpus_until_containers_stop() -> None:
     here = Node()
     here.reconcile(listed("a", "2", running="app"))
     assert here.state.pods["a"].phase is PodPhase.RUNNING
@@ -140,7 +140,7 @@ def test_terminating_pod_keeps_cpus_until_it_is_deleted_and_its_tasks_exit() -> 
     assert here.reconcile() == [(DecisionKind.RELEASED, "a")]
 
 
-def test_pod_first_seen_terminating_keeps_allocation_until_it_exits() -> None:
+def test_pod_discovered_while_terminating_gets_allocation() -> None:
     here = Node()
     assert here.reconcile(listed("a", "2", running="app", deleted="2026-01-01T00:00:00Z")) == [
         (DecisionKind.ADMITTED, "a")
@@ -176,7 +176,7 @@ def test_a_terminal_pod_is_never_admitted() -> None:
     assert not here.state.pods
 
 
-def test_unreachable_source_releases_nothing() -> None:
+def test_unreachable_pod_source_does_not_release_allocations() -> None:
     here = Node()
     here.reconcile(listed("a", "2"))
     assert here.reconcile(silent="kubelet") == []
@@ -204,7 +204,7 @@ def test_pod_is_degraded_when_kubelet_accepts_resize_that_does_not_fit() -> None
     assert here.state.pods["a"].degraded is None
 
 
-def test_allocation_follows_accepted_resize_once_cpus_are_free() -> None:
+def test_accepted_resize_is_applied_once_cpus_are_free() -> None:
     here = Node()
     here.reconcile(listed("a", "2"), listed("b", "4"))
     assert here.reconcile(listed("a", "3"), listed("b", "4")) == RESIZED
@@ -216,7 +216,7 @@ def test_allocation_follows_accepted_resize_once_cpus_are_free() -> None:
     assert here.marks == {}
 
 
-def test_accepted_resize_below_initial_allocation_releases_cpus() -> None:
+def test_accepted_resize_can_shrink_pod_below_initial_allocation() -> None:
     """The kubelet has accepted the resize, so pinfold allocates no more than the pod's new size."""
     here = Node()
     here.reconcile(listed("a", "4"), listed("b", "4"))
@@ -229,7 +229,7 @@ def test_accepted_resize_below_initial_allocation_releases_cpus() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "cpus"), [("1500m", "2", "a/app=1-2 shared=0,3-7"), ("200m", "400m", "shared=0-7")]
 )
-def test_shared_pod_gets_exclusive_cpus_only_if_new_size_qualifies(old: str, new: str, cpus: str) -> None:
+def test_shared_pod_gets_exclusive_cpus_after_qualifying_resize(old: str, new: str, cpus: str) -> None:
     here = Node()
     here.reconcile(listed("a", old))
     assert here.reconcile(listed("a", new))[:3] == RESIZED
@@ -270,7 +270,7 @@ def test_kubelet_status_determines_when_resize_completes() -> None:
     assert "cpu" not in effective_requests(here.state.pods["a"])
 
 
-def test_pod_gets_memory_only_after_shrinking_pod_releases_it() -> None:
+def test_unplaced_pod_waits_for_memory_of_shrinking_pod() -> None:
     here = Node(node(regular(8), memory_policy="Static", memory_gib=8, topology_policy="single-numa-node"))
     small, late = listed("a", "1"), DesiredPod(named("late", guaranteed("1", "4Gi")), "kubelet")
     here.reconcile(small)
@@ -280,7 +280,7 @@ def test_pod_gets_memory_only_after_shrinking_pod_releases_it() -> None:
     assert (DecisionKind.PLACED, "late") in here.reconcile(small, late)
 
 
-def test_pending_resize_is_left_to_kubelet_regardless_of_free_cpus() -> None:
+def test_pending_resize_is_not_allocated_even_when_cpus_are_free() -> None:
     here = Node()
     pod = listed("a", "2")
     wanted = Resize(ResizeState.INFEASIBLE, message="no such node", desired=listed("a", "3").pod)
@@ -321,7 +321,7 @@ def test_pod_keeps_init_container_memory_after_app_container_starts() -> None:
     assert spelt(effective_requests(here.state.pods["a"])) == "cpu=1 memory=4Gi"
 
 
-def test_unused_init_container_cpus_are_released_after_it_terminates() -> None:
+def test_unused_cpus_are_released_after_init_container_terminates() -> None:
     here = Node(managers(machine({0: "0-3", 1: "4-7"})))
     first = DesiredPod(named("a", init(cpu := "cpu=1 memory=1Gi", cpu), guaranteed("4")), "kubelet")
     second = listed("b", "3")
@@ -332,7 +332,7 @@ def test_unused_init_container_cpus_are_released_after_it_terminates() -> None:
     assert here.cpus == "a/init=4 a/app=4-7 b/app=1-3 shared=0"
 
 
-def test_pod_keeps_cpus_when_init_container_has_largest_request() -> None:
+def test_running_pod_keeps_cpus_allocated_for_larger_init_container() -> None:
     here = Node()
     large = DesiredPod(named("a", init(cpu := "cpu=4 memory=1Gi", cpu), guaranteed("1")), "kubelet", running="app")
     here.reconcile(large)
@@ -341,7 +341,7 @@ def test_pod_keeps_cpus_when_init_container_has_largest_request() -> None:
     assert here.cpus == "a/init=1-4 a/app=1 shared=0,5-7"
 
 
-def test_imported_static_pod_takes_name_listed_by_kubelet() -> None:
+def test_imported_static_pod_is_renamed_to_match_kubelet() -> None:
     here = Node()
     here.reconcile(DesiredPod(named("web", guaranteed("2")), "manifests"))
     listed = DesiredPod(replace(named("web", guaranteed("2")), name="web-node-a"), "kubelet")

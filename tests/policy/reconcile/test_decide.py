@@ -56,7 +56,7 @@ def test_container_start_releases_init_container_memory_once() -> None:
     assert start_container(here.state, "a", "app") is here.state
 
 
-def test_starting_container_keeps_its_memory_and_preserves_terminating_phase() -> None:
+def test_starting_a_container_keeps_its_memory_and_terminating_pod_phase() -> None:
     here = Node(node(regular(8), memory_policy="Static"))
     here.reconcile(named("a", init(INIT, INIT), init(INIT, INIT, name="own"), guaranteed("1", "2Gi")))
     before = here.state

@@ -76,7 +76,7 @@ def test_manifest_without_uid_keeps_generated_uid() -> None:
     assert list(here.state.pods) == ["u1"]
 
 
-def test_unlisted_and_unknown_pods_are_terminated() -> None:
+def test_pods_not_listed_by_any_source_are_terminated() -> None:
     """The pods of an unreachable source stay desired, as does a listed pod without a record."""
     here = Node()
     here.reconcile(A, DesiredPod(B, "apiserver"))
@@ -88,7 +88,7 @@ def test_unlisted_and_unknown_pods_are_terminated() -> None:
     assert ending(unknown, [DesiredPod(A), DesiredPod(B, "apiserver")]) == set()
 
 
-def test_manifest_uid_stays_empty_when_generated_uids_run_out() -> None:
+def test_manifest_gets_no_uid_when_pregenerated_uids_run_out() -> None:
     wanted = [DesiredPod(pod_without_uid(name)) for name in ("one", "two", "three")]
     assert [each.pod.uid for each in with_uids(START, wanted, ["x"])] == ["x", "", ""]
 
@@ -135,7 +135,7 @@ def test_pod_missing_from_kubelet_list_counts_as_alive_for_grace_period(
     assert not missing.alive(state, now, ending(state, now), {}, 25.0)
 
 
-def test_pod_counts_as_alive_until_missing_from_three_kubelet_responses() -> None:
+def test_pod_is_considered_gone_after_three_kubelet_responses_omit_it() -> None:
     state = reconcile(START, [RUNS]).state
     missing = MissingPods()
     for heard, seconds, alive in (

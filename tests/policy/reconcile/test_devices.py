@@ -142,7 +142,7 @@ def test_pod_is_placed_immediately_when_no_devices_are_awaited(
     assert here.plan.state.pods.keys() <= {"a"}
 
 
-def test_pod_waits_for_device_query_made_after_its_creation() -> None:
+def test_new_pod_waits_for_fresh_device_query() -> None:
     before = replace(reported_devices(), allocatable={}, asked=frozenset({"other"}))
     here = Node()
     assert here.reconcile(before, pod_with_device()) == [DecisionKind.WAITING]
@@ -152,7 +152,7 @@ def test_pod_waits_for_device_query_made_after_its_creation() -> None:
 
 
 @pytest.mark.parametrize(("memory_policy", "waits"), [("Static", True), ("None", False)])
-def test_memory_only_pod_waits_for_devices_if_memory_is_pinned(memory_policy: str, *, waits: bool) -> None:
+def test_pod_with_only_pinned_memory_waits_for_devices(memory_policy: str, *, waits: bool) -> None:
     here = Node(node(regular(16, numa=2), memory_policy=memory_policy, topology_policy="single-numa-node"))
     asks = f"cpu=500m memory=1Gi {GPU}=1"
     assert (here.reconcile(reported_devices(), named("a", app(asks, asks))) == [DecisionKind.WAITING]) is waits
@@ -174,7 +174,7 @@ def test_pod_waiting_for_devices_does_not_block_others() -> None:
     assert list(here.plan.state.grants.cpu.entries) == ["b"]
 
 
-def test_pod_that_does_not_fit_near_its_devices_is_unplaced() -> None:
+def test_pod_stays_unplaced_if_device_numa_node_is_full() -> None:
     here = Node()
     here.reconcile(
         reported_devices(1, uid="other"), replace(named("other", app("cpu=8 memory=1Gi", "cpu=8 memory=1Gi")))
@@ -222,7 +222,7 @@ def test_misaligned_devices_are_reported_without_moving_pod() -> None:
         pytest.param((0b100,), False, id="on a nonexistent node"),
     ],
 )
-def test_device_is_misaligned_if_it_shares_no_numa_node_with_container_cpus(
+def test_device_on_different_numa_node_than_container_cpus_is_misaligned(
     held: tuple[int, ...], *, marked: bool
 ) -> None:
     here = Node()
@@ -237,7 +237,7 @@ def test_shared_containers_are_never_misaligned() -> None:
     assert misaligned(here.managers, here.plan.state, reported_devices(1)) == {}
 
 
-def test_container_without_exclusive_cpus_is_aligned_by_its_memory() -> None:
+def test_device_alignment_uses_memory_nodes_when_container_has_no_exclusive_cpus() -> None:
     managers = node(regular(16, numa=2), memory_policy="Static", topology_policy="single-numa-node")
     here = Node(managers)
     asks = f"cpu=500m memory=1Gi {GPU}=1"
@@ -259,7 +259,7 @@ def test_container_without_exclusive_cpus_is_aligned_by_its_memory() -> None:
         ),
     ],
 )
-def test_shared_container_is_aligned_by_pod_level_allocation(held: Grants, where: str) -> None:
+def test_device_alignment_of_shared_container_uses_pod_level_allocation(held: Grants, where: str) -> None:
     here = Node()
     here.reconcile(reported_devices(), pod_with_device())
     state = replace(here.plan.state, grants=held, pods={"a": replace(here.plan.state.pods["a"], unplaced=None)})
@@ -268,7 +268,7 @@ def test_shared_container_is_aligned_by_pod_level_allocation(held: Grants, where
     assert misaligned(here.managers, state, reported_devices(1)) == {}
 
 
-def test_multi_node_memory_is_aligned_with_devices_on_either_node() -> None:
+def test_device_is_aligned_if_on_any_numa_node_of_container_memory() -> None:
     here = Node()
     here.reconcile(reported_devices(), pod_with_device())
     blocks = (MemoryBlock("memory", 1, 0b10), MemoryBlock("hugepages-2Mi", 1, 0b01))

@@ -62,7 +62,7 @@ def test_misspelled_key_does_not_terminate_pod() -> None:
     assert keep_running(MANAGERS, ROOM, state_with_running_pods(), [noted]) == ([noted], ())
 
 
-def test_edited_pod_may_use_resources_of_pod_it_replaces() -> None:
+def test_edit_validation_counts_current_pod_resources_as_free() -> None:
     wanted = [edited_manifest(named("a", guaranteed("5")))]  # with the three CPUs that the pod has now
     assert keep_running(MANAGERS, ROOM, state_with_running_pods(), wanted) == (wanted, ())
     _, problems = keep_running(MANAGERS, ROOM, state_with_running_pods(), wanted, is_paused=True)

@@ -45,7 +45,7 @@ def record(
         pytest.param(record(FULL), None, [], id="gone"),
     ],
 )
-def test_events_for_unplaced_and_degraded_pods(
+def test_unplaced_and_degraded_pods_emit_events(
     before: PodRecord | None, after: PodRecord | None, expected: list[str]
 ) -> None:
     assert emitted_events(before, after) == [expected]
@@ -68,7 +68,7 @@ def emitted_events(first: PodRecord | None, *then: PodRecord | None) -> list[lis
         pytest.param(lambda mark: record(degraded=mark), id="degraded"),
     ],
 )
-def test_alternating_reasons_are_reported_once_until_pod_recovers(
+def test_each_event_reason_is_emitted_once_until_pod_recovers(
     marked: Callable[[PodProblem], PodRecord],
 ) -> None:
     full, elsewhere = marked(FULL), marked(PodProblem("TopologyAffinityError", "not on one node"))
@@ -101,7 +101,7 @@ def test_unplaced_event_is_emitted_while_container_is_being_created():
 
 
 @pytest.mark.parametrize(("now", "expected"), [(record(FULL), ["Unplaced"]), (record(), ["Placed"])])
-def test_pod_unplaced_before_agent_start_is_reported_once(now, expected):
+def test_already_unplaced_pod_is_reported_once_after_agent_start(now, expected):
     events = PodEvents(replace(small_state(), pods={"db": record(FULL)}), repeat_unplaced=True)
     state = replace(small_state(), pods={"db": now})
     assert [each.reason for each in (*events.update(state), *events.update(state))] == expected

@@ -91,7 +91,7 @@ def test_pod_is_evicted_only_after_timeout() -> None:
     assert pod_to_evict(*here) == ""
 
 
-def test_lowest_priority_and_newest_pod_is_evicted_first() -> None:
+def test_eviction_order_is_lowest_priority_then_newest() -> None:
     here = node(pod("a", 5), pod("b"), pod("c", 0), pod("d", 7))
     assert pod_to_evict(*here, a=1, b=1, c=1, d=1) == "c"
     assert pod_to_evict(*here, a=1, b=1, d=1) == "b"
@@ -138,7 +138,7 @@ def test_eviction_skips_placed_pod_and_selects_next_unplaced_pod() -> None:
     assert pod_to_evict(replace(state, pods={**state.pods, "a": placed}), seen, a=1, b=1) == "b"
 
 
-def test_eviction_timer_starts_at_first_healthy_iteration() -> None:
+def test_eviction_timer_starts_when_agent_is_first_healthy() -> None:
     state, seen = node(pod("a"), pod("b"))
     first = waiting_since({}, state, seen, ready=True, now=10.0)
     assert first == {"a": 10.0, "b": 10.0}

@@ -12,7 +12,7 @@ from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import A, B, Node, pod_without_uid
 
 
-def test_cpus_of_last_pod_are_released_without_another_event() -> None:
+def test_cpus_of_last_pod_are_released_immediately() -> None:
     """kubernetes#107074: the allocation is released without waiting for another pod's admission."""
     here = Node(node(regular(4)))
     here.reconcile(A)
@@ -41,7 +41,7 @@ def test_unlisted_pods_are_released_only_when_source_is_reachable() -> None:
     assert here.reconcile() == "released a"
 
 
-def test_stale_list_of_unreachable_source_changes_nothing() -> None:
+def test_stale_pod_list_from_unreachable_source_is_ignored() -> None:
     here = Node()
     here.reconcile(DesiredPod(A, fingerprint="one"))
     before = here.state
@@ -50,7 +50,7 @@ def test_stale_list_of_unreachable_source_changes_nothing() -> None:
     assert here.state is before
 
 
-def test_unlisted_running_pod_does_not_delay_release_of_others() -> None:
+def test_unreachable_source_does_not_delay_release_of_other_pods() -> None:
     here = Node()
     here.reconcile(DesiredPod(A, "apiserver"), B)
     assert here.reconcile(silent_sources=frozenset({"apiserver"})) == "released b"
@@ -66,7 +66,7 @@ def test_unlisted_running_pod_keeps_its_allocation() -> None:
     assert here.state is before
 
 
-def test_grants_of_an_unknown_pod_without_containers_are_released() -> None:
+def test_unknown_pod_without_containers_loses_allocation() -> None:
     here = Node()
     here.reconcile(A, B)
     here.state = replace(here.state, pods={"b": here.state.pods["b"]})
@@ -99,7 +99,7 @@ def test_restarted_container_keeps_its_allocation() -> None:
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_edit_other_than_resize_recreates_pod() -> None:
+def test_non_resize_edit_recreates_pod() -> None:
     here = Node()
     here.reconcile(DesiredPod(pod_without_uid("web"), fingerprint="one"), fresh_uids=["u1"])
     assert (

@@ -78,14 +78,14 @@ def test_replacement_pod_waits_until_predecessor_terminates() -> None:
     assert here.cpus == "other/app=1-4 shared=0,5-7"
 
 
-def test_new_pod_with_name_of_rejected_pod_is_evaluated_immediately() -> None:
+def test_pod_recreated_after_rejection_is_evaluated_immediately() -> None:
     here = Node()
     here.reconcile(A, B, C)
     assert here.reconcile(A, B, replace(C, uid="other")) == "refused c"
     assert here.refused["default/c"].pod.uid == "other"
 
 
-def test_replacement_pod_reports_predecessor_and_is_retried_after_it_terminates() -> None:
+def test_replacement_pod_is_admitted_after_predecessor_terminates() -> None:
     here = Node()
     here.reconcile(A)
     other = replace(named("a", guaranteed("4")), uid="other")
@@ -154,7 +154,7 @@ def test_unchanged_rejection_does_not_notify_watchers() -> None:
     assert here.refused == before
 
 
-def test_reason_is_logged_again_after_pod_was_admitted_or_removed() -> None:
+def test_rejection_is_logged_again_after_pod_was_admitted_or_removed() -> None:
     here = small_node()
     assert decisions_about(here.reconcile(CPUS, C), "c") == ["refused c"]
     assert decisions_about(here.reconcile(C), "c") == ["admitted c"]
@@ -176,7 +176,7 @@ def test_reason_is_logged_again_after_pod_was_admitted_or_removed() -> None:
         pytest.param({"status": PodStatus(container_statuses=(ContainerStatus("app"),))}, False, id="its status"),
     ],
 )
-def test_rejection_is_logged_again_for_different_pod(change: dict[str, object], *, news: bool) -> None:
+def test_rejection_is_logged_again_when_pod_spec_or_uid_changes(change: dict[str, object], *, news: bool) -> None:
     here = small_node()
     here.reconcile(CPUS, C)
     here.reconcile(MEMORY, C)
@@ -218,7 +218,7 @@ def test_replacement_pod_does_not_reuse_uid_of_predecessor() -> None:
     assert list(here.state.pods) == ["u3"]
 
 
-def test_first_of_two_pods_with_same_name_is_tried() -> None:
+def test_only_first_pod_with_duplicate_name_is_evaluated() -> None:
     """Otherwise the two rejections would alternate, and be logged in every reconciliation."""
     here = Node()
     other = replace(C, uid="other")
@@ -227,7 +227,7 @@ def test_first_of_two_pods_with_same_name_is_tried() -> None:
     assert here.refused["default/c"].pod is C
 
 
-def test_two_pods_that_wait_for_one_predecessor_are_reported_once() -> None:
+def test_duplicate_replacement_pods_log_only_one_waiting_message() -> None:
     here = Node()
     here.reconcile(A)
     alive = frozenset({("a", "app")})
@@ -272,7 +272,7 @@ def test_each_rejection_reason_is_logged_once_during_pod_churn(
         assert now.earlier_reasons <= told[cpus] <= OTHERS.keys()
 
 
-def test_hint_names_terminating_pod_that_will_make_room() -> None:
+def test_rejection_hint_names_terminating_pod_that_will_free_resources() -> None:
     here = Node()
     here.reconcile(A, B)
     here.reconcile(B, alive=frozenset({("a", "app")}))

@@ -74,7 +74,9 @@ def decode_desired_pod(obj: Json) -> DesiredPod:
         ("300", "256", "300", "1G"),
     ],
 )
-def test_rounded_status_values_are_not_a_resize(cpu: str, request_read: str, limit_read: str, memory_read: str) -> None:
+def test_rounded_status_values_are_not_mistaken_for_resize(
+    cpu: str, request_read: str, limit_read: str, memory_read: str
+) -> None:
     own = guaranteed_resources(cpu, "1G")
     read = {"requests": {"cpu": request_read, "memory": "1G"}, "limits": {"cpu": limit_read, "memory": memory_read}}
     assert decode_node_pod(pod(own, containerStatuses=container_statuses("main", own, read))).resize == Resize()
@@ -85,7 +87,7 @@ def test_rounded_status_values_are_not_a_resize(cpu: str, request_read: str, lim
     assert found.resize.actual == found.pod
 
 
-def test_actual_pod_level_resources_exclude_overhead_during_resize() -> None:
+def test_pod_overhead_is_excluded_from_actual_pod_level_resources() -> None:
     spec = {"resources": guaranteed_resources("2"), "overhead": {"cpu": "250m"}}
     actual = decode_node_pod(
         pod({}, spec, resources=guaranteed_resources("4250m"), conditions=IN_PROGRESS)
@@ -95,7 +97,7 @@ def test_actual_pod_level_resources_exclude_overhead_during_resize() -> None:
 
 
 @pytest.mark.parametrize("qos", ["", "Guaranteed"])
-def test_rounding_does_not_affect_allocated_sizes_of_deferred_resize(qos: str) -> None:
+def test_deferred_resize_ignores_rounded_memory_in_pod_status(qos: str) -> None:
     status = {
         "allocatedResources": guaranteed_resources("1", "1G")["requests"],
         "resources": guaranteed_resources("1", "999997440"),
@@ -134,7 +136,7 @@ def test_qos_class_from_status_is_used(recorded_without_class: bool) -> None:
     assert node.cpus == "p/main=1-2 shared=0,3-7"
 
 
-def test_qos_class_in_status_that_matches_spec_leaves_record_unchanged() -> None:
+def test_redundant_qos_class_in_status_does_not_change_state() -> None:
     node = Node()
     node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"))))
     before = node.state
@@ -186,7 +188,7 @@ def test_allocation_follows_accepted_resize_of_init_container(scope: str) -> Non
         assert (node.state.pods["p"].degraded is not None) is degraded
 
 
-def test_an_init_container_does_not_grow_into_the_cpus_of_an_earlier_sidecar() -> None:
+def test_growing_init_container_does_not_take_sidecar_cpus() -> None:
     node = Node()
     for cpus in ("1", "3"):
         obj = pod_with_init_container(guaranteed_resources(cpus), guaranteed_resources(cpus))
@@ -197,7 +199,7 @@ def test_an_init_container_does_not_grow_into_the_cpus_of_an_earlier_sidecar() -
     assert node.cpus == "p/side=1 p/load=2-4 p/main=2-3 shared=0,5-7"
 
 
-def test_stale_status_of_finished_init_container_is_not_a_resize() -> None:
+def test_stale_init_container_status_is_not_mistaken_for_resize() -> None:
     assert (
         decode_node_pod(
             pod_with_init_container(guaranteed_resources("5"), guaranteed_resources("3"), "terminated")
@@ -215,9 +217,7 @@ def test_stale_status_of_finished_init_container_is_not_a_resize() -> None:
         ({"observedGeneration": 1}, "pending"),
     ],
 )
-def test_allocation_changes_only_after_kubelet_accepts_resize_of_uncreated_container(
-    cpus: str, status: Json, state: str
-) -> None:
+def test_resize_before_container_creation_waits_for_kubelet_acceptance(cpus: str, status: Json, state: str) -> None:
     node = Node()
     node.reconcile(decode_desired_pod(pod(guaranteed_resources("2"))))
     node.reconcile(decode_desired_pod(pod(guaranteed_resources(cpus), **status)))

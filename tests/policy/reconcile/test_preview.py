@@ -84,7 +84,7 @@ def test_preview_runs_kubelet_checks_before_resizing_cpus(cpus: str, outcome: st
     assert [each["cpus"] for each in found["containers"]] == (["1-2,6"] if outcome == "accepted" else [])
 
 
-def test_preview_reports_recreation_for_non_resize_edit_and_rejects_unknown_field() -> None:
+def test_preview_reports_that_non_resize_edit_recreates_pod() -> None:
     managers = node(regular(8))
     state = state_after_reconcile(managers, None, manifest(named("web", guaranteed("2"))))
     edit = manifest(named("web", guaranteed("7")), "another image")

@@ -36,7 +36,7 @@ def cpus_by_pod_and_container(found: Grants) -> Mapping[str, Mapping[str, str]]:
     return {uid: {name: str(cpus) for name, cpus in sets.items()} for uid, sets in found.cpu.entries.items()}
 
 
-def test_cpuset_unused_by_other_containers_is_adopted() -> None:
+def test_running_container_with_exclusive_cpuset_is_adopted() -> None:
     found, steps = run_adoption(NOW, running(pod("a"), app="1-2"), running(pod("b", cpu="500m"), app="0,3-7"))
     assert cpus_by_pod_and_container(found) == {"a": {"app": "1-2"}}
     assert str(found.cpu.default) == "0,3-7"
@@ -54,7 +54,7 @@ def test_cpuset_unused_by_other_containers_is_adopted() -> None:
         pytest.param("", "0-7", id="nothing"),
     ],
 )
-def test_pod_without_recoverable_cpuset_stays_shared_and_is_reported(mine: str, other: str) -> None:
+def test_pod_with_unrecoverable_cpuset_is_reported_and_not_adopted(mine: str, other: str) -> None:
     found, steps = run_adoption(NOW, running(pod("a"), app=mine), running(pod("b", cpu="500m"), app=other))
     assert found == fresh(NOW)
     assert steps == [(RepairRule.NOT_PROVEN, "")]
@@ -74,7 +74,7 @@ def test_pinned_pod_is_adopted_while_kubelet_is_unreachable() -> None:
     assert cpus_by_pod_and_container(state.grants) == {"a": {"app": "5-6"}}
 
 
-def test_pod_without_exclusive_request_is_not_reported() -> None:
+def test_adoption_silently_skips_shared_pods() -> None:
     assert run_adoption(NOW, running(pod("b", cpu="500m"), app="0-7")) == (fresh(NOW), [])
 
 
@@ -104,7 +104,7 @@ def test_pod_level_allocation_is_adopted_as_a_whole() -> None:
     assert steps == [(RepairRule.NOT_PROVEN, "")]
 
 
-def test_memory_is_adopted_if_bound_to_subset_of_numa_nodes() -> None:
+def test_memory_is_adopted_only_from_numa_bound_containers() -> None:
     now = managers(NODE, memory_policy="Static")
     bound = RunningPod(pod("a"), {"app": EffectiveCpuset(CPUSet.parse("4-5"), 0b10)})
     loose = RunningPod(pod("b"), {"app": EffectiveCpuset(CPUSet.parse("1-2"), 0b11)})
@@ -122,7 +122,7 @@ def test_memory_is_adopted_if_bound_to_subset_of_numa_nodes() -> None:
         pytest.param(0b11, 0b10, None, id="one container is unbound"),
     ],
 )
-def test_pod_level_memory_is_adopted_from_nodes_of_all_containers(
+def test_adopted_pod_level_memory_spans_numa_nodes_of_all_containers(
     app_nodes: int, log_nodes: int, proven: int | None
 ) -> None:
     now = managers(NODE, scope="pod", topology_policy="best-effort", memory_policy="Static")
@@ -144,6 +144,6 @@ def test_memory_is_always_adopted_on_single_numa_node_machine() -> None:
     assert found.memory.entries == {"a": {"app": (MemoryBlock("memory", GIB, 1),)}}
 
 
-def test_without_managers_nothing_is_adopted() -> None:
+def test_nothing_is_adopted_when_resource_managers_are_disabled() -> None:
     off = managers(NODE, cpu_policy="none")
     assert run_adoption(off, running(pod("a"), app="1-2")) == (Grants(), [])

@@ -59,7 +59,7 @@ def test_safe_repair_increments_generation_without_changing_pod_records() -> Non
     assert after.pods["a"] is before.pods["a"]
 
 
-def test_unconfirmed_repair_marks_pod_degraded_and_keeps_its_allocation() -> None:
+def test_pod_is_marked_degraded_while_repair_awaits_confirmation() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}, b={"app": "3"}), EIGHT, "a", "b")
     after = with_safe_steps(before, *plan_repair_for(before, managers_with_online_cpus("0-1,3-7")))
     mark = after.pods["a"].degraded
@@ -156,7 +156,7 @@ def test_repair_trims_initial_memory_allocation(first: Blocks, left: Blocks, the
     assert found.pod_memory == then
 
 
-def test_disabled_cpu_policy_is_persisted_while_pods_have_allocations() -> None:
+def test_old_cpu_policy_stays_in_state_while_pods_have_allocations() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     off = managers(machine({0: "0-7"}), cpu_policy="none")
     plan, change = plan_repair_for(before, off)
@@ -165,7 +165,7 @@ def test_disabled_cpu_policy_is_persisted_while_pods_have_allocations() -> None:
     assert with_all_steps(before, plan, change).policy == policy(off)
 
 
-def test_disabled_memory_policy_is_persisted_while_pods_have_allocations() -> None:
+def test_old_memory_policy_stays_in_state_while_pods_have_allocations() -> None:
     on = managers(machine({0: "0-7"}), memory_policy="Static")
     off = managers(machine({0: "0-7"}), cpu_policy="none")
     held = Grants(memory=MemoryState({}, {"a": {"app": blocks(1, 0b01)}}))
@@ -180,7 +180,7 @@ def test_disabled_memory_policy_is_persisted_while_pods_have_allocations() -> No
 
 
 @pytest.mark.parametrize(("value", "strict"), [("true", True), ("1", True), ("false", False), ("perhaps", False)])
-def test_state_records_whether_reservation_was_strict(value: str, *, strict: bool) -> None:
+def test_strict_cpu_reservation_option_is_read_from_saved_policy(value: str, *, strict: bool) -> None:
     was = PolicyInForce(cpu_options={"strict-cpu-reservation": value})
     assert Change(was, PolicyInForce()).was_strict is strict
     assert not Change(None, PolicyInForce()).was_strict

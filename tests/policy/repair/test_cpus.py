@@ -177,13 +177,13 @@ def test_shared_pool_changes_are_repaired_automatically(
     assert not found.marks
 
 
-def test_new_cpus_wait_for_confirmation_when_configured() -> None:
+def test_adding_cpus_can_be_configured_to_require_confirmation() -> None:
     found = plan(managers(T8), cpus("0-3"), was=saved_policy("0-3"), confirm_added=True)
     assert step_summaries(found) == [(RepairRule.CPUS_ADDED, False, "4-7")]
     assert (str(found.safe.cpu.default), str(found.whole.cpu.default)) == ("0-3", "0-7")
 
 
-def test_offline_exclusive_cpus_degrade_pod_until_replaced() -> None:
+def test_pod_is_degraded_until_offline_exclusive_cpu_is_replaced() -> None:
     now = managers(machine({0: "0-3", 1: "4-6"}))
     before = cpus("0-4,6", a={"app": "5,7"})
     found = plan(now, before, "a", was=saved_policy("0-7"))
@@ -195,7 +195,7 @@ def test_offline_exclusive_cpus_degrade_pod_until_replaced() -> None:
     assert not found.marks_after
 
 
-def test_lost_cpu_of_pod_level_allocation_is_replaced_in_all_containers() -> None:
+def test_offline_pod_level_cpu_is_replaced_in_all_containers() -> None:
     now = managers(machine({0: "0-5"}))
     found = plan(
         now, cpus("0,4", {"a": "1-3,7"}, a={"app": "1-2", "log": "3,7", "tail": "3,7"}), "a", was=saved_policy("0-5,7")
@@ -210,7 +210,7 @@ def test_pod_stays_degraded_when_no_replacement_cpus_are_free() -> None:
     assert "lost 2 of its exclusive CPUs" in found.marks_after["a"].message
 
 
-def test_earlier_pod_keeps_cpu_that_is_allocated_twice() -> None:
+def test_doubly_allocated_cpu_stays_with_earlier_pod() -> None:
     before = cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})
     found = plan(managers(T8), before, "b", "a", was=saved_policy("0-7"))
     assert step_summaries(found) == [(RepairRule.TWO_OWNERS, False, "2")]
@@ -223,7 +223,7 @@ def test_containers_of_one_pod_may_share_cpus() -> None:
     assert not plan(managers(T8), cpus("0,4-7", a={"init": "1-3", "app": "2-3"}), "a", was=saved_policy("0-7")).steps
 
 
-def test_newly_reserved_cpu_stays_with_pod_until_replaced() -> None:
+def test_pod_keeps_newly_reserved_cpu_until_repair_is_confirmed() -> None:
     found = plan(managers(T8, reserved="0-1"), cpus("0,3-7", a={"app": "1-2"}), "a", was=saved_policy("0-7"))
     assert step_summaries(found) == [
         (RepairRule.RESERVATION_CHANGED, True, "0-1"),
@@ -239,7 +239,7 @@ def test_empty_shared_pool_requires_confirmed_repair() -> None:
     assert step_summaries(found) == [(RepairRule.CPUS_GONE, True, "3"), (RepairRule.SHARED_POOL_EMPTY, False, "")]
 
 
-def test_switch_to_policy_none_waits_while_pods_have_exclusive_cpus() -> None:
+def test_disabling_cpu_policy_needs_confirmation_while_pods_have_exclusive_cpus() -> None:
     before = cpus("0,3-7", a={"app": "1-2"})
     found = plan(managers(T8, cpu_policy="none"), before, "a", was=saved_policy("0-7"))
     assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, False, "")]
@@ -248,7 +248,7 @@ def test_switch_to_policy_none_waits_while_pods_have_exclusive_cpus() -> None:
     assert found.whole.cpu == cpus("0-7"), "all are let out"
 
 
-def test_switch_to_policy_none_is_safe_without_allocations() -> None:
+def test_disabling_cpu_policy_needs_no_confirmation_without_allocations() -> None:
     found = plan(managers(T8, cpu_policy="none"), cpus("0-7"), was=saved_policy("0-7"))
     assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, True, "")]
     assert found.safe.cpu == cpus("0-7"), "strictly reserved CPUs are for everybody too"

@@ -91,7 +91,7 @@ def test_small_shortage_within_tolerance_is_accepted() -> None:
     assert found.safe.memory.entries == memory.entries
 
 
-def test_shrunken_numa_node_degrades_pod_and_waits_for_confirmation() -> None:
+def test_pod_is_degraded_when_numa_node_loses_memory() -> None:
     was = node({0: {"memory": 64 * GIB}, 1: {"memory": 64 * GIB}})
     memory = memory_state_with_blocks(was, {"a": {"app": blocks(10 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB}, 1: {"memory": 64 * GIB}})
@@ -118,7 +118,7 @@ def test_newest_pods_lose_memory_first() -> None:
 
 
 @pytest.mark.parametrize(("reserved", "waits"), [(2 * GIB, False), (7 * GIB, True), (GIB // 2, False)])
-def test_changed_reservation_is_safe_if_all_pods_still_fit(reserved: int, waits: bool) -> None:
+def test_reservation_change_needs_no_confirmation_if_all_pods_fit(reserved: int, waits: bool) -> None:
     memory = memory_state_with_blocks(node(), {"a": {"app": blocks(2 * GIB, 1)}})
     found = plan(node(reserved=reserved), memory, node())
     assert step_summaries(found)[0] == (RepairRule.MEMORY_CHANGED, True)
@@ -146,14 +146,14 @@ def test_new_numa_node_becomes_allocatable() -> None:
     assert table(found.safe.memory, 1).free == 8 * GIB
 
 
-def test_removed_unused_numa_node_is_dropped() -> None:
+def test_unused_numa_node_is_dropped_from_state_after_removal() -> None:
     memory = memory_state_with_blocks(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node({0: {"memory": 8 * GIB}}), memory, node())
     assert step_summaries(found) == [(RepairRule.NUMA_NODE_GONE, True)]
     assert set(found.safe.memory.machine) == {0}
 
 
-def test_removed_numa_node_degrades_its_pods_and_waits_for_confirmation() -> None:
+def test_pods_on_removed_numa_node_are_degraded() -> None:
     memory = memory_state_with_blocks(node(), {"a": {"app": blocks(GIB, 2)}, "b": {"app": blocks(9 * GIB, 3)}})
     now = node({0: {"memory": 8 * GIB}})
     found = plan(now, memory, node())
@@ -179,7 +179,7 @@ def test_inconsistent_tables_are_recomputed() -> None:
         assert found.safe.memory == right
 
 
-def test_per_node_amounts_of_multi_node_memory_survive_restart() -> None:
+def test_memory_split_across_numa_nodes_survives_restart() -> None:
     # allocate 24 GiB over both nodes, then 2, release the first, allocate 1: the split depends on this order
     on = node({n: {"memory": 22 * GIB} for n in (0, 1)}, reserved=MIB)
     assert on.memory is not None
@@ -195,14 +195,14 @@ def test_per_node_amounts_of_multi_node_memory_survive_restart() -> None:
     assert found.safe.memory == memory
 
 
-def test_switch_to_policy_none_waits_while_pods_have_pinned_memory() -> None:
+def test_disabling_memory_policy_needs_confirmation_while_pods_have_pinned_memory() -> None:
     memory = memory_state_with_blocks(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node(memory_policy="None"), memory, node())
     assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, False)]
     assert (found.safe.memory, found.whole.memory) == (memory, MemoryState())
 
 
-def test_enabling_static_policy_starts_with_empty_tables() -> None:
+def test_enabling_static_policy_starts_with_all_memory_free() -> None:
     found = plan(node(), MemoryState(), node(memory_policy="None"))
     assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, True)]
     assert table(found.safe.memory, 1).free == 8 * GIB
@@ -225,7 +225,7 @@ sizes = st.integers(0, 4096).map(lambda mib: mib * MIB)
     pods=st.dictionaries(st.sampled_from("abcd"), st.tuples(sizes, st.sampled_from([1, 2, 3])), max_size=4),
     totals=st.tuples(sizes, sizes),
 )
-def test_repaired_tables_add_up_for_any_machine_change(
+def test_repaired_memory_tables_are_consistent_after_any_machine_change(
     pods: dict[str, tuple[int, int]], totals: tuple[int, int]
 ) -> None:
     memory = memory_state_with_blocks(

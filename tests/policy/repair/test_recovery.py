@@ -70,7 +70,7 @@ def test_lost_state_is_rebuilt_from_running_containers(
     assert recover_without_state(tmp_path, *pods, running=running)[0] == expected
 
 
-def test_unknown_shared_pod_is_not_allocated_whole_shared_pool(tmp_path: Path) -> None:
+def test_recovery_does_not_adopt_shared_pool_as_exclusive_cpus(tmp_path: Path) -> None:
     assert recover_without_state(tmp_path, running=running_on_cpus(x="1-7"), strict=True)[0] == "shared=1-7"
 
 
@@ -120,7 +120,7 @@ def test_failed_adoption_is_logged_once_while_source_is_unreachable(
         assert state_manager.state is before
 
 
-def test_manifest_without_uid_is_matched_by_name_on_its_cgroup(tmp_path: Path) -> None:
+def test_manifest_without_uid_is_matched_to_its_cgroup_by_pod_name(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, replace(A, uid=""), running=running_on_cpus(a="5-6"))
         assert {uid: record.pod.uid for uid, record in state_manager.state.pods.items()} == {"a": "a"}
@@ -150,7 +150,7 @@ def test_terminated_pods_are_released_before_running_pods_are_adopted(tmp_path: 
     assert len(list(tmp_path.glob("*.damaged-*"))) == 1
 
 
-def test_memory_is_adopted_with_cpus_if_container_is_numa_bound(tmp_path: Path) -> None:
+def test_memory_of_numa_bound_container_is_recovered(tmp_path: Path) -> None:
     nodes = machine({0: "0-3", 1: "4-7"})
     kept = {node: {"memory": GIB} for node in (0, 1)}
     under = rules(managers(nodes, memory_policy="Static", reserved_memory=kept))

@@ -45,7 +45,7 @@ def test_restart_with_same_config_changes_nothing() -> None:
         pytest.param({"topology_policy": "single-numa-node"}, "0,4-7", id="a stricter policy moves no pod"),
     ],
 )
-def test_shared_pool_is_all_unallocated_cpus(config: dict[str, Any], shared: str) -> None:
+def test_restored_shared_pool_contains_all_unallocated_cpus(config: dict[str, Any], shared: str) -> None:
     grants = grants_of_running_pods(static_policy_managers())
     after = refit(static_policy_managers(**config), grants)
     assert str(after.cpu.default) == shared
@@ -53,7 +53,7 @@ def test_shared_pool_is_all_unallocated_cpus(config: dict[str, Any], shared: str
     assert after.memory.entries == grants.memory.entries
 
 
-def test_new_cpus_join_the_pool() -> None:
+def test_new_cpus_join_shared_pool() -> None:
     grants = admitted(node(regular(4)), named("h", guaranteed("2")))
     assert cpus_of(refit(node(regular(8)), grants)) == "h/app=1-2 shared=0,3-7"
 
@@ -81,14 +81,14 @@ def test_pod_level_allocation_is_kept_while_policy_is_disabled() -> None:
     assert refit(before, without) == grants
 
 
-def test_new_hugepage_size_is_entirely_free() -> None:
+def test_newly_added_hugepage_size_starts_fully_free() -> None:
     grants = grants_of_running_pods(static_policy_managers())
     more = node(T8, hugepages={"2Mi": 1}, memory_policy="Static", topology_policy="best-effort")
     table = refit(more, grants).memory.machine[0].memory["hugepages-2Mi"]
     assert (table.reserved, table.free, table.allocatable) == (0, GIB, GIB)
 
 
-def test_reduced_memory_leaves_nothing_free_and_reports_shortage() -> None:
+def test_memory_shortage_is_reported_after_numa_node_shrinks() -> None:
     before = static_policy_managers(memory_gib=8)
     grants = admitted(before, named("a", guaranteed("1", "6Gi")))
     machine = Machine(T8, {0: {"memory": 4 * GIB}, 1: {"memory": 9 * GIB}}, {})
@@ -119,7 +119,7 @@ def config_of(managers: Managers) -> ManagerConfig:
     )
 
 
-def test_per_node_memory_amounts_survive_churn_of_other_pods() -> None:
+def test_restore_preserves_reserved_memory_per_numa_node() -> None:
     """kubernetes#113130: the per-node amounts depend on history, so they are saved and not recomputed."""
     managers = static_policy_managers(memory_gib=22)
     grants = admitted(managers, named("p1", guaranteed("1", "24Gi")), named("p2", guaranteed("1", "2Gi")))
@@ -131,7 +131,7 @@ def test_per_node_memory_amounts_survive_churn_of_other_pods() -> None:
 
 
 @pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
-def test_pod_level_memory_is_restored_with_its_containers(policy: str) -> None:
+def test_pod_with_pod_level_memory_is_readmitted_unchanged(policy: str) -> None:
     """kubernetes#141069: one container's blocks are not compared with the whole pod's request."""
     managers = static_policy_managers(memory_gib=8, topology_policy=policy, topology_scope="pod", feature_gates=PODS_ON)
     pod = named(
@@ -147,7 +147,7 @@ def test_pod_level_memory_is_restored_with_its_containers(policy: str) -> None:
     assert verdict.grants == grants
 
 
-def test_shared_pod_is_readmitted_like_new_pod() -> None:
+def test_readmitted_shared_pod_gets_no_allocation() -> None:
     managers = static_policy_managers()
     pod = named("s", app("cpu=1", ""))
     assert admit(managers, refit(managers, fresh(managers)), pod).grants == fresh(managers)

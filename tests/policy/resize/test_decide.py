@@ -238,7 +238,7 @@ def test_each_feature_gate_affects_only_its_own_resource(
     assert verdict.state is ResizeState.IN_PROGRESS, verdict.message
 
 
-def test_pod_level_allocation_does_not_grow_after_pod_level_resources_are_disabled() -> None:
+def test_pod_level_scale_up_is_infeasible_after_feature_gates_are_disabled() -> None:
     """The pod is Burstable by then, so it would be resized like a shared pod if its allocation were ignored."""
     gates = ("PodLevelResources", "PodLevelResourceManagers", "InPlacePodLevelResourcesVerticalScaling")
     now = node(regular(8), feature_gates={**EXCLUSIVE, **dict.fromkeys(gates, False)}, **POD)

@@ -103,7 +103,7 @@ def resize_rejection(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -
         ),
     ],
 )
-def test_current_allocation_is_minimum_when_initial_one_is_unknown(
+def test_scale_down_is_infeasible_when_initial_allocation_is_unknown(
     config: dict[str, Any], old: Pod, new: Pod, message: str, hint: str
 ) -> None:
     refused = resize_rejection(config, old, new)
@@ -154,7 +154,7 @@ def test_pod_with_fractional_pod_level_cpu_is_resized_in_shared_pool() -> None:
     assert resize_pinned(managers, grants, FirstGrant(), old, new).grants.cpu == grants.cpu
 
 
-def test_increase_is_deferred_if_cpus_are_in_use_and_infeasible_if_node_is_too_small() -> None:
+def test_cpu_shortage_is_permanent_only_if_node_is_too_small() -> None:
     old = named("p", guaranteed("4"))
     later = resize_rejection({}, old, named("p", guaranteed("8")), named("q", guaranteed("9")))
     assert (later.never, later.reason, later.hint) == (
@@ -170,7 +170,7 @@ def test_increase_is_deferred_if_cpus_are_in_use_and_infeasible_if_node_is_too_s
     )
 
 
-def test_resize_that_empties_pod_shared_pool_is_infeasible_with_hint() -> None:
+def test_resize_that_empties_pod_shared_pool_is_infeasible() -> None:
     refused = resize_rejection(
         POD_LEVEL, pod_with_pod_level_resources("6"), pod_with_pod_level_resources("6", main="6")
     )
@@ -213,14 +213,14 @@ def test_empty_node_simulation_keeps_only_allocation_of_resized_pod(config: dict
     assert alone(managers, admitted(managers, other, grants=first), "p") == first
 
 
-def test_empty_node_simulation_keeps_memory_when_memory_manager_is_disabled() -> None:
+def test_empty_node_simulation_keeps_allocated_memory_without_memory_manager() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **BOTH)
     held = admitted(managers, named("p", guaranteed("2", "3Gi")))
     off = replace(managers, memory=None)
     assert alone(off, replace(held, memory=replace(held.memory, machine={})), "p").memory.entries == held.memory.entries
 
 
-def test_memory_resize_skips_full_pcpus_check_of_unchanged_cpu_count() -> None:
+def test_memory_only_resize_skips_full_pcpus_check() -> None:
     """The pod has three threads from before full-pcpus-only was enabled, and its memory may still grow."""
     managers = node(regular(16, smt=2), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("3"))
@@ -237,7 +237,7 @@ def test_partial_core_rejection_suggests_valid_count() -> None:
     assert caught.value.hint.startswith("request a multiple of 2 CPUs")
 
 
-def test_pod_admitted_before_memory_manager_was_enabled_can_shrink_memory() -> None:
+def test_pod_with_unpinned_memory_can_shrink_under_static_memory_policy() -> None:
     before = node(regular(16, numa=2), feature_gates=EXCLUSIVE)
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **BOTH)
     pod = named("p", guaranteed("2", "4Gi"))

@@ -59,7 +59,7 @@ def test_feasible_resize_is_allocated_and_then_completes() -> None:
     assert node.reconcile() == []
 
 
-def test_deferred_resize_reports_shortfall_and_proceeds_when_pod_terminates() -> None:
+def test_deferred_resize_proceeds_when_another_pod_terminates() -> None:
     node = shared_node()
     other, small = burstable("gu", "cpu=1 memory=64Mi", "cpu=2 memory=64Mi"), burstable("x", "cpu=200m", "cpu=200m")
     node.want(BU, other, small)
@@ -173,7 +173,7 @@ def test_pinned_pod_can_resize_memory_without_memory_manager() -> None:
     assert node.cpus("p") == "1-2"
 
 
-def test_rejected_resize_survives_restart_until_withdrawn() -> None:
+def test_infeasible_resize_state_survives_restart() -> None:
     node = shared_node("cpu=4 memory=8Gi")
     pod = named("p", guaranteed("1"))
     node.want(pod)
@@ -189,7 +189,7 @@ def test_rejected_resize_survives_restart_until_withdrawn() -> None:
     assert node.record("p").resize.generation == 3
 
 
-def test_sizes_of_ordinary_init_containers_do_not_change() -> None:
+def test_non_sidecar_init_containers_cannot_be_resized() -> None:
     node = shared_node("cpu=4 memory=8Gi")
     pod = named("p", init("cpu=1", "cpu=1"), app("cpu=1", "cpu=2"))
     node.want(pod)
@@ -213,7 +213,7 @@ def test_second_resize_is_pending_while_first_is_in_progress() -> None:
     assert [each.type for each in node.conditions("p")] == ["PodResizePending"]
 
 
-def test_scale_down_is_charged_in_full_until_applied() -> None:
+def test_old_requests_are_counted_until_scale_down_is_applied() -> None:
     node = shared_node("cpu=20 memory=8Gi")
     pod = burstable("p", "cpu=8 memory=1Gi", "cpu=64 memory=1Gi")
     node.want(pod)
@@ -278,7 +278,7 @@ def node_of_shared_pods() -> Any:
     return node(regular(64), cpu_policy="none")
 
 
-def test_without_a_static_policy_guaranteed_pods_are_resized() -> None:
+def test_guaranteed_pods_can_be_resized_without_static_policy() -> None:
     node = Node(node_of_shared_pods(), capacity("cpu=10 memory=64Gi"))
     pod = named("p", guaranteed("2"))
     node.want(pod)

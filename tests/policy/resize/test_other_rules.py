@@ -88,7 +88,7 @@ def test_pod_keeps_its_cpus_after_cpu_policy_becomes_none(rules: dict[str, Any],
         ),
     ],
 )
-def test_memory_is_resized_and_cpus_are_kept_with_cpu_policy_none(
+def test_memory_resize_keeps_cpus_after_cpu_policy_is_disabled(
     rules: dict[str, Any], old: Pod, new: Pod, memory: str
 ) -> None:
     before, after = resize_after_config_change({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
@@ -96,7 +96,7 @@ def test_memory_is_resized_and_cpus_are_kept_with_cpu_policy_none(
     assert cpus_of(after) == cpus_of(before)
 
 
-def test_container_keeps_pinned_memory_after_losing_eligibility() -> None:
+def test_container_keeps_pinned_memory_after_pod_level_managers_are_disabled() -> None:
     """PodLevelResourceManagers was enabled when the pod was admitted, and is now disabled."""
     before, after = resize_after_config_change(
         BOTH,
@@ -127,7 +127,7 @@ SCOPES = pytest.mark.parametrize(
         ),
     ],
 )
-def test_pod_level_allocation_grows_as_a_whole_after_scope_change(after: dict[str, Any], new: Pod, cpus: str) -> None:
+def test_pod_level_allocation_can_grow_after_topology_scope_changes(after: dict[str, Any], new: Pod, cpus: str) -> None:
     _, got = resize_after_config_change({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_with_pod_level_resources(), new)
     assert cpus_of(got) == cpus
 
@@ -173,7 +173,7 @@ amounts = st.tuples(st.sampled_from(["3", "4", "5"]), st.sampled_from(["3Gi", "4
 
 
 @given(rules, rules, st.sampled_from([pod_with_container_resources, pod_with_pod_level_resources]), amounts, amounts)
-def test_resize_after_any_config_change_keeps_initial_cpus(
+def test_resize_keeps_initial_cpus_after_any_config_change(
     before: dict[str, Any], after: dict[str, Any], kind: Any, old: tuple[str, str], new: tuple[str, str]
 ) -> None:
     try:

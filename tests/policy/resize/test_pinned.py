@@ -50,7 +50,9 @@ from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, said, sizes
         ),
     ],
 )  # fmt: skip
-def test_scale_up_and_back_down(topology: CPUTopology, config: dict[str, Any], steps: dict[int, str]) -> None:
+def test_scaling_up_and_back_down_restores_original_cpus(
+    topology: CPUTopology, config: dict[str, Any], steps: dict[int, str]
+) -> None:
     node = exclusive_node(topology, **config)
     counts = list(steps)
     pod = named("p", guaranteed(str(counts[0])))
@@ -111,7 +113,7 @@ def test_fractional_guaranteed_container_is_resized_in_shared_pool() -> None:
     assert cpus_of(node.state.grants) == "shared=0-7"
 
 
-def test_resize_to_partial_core_is_infeasible_with_full_pcpus_only() -> None:
+def test_full_pcpus_only_option_makes_partial_core_resize_infeasible() -> None:
     node = exclusive_node(regular(16, smt=2), cpu_options={"full-pcpus-only": "true"})
     pod = named("p", guaranteed("2"))
     node.want(pod)
@@ -121,7 +123,7 @@ def test_resize_to_partial_core_is_infeasible_with_full_pcpus_only() -> None:
     assert resize.message == "SMT Alignment Error: requested 3 cpus not multiple cpus per core = 2"
 
 
-def test_deferred_resize_reports_numa_shortfall_and_proceeds_when_cpus_are_free() -> None:
+def test_scale_up_is_deferred_until_numa_node_has_free_cpus() -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy="single-numa-node")
     p, q = named("p", guaranteed("3")), named("q", guaranteed("3"))
     node.want(p, q)
@@ -135,7 +137,7 @@ def test_deferred_resize_reports_numa_shortfall_and_proceeds_when_cpus_are_free(
     assert cpus_of(node.state.grants) == "p/app=1-6 shared=0,7-15"
 
 
-def test_resize_beyond_numa_node_capacity_is_infeasible_with_shortfall() -> None:
+def test_resize_beyond_numa_node_capacity_is_infeasible() -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy="single-numa-node")
     pod = named("p", guaranteed("3"))
     node.want(pod)
@@ -148,7 +150,7 @@ def test_resize_beyond_numa_node_capacity_is_infeasible_with_shortfall() -> None
     ("policy", "expected"),
     [("best-effort", "1-7,8-9"), ("restricted", "1-7,8-9"), ("none", "1-9")],
 )
-def test_scale_up_beyond_one_numa_node(policy: str, expected: str) -> None:
+def test_scale_up_can_span_multiple_numa_nodes(policy: str, expected: str) -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy=policy)
     pod = named("p", guaranteed("3"))
     node.want(pod)
@@ -156,7 +158,7 @@ def test_scale_up_beyond_one_numa_node(policy: str, expected: str) -> None:
     assert CPUSet.parse(node.cpus("p")) == CPUSet.parse(expected)
 
 
-def test_scale_up_leaves_minimum_shared_pool() -> None:
+def test_scale_up_is_infeasible_if_shared_pool_would_fall_below_minimum() -> None:
     node = exclusive_node(regular(4), cpu_options={"strict-cpu-reservation": "true"})
     pod = named("p", guaranteed("2"))
     node.want(pod)
@@ -192,7 +194,7 @@ def test_one_resize_moves_cpus_between_containers() -> None:
 # --- memory -------------------------------------------------------------------------------------------------------------
 
 
-def test_memory_grows_in_place_then_across_numa_nodes_and_shrinks_back() -> None:
+def test_memory_can_grow_across_numa_nodes_and_shrink_back() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=16)
     pod = named("p", guaranteed("1", "4Gi"))
     node.want(pod)
@@ -203,7 +205,7 @@ def test_memory_grows_in_place_then_across_numa_nodes_and_shrinks_back() -> None
     assert node.state.grants == start
 
 
-def test_memory_that_does_not_fit_numa_node_is_deferred_with_shortfall() -> None:
+def test_memory_increase_is_deferred_while_numa_node_is_full() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", topology_policy="single-numa-node", memory_gib=16)
     p, q = named("p", guaranteed("1", "4Gi")), named("q", guaranteed("1", "8Gi"))
     node.want(p, q)
@@ -215,7 +217,7 @@ def test_memory_that_does_not_fit_numa_node_is_deferred_with_shortfall() -> None
     assert memory_of(node.state.grants, "p") == "app=10@0"
 
 
-def test_memory_below_initial_allocation_is_infeasible() -> None:
+def test_memory_resize_below_initial_allocation_is_infeasible() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static")
     pod = named("p", guaranteed("1", "4Gi"))
     node.want(pod)
@@ -223,7 +225,7 @@ def test_memory_below_initial_allocation_is_infeasible() -> None:
     assert node.record("p").resize.reason == "below_first_admission"
 
 
-def test_memory_on_removed_numa_node_is_resized_on_remaining_nodes() -> None:
+def test_memory_resize_excludes_removed_numa_node() -> None:
     config: dict[str, Any] = {"memory_policy": "Static", "topology_policy": "best-effort", "memory_gib": 16}
     node = exclusive_node(regular(8, numa=2), **config)
     pod = named("p", guaranteed("5", "4Gi"))
@@ -235,7 +237,7 @@ def test_memory_on_removed_numa_node_is_resized_on_remaining_nodes() -> None:
     assert memory_of(node.state.grants, "p") == "app=5@0"
 
 
-def test_numa_node_with_single_node_memory_does_not_join_group() -> None:
+def test_memory_cannot_expand_onto_numa_node_with_single_node_allocations() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=16)
     p, q = named("p", guaranteed("1", "4Gi")), named("q", guaranteed("1", "8Gi"))
     node.want(p, q)
@@ -251,7 +253,7 @@ def test_numa_node_with_single_node_memory_does_not_join_group() -> None:
         pytest.param("container", None, id="seven CPUs need one node, which has too few"),
     ],
 )
-def test_pod_scope_aligns_increase_for_total_request_of_pod(scope: str, affinity: Hint | None) -> None:
+def test_pod_scope_aligns_scale_up_using_total_pod_request(scope: str, affinity: Hint | None) -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, topology_policy="restricted", topology_scope=scope)
     pod = named("p", guaranteed("4"), guaranteed("2", name="b"))
     grants = admitted(managers, pod)
@@ -291,14 +293,14 @@ def test_topology_policy_rejects_memory_increase_beyond_numa_node(scope: str) ->
     assert (caught.value.never, caught.value.reason) == (False, "TopologyAffinityError")
 
 
-def test_pod_scope_total_excludes_shared_containers() -> None:
+def test_pod_scope_alignment_ignores_shared_containers() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, topology_policy="restricted", topology_scope="pod")
     pod = named("p", guaranteed("4"), guaranteed("500m", name="b"))
     resized = resize_pinned(managers, admitted(managers, pod), FirstGrant(), pod, sizes(pod, cpu(7)))
     assert resized.affinities == {"app": Hint(0b1, True)}
 
 
-def test_pod_scope_grows_memory_on_numa_node_of_pod() -> None:
+def test_memory_grows_on_current_numa_node_under_pod_scope() -> None:
     managers = node(
         regular(16, numa=2),
         feature_gates=EXCLUSIVE,
@@ -314,7 +316,7 @@ def test_pod_scope_grows_memory_on_numa_node_of_pod() -> None:
     assert memory_of(resized.grants, "p") == "app=2@1"
 
 
-def test_memory_extends_to_numa_node_of_merged_hint() -> None:
+def test_memory_expansion_honors_prefer_closest_numa_nodes_option() -> None:
     """The nearest node is chosen with prefer-closest-numa-nodes, and the lowest one otherwise."""
     rows = {0: (10, 30, 12), 1: (30, 10, 30), 2: (12, 30, 10)}
     for closest, nodes in (("true", "0,2"), ("false", "0,1")):
@@ -336,7 +338,7 @@ def test_memory_extends_to_numa_node_of_merged_hint() -> None:
 # --- initial allocation -------------------------------------------------------------------------------------------------
 
 
-def test_current_allocation_is_minimum_when_initial_one_is_unknown() -> None:
+def test_pod_cannot_shrink_when_initial_allocation_is_unknown() -> None:
     """A state imported from kubelet checkpoints does not record the initial allocation."""
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("4"))
@@ -348,7 +350,7 @@ def test_current_allocation_is_minimum_when_initial_one_is_unknown() -> None:
     assert str(grown.cpu.entries["p"]["app"]) == "1-6"
 
 
-def test_scale_down_works_after_repair_replaced_initial_cpu() -> None:
+def test_scale_down_succeeds_after_repair_replaces_an_initial_cpu() -> None:
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("2"))
     first = FirstGrant.of(admitted(managers, pod), "p")

@@ -80,7 +80,7 @@ def pod_with_init_containers(own: int) -> Pod:
         pytest.param(3, 3, "b/own=2-3,6 b/app=2-3 b/side=6-8", id="CPUs taken by a sidecar are replaced"),
     ],
 )
-def test_init_container_keeps_exclusive_cpus_if_still_available(own: int, sidecars: int, expected: str) -> None:
+def test_resize_preserves_init_container_cpus_when_possible(own: int, sidecars: int, expected: str) -> None:
     node = exclusive_node(regular(10), topology_policy="best-effort", topology_scope="pod")
     pod = pod_with_init_containers(own)
     node.want(pod)
@@ -211,7 +211,7 @@ APART_CPUS = "b/main=2 b/side=3 x/app=1 y/app=4-7 b=2-3 shared=0"
         pytest.param(pod_with_pod_level_resources(2, 1), APART_CPUS, id="nothing more"),
     ],
 )
-def test_restricted_policy_rejects_only_scale_up_of_misaligned_pod(after: Pod, expected: str | None) -> None:
+def test_restricted_policy_blocks_misaligned_pod_only_from_scaling_up(after: Pod, expected: str | None) -> None:
     """Admitted under best-effort: CPUs were left on NUMA node 0 only, memory on node 1 only."""
     before = managed(regular(8, numa=2), topology_policy="best-effort", **APART)
     pods = (named("x", guaranteed("1", "14Gi")), named("y", guaranteed("4", "1Gi")), pod_with_pod_level_resources(2, 1))
@@ -228,7 +228,7 @@ def test_restricted_policy_rejects_only_scale_up_of_misaligned_pod(after: Pod, e
         )
 
 
-def test_cpus_and_memory_that_grow_together_go_to_the_same_node() -> None:
+def test_combined_cpu_and_memory_increase_uses_same_numa_node() -> None:
     """Memory alone would go to node 1, where all CPUs are reserved."""
     managers = managed(regular(12, numa=3), "0,4-7", topology_policy="best-effort", **APART)
     held = admitted(managers, pod_with_pod_level_resources(2, 1))

@@ -147,7 +147,7 @@ def test_initial_allocation_is_never_taken_away(history: Any) -> None:
 
 
 @given(histories())
-def test_resize_is_monotonic_and_allocates_requested_amount(history: Any) -> None:
+def test_resize_only_adds_or_only_removes_cpus_to_match_request(history: Any) -> None:
     managers, states = history
     for (before, _, _), (after, running, uid) in itertools.pairwise(states):
         asked = exclusive_requests(running[uid].pod, managers.gates)
@@ -163,7 +163,7 @@ def test_resize_is_monotonic_and_allocates_requested_amount(history: Any) -> Non
 
 
 @given(histories())
-def test_memory_tables_add_up_and_survive_restart(history: Any) -> None:
+def test_memory_tables_stay_consistent_across_resizes_and_restarts(history: Any) -> None:
     managers, states = history
     for grants, _, _ in states:
         charged = sum(block.size for blocks in grants.memory.pod_entries.values() for block in blocks) + sum(

@@ -119,7 +119,7 @@ def shortfall_of_resize(managers: Managers, *pods: Pod) -> tuple[Shortfall, ...]
         ),
     ],
 )
-def test_cpu_shortfall_of_resize(
+def test_shortfall_reports_cpus_missing_for_resize(
     cpus: int, numa: int, config: dict[str, Any], pods: tuple[Pod, ...], expected: tuple[Shortfall, ...]
 ) -> None:
     assert shortfall_of_resize(node(regular(cpus, numa=numa), **config), *pods) == expected
@@ -200,7 +200,7 @@ def test_shortfall_is_empty_if_pod_already_violates_topology_policy() -> None:
         ),
     ],
 )
-def test_memory_shortfall_of_resize(
+def test_shortfall_reports_memory_missing_for_resize(
     config: dict[str, Any], pods: tuple[Pod, ...], expected: tuple[Shortfall, ...]
 ) -> None:
     assert (

@@ -34,7 +34,7 @@ def format_requests_and_limits(resources: ResourceRequirements | None) -> str:
     return "" if resources is None else f"{spelt(resources.requests)}; {spelt(resources.limits)}"
 
 
-def test_spec_shows_desired_resources_and_status_shows_allocated_and_actual() -> None:
+def test_pod_view_shows_desired_allocated_and_actual_resources() -> None:
     shown = as_status(record_with_sizes(8, 4, 2))
     assert shown.containers == pod(8).containers
     assert [
@@ -56,7 +56,7 @@ def test_pod_level_sizes_are_shown_in_spec_and_status() -> None:
     assert (spelt(shown.status.resources.requests), spelt(shown.status.resources.limits)) == ("cpu=5", "cpu=5")
 
 
-def test_unknown_sizes_default_to_allocated() -> None:
+def test_unknown_resource_sizes_default_to_allocated_values() -> None:
     settled = as_status(PodRecord(pod(4, "cpu=6")))
     assert settled.containers == pod(4).containers
     assert format_requests_and_limits(settled.status.container_statuses[0].resources) == "cpu=4; cpu=14"
@@ -78,7 +78,7 @@ def test_unknown_sizes_default_to_allocated() -> None:
         pytest.param(ResizeState.INFEASIBLE, 4, id="an infeasible size does not count"),
     ],
 )
-def test_effective_requests_per_container(state: ResizeState, cpus: int) -> None:
+def test_effective_container_requests_depend_on_resize_state(state: ResizeState, cpus: int) -> None:
     record = record_with_sizes(8, 4, 2)
     shown = as_status(replace(record, resize=replace(record.resize, state=state)))
     counted = {name: spelt(requests) for name, requests in effective_container_requests(shown).items()}
@@ -92,7 +92,7 @@ def test_effective_requests_per_container(state: ResizeState, cpus: int) -> None
 # --- between two sizes --------------------------------------------------------------------------------------------------
 
 
-def test_larger_of_two_pod_sizes_is_computed_per_resource() -> None:
+def test_maximum_of_two_pod_sizes_is_computed_per_resource() -> None:
     one = named(
         "p", app("cpu=4 memory=1Gi", "cpu=5 memory=2Gi"), app("cpu=1", name="side"), resources=sized("cpu=6", "cpu=7")
     )
@@ -123,7 +123,9 @@ def test_larger_of_two_pod_sizes_is_computed_per_resource() -> None:
         pytest.param(pod(2), "no", ResizeState.ERROR, id="resize failed to apply"),
     ],
 )
-def test_resize_state_without_pending_resize(actual: Pod | None, error: str, state: ResizeState) -> None:
+def test_resize_progress_is_derived_from_actual_resources_and_error(
+    actual: Pod | None, error: str, state: ResizeState
+) -> None:
     assert headline(Resize(actual=actual, error=error)) is state
 
 
@@ -192,7 +194,7 @@ WHOLE = named("p", app(), resources=sized("cpu=2 memory=1Gi", "cpu=2 memory=1Gi"
         ),
     ],
 )  # fmt: skip
-def test_invalid_resizes_are_rejected_like_api_server(
+def test_resize_validation_matches_api_server(
     allocated: Pod, desired: Pod, *, pod_level: bool, expected: list[str]
 ) -> None:
     found = resize_violations(allocated, desired, pod_level_resources=pod_level)

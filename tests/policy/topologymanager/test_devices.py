@@ -48,7 +48,9 @@ def pod_devices(*masks: int, among: Sequence[int] = (), container: str = "app") 
         pytest.param(0b11, (0b100,), (0b100,), "no preference", id="local to a nonexistent node"),
     ],
 )
-def test_hints_for_allocated_devices(nodes: int, held: tuple[int, ...], existing: tuple[int, ...], hints: str) -> None:
+def test_allocated_devices_produce_expected_hints(
+    nodes: int, held: tuple[int, ...], existing: tuple[int, ...], hints: str
+) -> None:
     told = device_hints(nodes, pod_devices(*held, among=existing)).containers.get("app")
     assert sorted(format_hints(told).split()) == sorted(hints.split())
 
@@ -63,7 +65,7 @@ def enumerate_device_hints(nodes: int, held: Sequence[int], existing: Sequence[i
 
 
 @given(st.data())
-def test_device_hints_match_enumeration(data: st.DataObject) -> None:
+def test_device_hints_match_brute_force_result(data: st.DataObject) -> None:
     nodes = node_mask(data.draw(st.sets(st.integers(0, 6), min_size=1, max_size=5)))
     near = st.sets(st.sampled_from(node_ids(nodes)), min_size=1).map(node_mask)
     existing = data.draw(st.lists(near, min_size=1, max_size=6))
@@ -117,14 +119,14 @@ def test_hints_for_single_node_devices_are_exact(nodes: int, existing: tuple[int
     assert (hints.exact, hints.preferred_size) == (True, size)
 
 
-def test_cpus_follow_a_device_to_its_node() -> None:
+def test_cpus_are_allocated_on_numa_node_of_device() -> None:
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
     hints = device_hints(managers.machine.numa_mask, pod_devices(0b10))
     verdict = admit(managers, fresh(managers), named("p", guaranteed("2")), hints)
     assert verdict.grants.cpu.entries["p"]["app"] <= CPUSet.parse("8-15")
 
 
-def test_pod_scope_aligns_all_containers_with_device_of_any_container() -> None:
+def test_pod_scope_aligns_whole_pod_with_device() -> None:
     managers = node(regular(16, numa=2), topology_policy="restricted", topology_scope="pod")
     pod = named("p", guaranteed("2", name="a"), guaranteed("2", name="b"))
     hints = device_hints(managers.machine.numa_mask, pod_devices(0b10, container="b"))

@@ -52,26 +52,26 @@ def format_hints(hints: ResourceHints) -> str:
         pytest.param("1", "0", 2, "0+ 01", id="reusable CPUs count"),
     ],
 )
-def test_cpu_hints(free: str, reusable: str, n: int, expected: str) -> None:
+def test_cpu_hints_reflect_free_and_reusable_cpus(free: str, reusable: str, n: int, expected: str) -> None:
     hints = cpu_hints(
         topology_with_cpus_per_node(4, 4), CPUSet.parse(free), CPUSet.parse(reusable), n, align_by_socket=False
     )
     assert format_hints(hints) == expected
 
 
-def test_align_by_socket_prefers_masks_spanning_fewest_sockets() -> None:
+def test_align_by_socket_option_prefers_masks_spanning_fewest_sockets() -> None:
     topology = topology_with_cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, CPUSet.parse("1-7"), CPUSet(), 2, align_by_socket=True)
     assert format_hints(hints) == "1+ 2+ 3+ 01+ 02 03 12 13 23+ 012 013 023 123 0123"
 
 
-def test_align_by_socket_still_prefers_minimal_node_count_across_sockets() -> None:
+def test_align_by_socket_option_keeps_narrowest_cross_socket_masks_preferred() -> None:
     topology = topology_with_cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, topology.all, CPUSet(), 3, align_by_socket=True)
     assert format_hints(hints) == "01+ 02+ 03+ 12+ 13+ 23+ 012 013 023 123 0123"
 
 
-def test_align_by_socket_rounds_socket_count_up() -> None:
+def test_align_by_socket_option_rounds_socket_count_up() -> None:
     """The kubelet's integer division treats five nodes in three sockets as one per socket, so three nodes may span three."""
     topology = topology_with_cpus_per_node(2, 2, 2, 2, 2, sockets=3)
     hints = cpu_hints(topology, topology.all, CPUSet(), 5, align_by_socket=True)
@@ -80,7 +80,7 @@ def test_align_by_socket_rounds_socket_count_up() -> None:
     assert not hints.prefers(0b01111), "four nodes in two sockets"
 
 
-def test_request_without_free_cpus_has_empty_hints() -> None:
+def test_cpu_hints_are_empty_when_no_cpus_are_free() -> None:
     assert cpu_hints(topology_with_cpus_per_node(2, 2), CPUSet(), CPUSet(), 1, align_by_socket=False) == ()
 
 
@@ -140,12 +140,14 @@ def test_request_without_free_cpus_has_empty_hints() -> None:
         pytest.param([memory_node(0, 1), memory_node(1, 1)], 3, "", id="nowhere"),
     ],
 )
-def test_memory_hints(machine: list[NUMANodeState], request_gib: int, expected: str) -> None:
+def test_memory_hints_list_numa_masks_that_fit_request(
+    machine: list[NUMANodeState], request_gib: int, expected: str
+) -> None:
     hints = memory_hints(dict(enumerate(machine)), {"memory": request_gib * GIB}, {})
     assert format_hints(hints.get("memory", ())) == expected
 
 
-def test_all_memory_resources_share_combined_hints() -> None:
+def test_memory_and_hugepages_get_identical_hints() -> None:
     machine = {0: memory_node(0, 4, pages=0), 1: memory_node(1, 4, pages=2)}
     hints = memory_hints(machine, {"memory": 2 * GIB, "hugepages-2Mi": GIB}, {})
     assert {resource: format_hints(family) for resource, family in hints.items()} == {
@@ -195,7 +197,7 @@ def test_no_hint_for_reusable_memory_on_removed_node() -> None:
     assert format_hints(hints["memory"]) == "01+"
 
 
-def test_no_hint_for_reusable_memory_with_empty_mask() -> None:
+def test_reusable_memory_never_produces_hint_with_empty_mask() -> None:
     hints = memory_hints({0: memory_node(0, 1)}, {"memory": 0}, {0: {"memory": GIB}})
     assert [hint.affinity for hint in enumerate_hints(hints["memory"])] == [0b1]
 
@@ -244,13 +246,13 @@ def test_hints_are_marked_inexact_when_search_budget_runs_out() -> None:
         pytest.param(0b10000, False, id="no socket at all"),
     ],
 )
-def test_mask_is_preferred_by_node_count_or_socket_count(mask: int, *, preferred: bool) -> None:
+def test_mask_preference_depends_on_node_count_or_socket_count(mask: int, *, preferred: bool) -> None:
     hints = CapacityHints(0b11111, (), 3, sockets={0: 0b1, 1: 0b1, 2: 0b10, 3: 0b10}, socket_count=1)
     assert hints.prefers(mask) is preferred
 
 
 @given(st.data())
-def test_cpu_hints_match_enumeration(data: st.DataObject) -> None:
+def test_cpu_hints_match_brute_force_result(data: st.DataObject) -> None:
     topology = data.draw(topologies(6))
     taken = data.draw(cpu_subsets(topology))
     reusable = data.draw(cpu_subsets(topology)) & taken if data.draw(st.booleans()) else CPUSet()
@@ -261,7 +263,7 @@ def test_cpu_hints_match_enumeration(data: st.DataObject) -> None:
 
 
 @given(memory_machines(6), requests(), st.data())
-def test_memory_hints_match_enumeration(
+def test_memory_hints_match_brute_force_result(
     machine: dict[int, NUMANodeState], request: dict[str, int], data: st.DataObject
 ) -> None:
     reusable = data.draw(reusable_memory(len(machine)))

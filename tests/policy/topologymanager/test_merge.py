@@ -85,7 +85,7 @@ def merged(
         pytest.param([], "012+ admitted", id="no providers"),
     ],
 )
-def test_restricted_policy_merge(resources: list[str], expected: str) -> None:
+def test_restricted_policy_selects_expected_merged_hint(resources: list[str], expected: str) -> None:
     result = merged(RESTRICTED, *resources)
     assert format_merged_hint(result) == expected
     assert result.exact
@@ -109,11 +109,11 @@ def test_best_effort_chooses_same_hint_as_restricted() -> None:
         pytest.param(["any+", "any+ 1+"], 2, "1+ admitted", id="a node rather than any"),
     ],
 )
-def test_single_numa_node_policy_merge(resources: list[str], nodes: int, expected: str) -> None:
+def test_single_numa_node_policy_selects_expected_merged_hint(resources: list[str], nodes: int, expected: str) -> None:
     assert format_merged_hint(merged(SINGLE, *resources, nodes=nodes)) == expected
 
 
-def test_policy_none_merges_nothing() -> None:
+def test_none_policy_does_not_merge_hints() -> None:
     assert format_merged_hint(merged(NONE, "0+")) == "any admitted"
 
 
@@ -137,7 +137,7 @@ def with_prefer_closest(policy: TopologyPolicy) -> TopologyPolicy:
     return TopologyPolicy(policy.name, prefer_closest_numa_nodes=True)
 
 
-def test_prefer_closest_picks_nearest_of_equally_sized_masks() -> None:
+def test_prefer_closest_option_picks_nearest_of_equally_sized_masks() -> None:
     rows = {0: (10, 30, 20), 1: (30, 10, 11), 2: (20, 11, 10)}
     assert format_merged_hint(merged(RESTRICTED, "01+ 02+ 12+", rows=rows)) == "01+ admitted"
     assert format_merged_hint(merged(with_prefer_closest(RESTRICTED), "01+ 02+ 12+", rows=rows)) == "12+ admitted"
@@ -184,7 +184,7 @@ def test_single_numa_node_rejection_names_resource_that_spans_nodes() -> None:
     assert [item.resource for item in deciding(result, 0b11, SINGLE)] == ["cpu"]
 
 
-def test_preferred_merge_reports_no_blocking_resources() -> None:
+def test_no_resource_is_reported_as_blocking_when_merged_hint_is_preferred() -> None:
     assert deciding(merged(RESTRICTED, "0+"), 0b111, RESTRICTED) == ()
     assert deciding(merged(NONE, "0"), 0b111, NONE) == ()
 
@@ -211,7 +211,9 @@ def manager_hints(data: st.DataObject, most: int, least: int = 1) -> tuple[list[
 
 
 @given(policies(), st.data())
-def test_merge_of_managers_and_devices_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
+def test_merged_cpu_memory_and_device_hints_match_brute_force_result(
+    policy: TopologyPolicy, data: st.DataObject
+) -> None:
     providers, nodes = manager_hints(data, 4)
     if data.draw(st.booleans()):
         providers.insert(0, data.draw(st.sampled_from([None, {}, {"gpu": data.draw(listed_hints(nodes))}])))
@@ -219,7 +221,9 @@ def test_merge_of_managers_and_devices_matches_enumeration(policy: TopologyPolic
 
 
 @given(policies(), st.integers(1, 5), st.data())
-def test_merge_of_listed_hints_matches_enumeration(policy: TopologyPolicy, nodes: int, data: st.DataObject) -> None:
+def test_merge_of_explicit_hints_matches_brute_force_result(
+    policy: TopologyPolicy, nodes: int, data: st.DataObject
+) -> None:
     device = st.dictionaries(st.sampled_from(["gpu", "nic"]), st.one_of(st.none(), listed_hints(nodes)), max_size=2)
     providers: list[ProviderHints] = list(data.draw(st.lists(st.one_of(st.none(), device), max_size=3)))
     # devices may report nodes that are not online
@@ -240,14 +244,14 @@ def assert_matches_reference(
 
 @settings(max_examples=25)
 @given(policies(), st.data())
-def test_merge_on_eight_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
+def test_merge_on_eight_nodes_matches_brute_force_result(policy: TopologyPolicy, data: st.DataObject) -> None:
     assert_matches_incremental_reference(policy, data, 8)
 
 
 @pytest.mark.exhaustive
 @settings(max_examples=60)
 @given(policies(), st.data())
-def test_merge_on_twelve_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
+def test_merge_on_twelve_nodes_matches_brute_force_result(policy: TopologyPolicy, data: st.DataObject) -> None:
     assert_matches_incremental_reference(policy, data, 12)
 
 
@@ -270,7 +274,7 @@ def test_inexact_memory_hints_make_merge_inexact() -> None:
 
 
 @given(st.sampled_from([BEST_EFFORT, RESTRICTED]), st.booleans(), st.data())
-def test_merged_hint_on_large_machine_is_preferred_only_if_all_managers_prefer_it(
+def test_preferred_merged_hint_satisfies_every_manager_on_large_machine(
     policy: TopologyPolicy, prefer_closest: bool, data: st.DataObject
 ) -> None:
     cpu, memory = data.draw(families(24)), data.draw(families(24))

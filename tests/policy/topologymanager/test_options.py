@@ -62,7 +62,7 @@ def test_invalid_config_is_rejected_with_kubelet_message(
     assert caught.value.hint
 
 
-def test_prefer_closest_needs_the_distances_of_every_node() -> None:
+def test_prefer_closest_option_requires_distances_for_every_node() -> None:
     rows = {0: (10, 20)}
     validate_topology_options("restricted", "pod", {"prefer-closest-numa-nodes": "false"}, 0b11, rows)
     with pytest.raises(TopologyOptionError, match="error getting NUMA distances from cadvisor") as caught:
@@ -77,10 +77,10 @@ def test_options_are_parsed_into_policy() -> None:
     )
 
 
-def test_policy_none_ignores_scope_and_options() -> None:
+def test_none_policy_ignores_scope_and_options() -> None:
     assert validate_topology_options("none", "Pod", {"foo": "1"}, 0b1, {}) == TopologyPolicy()
 
 
-def test_more_nodes_than_the_kubelet_allows_are_accepted() -> None:
+def test_numa_node_count_above_kubelet_limit_is_accepted() -> None:
     policy = validate_topology_options("restricted", "container", {}, (1 << 34) - 1, {})
     assert policy.name is TopologyPolicyName.RESTRICTED

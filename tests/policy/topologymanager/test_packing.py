@@ -58,7 +58,7 @@ def fits_slack(slack: Slack, nodes: list[int]) -> bool:
 
 @example([Slack((1,), ONE_EACH), Slack((1,), ONE_EACH)], 0b11111)
 @given(slacks(), st.integers(1, 2**NODES - 1))
-def test_packing_allows_mask_only_if_all_other_nodes_can_be_excluded(families: list[Slack], nodes: int) -> None:
+def test_packing_search_allows_mask_only_if_remaining_nodes_can_be_excluded(families: list[Slack], nodes: int) -> None:
     packing = Packing(nodes, families, Budget())
     packing.start(3**NODES)
     for mask in range(2**NODES):
@@ -67,7 +67,7 @@ def test_packing_allows_mask_only_if_all_other_nodes_can_be_excluded(families: l
 
 
 @given(slacks(), st.integers(1, 2**NODES - 1))
-def test_the_lowest_mask_of_each_size_is_found(families: list[Slack], nodes: int) -> None:
+def test_packing_search_finds_lowest_mask_of_each_size(families: list[Slack], nodes: int) -> None:
     common = masks_in_common(families, nodes)
     for size in range(nodes.bit_count() + 1):
         found = Packing(nodes, families, Budget()).lowest(size)

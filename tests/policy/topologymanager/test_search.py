@@ -54,7 +54,7 @@ def test_packing_search_matches_table_search(most_nodes: int, data: st.DataObjec
 
 
 @given(st.data())
-def test_packing_and_tables_find_same_narrowest_mask(most_nodes: int, data: st.DataObject) -> None:
+def test_packing_and_table_searches_find_same_narrowest_mask(most_nodes: int, data: st.DataObject) -> None:
     nodes = data.draw(st.integers(1, most_nodes))
     hints = data.draw(families(nodes))
     containing = data.draw(st.sampled_from([0, 0, 1, hints.nodes & -hints.nodes]))
@@ -116,7 +116,7 @@ ONLY_1 = CapacityHints(0b01, (), 1)
         ),
     ],
 )  # fmt: skip
-def test_packing_and_tables_agree_on_small_examples(
+def test_packing_and_table_searches_agree_on_small_examples(
     given_offers: list[MergeHints], preferred: NodeMask | None, common: NodeMask
 ) -> None:
     named = [offer for offer in given_offers if offer.hints]
@@ -186,7 +186,7 @@ def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
         ),
     ],
 )
-def test_packing_and_tables_find_intersection_on_nine_nodes(
+def test_packing_and_table_searches_find_same_intersection_on_nine_nodes(
     given_offers: list[MergeHints], common: NodeMask | None
 ) -> None:
     assert TableSearch(given_offers, all_nodes_mask(9), all_nodes_mask(9), None).best_intersection().mask == common
@@ -201,7 +201,9 @@ def test_packing_and_tables_find_intersection_on_nine_nodes(
         pytest.param([0b1001, 0b110000], 3, 0b110000, id="narrower than the target size"),
     ],
 )
-def test_packing_and_tables_find_closest_intersection(listed: list[NodeMask], least: int, common: NodeMask) -> None:
+def test_packing_and_table_searches_find_closest_intersection(
+    listed: list[NodeMask], least: int, common: NodeMask
+) -> None:
     """Uses nine NUMA nodes in three sockets, and capacity hints that accept any `least` or more nodes."""
     close = numa_distances(all_nodes_mask(9), socket_distances(9, 3))
     family = CapacityHints(all_nodes_mask(9), (Requirement(dict.fromkeys(range(9), 1), least),), 1)
@@ -210,7 +212,7 @@ def test_packing_and_tables_find_closest_intersection(listed: list[NodeMask], le
     assert hint_intersections.best_intersection(pair, all_nodes_mask(9), close) == SearchResult(common)
 
 
-def test_narrowest_mask_with_zero_capacity_node() -> None:
+def test_narrowest_mask_includes_zero_capacity_node_only_if_required() -> None:
     hints = CapacityHints(0b111, (Requirement({2: 5}, 5),), 1)
     assert hint_narrowest.search_narrowest(hints, 0b1) == SearchResult(0b101, True)
     assert hint_narrowest.search_narrowest(hints, 0) == SearchResult(0b100, True)
@@ -282,7 +284,7 @@ def test_large_machine_search_is_exact_for_overlapping_masks(nodes: int) -> None
     assert (found.mask, found.exact) == (0b1110, True)
 
 
-def test_prefer_closest_excludes_distant_nodes() -> None:
+def test_prefer_closest_option_excludes_distant_nodes() -> None:
     rows = socket_distances(16, 4)
     cpu = CapacityHints(all_nodes_mask(16), (Requirement({node: 1 for node in range(16) if node not in (1, 2)}, 3),), 3)
     search = CommonMasks([MergeHints(cpu)], all_nodes_mask(16), numa_distances(all_nodes_mask(16), rows))
@@ -291,7 +293,7 @@ def test_prefer_closest_excludes_distant_nodes() -> None:
     assert search.best_intersection().mask == 0b111_0000
 
 
-def test_on_a_large_machine_a_socket_aligned_mask_is_found() -> None:
+def test_search_finds_socket_aligned_mask_on_large_machine() -> None:
     """The request needs three NUMA nodes in one socket. Nodes 3-5 span two sockets, and nodes 0-2 have no capacity."""
     topology = {node: 1 << node // 4 for node in range(16)}
     cpu = CapacityHints(
@@ -327,7 +329,7 @@ def irregular_hints(nodes: int) -> list[MergeHints]:
     return [MergeHints(one), MergeHints(other), MergeHints(other)]
 
 
-def test_exhausted_budget_returns_inexact_but_valid_intersection() -> None:
+def test_search_returns_inexact_intersection_when_budget_runs_out() -> None:
     offers_ = irregular_hints(64)
     found = CommonMasks(offers_, all_nodes_mask(64), None).best_intersection()
     assert not found.exact
@@ -403,7 +405,7 @@ FEW = dict.fromkeys(range(10), 1)
         pytest.param([Requirement({5: 1}, 1)], [], [5], id="a single one that is needed"),
     ],
 )
-def test_zero_budget_still_returns_narrow_mask(
+def test_search_with_zero_budget_still_returns_narrow_mask(
     monkeypatch: pytest.MonkeyPatch, needs: list[Requirement], containing: list[int], nodes: list[int]
 ) -> None:
     monkeypatch.setattr(hint_narrowest, "Budget", lambda: Budget(0))
@@ -418,7 +420,7 @@ def test_search_finds_fewer_nodes_than_greedy_choice() -> None:
     assert narrowest_size(CapacityHints(0b1110, (Requirement({0: 8, 1: 5, 3: 1}, 6),), 1)) == (2, True)
 
 
-def test_minimum_node_count_is_zero_without_hints() -> None:
+def test_minimum_node_count_is_zero_for_unsatisfiable_request() -> None:
     impossible = CapacityHints(all_nodes_mask(20), (Requirement(FEW, 11),), 1)
     assert narrowest_size(impossible) == (0, True)
     assert narrowest_size(replace(impossible, others=(0b11, 0b111))) == (2, True)

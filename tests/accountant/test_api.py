@@ -82,7 +82,7 @@ def test_report_is_acknowledged_and_charged_immediately(site: AccountantUnderTes
     assert site.get("/v1/nodes")["nodes"]["n1"]["generation"] == 2
 
 
-def test_duplicate_report_is_ignored_and_missed_report_triggers_full_resync(site: AccountantUnderTest) -> None:
+def test_out_of_sequence_reports_are_not_applied(site: AccountantUnderTest) -> None:
     first, second, third = (report(number, {"p1": float(number)}) for number in (1, 2, 3))
     assert site.send(encode_report(changes(first, second))) == "gap"
     assert site.send(encode_report(first)) == "applied"
@@ -117,7 +117,7 @@ def test_administrator_can_release_a_node(site: AccountantUnderTest) -> None:
         site.post("/v1/release", {"node": "n9"})
 
 
-def test_queue_response_includes_ancestors_and_jobs_and_explains_fair_share(site: AccountantUnderTest) -> None:
+def test_queue_response_includes_ancestors_jobs_and_fair_share_explanation(site: AccountantUnderTest) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     found = site.get("/v1/queue", name="leaf")
     assert [each["name"] for each in found["path"]] == ["leaf", "dept"]

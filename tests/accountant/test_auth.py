@@ -75,7 +75,7 @@ def test_forbidden_response_names_the_missing_rbac_rule(with_tokens):
 
 
 @pytest.mark.long
-def test_api_server_outage_accepts_cached_tokens_and_returns_503_for_new_ones(with_tokens):
+def test_only_cached_tokens_are_accepted_during_api_server_outage(with_tokens):
     site, replica = with_tokens
     assert site.call(replica, "/v1/nodes", token=token("reader"))[0] == 200
     site.api.reviews_fail = True

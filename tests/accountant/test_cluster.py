@@ -29,7 +29,7 @@ def kubeconfig(path: Path, url: str) -> Path:
 
 
 @pytest.mark.parametrize("forbidden", ["", "nodes", "schedulingshards", "queues"])
-def test_reports_object_kinds_that_the_user_may_not_list(tmp_path: Path, forbidden: str) -> None:
+def test_reports_object_kinds_that_user_is_forbidden_to_list(tmp_path: Path, forbidden: str) -> None:
     def answer(asked: Asked, reply: Answer) -> None:
         kind = asked.path.rpartition("/")[2]
         if kind == forbidden:

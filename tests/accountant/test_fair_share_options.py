@@ -34,7 +34,7 @@ class FileAccountant:
         return self._questions.list_queues().encoded()
 
 
-def test_fair_shares_follow_the_usage_file(tmp_path: Path) -> None:
+def test_fair_shares_update_when_usage_file_changes(tmp_path: Path) -> None:
     accountant = FileAccountant(tmp_path, QueuesSection(kValue=0.5))
     status = accountant.status_with("cluster.json", FLAT)
     assert gpu_shares(status) == {"a": 4, "b": 4}

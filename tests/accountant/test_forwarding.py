@@ -66,7 +66,7 @@ def test_standby_is_ready_and_forwards_requests_to_leader(tmp_path):
                 stub.GetQueue(v1.GetQueueRequest(name="none"), **options)
 
 
-def test_new_leader_counts_in_flight_resize(tmp_path):
+def test_new_leader_counts_resize_admitted_by_previous_leader(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         assert review_status_code(holder, growth("p0", 1, 9)) == 200

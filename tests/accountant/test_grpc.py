@@ -243,7 +243,7 @@ def test_rejects_malformed_or_oversized_message(start: Start) -> None:
     assert site.stub.GetQueue(v1.GetQueueRequest(name="leaf"), timeout=SECONDS).queue.name == "leaf"
 
 
-def test_list_nodes_is_the_only_rpc_available_before_queues_are_loaded(start: Start) -> None:
+def test_only_list_nodes_rpc_works_before_queues_are_loaded(start: Start) -> None:
     site = start(AccountantService(AccountantOptions(), lambda: 0.0))
     site.accounts.apply_node_report(report(1, {"p1": 4.0}))
     for call in (
@@ -292,7 +292,7 @@ class BlockingService(AccountantService):
         return super().list_jobs()
 
 
-def test_running_simulation_rejects_second_simulation_and_allows_other_requests(
+def test_concurrent_simulation_is_rejected_while_other_requests_succeed(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_queries, "SEARCH_WAIT_SECONDS", 0.01)
@@ -341,7 +341,7 @@ def count_queues_over_tls(port: int, ca: Pair, client: Pair | None) -> int:
         return len(QueuesStub(channel).ListQueues(v1.ListQueuesRequest(), timeout=SECONDS).queues)
 
 
-def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
+def test_tcp_listener_enforces_mutual_tls_and_reloads_certificates(
     loop: ServingLoop, key_pairs: tuple[Pair, Pair, Path], tmp_path: Path
 ) -> None:
     ca, client, _ = key_pairs

@@ -86,7 +86,7 @@ def persisted_reservations(store: AccountantStore) -> set[str]:
     return {uid for uid, reservation in found.items() if reservation is not None}
 
 
-def test_concurrent_resizes_are_admitted_up_to_the_limit_with_few_writes(
+def test_concurrent_resizes_respect_limit_and_batch_disk_writes(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
     before, disk.syncs = persisted_reservations(store), 0
@@ -128,14 +128,14 @@ def test_failed_write_of_second_resize_preserves_first_reservation(service: Acco
     assert service.get_shard_view().reserved["leaf"].cpu_millis == 2000
 
 
-def test_reservation_release_is_persisted_by_periodic_tick(service: AccountantService, store: AccountantStore) -> None:
+def test_periodic_task_persists_released_reservation(service: AccountantService, store: AccountantStore) -> None:
     assert try_upsize(service, 0)
     service.apply_node_report(report(2, {"u0": 2.0}))
     service.run_periodic_tasks()
     assert not persisted_reservations(store)
 
 
-def test_tick_retries_failed_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
+def test_periodic_task_retries_failed_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
     assert try_upsize(service, 0)
     assert try_upsize(service, 1)
     service.apply_node_report(report(2, {f"u{number}": 2.0 if number == 0 else 1.0 for number in range(RACERS)}))
@@ -193,7 +193,9 @@ async def send_upsize(hook: ResizeWebhook, number: int) -> dict[str, Any]:
     return response
 
 
-def test_concurrent_reviews_share_one_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
+def test_concurrent_admission_reviews_are_batched_into_one_write(
+    service: AccountantService, store: AccountantStore, disk: Disk
+) -> None:
     async def send_concurrently() -> list[dict[str, Any]]:
         hook = make_webhook(service)
         return await asyncio.gather(*(send_upsize(hook, number) for number in range(20)))
@@ -204,7 +206,7 @@ def test_concurrent_reviews_share_one_write(service: AccountantService, store: A
     assert disk.syncs == 1
 
 
-def test_failed_shared_write_rejects_all_its_reviews(service: AccountantService, disk: Disk) -> None:
+def test_failed_batch_write_rejects_every_resize_in_batch(service: AccountantService, disk: Disk) -> None:
     async def send_concurrently() -> list[dict[str, Any]]:
         hook = make_webhook(service)
         return await asyncio.gather(*(send_upsize(hook, number) for number in range(20)))
@@ -217,7 +219,7 @@ def test_failed_shared_write_rejects_all_its_reviews(service: AccountantService,
     wait_until(lambda: not service.get_shard_view().reserved)
 
 
-def test_client_disconnect_does_not_affect_others_in_shared_write(
+def test_client_disconnect_does_not_affect_rest_of_batch(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
     async def disconnect_one_client() -> dict[str, Any]:
@@ -235,7 +237,7 @@ def test_client_disconnect_does_not_affect_others_in_shared_write(
     assert persisted_reservations(store) == {"u0", "u1"}
 
 
-def test_hung_disk_times_out_upsizes_without_blocking_node_reports(
+def test_upsize_times_out_when_disk_hangs(
     service: AccountantService, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The API server is waiting for a response, and a node is waiting for its report to be accepted."""

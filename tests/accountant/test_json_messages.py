@@ -52,7 +52,7 @@ def single_value_strategy(field: FieldDescriptor) -> Documents:
 @pytest.mark.parametrize("name", TYPES)
 @settings(max_examples=25)
 @given(data=st.data())
-def test_message_from_json_matches_protobuf_parse_dict(name: str, data: st.DataObject) -> None:
+def test_json_conversion_matches_protobuf_library(name: str, data: st.DataObject) -> None:
     descriptor = v1.DESCRIPTOR.message_types_by_name[name]
     kind, document = GetMessageClass(descriptor), data.draw(documents(descriptor))
     assert message_from_json(document, kind) == ParseDict(document, kind())

@@ -74,7 +74,7 @@ def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
         assert reasons == found
 
 
-def test_queue_view_is_per_shard_and_metrics_cover_all_shards() -> None:
+def test_queues_are_listed_per_shard_while_metrics_cover_all_shards() -> None:
     large = [
         in_node_pool(node("n2"), "big"),
         in_node_pool(queue("b"), "big"),
@@ -107,7 +107,7 @@ def test_kai_config_sets_metrics_prefix() -> None:
         assert f'\n{prefix}_queue_info{{queue_name="q"'.encode() in metrics.render_metrics()
 
 
-def test_shard_plugin_arguments_apply_to_its_queries() -> None:
+def test_shard_plugin_arguments_set_scheduling_options() -> None:
     arguments = {"proportion": {"arguments": {"queuePriorityInQuotaReclaim": "true"}}}
     service = AccountantService(AccountantOptions(), Clock())
     service.apply_object_changes(decode_objects([*CLUSTER, shard("default", plugins=arguments)]))

@@ -77,7 +77,7 @@ def serving_with_api_server(tmp_path: Path, part: RunningHTTPServer, key_pairs: 
     return serving(tmp_path, *key_pairs, sources=sources, objects=[], apiserver=True)
 
 
-def test_upsize_admitted_before_crash_is_counted_even_if_ledger_is_lost(
+def test_admitted_upsize_stays_counted_after_crash_and_ledger_loss(
     tmp_path: Path, key_pairs: tuple[Pair, Pair]
 ) -> None:
     with api_server() as (cluster, part):
@@ -102,9 +102,7 @@ def test_upsize_admitted_before_crash_is_counted_even_if_ledger_is_lost(
             wait_until(lambda: site.admits(upsize("p1", "6", "7", dryRun=True)))
 
 
-def test_upsize_that_api_server_stores_after_accountant_restart_is_counted(
-    tmp_path: Path, key_pairs: tuple[Pair, Pair]
-) -> None:
+def test_upsize_persisted_after_accountant_restart_is_counted(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
     with api_server() as (cluster, part), serving_with_api_server(tmp_path, part, key_pairs) as site:
         wait_until(lambda: has_read_all_objects(site))
         assert site.send(FULL) == "applied"
@@ -112,7 +110,9 @@ def test_upsize_that_api_server_stores_after_accountant_restart_is_counted(
         wait_until(lambda: not site.admits(upsize("p2", "4", "5", dryRun=True)))
 
 
-def test_kill_during_concurrent_resizes_never_exceeds_the_limit(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
+def test_limit_holds_when_accountant_is_killed_during_concurrent_resizes(
+    tmp_path: Path, key_pairs: tuple[Pair, Pair]
+) -> None:
     limit = 1000 * (RACERS + ROOM)
     write_objects(
         tmp_path / "objects.yaml", [queue("dept"), queue("leaf", "dept", limit), pod_group("pg", "leaf"), node("n1")]

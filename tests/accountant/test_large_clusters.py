@@ -33,7 +33,7 @@ def pods():
 
 
 @pytest.mark.parametrize(("name", "value", "count"), [("unused", 1000, 0), ("used", 70, 0), ("used", 1000, 110)])
-def test_priority_class_change_affects_only_groups_whose_preemptibility_changes(name, value, count):
+def test_priority_class_change_updates_only_affected_pod_groups(name, value, count):
     objects, added = cluster(), (PriorityClass(name, value),)
     before, after = (Directory.of((), objects.pod_groups, classes) for classes in ((), added))
     assert len(changed_groups(before, after)) == count

@@ -68,7 +68,7 @@ def test_candidate_acquires_renews_and_releases_free_lease(store: LeaseStore) ->
         assert candidate.leadership_term() == 0
 
 
-def test_missing_lease_is_created_without_holder_and_acquired_after_wait(store: LeaseStore) -> None:
+def test_candidate_creates_missing_lease_and_waits_before_acquiring_it(store: LeaseStore) -> None:
     clock = Clock()
     with serve_leases(store) as part, make_candidate(part, clock=clock) as candidate:
         wait_until(lambda: "has no holder" in candidate.standby_reason())
@@ -157,7 +157,7 @@ def lease_without_version(asked: Asked, to: Answer) -> None:
 @pytest.mark.parametrize(
     "answer", [conflict, server_error, forbidden, cut_connection, malformed_lease, lease_without_version]
 )
-def test_leader_steps_down_when_renewal_fails_and_resumes_later(
+def test_leader_steps_down_until_renewal_succeeds_again(
     store: LeaseStore, method: str, answer: Callable[[Asked, Answer], None]
 ) -> None:
     store.put("")
@@ -250,7 +250,7 @@ def test_stop_does_not_wait_long_for_unresponsive_server(store: LeaseStore) -> N
         end.set()
 
 
-def test_lease_api_paths() -> None:
+def test_lease_url_path_includes_lease_name() -> None:
     assert NAME.path == f"{PATH}/queues"
 
 

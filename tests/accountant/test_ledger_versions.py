@@ -51,7 +51,7 @@ def test_ledger_format_matches_sample_of_current_schema_version():
     assert set(Reservation.__slots__) == set(json.loads(encode_line("p1", FULL)[9:])["reservation"])
 
 
-def test_newer_ledger_is_logged_and_preserved(tmp_path, caplog):
+def test_ledger_from_newer_version_is_backed_up(tmp_path, caplog):
     (tmp_path / "ledger.jsonl").write_bytes(NEWER)
     with AccountantStore(tmp_path) as store:
         assert store.load_ledger()[1] is JournalStatus.NEWER
@@ -62,7 +62,7 @@ def test_newer_ledger_is_logged_and_preserved(tmp_path, caplog):
 @pytest.mark.parametrize("content", [NEWER, DAMAGED], ids=["newer", "damaged"])
 @pytest.mark.parametrize("watched", [True, False], ids=["watched pods", "pods from a file"])
 @pytest.mark.parametrize("starts", [1, 2])
-def test_resize_checks_resume_after_lost_reservations_expire(tmp_path, content, watched, starts):
+def test_resize_checks_pause_temporarily_after_ledger_loss(tmp_path, content, watched, starts):
     (tmp_path / "ledger.jsonl").write_bytes(content)
     clock, (old, new) = Clock(), (decode_pod(pod("p2", cores, nodeName="n1")) for cores in "45")
     for _ in range(starts):

@@ -49,7 +49,7 @@ def test_file_renamed_into_place_is_read_immediately(path: Path, files: ObjectFi
     assert files.has_changed()
 
 
-def test_emptied_file_is_rejected_until_it_contains_an_empty_list(path: Path, files: ObjectFiles) -> None:
+def test_file_that_becomes_blank_is_rejected(path: Path, files: ObjectFiles) -> None:
     """A file is empty just after `> file` opens it, or on a full disk. Accepting that would release every node."""
     for empty in ("", "---\n", "# nothing\n"):
         path.write_text(empty)
@@ -68,7 +68,7 @@ def test_initially_empty_file_is_accepted(tmp_path: Path) -> None:
     assert ObjectFiles([tmp_path]).read() == []
 
 
-def test_file_being_written_delays_reading_other_files(tmp_path: Path, path: Path) -> None:
+def test_reload_waits_until_no_file_is_being_written(tmp_path: Path, path: Path) -> None:
     """All files are read together, because changes in the others may depend on the incomplete file."""
     other = tmp_path / "other.yaml"
     other.write_text("kind: A\n")

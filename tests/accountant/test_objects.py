@@ -191,7 +191,7 @@ def test_only_changed_pods_are_returned() -> None:
         assert found.pop_pod_changes() == told
 
 
-def test_relist_returns_differences_from_cache() -> None:
+def test_relist_returns_only_pods_that_changed() -> None:
     cluster = Cluster()
     cluster.items = {"pods": [stored(pod(name, "1"), name) for name in ("p1", "p2", "p3")]}
     with watching_cluster(cluster, pods=True) as (found, part):
@@ -265,7 +265,7 @@ def test_failing_watch_reports_time_since_last_sync() -> None:
         part.until(lambda: found.seconds_since_sync() == 0)
 
 
-def test_label_change_in_kai_config_relists_pods_and_groups() -> None:
+def test_changing_queue_label_key_triggers_relist() -> None:
     cluster = Cluster()
     labelled = pod("p", "1")
     labelled["metadata"]["labels"] = {"team/queue": "leaf", "other": "x"}

@@ -38,7 +38,7 @@ class BlockingTakeoverService(AccountantService):
         return super().rebuild_ledger_as_leader()
 
 
-def test_replica_serves_only_after_rebuilding_ledger_on_each_election_win() -> None:
+def test_new_leader_rebuilds_ledger_before_serving() -> None:
     store, accounts = LeaseStore(), BlockingTakeoverService()
     store.put("", 1)
     with serve_leases(store) as part:

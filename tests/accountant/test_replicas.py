@@ -100,7 +100,7 @@ def health(served: RunningAccountant) -> int:
         return int(health_pb2_grpc.HealthStub(channel).Check(request, timeout=30).status)
 
 
-def test_standby_counts_admitted_upsizes_after_leader_dies(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
+def test_admitted_upsizes_stay_counted_after_leader_crash(tmp_path: Path, key_pairs: tuple[Pair, Pair]) -> None:
     with cluster(tmp_path, key_pairs) as site:
         first = site.start("a", 8, 6.0)
         wait_until(lambda: ready(first))

@@ -132,7 +132,7 @@ def key_pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     return ca, make_pair(ca, directory, "server", "accountant")
 
 
-def test_server_handles_node_reports_object_edits_and_restart_after_kill(
+def test_server_restores_state_after_kill_and_reloads_object_files(
     tmp_path: Path, key_pairs: tuple[Pair, Pair]
 ) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
@@ -249,7 +249,7 @@ def test_rejects_invalid_configuration_section(values: dict[str, Any], why: str)
         QueuesSection.model_validate(values)
 
 
-def test_total_is_parsed_and_invalid_total_is_rejected() -> None:
+def test_total_capacity_setting_is_parsed_and_validated() -> None:
     assert configured_total_capacity(QueuesSection()) is None
     assert configured_total_capacity(QueuesSection(total="cpu=2,memory=1Gi,gpu=1")) == (2000, 2**30, 1)
     for text in ("cpu", "disk=1", "cpu=lots"):
@@ -295,7 +295,7 @@ def test_embedded_accountant_charges_pods_of_local_node(tmp_path: Path) -> None:
         assert json.loads(client.get("/v1/queues"))["complete"] is True
 
 
-def test_manifest_pod_cannot_grow_beyond_queue_limit(tmp_path: Path) -> None:
+def test_pod_from_manifest_file_cannot_exceed_queue_limit(tmp_path: Path) -> None:
     objects, path = tmp_path / "objects.yaml", str(tmp_path / "q.sock")
     write_objects(objects, [queue("dept"), queue("leaf", "dept", 3000)])
     section = {"enabled": True, "objects": [str(objects)], "socket": path, "api": {"port": 0}, "settleSeconds": 0}

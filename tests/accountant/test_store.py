@@ -101,7 +101,7 @@ def test_state_directory_is_locked_by_one_accountant(tmp_path: Path) -> None:
     assert load_saved_ledger(tmp_path) == (Ledger(), JournalStatus.NONE)
 
 
-def test_reports_are_saved_by_node_and_unreadable_ones_are_skipped(tmp_path: Path) -> None:
+def test_unreadable_node_report_file_is_skipped_on_load(tmp_path: Path) -> None:
     first, second = report(3, {"p1": 1.5}), report(7, {}, node_name="n2")
     with AccountantStore(tmp_path) as store:
         for each in (first, second):

@@ -48,7 +48,7 @@ def test_probe_responds_while_the_thread_pool_is_busy(loop, path):
         server.stop()
 
 
-def test_released_node_does_not_return_after_a_failed_write(tmp_path, monkeypatch):
+def test_failed_deletion_of_node_report_is_retried(tmp_path, monkeypatch):
     def fail(node):
         raise StoreError(tmp_path, "Input/output error")
 

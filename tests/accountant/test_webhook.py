@@ -170,7 +170,7 @@ def test_webhook_checks_only_increases_in_total_pod_requests(start: Start) -> No
     assert not hook.allows(review(two_containers("5", "5"), two_containers("6", "5")))
 
 
-def test_resize_from_infeasible_spec_is_checked_against_allocated_resources(start: Start) -> None:
+def test_growth_after_infeasible_resize_is_measured_from_allocated_resources(start: Start) -> None:
     hook = start(service_with_report(p1=2))
 
     def infeasible(cpu: str) -> dict[str, Any]:
@@ -198,7 +198,7 @@ def test_strict_mode_rejects_growth_in_queue_with_limit_or_quota(start: Start) -
         assert part in response["status"]["message"]
 
 
-def test_fail_open_setting_applies_to_upsizes_before_nodes_have_reported(start: Start) -> None:
+def test_fail_open_setting_decides_upsizes_until_all_nodes_report(start: Start) -> None:
     response = start(service()).ask(upsize("p1", "1", "2"))
     assert response["allowed"]
     assert "not every node has reported" in response["warnings"][0]
@@ -209,7 +209,7 @@ def test_fail_open_setting_applies_to_upsizes_before_nodes_have_reported(start: 
     assert closed.allows(upsize("p1", "2", "1"))
 
 
-def test_fail_open_setting_applies_to_review_with_invalid_pod(start: Start) -> None:
+def test_fail_open_setting_decides_reviews_with_invalid_pod(start: Start) -> None:
     body = review(pod("p1", "1"), pod("p1", "a lot"))
     response = start(service_with_report(p1=1)).ask(body)
     assert (response["allowed"], "a lot" in response["warnings"][0]) == (True, True)
@@ -218,7 +218,7 @@ def test_fail_open_setting_applies_to_review_with_invalid_pod(start: Start) -> N
 
 
 @pytest.mark.parametrize(("part", "key"), [("object", "spec"), ("oldObject", "spec"), ("oldObject", "status")])
-def test_incomplete_review_reserves_nothing_and_reports_why(start: Start, part: str, key: str) -> None:
+def test_incomplete_admission_review_returns_warning_without_reserving(start: Start, part: str, key: str) -> None:
     body = json.loads(upsize("p1", "1", "2"))
     del body["request"][part][key]
     hook = start(service_with_report(LEDGER, p1=1))
@@ -266,7 +266,7 @@ def test_webhook_admits_recorded_reviews_of_non_kai_pods(start: Start, path: Pat
 
 @pytest.mark.shared
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: path.name)
-def test_recorded_reviews_are_checked_when_pods_use_kai_scheduler(start: Start, path: Path) -> None:
+def test_recorded_upsizes_of_kai_pods_are_checked_against_queue_limit(start: Start, path: Path) -> None:
     """The recorded pods have the default scheduler and no pod group. Once both are set, only the growth decides."""
     document = json.loads(path.read_bytes())
     request = document["request"]

@@ -103,7 +103,7 @@ def test_pod_of_another_scheduler_is_not_charged_despite_queue_label() -> None:
     assert view(found).total.cpu == 3 * 64_000 - 8000, "its resources are also excluded from the queues' total"
 
 
-def test_pod_group_change_moves_reported_charges_to_new_queue() -> None:
+def test_charges_move_when_pod_group_changes_queue() -> None:
     found = report_all_nodes(accountant())
     moved = replace(objects(), pod_groups=(PodGroup("prod", "pg", "other"),))
     found.take_objects(moved, 1)
@@ -131,7 +131,7 @@ def test_growth_cannot_be_checked_until_every_node_has_reported() -> None:
     assert resize(found, "u0", 2, 4) == (ResizeReason.FITS, None)
 
 
-def test_initial_pod_list_clears_missing_nodes() -> None:
+def test_initial_pod_list_ends_wait_for_node_reports() -> None:
     taken = objects(queue("dept"))
     found = accountant(taken=taken)
     assert found.missing_nodes() == {"n0", "n1", "n2"}
@@ -146,7 +146,7 @@ def test_resize_is_still_rejected_when_some_nodes_have_not_reported() -> None:
     assert resize(found, "u0", 9, 11) == (ResizeReason.REJECTED, None)
 
 
-def test_queue_status_is_used_without_reports() -> None:
+def test_queue_status_field_is_used_when_no_node_has_reported() -> None:
     status = QueueStatus({"cpu": Quantity.parse("9")}, {"cpu": Quantity.parse("9")})
     found = accountant(taken=objects(*(replace(each, status=status) for each in QUEUES)))
     assert resize(found, "u0", 2, 3) == (ResizeReason.FITS, None)
@@ -159,7 +159,7 @@ def test_growth_cannot_be_checked_before_objects_are_read() -> None:
     assert resize(found, "u0", 4, 2) == (ResizeReason.POD_GROUP_NOT_FOUND, None)
 
 
-def test_waits_for_node_reports_after_startup_if_there_are_no_node_objects() -> None:
+def test_startup_waits_for_reports_when_node_list_is_empty() -> None:
     found = accountant(taken=objects(nodes=()))
     found.take_report(full("n0", 1, u0=reported(2)), 0)
     assert resize(found, "u0", 2, 4, now=10)[1] is Unready.NODES_MISSING
@@ -222,7 +222,7 @@ def test_reservation_is_released_when_report_shows_growth() -> None:
     assert resize(found, "u1", 2, 3)[0] is ResizeReason.REJECTED
 
 
-def test_reservation_is_released_on_pod_deletion_node_release_or_expiry() -> None:
+def test_reservation_is_released_on_expiry_or_pod_or_node_removal() -> None:
     found = report_all_nodes(accountant(ledger=True))
     for end in (
         lambda: found.take_report(delta("n0", 1, 2, "u0"), 1),
@@ -236,7 +236,7 @@ def test_reservation_is_released_on_pod_deletion_node_release_or_expiry() -> Non
         found.take_report(full("n0", 3, u0=reported(2, "p0")), 1)
 
 
-def test_persistent_mismatch_between_report_and_api_server_charges_larger_size() -> None:
+def test_larger_pod_size_is_charged_when_report_and_api_server_keep_disagreeing() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = report_all_nodes(accountant(taken=objects(pods=(seen,))))
     assert allocated_millicores(found, "leaf") == 6000
@@ -244,7 +244,7 @@ def test_persistent_mismatch_between_report_and_api_server_charges_larger_size()
     assert allocated_millicores(found, "leaf") == 9000
 
 
-def test_api_server_pods_are_charged_on_nodes_without_agent() -> None:
+def test_pods_on_agentless_nodes_are_charged_from_api_server_data() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = accountant(taken=objects(pods=(seen,)))
     assert allocated_millicores(found) == 5000
@@ -296,7 +296,7 @@ def test_report_from_deleted_node_is_dropped_after_stale_timeout() -> None:
     assert (list(found.tick(200)), allocated_millicores(found)) == (["n0"], 4000)
 
 
-def test_node_deleted_while_accountant_was_down_is_released() -> None:
+def test_node_deleted_during_accountant_downtime_loses_its_charges() -> None:
     kept = report_all_nodes(accountant()).report_of("n2")
     assert kept is not None
     again = Accountant(AccountantOptions(), started=0)
@@ -307,7 +307,7 @@ def test_node_deleted_while_accountant_was_down_is_released() -> None:
     assert allocated_millicores(again) == 0
 
 
-def test_pods_bound_to_released_node_are_charged_from_api_server() -> None:
+def test_node_deletion_does_not_release_charges_of_existing_pods() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = report_all_nodes(accountant())
     found.take_objects(found.known.objects, 1, {"u0": seen})
@@ -330,7 +330,7 @@ def test_bound_pod_is_charged_on_its_node_and_no_longer_pending() -> None:
     assert (allocated_millicores(found), found.groups) == (0, {})
 
 
-def test_charges_of_deleted_queue_are_shown_and_restored_on_recreation() -> None:
+def test_recreated_queue_regains_its_charges() -> None:
     found = report_all_nodes(accountant())
     found.take_objects(objects(*(each for each in QUEUES if each.name != "leaf")), 1)
     assert allocated_millicores(found) == 0
@@ -340,7 +340,7 @@ def test_charges_of_deleted_queue_are_shown_and_restored_on_recreation() -> None
     assert allocated_millicores(found) == 6000
 
 
-def test_gpu_memory_requests_use_node_label() -> None:
+def test_gpu_memory_request_is_converted_using_node_gpu_memory_size() -> None:
     sharing = reported(1, "p0")._replace(gpu_memory=GPUMemory(2, 5000))
     found = accountant()
     found.take_report(full("n0", 1, u0=sharing), 0)
@@ -390,7 +390,7 @@ def test_watched_pods_are_charged_like_listed_pods(
     assert view(followed).unknown == view(listed).unknown
 
 
-def test_admitted_growth_follows_a_pod_group_to_its_new_queue() -> None:
+def test_reservation_moves_when_pod_group_changes_queue() -> None:
     """Otherwise the quota reserved for a moved pod could be admitted a second time in its new queue."""
     found = report_all_nodes(accountant(ledger=True))
     assert resize(found, "u0", 2, 4)[0] is ResizeReason.FITS

@@ -125,7 +125,7 @@ def assert_converges(cluster: Cluster) -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(0, 60))
-def test_one_report_per_node_restores_correct_state_after_faults(seed: int, nodes: int, steps: int) -> None:
+def test_state_recovers_from_faults_once_every_node_reports_again(seed: int, nodes: int, steps: int) -> None:
     cluster = Cluster(nodes, seed)
     for _ in range(steps):
         cluster.step()

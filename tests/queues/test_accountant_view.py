@@ -121,7 +121,7 @@ def with_marker_fair_shares(view: AccountantView) -> AccountantView:
     return replace(view, fair=replace(view.fair, shares=dict.fromkeys(view.shares, ResourceQuantities(7, 7, 7))))
 
 
-def test_changed_options_disable_reuse_of_earlier_view() -> None:
+def test_changing_options_invalidates_cached_view() -> None:
     found = report_all_nodes(accountant())
     before = with_marker_fair_shares(view_of(capture(found, 1)))
     other = replace(capture(found, 1), options=QueueOptions(k_value=3))

@@ -102,7 +102,7 @@ def test_older_report_is_ignored() -> None:
     assert found.nodes() == {"n1": (E2, 1)}
 
 
-def test_api_server_pods_are_charged_only_until_node_reports() -> None:
+def test_node_report_supersedes_pod_sizes_from_api_server() -> None:
     found = accounting()
     found.observe("n1", {"u1": cores(1), "u2": cores(1)}, 0)
     assert allocated_cores(found) == 2
@@ -110,7 +110,7 @@ def test_api_server_pods_are_charged_only_until_node_reports() -> None:
     assert allocated_cores(found) == 5
 
 
-def test_persistent_mismatch_between_report_and_api_server_charges_larger_size() -> None:
+def test_larger_pod_size_is_charged_when_report_and_api_server_keep_disagreeing() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"same": cores(1), "smaller": cores(1), "larger": cores(9)}, 0)
     found.observe("n1", {"same": cores(1), "smaller": cores(4), "larger": cores(2), "unknown": cores(16)}, 10)
@@ -126,7 +126,7 @@ def test_persistent_mismatch_between_report_and_api_server_charges_larger_size()
     assert [set(pods) for pods in found.disagreements().values()] == [{"larger"}]
 
 
-def test_pending_pod_is_charged_once_when_its_node_reports_it() -> None:
+def test_pending_pod_is_not_double_counted_after_node_report() -> None:
     found = accounting()
     found.observe(UNPLACED, {"u1": cores(2, pending=True), "u2": cores(1, pending=True)}, 0)
     found.take_report("n1", (E1, 1), {"u1": cores(2)}, 1)
@@ -157,7 +157,7 @@ def test_stale_node_stays_charged_until_released() -> None:
     assert found.charge_of("u2") == cores(1, "b")
 
 
-def test_a_violation_names_queue_resource_and_bound() -> None:
+def test_violation_names_the_queue_resource_and_exceeded_limit() -> None:
     found = Accounting(tree_of([queue("a", cpu=(1000, 4000)), queue("b", cpu=(1000, -1))]))
     found.take_report("n1", (E1, 1), {"u1": cores(5), "u2": cores(2, "b", preemptible=False)}, 0)
     seen = list(violations(found.totals.shares(), Profile.V0_18))
@@ -176,7 +176,7 @@ pods = st.dictionaries(st.sampled_from("uvwxyz"), charges, max_size=5)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["n1", "n2", "n3"]), pods), max_size=12), st.randoms())
-def test_incremental_sums_equal_rebuild_from_full_reports(
+def test_incremental_totals_match_totals_rebuilt_from_full_reports(
     reports: list[tuple[str, dict[str, PodCharge]]], random: Random
 ) -> None:
     stepwise, last = accounting(), dict[str, dict[str, PodCharge]]()
@@ -199,7 +199,7 @@ def test_incremental_sums_equal_rebuild_from_full_reports(
     assert stepwise.counted() == rebuilt.counted()
 
 
-def test_adding_and_removing_charges_never_drifts() -> None:
+def test_totals_do_not_drift_when_charges_are_added_and_removed() -> None:
     totals = Totals(tree_of(QUEUES))
     third = PodCharge("ns/p", "a", True, QueueAmounts(gpu=NANO // 3), NO_AMOUNTS)
     totals.add(third)
@@ -225,7 +225,7 @@ def running_pod(phase: str = "Running", node: str = "n1", **annotations: str) ->
     return decode_pod({"metadata": metadata, "spec": spec, "status": {"phase": phase, "containerStatuses": statuses}})
 
 
-def test_api_server_pod_is_charged_its_current_size() -> None:
+def test_running_pod_is_charged_at_its_current_size() -> None:
     group = PodGroup("ns", "pg", "a", preemptibility=Preemptibility.NON_PREEMPTIBLE)
     directory, options = Directory.of(QUEUES, [group]), ChargeOptions({"n1": 10000})
     charge = pod_charge(running_pod(**{"pod-group-name": "pg", "gpu-memory": "2550"}), directory, options)
@@ -243,7 +243,7 @@ def test_api_server_pod_is_charged_its_current_size() -> None:
     assert pod_charge(running_pod("Succeeded"), directory, options) is None
 
 
-def test_pod_reported_by_two_nodes_is_charged_once_at_larger_size() -> None:
+def test_pod_reported_by_two_nodes_is_charged_once() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"u1": cores(2)}, 0)
     found.take_report("n2", (E1, 1), {"u1": cores(3), "u2": cores(1)}, 0)
@@ -308,7 +308,7 @@ def test_totals_and_stale_totals_always_match_charged_pods(history: list[tuple[s
     st.lists(st.tuples(st.sampled_from(["n1", "n2", "n3"]), pods), max_size=5, unique_by=lambda each: each[0]),
     st.randoms(),
 )
-def test_pod_reported_by_two_nodes_is_attributed_regardless_of_report_order(
+def test_charge_of_twice_reported_pod_is_independent_of_report_order(
     reports: list[tuple[str, dict[str, PodCharge]]], random: Random
 ) -> None:
     found = []

@@ -24,7 +24,7 @@ TREE = by_name(
         pytest.param(0, False, "", "", id="unrequested resource is not checked"),
     ],
 )
-def test_job_must_fit_limits_and_non_preemptible_job_must_fit_quotas(
+def test_job_is_unschedulable_when_it_exceeds_limit_or_applicable_quota(
     gpu: float, preemptible: bool, reason: str, queue_name: str
 ) -> None:
     answer = job_over_capacity(TREE, "team", amounts(gpu=gpu), preemptible=preemptible, options=QueueOptions())
@@ -47,7 +47,7 @@ def test_job_in_unknown_queue_passes_capacity_check() -> None:
 
 
 @pytest.mark.parametrize(("profile", "schedulable"), [(Profile.V0_18, False), (Profile.MAIN, True)])
-def test_gpu_rounding_error_is_tolerated_only_in_main_profile(profile: Profile, schedulable: bool) -> None:
+def test_only_kai_main_profile_tolerates_gpu_rounding_error(profile: Profile, schedulable: bool) -> None:
     shares = by_name([share(queue("a", gpu=(0, 0.3)), allocated=amounts(gpu=0.1))])
     answer = job_over_capacity(shares, "a", amounts(gpu=0.2), preemptible=True, options=QueueOptions(profile=profile))
     assert answer.schedulable is schedulable
@@ -61,7 +61,7 @@ def test_gpu_memory_request_is_converted_to_device_fractions(node_memory: float 
     assert requested_by(tasks, node_memory) == amounts(cpu=10, gpu=gpus)
 
 
-def test_rejection_message_names_queue_exceeded_limit_and_fix() -> None:
+def test_rejection_message_names_exceeded_limit_and_suggests_a_fix() -> None:
     shares = by_name(
         [share(queue("q", cpu=(2000, 4000)), allocated=amounts(cpu=3000), non_preemptible=amounts(cpu=1500))]
     )

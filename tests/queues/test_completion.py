@@ -42,7 +42,7 @@ def complete_documents(*documents: dict[str, Any]) -> QueueObjects:
     return completed(decode_objects(documents), Part())
 
 
-def test_pods_of_missing_pod_group_form_one_job_in_their_labeled_queue() -> None:
+def test_missing_pod_group_is_inferred_from_its_pods() -> None:
     pods = [pod(name, "train", **{"kai.scheduler_queue": "a"}) for name in ("t-0", "t-1")]
     found = complete_documents(queue("a"), *pods)
     snapshot = take_snapshot(found, QueueOptions())
@@ -72,7 +72,7 @@ def test_pod_of_another_scheduler_has_no_group_or_queue() -> None:
 @pytest.mark.parametrize(
     ("name", "fixed", "gap"), [("inference", 1000, False), ("build-preemptible", 0, False), ("gold", 0, True)]
 )
-def test_kai_default_priority_classes_are_assumed(name: str, fixed: float, gap: bool) -> None:
+def test_kai_default_priority_classes_apply_when_input_defines_none(name: str, fixed: float, gap: bool) -> None:
     found = complete_documents(queue("a"), pod("t-0", "g", **{"kai.scheduler_queue": "a", "priorityClassName": name}))
     assert take_snapshot(found, QueueOptions()).shares["a"].allocated_non_preemptible.cpu == fixed
     assert bool(found.gaps) == gap

@@ -106,7 +106,7 @@ def victims(found: JobAnswer) -> list[str]:
     return [pod.name for piece in found.victims for pod in piece.pods]
 
 
-def test_reclaims_within_department_that_is_at_its_limit() -> None:
+def test_sibling_queues_can_reclaim_when_parent_is_at_its_limit() -> None:
     queues = [queue("dept", gpu=(8, 8)), queue("a", "dept", gpu=(4, -1)), queue("b", "dept", gpu=(4, -1))]
     runs = [*job("a1", "a", on="n1", gpu=4), *job("a2", "a", on="n1", gpu=4, day=2)]
     objects = read(node(gpu=16), queues, runs, job("b1", "b", gpu=4))
@@ -116,7 +116,7 @@ def test_reclaims_within_department_that_is_at_its_limit() -> None:
     assert {event.job for event in play(objects).events} == {"t/b1"}
 
 
-def test_ancestor_limit_blocks_job_regardless_of_victims() -> None:
+def test_eviction_cannot_help_job_that_exceeds_ancestor_limit() -> None:
     queues = [queue("dept", cpu=(2000, 2000)), queue("team", "dept", cpu=(3000, 3000)), queue("other")]
     found = answer(read(node(), queues, job("x", "other", on="n1", cpu=60), job("new", "team", cpu=3)), "new")
     assert found.event is None
@@ -125,14 +125,14 @@ def test_ancestor_limit_blocks_job_regardless_of_victims() -> None:
     )
 
 
-def test_job_grows_one_pod_at_a_time_beyond_min_member() -> None:
+def test_pods_beyond_min_member_are_scheduled_individually() -> None:
     objects = read(node(), queue("team", cpu=(20_000, 20_000)), job("new", "team", 6, cpu=8))
     assert play(objects).shares["team"].allocated.cpu == 16_000
     gang = read(node(), queue("team", cpu=(20_000, 20_000)), job("new", "team", 6, spec={"minMember": 3}, cpu=8))
     assert play(gang).shares["team"].allocated.cpu == 0
 
 
-def test_quota_is_checked_only_for_the_next_pod_of_a_job() -> None:
+def test_elastic_job_reclaims_only_up_to_its_queue_quota() -> None:
     queues = [queue("a", gpu=(2, -1)), queue("b", gpu=(2, -1))]
     objects = read(node(gpu=4), queues, job("runs", "a", 4, on="n1", gpu=1), job("new", "b", 3, gpu=1))
     assert victims(answer(objects, "new")) == ["t/runs-3"]
@@ -169,13 +169,13 @@ def test_scheduler_ignores_unschedulable_jobs(new: list[dict[str, Any]], reason:
     assert not play(objects).events
 
 
-def test_gated_pod_beyond_min_member_does_not_block_gang() -> None:
+def test_extra_pod_with_scheduling_gate_does_not_block_gang() -> None:
     gated = with_pod_spec(job("new", "team", 3, spec={"minMember": 2}, cpu=2))
     gated[-1]["spec"]["schedulingGates"] = [{"name": "kueue"}]
     assert answer(read(node(), queue("team"), gated), "new").event is not None
 
 
-def test_jobs_start_in_priority_and_age_order_skipping_unschedulable_ones() -> None:
+def test_jobs_start_in_order_of_priority_then_age() -> None:
     jobs = [
         *job("a-new", "team", day=4, cpu=8),
         *job("b-huge", "team", day=1, cpu=100),
@@ -189,13 +189,13 @@ def test_jobs_start_in_priority_and_age_order_skipping_unschedulable_ones() -> N
     assert reason.endswith("t/d-urgent has priority 75, and t/a-new has 50")
 
 
-def test_reports_criterion_that_decided_queue_order() -> None:
+def test_result_explains_why_another_queue_is_scheduled_first() -> None:
     queues = [queue("high", priority=200), queue("low")]
     found = answer(read(node(cpu=8), queues, job("x", "high", cpu=8), job("new", "low", cpu=8)), "new")
     assert found.reason.endswith("queue high is scheduled before low by priority (-200, -100)")
 
 
-def test_higher_priority_job_preempts_lower_in_same_queue() -> None:
+def test_job_preempts_lower_priority_job_in_same_queue() -> None:
     queues, runs = queue("team", cpu=(8000, -1)), job("train", "team", on="n1", cpu=8)
     found = answer(read(node(cpu=8), queues, runs, job("serve", "team", priority=125, cpu=8)), "serve")
     assert found.event is not None
@@ -234,7 +234,7 @@ def test_topology_constraints_keep_a_gang_together() -> None:
     assert set(narrow.event.nodes) in ({"n0", "n2"}, {"n1", "n3"})
 
 
-def test_non_preemptible_pods_of_semi_preemptible_group_are_never_evicted() -> None:
+def test_semi_preemptible_group_loses_only_its_elastic_pods() -> None:
     queues = [queue("a", gpu=(2, -1)), queue("b", gpu=(6, -1))]
     semi = {"minMember": 2, "preemptibility": "semi-preemptible"}
     web = job("web", "a", 6, on="n1", priority=125, spec=semi, gpu=1)
@@ -262,7 +262,7 @@ def test_failed_reclaim_names_rule_that_protects_victims() -> None:
     assert "queue low is within its deserved quota" in found.reason
 
 
-def test_total_excludes_unready_nodes_and_pods_of_other_schedulers() -> None:
+def test_total_capacity_excludes_unready_nodes_and_non_kai_pods() -> None:
     down = node("n2", cpu=10, conditions=[{"type": "Ready", "status": "False"}])
     proxy = with_pod_spec(job("proxy", "", on="n1", cpu=4), schedulerName="default-scheduler")
     snapshot = take_snapshot(read(node(cpu=10), down, queue("a"), proxy, job("w", "a", cpu=20)), QueueOptions())
@@ -300,7 +300,7 @@ def test_minimum_runtime_protects_gang_but_not_elastic_pods() -> None:
     assert len(victims_for(2, made + 3600)) == 4
 
 
-def test_subgroups_start_with_their_minimum_pods() -> None:
+def test_gang_starts_only_when_every_subgroup_reaches_its_minimum() -> None:
     parts = {"minMember": None, "subGroups": [{"name": "head", "minMember": 1}, {"name": "work", "minMember": 2}]}
     ray = job("ray", "a", 5, spec=parts, cpu=2)
     for number, pod in enumerate(ray[2:]):
@@ -339,7 +339,7 @@ def test_gang_below_minimum_is_eventually_evicted() -> None:
     assert not play(read(node(), queue("a"), patient, others)).events
 
 
-def test_topology_domain_includes_all_wider_levels() -> None:
+def test_racks_with_same_name_in_different_zones_are_distinct_domains() -> None:
     nodes = [node(f"n{number}", gpu=1) for number in range(4)]
     for number, each in enumerate(nodes):
         each["metadata"]["labels"] = {"zone": f"z{number // 2}", "rack": "r0" if number in (0, 2) else f"r{number}"}
@@ -398,7 +398,7 @@ def with_deferred_resize(objects: list[dict[str, Any]], cpu: int) -> list[dict[s
     return objects
 
 
-def test_deferred_resize_evicts_pods_on_its_node_when_flag_is_set() -> None:
+def test_deferred_resize_preemption_evicts_pods_on_same_node() -> None:
     queues = [queue("a", cpu=(8000, -1)), queue("b", cpu=(0, -1))]
     others = [*job("there", "b", 3, on="n1", cpu=2), *job("elsewhere", "b", 3, on="n2", cpu=2)]
     web = with_deferred_resize(job("web", "a", on="n1", cpu=2), 6)
@@ -484,7 +484,7 @@ def test_reports_why_nodes_are_ineligible(where: dict[str, Any], pod: dict[str, 
     assert found.reason.startswith(f"no node is eligible: {reason}") or reason in found.reason
 
 
-def test_extended_resources_and_pod_count_limit_placement() -> None:
+def test_placement_respects_extended_resources_and_max_pods() -> None:
     cards = job("new", "a", 2, cpu=1)
     for each in cards[2:]:
         each["spec"]["containers"][0]["resources"]["requests"]["rdma/ib"] = "1"
@@ -516,9 +516,7 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(clusters(), st.booleans(), st.booleans())
-def test_every_job_prediction_has_a_reason_and_matches_simulation(
-    objects: QueueObjects, flag: bool, steady: bool
-) -> None:
+def test_job_predictions_match_simulation(objects: QueueObjects, flag: bool, steady: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, steady_fair_share_reclaim=steady)
     found = take_snapshot(objects, options)
     cycle = simulate(found.tree, found.jobs, found.total, options, 1, found.room)

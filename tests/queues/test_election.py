@@ -78,7 +78,7 @@ def test_timestamps_of_other_machines_are_ignored() -> None:
         assert remaining(after_reading(held_by("b", renewed=renewed)), A, 5.0) == 10.0
 
 
-def test_leadership_is_timed_from_when_write_was_sent() -> None:
+def test_renew_deadline_counts_from_time_request_was_sent() -> None:
     standing = written(after_reading(GIVEN_BACK), held_by("a", "2"), A, sent=1.0, now=4.0)
     assert (standing.holds(10.9), standing.holds(11.0), standing.term) == (True, False, 1)
     assert (standing.seen, standing.seen_since) == (held_by("a", "2"), 4.0)
@@ -106,7 +106,7 @@ def test_holder_recreates_deleted_lease_immediately() -> None:
     assert claim(gone, A, 10.0, WALL) == LeaseRecord("", 15, "", MOMENT, 0)
 
 
-def test_lease_created_without_holder_must_expire_before_acquisition() -> None:
+def test_newly_created_lease_cannot_be_acquired_until_it_expires() -> None:
     made = claim(after_reading(None, 1.0), A, 1.0, WALL)
     assert made == LeaseRecord("", 15, "", MOMENT, 0)
     standing = written(after_reading(None, 1.0), replace(made, version="1"), A, sent=1.0, now=3.0)
@@ -130,7 +130,7 @@ def test_candidate_recreates_missing_lease_without_holder() -> None:
     assert record.holder == ""
 
 
-def test_contents_of_written_lease_records() -> None:
+def test_lease_record_has_expected_fields_after_acquire_renew_and_release() -> None:
     taken = claim(after_reading(held_by("b"), 0.0), A, 20.0, WALL)
     assert taken == LeaseRecord("a", 15, MOMENT, MOMENT, 4, "1")
     renewed = claim(after_reading(held_by("a", "7"), 0.0), A, 1.0, WALL)
@@ -140,7 +140,7 @@ def test_contents_of_written_lease_records() -> None:
     assert release(after_reading(held_by("b")), A, WALL) is None
 
 
-def test_write_changes_lease_even_if_clock_has_not_advanced() -> None:
+def test_renew_time_changes_even_if_clock_has_not_advanced() -> None:
     record = claim(after_reading(held_by("a")), A, 0.0, WALL)
     assert record is not None
     again = claim(after_reading(record, 2.0), A, 2.0, WALL)
@@ -288,7 +288,7 @@ machine_lists = st.lists(
 
 @settings(max_examples=400, deadline=None)
 @given(machine_lists, st.lists(weathers, min_size=1, max_size=60), st.lists(st.floats(0, 2 * END), max_size=4))
-def test_never_two_leaders_at_once(
+def test_two_candidates_never_lead_at_the_same_time(
     machines: list[SimulatedCandidate], fates: list[NetworkConditions], deleted_at: list[float]
 ) -> None:
     run(machines, repeat_conditions(fates), *deleted_at)

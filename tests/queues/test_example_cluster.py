@@ -14,7 +14,7 @@ from agent.queues.rules.tree import build
 EXAMPLE = Path(__file__).parents[2] / "examples/queues/cluster.yaml"
 
 
-def test_example_comment_matches_queue_tree() -> None:
+def test_header_comment_of_example_file_matches_its_queue_tree() -> None:
     text = EXAMPLE.read_text()
     tree, _ = build(decode_objects(read_objects(text, EXAMPLE.name)).queues)
     assert tree.children == {"": ("research",), "research": ("language", "vision")}

@@ -169,7 +169,7 @@ def test_gpu_fair_shares_match_expected_values(
     assert gpus(total, *shares) == expected
 
 
-def test_children_divide_fair_share_of_parent() -> None:
+def test_parent_fair_share_is_divided_among_child_queues() -> None:
     tree = (
         requesting_queue("top", 9, 6),
         requesting_queue("other", 9, 4),
@@ -179,13 +179,13 @@ def test_children_divide_fair_share_of_parent() -> None:
     assert gpus(10, *tree) == {"top": 6, "other": 4, "a": 3, "b": 3}
 
 
-def test_main_profile_assigns_rounding_remainder_before_next_priority_level() -> None:
+def test_kai_main_profile_gives_rounding_remainder_to_higher_priority_queues() -> None:
     shares = [requesting_queue("a", 9, priority=200), requesting_queue("b", 9, priority=200), requesting_queue("c", 1)]
     assert gpus(5, *shares) == {"a": 2, "b": 2, "c": 1}
     assert gpus(5, *shares, options=QueueOptions(profile=Profile.MAIN)) == {"a": 3, "b": 2, "c": 0}
 
 
-def test_k_value_has_no_effect_without_usage_and_is_clamped_at_zero() -> None:
+def test_k_value_has_no_effect_without_past_usage() -> None:
     shares = [requesting_queue("a", 9, weight=3), requesting_queue("b", 9)]
     assert gpus(8, *shares) == gpus(8, *shares, options=QueueOptions(k_value=100.0)) == {"a": 6, "b": 2}
     assert QueueOptions(k_value=-3.0).k_value == 0.0
@@ -214,7 +214,7 @@ def test_fair_share_explanation_lists_three_phases_for_each_ancestor() -> None:
     assert [step.holds for step in steps] == [True, True, False, True, True, True]
 
 
-def test_explanation_and_unassigned_amount_include_fractional_gpus() -> None:
+def test_fair_share_division_accounts_for_fractional_gpus() -> None:
     shares = by_name([requesting_queue("a", 0.5, 4), requesting_queue("b", 1)])
     tree, _ = build(each.queue for each in shares.values())
     answer = divide_cluster(tree, shares, amounts(gpu=7), QueueOptions())
@@ -246,7 +246,9 @@ def groups(draw: st.DrawFn) -> list[QueueShare]:
 
 
 @given(groups(), st.integers(0, 60), st.sampled_from(Profile))
-def test_over_quota_phase_never_exceeds_total(shares: list[QueueShare], total: int, profile: Profile) -> None:
+def test_over_quota_shares_never_exceed_remaining_capacity(
+    shares: list[QueueShare], total: int, profile: Profile
+) -> None:
     tree, _ = build(each.queue for each in shares)
     answer = divide_cluster(tree, by_name(shares), amounts(gpu=total), QueueOptions(profile=profile))
     division = answer.divisions[""][2]
@@ -258,14 +260,14 @@ def test_over_quota_phase_never_exceeds_total(shares: list[QueueShare], total: i
 
 
 @given(groups(), st.integers(0, 60), st.randoms())
-def test_the_order_of_the_input_does_not_matter(shares: list[QueueShare], total: int, random: object) -> None:
+def test_fair_shares_do_not_depend_on_input_order(shares: list[QueueShare], total: int, random: object) -> None:
     shuffled = list(shares)
     random.shuffle(shuffled)  # type: ignore[attr-defined]  # hypothesis types its Random as object
     assert gpus(total, *shares) == gpus(total, *shuffled)
 
 
 @given(groups(), st.integers(0, 30))
-def test_resources_are_independent(shares: list[QueueShare], total: int) -> None:
+def test_cpu_memory_and_gpu_are_divided_the_same_way(shares: list[QueueShare], total: int) -> None:
     """The same numbers in all three resources give the same fair share in all three."""
 
     def spread(quantities: ResourceQuantities) -> ResourceQuantities:

@@ -35,7 +35,7 @@ def group(**spec: object) -> PodGroup:
     return PodGroup("t", "job", **spec)  # type: ignore[arg-type]
 
 
-def test_gang_starts_with_minimum_subgroups_and_grows_one_subgroup_at_a_time() -> None:
+def test_subgroups_beyond_the_minimum_start_one_at_a_time() -> None:
     gang = gang_of(group(subgroups=REPLICAS, min_subgroups=2))
     every = pods(*(f"r{number}-{each}" for number in range(4) for each in "ab"), node=None)
     assert pod_names(next_to_start(gang, [], every)) == "r0-a r0-b r1-a r1-b"
@@ -53,7 +53,7 @@ def test_gang_starts_with_minimum_subgroups_and_grows_one_subgroup_at_a_time() -
         pytest.param("r0-a r0-b r0-c r0-d r1-a r1-b r1-c", "r0-d", id="subgroup with the largest surplus loses a pod"),
     ],
 )
-def test_gang_evicts_least_needed_pods_first(held: str, taken: str) -> None:
+def test_surplus_gang_pods_are_evicted_first(held: str, taken: str) -> None:
     assert pod_names(next_to_go(gang_of(group(subgroups=REPLICAS, min_subgroups=2)), pods(*held.split()))) == taken
 
 
@@ -76,14 +76,14 @@ def test_gang_evicts_least_needed_pods_first(held: str, taken: str) -> None:
         ),
     ],
 )
-def test_non_preemptible_pods_are_those_within_the_gang_minimum(
+def test_pods_within_gang_minimum_are_non_preemptible(
     spec: dict[str, object], held: str, core: str, elastic: str
 ) -> None:
     gang, runs = gang_of(group(**spec)), pods(*held.split())
     assert (pod_names(core_of(gang, runs)), pod_names(next_elastic(gang, runs))) == (core, elastic)
 
 
-def test_subgroup_below_minimum_moves_job_ahead_of_others() -> None:
+def test_job_with_subgroup_below_minimum_is_scheduled_first() -> None:
     gang = gang_of(group(subgroups=REPLICAS[:2]))
     held = ("r0-a r0-b r0-c r1-a", "r0-a r0-b r1-a r1-b", "r0-a r0-b r0-c r1-a r1-b")
     assert [beyond_minimum(gang, pods(*each.split())) for each in held] == [-1, 0, 1]

@@ -125,7 +125,7 @@ def test_reservation_generation_survives_restart() -> None:
     assert not again.ledger.reservations
 
 
-def test_reverted_resize_is_released_after_ledger_rebuild() -> None:
+def test_rebuilt_reservation_is_released_when_resize_is_reverted() -> None:
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
     found.take_objects(replace(objects(), pods=(stored("x", 8, 2, actual=2),)), 0)
@@ -147,7 +147,7 @@ def test_objects_become_outdated_while_api_server_is_unreachable() -> None:
 
 
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with a node report"])
-def test_growth_right_after_downsize_is_measured_from_charged_size(reports: bool) -> None:
+def test_upsize_right_after_downsize_reserves_only_uncharged_amount(reports: bool) -> None:
     found = two_pods(reports=reports)
     assert ask(found, stored("x", 1, 2), 8) is ResizeReason.FITS  # 8 + 2 of 10, though x is still charged for 2
     assert ask(found, stored("y", 2, 1), 3) is ResizeReason.REJECTED
@@ -163,14 +163,14 @@ def test_late_downsize_report_preserves_reservation_of_newer_upsize(reports: boo
     assert ask(found, stored("y", 2, 1), 8) is ResizeReason.FITS
 
 
-def test_growth_is_measured_from_node_report_if_pod_status_is_older() -> None:
+def test_growth_check_prefers_node_report_to_outdated_pod_status() -> None:
     found = accountant(ledger=True, taken=replace(objects(), pods=(stored("x", 2, 1), stored("y", 2, 1))))
     found.take_report(full("n0", 2, x=reported(1, "x"), y=reported(2, "y")), 1)
     assert ask(found, stored("y", 2, 1), 9) is ResizeReason.FITS  # uses the core that x has released
     assert ask(found, stored("x", 1, 2, actual=2), 2) is ResizeReason.REJECTED
 
 
-def test_reservation_for_upsize_to_previous_size_is_released_once_applied() -> None:
+def test_reservation_is_released_when_pod_regains_its_previous_size() -> None:
     found = two_pods()
     assert ask(found, stored("x", 1, 2), 2) is ResizeReason.FITS
     assert found.ledger.reservations

@@ -43,7 +43,7 @@ def ignored(documents: list[Document], *command: str) -> dict[str, list[str]]:
         ({"runtimeClassName": "kata"}, "RUNTIME_CLASS"),
     ],
 )
-def test_text_and_json_name_the_constraint_and_the_job(spec: Document, constraint: str) -> None:
+def test_text_and_json_output_name_each_ignored_constraint(spec: Document, constraint: str) -> None:
     of = template(**spec)
     for manifest in (pod("w", of), workload("Job", of)):
         for command in (("reclaim", "--job", "w"), ("simulate",)):
@@ -63,7 +63,7 @@ def test_pod_without_constraints_produces_no_warning() -> None:
     assert ignored([*CLUSTER, pod("w", template(volumes=volumes, containers=containers))], "simulate") == {}
 
 
-def test_pod_with_resource_claim_is_not_shown_as_requesting_nothing() -> None:
+def test_output_mentions_resource_claims_of_pod_without_requests() -> None:
     documents = [*CLUSTER, pod("w", template(0, **CLAIMS))]
     first, *_, last = run(documents, "reclaim", "--job", "w").stdout.splitlines()
     assert "requests nothing besides its resource claims" in first
@@ -77,21 +77,21 @@ def test_stateful_set_volume_claim_templates_are_reported_as_volumes() -> None:
 
 
 @pytest.mark.parametrize(("gpus", "volumes"), [(1, {}), (8, {"VOLUMES": ["default/old"]})])
-def test_volumes_of_running_pod_are_reported_only_if_it_is_evicted_or_moved(gpus: int, volumes: Document) -> None:
+def test_volume_warning_includes_running_pod_only_if_evicted_or_moved(gpus: int, volumes: Document) -> None:
     running = pod("old", template(4, {QUEUE: "other"}, nodeName="n1", **VOLUME, **CLAIMS))
     documents = [*CLUSTER, queue("other"), running, pod("w", template(gpus))]
     for command in (("reclaim", "--job", "w"), ("simulate",)):
         assert ignored(documents, *command) == {"RESOURCE_CLAIMS": ["default/old"], **volumes}
 
 
-def test_node_selection_is_ignored_if_the_cluster_counts_as_one_node() -> None:
+def test_total_flag_causes_node_selectors_to_be_ignored() -> None:
     documents = [*CLUSTER, pod("w", template(nodeSelector={"rack": "a"}))]
     assert ignored(documents, "simulate") == {}
     assert ignored(documents, "simulate", "--total", "gpu=8") == {"NODE_PLACEMENT": ["default/w"]}
 
 
 @pytest.mark.parametrize("kind", ["LimitRange", "ResourceQuota"])
-def test_namespace_policies_in_files_are_reported(kind: str) -> None:
+def test_namespace_policies_are_reported_as_not_applied(kind: str) -> None:
     policy = {"apiVersion": "v1", "kind": kind, "metadata": {"name": "small"}}
     assert f"note: {kind} small is not applied" in run([*CLUSTER, policy, pod("w")], "simulate").stderr
 
@@ -105,7 +105,7 @@ def test_json_lists_ignored_settings() -> None:
         assert entry["message"].startswith("scheduler settings plugins.numa:")
 
 
-def test_accountant_reports_ignored_constraints_for_stored_pods_and_over_grpc() -> None:
+def test_accountant_grpc_responses_list_ignored_constraints() -> None:
     stored = {
         **pod("w", template(runtimeClassName="kata", **VOLUME), uid="u1", namespace="ml"),
         "status": {"phase": "Pending"},

@@ -37,7 +37,7 @@ def test_terminated_pods_are_not_charged() -> None:
     assert (job.name, list(job.running)) == ("ns/pg", cpus(1000.0))
 
 
-def test_gang_is_evicted_together_and_elastic_pods_one_by_one() -> None:
+def test_elastic_pods_are_evicted_individually_before_the_gang() -> None:
     [job] = jobs_of([member(name, "Running") for name in "abcd"], GROUPS, OPTIONS)
     assert (job.queue, list(job.running)) == ("team", cpus(1000.0, 1000.0, 2000.0))
 

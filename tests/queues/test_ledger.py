@@ -104,16 +104,14 @@ def test_reservation_expires() -> None:
         pytest.param(4, 3, 2, 2, id="downsize retains the earlier reservation"),
     ],
 )
-def test_several_resizes_of_one_pod_reserve_up_to_the_largest_size(
-    before: int, after: int, seen: int, reserved: int
-) -> None:
+def test_repeated_resizes_of_one_pod_share_one_reservation(before: int, after: int, seen: int, reserved: int) -> None:
     _, ledger = grow(Ledger(), TIGHT, "p1", 2, 4, allocated=2)
     answer, ledger = grow(ledger, TIGHT, "p1", before, after, allocated=2, seen=seen)
     assert answer.allowed
     assert ledger.reservations["p1"].held == cores(reserved)
 
 
-def test_a_pods_own_reservation_is_not_counted_twice() -> None:
+def test_existing_reservation_of_resized_pod_is_not_counted_twice() -> None:
     _, ledger = grow(Ledger(), TIGHT, "p1", 2, 4, allocated=2)
     again, _ = grow(ledger, TIGHT, "p1", 4, 10, allocated=2, seen=2)  # 2 charged + 8 reserved is exactly the limit
     assert again.allowed
@@ -123,7 +121,7 @@ def test_a_pods_own_reservation_is_not_counted_twice() -> None:
     assert same.allowed
 
 
-def test_only_non_preemptible_growth_is_reserved_from_quota() -> None:
+def test_only_non_preemptible_reservations_count_against_quota() -> None:
     for preemptible, reserved in ((True, 0), (False, 2000)):
         directory = directory_of(queue("leaf", cpu=(10000, -1)), preemptible=preemptible)
         _, ledger = grow(Ledger(), directory, "p1", 2, 4, allocated=2)
@@ -185,7 +183,7 @@ def test_concurrent_resizes_never_exceed_the_limit(
     assert with_reserved({}, ledger, directory).get("dept", QueueCharge()).reserved == cores(sum(sizes.values()) - 10)
 
 
-def test_queue_status_is_charged_when_reports_are_incomplete_or_persistently_lower() -> None:
+def test_queue_status_field_is_fallback_for_unreliable_node_reports() -> None:
     found = replace(queue("a"), status=QueueStatus({"cpu": Quantity.parse("5")}))
     tree, _ = build([found])
     totals, watch = Totals(tree), StatusWatch(patience_seconds=60)
@@ -210,7 +208,7 @@ def test_pods_without_uids_have_separate_reservations() -> None:
     assert set(ledger.reservations) == {"prod/p1"}
 
 
-def test_a_reservation_follows_its_pod_to_another_queue() -> None:
+def test_reservation_moves_when_pod_changes_queue() -> None:
     directory = directory_of(queue("leaf", "dept"), queue("dept"), queue("other"))
     _, ledger = grow(Ledger(), directory, "p1", 2, 4, allocated=2)
     assert follow(ledger, {"p1": ("leaf", True)}) is ledger
@@ -230,7 +228,7 @@ RESERVATIONS = st.builds(
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.none() | RESERVATIONS, st.integers(0, 20)), max_size=30))
-def test_cached_sums_equal_sums_of_all_reservations(
+def test_cached_totals_match_sum_of_reservations(
     steps: list[tuple[str, Reservation | None, int]],
 ) -> None:
     directory = directory_of(queue("leaf", "dept"), queue("dept"), queue("other"))

@@ -69,7 +69,7 @@ def test_checksum_covers_every_bit_of_journal() -> None:
 
 
 @given(st.dictionaries(st.sampled_from("ab"), reservations, max_size=2), histories, st.data())
-def test_truncated_journal_is_reported_as_damaged_or_loads_an_earlier_state(
+def test_truncated_journal_never_loads_inconsistent_state_silently(
     together: dict[str, Reservation], added: list[Line], data: st.DataObject
 ) -> None:
     whole = journal(together, added)
@@ -78,7 +78,7 @@ def test_truncated_journal_is_reported_as_damaged_or_loads_an_earlier_state(
     assert content.damage or content.found in moments
 
 
-def test_line_missing_only_its_newline_is_read() -> None:
+def test_last_line_is_read_without_trailing_newline() -> None:
     content = read_journal(journal({}, [("a", ONE), ("b", TWO)])[:-1])
     assert (content.found, content.damage, content.torn) == ({"a": ONE, "b": TWO}, (), False)
 
@@ -89,7 +89,7 @@ def test_truncated_last_line_is_not_reported_as_corruption() -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 5, len(encode_head(2)), len(encode_head(2)) + 40])
-def test_missing_line_of_initial_write_is_detected(cut: int) -> None:
+def test_truncation_within_initial_snapshot_is_detected(cut: int) -> None:
     assert read_journal(journal({"a": ONE, "b": TWO}, [])[:cut]).damage[-1].endswith("is missing or truncated")
 
 

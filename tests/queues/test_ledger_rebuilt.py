@@ -53,7 +53,7 @@ def reserved(found: Accountant) -> dict[str, int]:
     return {uid: each.held.cpu_millis for uid, each in found.ledger.reservations.items()}
 
 
-def test_requests_above_reported_size_are_reserved() -> None:
+def test_rebuild_reserves_difference_between_requested_and_reported_size() -> None:
     found = restarted_accountant(
         api_server_pod("u0", 6), api_server_pod("u1", 3), reports=(full("n0", 1, u0=reported(4), u1=reported(3)),)
     )
@@ -72,14 +72,14 @@ def test_rebuild_uses_node_reports_that_arrived_before_pod_list() -> None:
     assert reserved(found) == {"u0": 2000}
 
 
-def test_late_first_report_is_compared_with_pod_specs() -> None:
+def test_late_first_node_report_still_restores_reservations() -> None:
     found = restarted_accountant(api_server_pod("u0", 6), api_server_pod("u1", 1, "n1"))
     assert not found.ledger.reservations, "without a report the API server's pods count in full"
     found.take_report(full("n0", 1, u0=reported(4)), CATCH_UP_SECONDS * 5)
     assert reserved(found) == {"u0": 2000}
 
 
-def test_unreported_pod_is_reserved_in_full() -> None:
+def test_rebuild_reserves_full_request_of_unreported_pod() -> None:
     found = restarted_accountant(api_server_pod("u0", 6), reports=(full("n0", 1),))
     assert reserved(found) == {"u0": 6000}
     list_pods(found, 2, as_pod_changes(replace(api_server_pod("u0", 6), priority=7)))
@@ -88,13 +88,13 @@ def test_unreported_pod_is_reserved_in_full() -> None:
     assert not found.ledger.reservations
 
 
-def test_growth_that_appears_late_at_api_server_is_reserved() -> None:
+def test_upsize_stored_after_rebuild_is_still_reserved() -> None:
     found = restarted_accountant(api_server_pod("u0", 4), reports=(full("n0", 1, u0=reported(4)),))
     list_pods(found, 5, as_pod_changes(api_server_pod("u0", 6)))
     assert reserved(found) == {"u0": 2000}
 
 
-def test_without_pod_list_resize_checks_resume_after_lost_reservations_expire() -> None:
+def test_resize_checks_resume_after_reservation_ttl_if_pods_are_not_watched() -> None:
     found = accountant(ledger=True, taken=objects(nodes=NODES[:1]))
     found.take_report(full("n0", 1, u0=reported(4)), 0)
     assert not found.rebuild_ledger(0)

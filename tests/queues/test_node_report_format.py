@@ -54,7 +54,7 @@ def document(**changes: Any) -> bytes:
     ).encode()
 
 
-def test_amounts_decode_exactly_and_gpus_field_overrides_gpu_resource() -> None:
+def test_gpus_field_overrides_gpu_resource_amount() -> None:
     pod = {
         "namespace": "a",
         "name": "b",

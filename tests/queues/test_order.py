@@ -105,14 +105,14 @@ def contender(
         pytest.param(contender("l"), contender("r"), False, OrderRule.CREATION_TIME, id="equal: right first"),
     ],
 )
-def test_first_differing_rule_decides_queue_order(
+def test_queue_ordering_rules_apply_in_order_of_precedence(
     left: Contender, right: Contender, left_first: bool, rule: OrderRule
 ) -> None:
     order = compare(left, right, TOTAL, QueueOptions())
     assert (order.left_first, order.rule) == (left_first, rule)
 
 
-def test_in_quota_priority_option_orders_queues_by_priority_first() -> None:
+def test_in_quota_priority_option_puts_higher_priority_queue_first() -> None:
     low, high = contender("low", held=1, priority=1), contender("high", held=1, fair=0, priority=2, busy=True)
     assert compare(low, high, TOTAL, QueueOptions()).rule is OrderRule.UNDER_FAIR_SHARE
     order = compare(low, high, TOTAL, FLAG)
@@ -121,7 +121,7 @@ def test_in_quota_priority_option_orders_queues_by_priority_first() -> None:
     assert compare(low, over, TOTAL, FLAG).rule is OrderRule.UNDER_FAIR_SHARE
 
 
-def test_main_profile_tolerates_rounding_error() -> None:
+def test_kai_main_profile_tolerates_rounding_error() -> None:
     left, right = contender("l", held=0.2, quota=0.3, job=0.1), contender("r", quota=0.3, held=0.3)
     assert compare(left, right, TOTAL, QueueOptions()).rule is OrderRule.UNDER_QUOTA_WITH_JOB
     later = compare(left, right, TOTAL, QueueOptions(profile=Profile.MAIN))

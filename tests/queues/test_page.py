@@ -63,7 +63,7 @@ def test_healthy_page_shows_no_problems() -> None:
         (set(), False, "waiting for nodes"),
     ],
 )
-def test_summary_shows_missing_node_data_first(missing: set[str], from_status: bool, said: str) -> None:
+def test_summary_warns_about_missing_node_data(missing: set[str], from_status: bool, said: str) -> None:
     whole = view(report_all_nodes(accountant()))
     taken = replace(whole.capture, complete=False, missing=frozenset(missing))
     text = shown(replace(whole, capture=taken, from_status=from_status))
@@ -104,7 +104,7 @@ def test_pods_without_queue_and_pods_in_unknown_queue_are_counted_separately() -
     assert "uncharged: 3 pods in no queue" in page_outline(found).text
 
 
-def test_exceeded_bound_shows_values_and_marks_its_bar() -> None:
+def test_page_highlights_exceeded_limit() -> None:
     page = page_outline(report_all_nodes(accountant(), cores=5))
     assert "1 limit or quota exceeded" in page.text
     assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in page.text
@@ -124,7 +124,7 @@ def test_long_problem_list_is_truncated(count: int, more: str) -> None:
 # --- queue tree ---
 
 
-def test_without_queues_there_is_no_tree() -> None:
+def test_page_shows_placeholder_when_there_are_no_queues() -> None:
     whole = view(accountant())
     assert "No queues found." in shown(replace(whole, shares={}))
 
@@ -192,7 +192,7 @@ def test_bar_draws_allocation_quota_and_limit_on_same_scale(
     assert {kind: found[0][1] for kind in kinds if (found := bars(page, kind))} == expected
 
 
-def test_reserved_amount_is_drawn_after_allocation() -> None:
+def test_bar_shows_reserved_segment_next_to_allocated_segment() -> None:
     found = report_all_nodes(accountant(ledger=True))
     resize(found, "u0", 2, 4)
     page = page_outline(found)

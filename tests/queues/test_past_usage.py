@@ -41,7 +41,7 @@ def test_k_value_scales_the_effect_of_past_usage(tmp_path: Path, k_value: str, a
         assert not any("k-value" in each for each in output["remarks"])
 
 
-def test_usage_affects_neither_the_quota_nor_other_resources() -> None:
+def test_past_usage_does_not_affect_quota_or_other_resources() -> None:
     guaranteed = [queue("a", 5), *FLAT[1:], usage(a={"gpu": 1})]
     assert gpu_shares(answer(guaranteed, "status")[1]) == {"a": 5, "b": 3}
     assert gpu_shares(answer([*FLAT, usage(a={"cpu": 1, "memory": 1})], "status")[1]) == {"a": 4, "b": 4}
@@ -53,7 +53,7 @@ def test_parent_usage_defaults_to_sum_of_its_children(parent: Document, x: int) 
     assert gpu_shares(answer([*NESTED, document], "status")[1]) == {"x": x, "y": 8 - x, "x1": x, "x2": 0, "y1": 8 - x}
 
 
-def test_a_starved_queue_reclaims_from_one_with_high_usage() -> None:
+def test_starved_queue_reclaims_from_queue_with_high_past_usage() -> None:
     cluster = [*FLAT[:3], pod("a", template(8, {QUEUE: "a"}, nodeName="n1")), FLAT[-1]]
     for documents, starts in ((cluster, False), ([*cluster, usage(a={"gpu": 1})], True)):
         assert answer(documents, "reclaim", "--job", "b")[1]["possible"] is starts
@@ -68,7 +68,7 @@ def test_fair_share_explanation_shows_past_usage() -> None:
 
 
 @pytest.mark.parametrize("command", [("status",), ("status", "--queue", "a"), ("reclaim", "--job", "a"), ("simulate",)])
-def test_a_k_value_without_usage_is_reported(command: tuple[str, ...]) -> None:
+def test_output_warns_when_k_value_is_set_without_usage_data(command: tuple[str, ...]) -> None:
     shard = {"apiVersion": "kai.scheduler/v1", "kind": "SchedulingShard", "metadata": {"name": "default"}}
     note = "note: the k-value 1 has no effect without past usage"
     assert note in run(FLAT, *command, "--k-value", "1").output
@@ -94,7 +94,7 @@ def test_a_k_value_without_usage_is_reported(command: tuple[str, ...]) -> None:
         ("", "is empty"),
     ],
 )
-def test_an_invalid_file_is_an_error_that_names_the_file_and_the_queue(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_usage_file_error_names_file_and_queue(tmp_path: Path, text: str, message: str) -> None:
     path = write_usage_file(tmp_path, text)
     with pytest.raises(ObjectFileError) as raised:
         run(FLAT, "status", "--usage", path)
@@ -102,7 +102,7 @@ def test_an_invalid_file_is_an_error_that_names_the_file_and_the_queue(tmp_path:
     assert message in str(raised.value)
 
 
-def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
+def test_missing_usage_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ObjectFileError, match=r"absent\.yaml: No such file"):
         run(FLAT, "status", "--usage", str(tmp_path / "absent.yaml"))
 

@@ -73,7 +73,7 @@ def labelled_template(labels: Document, **spec: Any) -> Document:
 
 
 @pytest.mark.parametrize("of", [template(priorityClassName="inference"), labelled_template({CLASS: "inference"})])
-def test_a_bare_pod_that_is_not_preemptible_needs_quota(of: Document) -> None:
+def test_non_preemptible_bare_pod_requires_quota(of: Document) -> None:
     status, output = reclaim(pod("w", of))
     assert (status, output["job"]) == (1, "default/w")
     assert "quota" in output["reason"]
@@ -88,7 +88,7 @@ def test_the_resize_of_a_bare_pod_is_checked_against_its_queue() -> None:
 
 
 @pytest.mark.parametrize("classes", [[], [priority_class("gold", 10)]])
-def test_default_build_priority_class_preempts_train_class(classes: list[Document]) -> None:
+def test_build_priority_pod_preempts_train_priority_pod(classes: list[Document]) -> None:
     pods = [
         pod("train", labelled_template({CLASS: "train"}, nodeName="n1")),
         pod("build", labelled_template({CLASS: "build"})),
@@ -181,14 +181,14 @@ def test_pod_group_queue_is_resolved(owner: Document, pods: Document, expected: 
     assert group_of(queue("default-queue"), workload("Job", template(labels=pods), {"labels": owner})).queue == expected
 
 
-def test_node_pool_label_of_owner_overrides_that_of_pod() -> None:
+def test_owner_node_pool_label_overrides_pod_label() -> None:
     of = labelled_template({POOL: "pods"})
     assert group_of(workload("Job", of)).labels[POOL] == "pods"
     assert group_of(workload("Job", of, {"labels": {POOL: "owner"}})).labels[POOL] == "owner"
 
 
 @pytest.mark.parametrize(("topology", "status", "nodes"), [(ONE_RACK, 1, []), ({}, 0, ["n1", "n2"])])
-def test_a_gang_that_requires_one_rack_does_not_start_on_two(topology: Document, status: int, nodes: list[str]) -> None:
+def test_single_rack_gang_is_not_split_across_racks(topology: Document, status: int, nodes: list[str]) -> None:
     found, output = reclaim(workload("Job", template(8), {"annotations": {MIN_MEMBER: "2", **topology}}, parallelism=2))
     assert (found, output["nodes"]) == (status, nodes)
 
@@ -234,7 +234,7 @@ def test_min_member_depends_on_workload_kind_and_kai_version(
     assert group_of(manifest, profile=profile).min_member == expected
 
 
-def test_without_gang_scheduling_each_pod_of_a_deployment_has_its_own_group() -> None:
+def test_deployment_pods_get_separate_groups_when_gang_scheduling_is_off() -> None:
     documents = (
         config(gangScheduleDeployment=False),
         workload("Deployment", labelled_template({CLASS: "train"}), replicas=2),
@@ -261,7 +261,7 @@ def test_job_from_manifest_is_scheduled_after_existing_jobs() -> None:
 
 @pytest.mark.parametrize(("owner", "pods"), [(SKIP, {}), ({}, SKIP)])
 @pytest.mark.parametrize("name", ["w", "all-three"])
-def test_pods_that_skip_the_grouper_keep_their_group(owner: Document, pods: Document, name: str) -> None:
+def test_skip_grouper_annotation_preserves_existing_pod_group(owner: Document, pods: Document, name: str) -> None:
     of = template(8, annotations={"pod-group-name": "all-three", **pods})
     job = workload("Job", of, {"annotations": owner}, parallelism=3)
     status, output = reclaim(pod_group("all-three", minMember=3), job, job=name)
@@ -269,7 +269,7 @@ def test_pods_that_skip_the_grouper_keep_their_group(owner: Document, pods: Docu
 
 
 @pytest.mark.parametrize(("annotations", "status"), [({"pod-group-name": "absent"}, 2), ({}, 1)])
-def test_pods_that_skip_the_grouper_do_not_start_without_a_group(annotations: Document, status: int) -> None:
+def test_ungrouped_pod_with_skip_grouper_annotation_does_not_start(annotations: Document, status: int) -> None:
     found, output = reclaim(workload("Job", template(annotations=annotations), {"annotations": SKIP}))
     assert (found, output["possible"]) == (status, False)
     assert "has no PodGroup" in output["reason"]
@@ -345,7 +345,7 @@ def test_workloads_are_identified_by_kind_and_name() -> None:
 
 
 @pytest.mark.parametrize(("listed", "pods"), [("w-x7k2p", 1), ("w-6d4cf56db6-x7k2p", 1), ("w-0", 1), ("w-large", 2)])
-def test_manifest_adds_no_pods_if_its_pods_are_listed(listed: str, pods: int) -> None:
+def test_workload_does_not_duplicate_pods_already_in_input(listed: str, pods: int) -> None:
     assert len(with_pod_groups(pod(listed), workload("Job")).pods) == pods
 
 

@@ -21,7 +21,7 @@ from tests.queues.build import amounts, queue, share
 CPU, MEMORY, GPU = ResourceName
 
 
-def test_total_parses_quantities_and_omitted_resources_are_zero() -> None:
+def test_parse_total_defaults_omitted_resources_to_zero() -> None:
     assert parse_total("cpu=1.5, memory=1Gi,gpu=8") == ResourceQuantities(1500.0, float(2**30), 8.0)
     assert parse_total("gpu=1") == ResourceQuantities(0.0, 0.0, 1.0)
 
@@ -106,7 +106,7 @@ def test_allocatable_share_is_fair_share_clamped_between_quota_and_limit(
     assert allocatable(deserved, limit, fair) == held
 
 
-def test_over_fair_share_requires_every_resource_to_exceed_it() -> None:
+def test_over_fair_share_check_requires_excess_in_every_resource() -> None:
     def over(**held: float) -> bool:
         return over_fair_share(share(queue("q"), allocated=amounts(**held), fair=amounts(cpu=1, memory=1, gpu=1)))
 

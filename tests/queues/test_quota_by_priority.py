@@ -78,7 +78,7 @@ def test_quota_is_granted_in_priority_order(total: float, shares: list[QueueShar
 
 
 @given(st.integers(0, 40), st.lists(st.tuples(st.integers(0, 12), st.integers(0, 12), st.integers(0, 2)), max_size=6))
-def test_quota_by_priority_changes_shares_only_if_quotas_exceed_capacity(
+def test_priority_ordering_matters_only_when_quotas_exceed_capacity(
     total: int, queues: list[tuple[int, int, int]]
 ) -> None:
     shares = [
@@ -144,6 +144,6 @@ def test_fair_share_explanation_shows_reduced_quota() -> None:
         assert ("DESERVED_BY_PRIORITY" in rules) is reduced
 
 
-def test_accountant_uses_its_own_quota_by_priority_setting() -> None:
+def test_quota_by_priority_flag_conflicts_with_server_flag() -> None:
     with pytest.raises(click.UsageError, match="--quota-by-priority cannot be used with --server"):
         run([], "check-resize", "--pod", "p", "--quota-by-priority", "--server", "http://127.0.0.1:1")

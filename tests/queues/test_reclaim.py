@@ -81,14 +81,14 @@ A, B = (
         ),
     ],
 )
-def test_conditions_for_reclaim_from_in_quota_queue(
+def test_queue_priority_can_override_quota_protection_when_enabled(
     a: QueueShare, b: QueueShare, ask: float, options: QueueOptions, allowed: bool
 ) -> None:
     shares = by_name([a, b])
     assert decide_reclaim(shares, gpu_reclaimer("a", ask), [gpu_victims("b", 4, 4)], options).allowed is allowed
 
 
-def test_victim_cannot_reverse_in_quota_reclaim() -> None:
+def test_victim_queue_cannot_reverse_priority_based_reclaim() -> None:
     after = by_name(
         [
             queue_with_allocation("a", 8, quota=8, fair=8, priority=90),
@@ -100,7 +100,7 @@ def test_victim_cannot_reverse_in_quota_reclaim() -> None:
         assert not decide_reclaim(after, gpu_reclaimer("b", 4), [gpu_victims("a", 8)], options).allowed
 
 
-def test_reclaim_across_parents_compares_branches_below_common_ancestor() -> None:
+def test_reclaim_between_departments_compares_department_priorities() -> None:
     shares = by_name(
         [
             queue_with_allocation("north", 0, quota=8, fair=8, priority=10),
@@ -119,7 +119,7 @@ def test_reclaim_across_parents_compares_branches_below_common_ancestor() -> Non
     )
 
 
-def test_queue_and_its_ancestor_are_compared_at_that_ancestor() -> None:
+def test_comparing_queue_with_its_ancestor_uses_ancestor_for_both_sides() -> None:
     shares = by_name(
         [queue_with_allocation("top", 1, quota=1, fair=1), queue_with_allocation("a", 1, quota=1, fair=1, parent="top")]
     )
@@ -131,7 +131,7 @@ def test_queue_and_its_ancestor_are_compared_at_that_ancestor() -> None:
     assert level_queues(shares, "gone", "a") is None
 
 
-def test_strategy_depends_on_allocation_before_each_eviction() -> None:
+def test_reclaim_strategy_is_reevaluated_for_each_eviction() -> None:
     shares = by_name(
         [
             queue_with_allocation("a", 0, quota=4, fair=4, priority=2),
@@ -218,7 +218,7 @@ def test_victim_filter_selects_candidate_queues(
     assert keeps_victim(shares, gpu_reclaimer("a", ask), "gone", options) == ReclaimResult(True, ())
 
 
-def test_reclaim_is_rejected_if_reclaimer_would_be_more_saturated_than_victim() -> None:
+def test_reclaim_cannot_leave_reclaimer_more_saturated_than_victim() -> None:
     shares = by_name([queue_with_allocation("a", 4, quota=1, fair=4), queue_with_allocation("b", 12, quota=1, fair=8)])
     assert reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("b", 1)], OFF).allowed  # 5/4 < 11/8
     refused = reclaimable(shares, gpu_reclaimer("a", 1), [gpu_victims("b", 3)], OFF)  # 5/4 >= 9/8
@@ -237,7 +237,7 @@ def test_reclaim_is_rejected_if_reclaimer_would_be_more_saturated_than_victim() 
     assert QueueOptions(saturation_multiplier=0.1).saturation_multiplier == 1
 
 
-def test_non_preemptible_work_must_stay_in_quota_on_every_level() -> None:
+def test_non_preemptible_reclaimer_must_fit_every_ancestor_quota() -> None:
     shares = by_name(
         [
             queue_with_allocation("top", 4, quota=4, fair=9, fixed=4),
@@ -260,7 +260,7 @@ def test_unknown_queue_error_names_the_queue() -> None:
     assert ours.value.hint == theirs.value.hint == "use a queue that exists in the snapshot"
 
 
-def test_decision_reports_filtered_victim_and_reason() -> None:
+def test_decision_explains_why_victim_queue_was_excluded() -> None:
     shares = by_name([A, queue_with_allocation("b", 7, quota=8, fair=8, priority=80)])
     decision = decide_reclaim(shares, gpu_reclaimer("a", 8), [gpu_victims("b", 7)], OFF)
     assert not decision.allowed
@@ -315,7 +315,7 @@ def test_explanation_shows_queue_priority_when_it_decides_reclaim() -> None:
     assert (refused.rule, refused.queue, refused.holds) == (QueueRule.IN_QUOTA_PRIORITY, "under", False)
 
 
-def test_over_quota_reclaimer_needs_victim_over_its_fair_share() -> None:
+def test_over_quota_queue_can_reclaim_from_queue_above_fair_share() -> None:
     shares = by_name([queue_with_allocation("a", 0, quota=4, fair=20), queue_with_allocation("b", 9, quota=4, fair=8)])
     assert keeps_victim(shares, gpu_reclaimer("a", 9), "b", OFF).steps[1] == QueueStep(
         QueueRule.MAINTAIN_FAIR_SHARE, "b", True, ResourceName.GPU, (("held", 9.0), ("bound", 8.0))
@@ -401,7 +401,7 @@ def multi_resource_queue(name: str, held: Sequence[float], fair: Sequence[float]
         ),
     ],
 )
-def test_saturation_covers_requested_and_reclaimed_resources(
+def test_saturation_check_includes_requested_and_reclaimed_resources(
     ours: tuple[Sequence[float], Sequence[float]],
     theirs: tuple[Sequence[float], Sequence[float]],
     ask: Sequence[float],
@@ -416,7 +416,7 @@ def test_saturation_covers_requested_and_reclaimed_resources(
     assert verdict.allowed is allowed
 
 
-def test_saturation_covers_resources_of_all_victims_of_a_queue() -> None:
+def test_saturation_check_includes_resources_of_every_victim() -> None:
     shares = by_name([multi_resource_queue("a", (1, 0, 9), (9, 9, 3)), multi_resource_queue("b", (9, 0, 6), (3, 9, 3))])
     gives = Victims("b", (ResourceQuantities(0, 0, 1), ResourceQuantities(1, 0, 0)))
     verdict = reclaimable(shares, Reclaimer("a", ResourceQuantities(1, 0, 0)), [gives], OFF)
@@ -425,7 +425,7 @@ def test_saturation_covers_resources_of_all_victims_of_a_queue() -> None:
     assert (verdict.refusal.rule, verdict.refusal.resource) == (QueueRule.SATURATION, ResourceName.GPU)
 
 
-def test_parent_saturation_excludes_victims_in_its_own_subtree() -> None:
+def test_evictions_within_subtree_lower_parent_saturation() -> None:
     shares = by_name(
         [
             multi_resource_queue("p", (0, 0, 10), (9, 9, 8)),
@@ -466,7 +466,7 @@ def test_empty_victim_group_changes_nothing() -> None:
     assert reclaimable(shares, wanted, [gpu_victims("b"), gpu_victims("c", 1)], OFF).allowed
 
 
-def test_saturation_is_compared_with_each_victim_sibling() -> None:
+def test_saturation_check_applies_at_every_level_with_victims() -> None:
     """The reclaimer's parent also loses a victim, but it must still not become more saturated than the other root queue."""
     shares = by_name(
         [

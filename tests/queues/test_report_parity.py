@@ -116,7 +116,7 @@ def test_huge_annotations_do_not_invalidate_node_report() -> None:
         ({}, None, 2),
     ],
 )
-def test_gpus_are_charged_from_report_alone(notes: dict[str, str], memory: int | None, gpus: float) -> None:
+def test_node_report_is_sufficient_to_charge_gpus(notes: dict[str, str], memory: int | None, gpus: float) -> None:
     pushed, _, _ = charges(running("nvidia.com/gpu=2", annotations=notes), memory)
     assert pushed.allocated.gpu == round(gpus * NANO)
 
@@ -146,6 +146,6 @@ def test_preemptibility_is_derived_from_pod(
     assert reported(pod)[0].pods["u1"].preemptible is preemptible
 
 
-def test_pod_group_overrides_report() -> None:
+def test_pod_group_preemptibility_overrides_reported_value() -> None:
     pod = running(labels={"kai.scheduler/preemptibility": "preemptible"}, annotations={"pod-group-name": "held"})
     assert [each.preemptible for each in charges(pod, None) if each is not None] == [False] * 3

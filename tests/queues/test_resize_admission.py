@@ -185,7 +185,7 @@ def test_exempt_resizes_are_admitted_without_queue_check(
         pytest.param("", [("PodScheduled", "True")], False, id="no phase"),
     ],
 )
-def test_queues_are_charged_for_pods_that_have_a_node(
+def test_only_scheduled_pods_are_charged_to_queues(
     phase: str, conditions: list[tuple[str, str]], charged: bool
 ) -> None:
     told = tuple(PodCondition(kind, value, "", "") for kind, value in conditions)
@@ -193,7 +193,7 @@ def test_queues_are_charged_for_pods_that_have_a_node(
     assert is_allocated(replace(old, status=replace(old.status, phase=phase, conditions=told))) is charged
 
 
-def test_result_includes_pod_group_and_all_compared_bounds() -> None:
+def test_result_lists_pod_group_and_every_limit_checked() -> None:
     group = PodGroup("prod", "pg", "leaf", preemptibility=Preemptibility.PREEMPTIBLE)
     no_growth = admit(TWO, TWO, LEAF, DEPT)
     fits = admit(TWO, pod({"cpu": "3", "memory": "1Gi"}), LEAF, DEPT)
@@ -219,13 +219,13 @@ def test_non_preemptible_headroom_is_bounded_by_quota_and_limit() -> None:
     assert (free.rejection.bound_kind, free.rejection.room) == (BoundKind.LIMIT, 2000)
 
 
-def test_whole_pod_growth_is_checked_unless_pod_level_is_off() -> None:
+def test_pod_level_upsize_is_checked_only_when_option_is_enabled() -> None:
     old, new = pod({"cpu": "1"}, pod_level={"cpu": "2"}), pod({"cpu": "1"}, pod_level={"cpu": "9"})
     assert not admit(old, new, LEAF, DEPT).allowed
     assert admit(old, new, LEAF, DEPT, options=ResizeOptions(pod_level=False)).reason is ResizeReason.NO_GROWTH
 
 
-def test_check_stops_at_missing_queue_and_skips_queue_without_resources() -> None:
+def test_missing_or_unconfigured_queue_imposes_no_limit() -> None:
     new = pod({"cpu": "9", "memory": "1Gi"})
     assert admit(TWO, new).allowed
     open_leaf = replace(LEAF, has_resources=False)
@@ -301,7 +301,7 @@ def test_growth_is_new_spec_minus_current_size(old: Pod, new: Pod, delta: Sizes)
         ),
     ],
 )
-def test_pod_level_requests_count_unless_pod_level_is_off(old: Pod, new: Pod, delta: str | None) -> None:
+def test_pod_level_requests_count_as_growth_when_option_is_enabled(old: Pod, new: Pod, delta: str | None) -> None:
     expected = {"cpu": Quantity.parse(delta)} if delta else {}
     assert growth(old, new, pod_level=True) == expected
     containers_only = growth(replace(old, resources=None), replace(new, resources=None), pod_level=True)
@@ -323,7 +323,7 @@ def test_strict_mode_blocks_growth_if_any_limit_or_quota_is_set() -> None:
     assert admit(TWO, pod({"cpu": "2", "memory": "9Gi"}), LEAF, options=strict).allowed  # memory is unbounded
 
 
-def test_amounts_round_up_and_memory_bound_is_truncated_to_bytes() -> None:
+def test_fractional_amounts_are_rounded_conservatively() -> None:
     tight = replace(queue("leaf", cpu=(-1, 2000.5), memory=(-1, 1000.9)), status=status("1.9991"))
     assert not admit(pod({"cpu": "1"}), pod({"cpu": "1.001"}), tight).allowed  # 2000 + 1 > 2000.5
     assert admit(pod({"memory": "1"}), pod({"memory": "1001"}), replace(tight, status=status())).allowed
@@ -345,7 +345,7 @@ sizes = st.integers(0, 8).map(lambda cpu: {"cpu": str(cpu)})
 
 
 @given(sizes, sizes, sizes, st.sampled_from(["", "Infeasible", "Deferred"]), st.booleans(), st.integers(-1, 12))
-def test_strict_mode_rejects_superset_of_resizes_and_only_upsizes(
+def test_strict_mode_never_admits_what_normal_mode_rejects(
     spec: Sizes, actual: Sizes, wanted: Sizes, reason: str, preemptible: bool, bound: int
 ) -> None:
     old, new = pod(spec, actual=(actual,), reason=reason), pod(wanted)
@@ -378,7 +378,7 @@ def test_moving_requests_between_containers_is_not_growth() -> None:
     assert growth(held, pod({"cpu": "3"}), pod_level=True) == {}
 
 
-def test_queue_without_charge_has_zero_allocation() -> None:
+def test_queue_missing_from_charges_counts_as_empty() -> None:
     directory = Directory.of([LEAF, DEPT], [PodGroup("prod", "pg", "leaf", preemptibility=Preemptibility.PREEMPTIBLE)])
     new = pod({"cpu": "12", "memory": "1Gi"})
     assert decide_resize(TWO, new, directory, ResizeOptions(), charges={}).allowed
@@ -407,7 +407,7 @@ def test_rejection_lists_reserved_growth_separately(
     assert [name for name, _ in quota.amounts] == [*amounts, "quota"]
 
 
-def test_non_preemptible_rejection_shows_non_preemptible_and_reserved_amounts() -> None:
+def test_quota_rejection_message_shows_non_preemptible_and_reserved_amounts() -> None:
     charge = QueueCharge(CPUMemory(8000), CPUMemory(3000), CPUMemory(500), CPUMemory(500))
     kind = Preemptibility.NON_PREEMPTIBLE
     directory = Directory.of([LEAF], [PodGroup("prod", "pg", "leaf", preemptibility=kind)])
@@ -419,7 +419,7 @@ def test_non_preemptible_rejection_shows_non_preemptible_and_reserved_amounts() 
     )
 
 
-def test_strict_mode_names_cpu_before_memory_and_a_limit_before_a_quota() -> None:
+def test_strict_mode_rejection_reports_cpu_limit_first() -> None:
     strict = ResizeOptions(block_upsize_on_bounded_queues=True)
     new = pod({"cpu": "3", "memory": "2Gi"})
     memory_limit = replace(queue("leaf", cpu=(9000, -1), memory=(-1, 2.0**40)), status=status())

@@ -57,7 +57,7 @@ def shard_snapshot(objects: QueueObjects, name: str = "") -> Snapshot:
     return take_snapshot(narrowed(objects, part), QueueOptions(), None, part)
 
 
-def test_each_shard_divides_its_own_nodes_among_its_own_queues() -> None:
+def test_each_shard_has_separate_nodes_and_queues() -> None:
     objects = decode_objects([*CLUSTER, shard("default"), shard("large", partitionLabelValue="big")])
     default, large = shard_snapshot(objects), shard_snapshot(objects, "large")
     assert (default.part.name, default.part.others, large.part.name) == ("default", ("large",), "large")
@@ -80,7 +80,7 @@ def test_kai_config_sets_partition_label() -> None:
     assert list(shard_snapshot(objects).shares) == ["a", "b"]  # no object has that label
 
 
-def test_restrict_node_scheduling_uses_only_worker_nodes() -> None:
+def test_restrict_node_scheduling_flag_excludes_non_worker_nodes() -> None:
     marked = node("n4", None, "3")
     marked["metadata"]["labels"]["node-role.kubernetes.io/gpu-worker"] = ""
     objects = decode_objects([*CLUSTER, marked, shard("default", args={"restrict-node-scheduling": "true"})])
@@ -105,7 +105,7 @@ def test_ignored_setting_is_reported() -> None:
     ]
 
 
-def test_setting_from_kai_main_applies_only_in_main_profile() -> None:
+def test_kai_main_settings_are_ignored_in_release_profile() -> None:
     arguments = {"proportion": {"arguments": {"steadyFairShareReclaim": "true", "queuePriorityInQuotaReclaim": "true"}}}
     part = part_of(decode_objects([shard("s", plugins=arguments)]))
     for profile, counts in ((Profile.V0_18, False), (Profile.MAIN, True)):

@@ -135,7 +135,7 @@ def test_kai_in_quota_priority_reclaim_can_loop_forever() -> None:
     assert Strategy.IN_QUOTA_QUEUE_PRIORITY in {each for event in outcome.events for each in event.strategies}
 
 
-def test_eviction_loop_stops_with_forbid_take_back_or_without_in_quota_priority() -> None:
+def test_forbidding_take_back_stops_eviction_loop() -> None:
     assert not simulate_eviction_loop(replace(ON, forbid_take_back=True)).looped
     assert not simulate_eviction_loop(OFF).looped
 
@@ -166,13 +166,15 @@ worlds = st.builds(random_cluster, st.randoms(use_true_random=False))
 
 
 @given(worlds, st.booleans())
-def test_random_trees_never_loop_with_forbid_take_back(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
+def test_random_queue_trees_never_loop_when_take_back_is_forbidden(
+    found: tuple[int, list[Queue], list[Job]], flag: bool
+) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, forbid_take_back=True)
     assert not run_simulation(*found, options=options).looped
 
 
 @given(worlds)
-def test_eviction_loops_occur_only_for_known_reversible_reclaims(found: tuple[int, list[Queue], list[Job]]) -> None:
+def test_every_eviction_loop_includes_a_reversible_reclaim(found: tuple[int, list[Queue], list[Job]]) -> None:
     outcome = run_simulation(*found)
     if outcome.looped:
         assert any(event.take_backs for event in outcome.events)

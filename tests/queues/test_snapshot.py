@@ -53,7 +53,7 @@ NODE = {
 }
 
 
-def test_snapshot_charges_pods_and_divides_node_capacity() -> None:
+def test_snapshot_computes_queue_allocations_and_fair_shares() -> None:
     documents = [
         NODE,
         queue_object("top"),
@@ -74,7 +74,7 @@ def test_snapshot_charges_pods_and_divides_node_capacity() -> None:
     assert job.pending.cpu == 2000
 
 
-def test_queue_status_is_used_without_pods() -> None:
+def test_queue_status_field_is_used_when_input_has_no_pods() -> None:
     status = {
         "allocated": {"cpu": "3", "nvidia.com/gpu": "500m", "nvidia.com/mig-2g.10gb": "1"},
         "requested": {"cpu": "5"},

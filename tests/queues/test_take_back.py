@@ -189,7 +189,7 @@ def limit_below_quota(share: QueueShare) -> bool:
 
 
 @given(arbitrary)
-def test_in_quota_reclaim_is_reversible_only_if_limit_is_below_quota(found: ReclaimCase) -> None:
+def test_priority_based_reclaim_is_reversible_only_if_limit_is_below_quota(found: ReclaimCase) -> None:
     for back in decide_reclaim(found.shares, found.reclaimer, found.victims, ON).take_backs:
         if back.kind is TakeBackKind.LIMIT_BELOW_QUOTA:
             level = level_queues(found.shares, found.reclaimer.queue, back.queue)
@@ -198,13 +198,13 @@ def test_in_quota_reclaim_is_reversible_only_if_limit_is_below_quota(found: Recl
 
 
 @given(arbitrary)
-def test_allowed_reclaim_stays_allowed_with_in_quota_priority_enabled(found: ReclaimCase) -> None:
+def test_in_quota_priority_option_never_blocks_an_allowed_reclaim(found: ReclaimCase) -> None:
     if reclaimable(found.shares, found.reclaimer, found.victims, QueueOptions()).allowed:
         assert reclaimable(found.shares, found.reclaimer, found.victims, ON).allowed
 
 
 @given(arbitrary, st.booleans())
-def test_accepted_reclaim_is_irreversible_with_forbid_take_back(found: ReclaimCase, flag: bool) -> None:
+def test_forbidding_take_back_allows_only_irreversible_reclaims(found: ReclaimCase, flag: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, forbid_take_back=True)
     decision = decide_reclaim(found.shares, found.reclaimer, found.victims, options)
     if decision.allowed and decision.scenario is not None:

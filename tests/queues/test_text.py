@@ -26,7 +26,7 @@ def resize_output_lines(old: Pod, new: Pod, queue_name: str = "leaf") -> list[st
     return list(resize_lines(decide_resize(old, new, directory, ResizeOptions())))
 
 
-def test_resize_without_growth_prints_no_growth_line() -> None:
+def test_downsize_output_omits_growth_line() -> None:
     assert resize_output_lines(pod("2"), pod("1"))[:2] == [
         "admitted: no request grows beyond the pod's current size",
         "  pod group pg, queue leaf, preemptible",
@@ -40,7 +40,7 @@ def test_a_pod_of_an_unknown_group_has_no_queue() -> None:
     ]
 
 
-def test_group_without_queue_is_shown_as_none() -> None:
+def test_missing_queue_of_pod_group_is_shown_as_none() -> None:
     assert resize_output_lines(pod("1"), pod("2"), "")[2] == "  pod group pg, queue (none), preemptible"
 
 
@@ -50,7 +50,7 @@ def test_rejection_is_not_labelled_admitted() -> None:
     assert lines[1] == "  growth: cpu 3"
 
 
-def test_bars_scale_allocation_to_largest_bound_and_mark_fair_share() -> None:
+def test_usage_bar_shows_allocation_and_fair_share_marker() -> None:
     queues = [queue("full", cpu=(1000, 2000)), queue("none", cpu=(0, 0), memory=(0, 0), gpu=(0, 0))]
     held = share(queues[0], allocated=amounts(cpu=2000), fair=amounts(cpu=1000))
     tree, problems = build(queues)
@@ -76,7 +76,7 @@ def test_reserved_column_appears_only_with_reservations() -> None:
     assert "RESERVED" not in next(iter(tree_lines(tree, shares)))
 
 
-def test_a_fair_share_is_explained_by_its_phases_from_the_top_down() -> None:
+def test_fair_share_explanation_starts_at_root_queue() -> None:
     queues = [queue("org", gpu=(8, 8)), queue("a", "org", gpu=(3, -1)), queue("b", "org", gpu=(3, -1))]
     wanted = {"org": amounts(gpu=9), "a": amounts(gpu=8), "b": amounts(gpu=1)}
     shares = by_name([share(each, request=wanted[each.name]) for each in queues])

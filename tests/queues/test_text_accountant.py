@@ -6,7 +6,7 @@ from agent.queues.output.text import accountant_lines, status_lines
 from tests.queues.test_accountant import accountant, delta, full, report_all_nodes, reported, resize, view
 
 
-def test_healthy_accountant_output_matches_file_output() -> None:
+def test_healthy_accountant_prints_same_status_as_offline_command() -> None:
     found = view(report_all_nodes(accountant()))
     assert list(accountant_lines(found)) == list(status_lines(found.snapshot, ()))
 
@@ -32,7 +32,7 @@ def test_exceeded_bounds_and_pods_without_queue_are_listed() -> None:
     assert "uncharged: 1 pod in no queue" in lines
 
 
-def test_reserved_growth_is_shown_on_every_queue_of_the_path() -> None:
+def test_reserved_growth_is_shown_for_queue_and_its_ancestors() -> None:
     found = report_all_nodes(accountant(ledger=True))
     resize(found, "u0", 2, 4)
     lines = [" ".join(line.split()) for line in accountant_lines(view(found))]

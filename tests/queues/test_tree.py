@@ -51,7 +51,7 @@ def test_siblings_are_sorted_by_name_and_parents_come_first() -> None:
         pytest.param([queue("a", cpu=(1, 1, -2))], {"a": QueueRefusal.NUMBER}, id="a negative weight"),
     ],
 )
-def test_invalid_queues_are_rejected_by_name_and_valid_ones_remain(
+def test_invalid_queues_are_dropped_without_affecting_valid_queues(
     queues: list[Queue], refused: dict[str, QueueRefusal]
 ) -> None:
     tree, problems = build([queue("fine"), *queues])
@@ -68,20 +68,20 @@ def test_first_of_duplicate_queues_wins() -> None:
     assert tree.queues["a"].priority == 7
 
 
-def test_only_quota_of_minus_one_means_unlimited() -> None:
+def test_negative_quota_other_than_minus_one_is_not_unlimited() -> None:
     tree, problems = build([Queue("a", deserved=ResourceQuantities(-5.0, -1.0, 0.0))])
     assert not problems
     assert tree.queues["a"].deserved.cpu == -5.0
 
 
-def test_a_very_deep_tree_is_built_without_recursion_and_in_order() -> None:
+def test_very_deep_tree_does_not_hit_recursion_limit() -> None:
     tree, problems = build(queue(f"q{depth}", f"q{depth - 1}" if depth else "") for depth in reversed(range(20_000)))
     assert not problems
     assert list(tree.queues)[-1] == "q19999"
     assert len(tree.path("q19999")) == 20_000
 
 
-def test_ancestry_stops_at_unknown_parent_and_at_cycle() -> None:
+def test_ancestor_lookup_stops_at_unknown_parent_or_cycle() -> None:
     shares = {name: QueueShare(queue(name, parent)) for name, parent in (("a", "b"), ("b", "a"), ("c", "gone"))}
     assert [each.queue.name for each in ancestry(shares, "a")] == ["a", "b"]
     assert [each.queue.name for each in ancestry(shares, "c")] == ["c"]

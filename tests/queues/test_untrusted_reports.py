@@ -52,7 +52,7 @@ def test_deleted_or_terminated_pod_is_not_charged_despite_report(phase, now):
 
 
 @pytest.mark.parametrize("now", [1, STALE], ids=["alive", "stale"])
-def test_bound_pod_and_its_upsize_are_charged_before_node_reports_them(now):
+def test_new_pods_and_upsizes_are_charged_before_node_reports_them(now):
     found = accountant_watching_pods(stored("x", 2, 1))
     found.take_report(full("n0", 1, x=reported(2, "x")), 0)
     found.tick(now)
@@ -60,7 +60,7 @@ def test_bound_pod_and_its_upsize_are_charged_before_node_reports_them(now):
     assert cores(found) == 9
 
 
-def test_charge_falls_back_to_api_server_size_when_node_is_stale():
+def test_pods_on_stale_node_are_charged_from_api_server_data():
     found = accountant_watching_pods(stored("x", 2, 1))
     report = full("n0", 1, x=reported(8, "x"))
     found.take_report(report, 0)
@@ -125,7 +125,7 @@ def test_node_report_cannot_cancel_charge_of_pod_on_another_node(first):
 
 
 @pytest.mark.parametrize(("nodes", "seconds"), [(100, 1), (3000, 30), (5000, 40)])
-def test_heartbeat_interval_grows_with_cluster_up_to_third_of_stale_timeout(nodes, seconds):
+def test_heartbeat_interval_scales_with_cluster_size(nodes, seconds):
     found = accountant()
     for number in range(nodes):
         found.take_report(full(f"n{number}", 1), 0)
@@ -137,7 +137,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["api", "n0", "n1", "stale"]), SIZES)
 
 
 @given(STEPS)
-def test_charge_is_between_api_server_size_and_node_capacity(steps):
+def test_charge_stays_between_pod_request_and_node_capacity(steps):
     found, api, now = accountant_watching_pods(), {}, 0
     for number, (what, sizes) in enumerate(steps):
         if what == "api":

@@ -33,13 +33,13 @@ DIFFERENT = [
 ]  # docs/concepts/queue-rules.md lists the differences
 
 
-def test_cycle_starts_moves_and_evicts_same_pods_as_kai():
+def test_scheduling_cycle_matches_recorded_kai_decisions():
     assert [case["id"] for case in RECORDED if changes(case) not in case["changes"]] == DIFFERENT
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("effort", [0, 5, 20_000])
-def test_shortened_search_respects_capacity_limits_and_protected_pods(effort):
+def test_truncated_victim_search_respects_limits_and_protected_pods(effort):
     took = 0
     for case in RECORDED:
         cycle = cycle_of(case, search_effort=effort)
@@ -64,7 +64,7 @@ def cluster_with_borrowed_gpus(*waiting):
     )
 
 
-def test_result_reports_shortened_search():
+def test_result_reports_when_victim_search_was_truncated():
     objects = cluster_with_borrowed_gpus(job("new", "b", gpu=2))
     hasty = answer(objects, "new", search_effort=0)
     assert victims(hasty) == ["t/old-0"]
@@ -78,13 +78,13 @@ def test_explicit_total_capacity_allows_victims_on_any_node():
     assert victims(told) == ["t/old-0"]
 
 
-def test_capacity_freed_for_another_job_is_used_in_next_cycle():
+def test_leftover_capacity_from_eviction_is_used_in_next_cycle():
     objects = cluster_with_borrowed_gpus(job("first", "b", gpu=2), job("second", "b", gpu=2, day=2))
     assert "evictions for t/first free enough resources" in answer(objects, "second").reason
     assert [(event.round, event.job) for event in play(objects).events] == [(1, "t/first"), (2, "t/second")]
 
 
-def test_reports_victim_that_would_be_rescheduled_ahead_of_the_job():
+def test_result_explains_when_victim_would_be_rescheduled_first():
     queues = [queue("a", priority=200, gpu=(1, -1)), queue("b", gpu=(3, -1))]
     waiting = [*job("huge", "b", 2, spec={"minMember": 2}, gpu=40), *job("new", "b", gpu=2, day=2)]
     found = answer(read(node(gpu=4), queues, job("old", "a", on="n1", gpu=4), waiting), "new")
@@ -92,7 +92,7 @@ def test_reports_victim_that_would_be_rescheduled_ahead_of_the_job():
     assert "evicting t/old would free enough resources, but that job is scheduled first" in found.reason
 
 
-def test_job_is_skipped_after_smaller_or_equal_job_failed():
+def test_job_is_skipped_when_no_victims_were_found_for_smaller_job():
     objects = read(
         node(cpu=8, gpu=4),
         queue("a"),

@@ -53,7 +53,7 @@ def test_rejects_invalid_size(sizes: dict[str, str], why: str) -> None:
         resized(WEB, sizes)
 
 
-def test_resize_request_names_known_pod_or_contains_both_pods() -> None:
+def test_resize_request_accepts_pod_name_or_old_and_new_pod() -> None:
     old, new = decode_resize_question({"pod": "default/web", "set": {"app.cpu": "2"}}, find)
     assert (old, spelt(new.containers[0].resources.requests)) == (WEB, "cpu=2 memory=1Gi")
     given = {"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}}
@@ -79,7 +79,7 @@ def test_invalid_resize_request_error_names_the_field(document: Any, why: str) -
         decode_resize_question(document, find)
 
 
-def test_reclaim_request_names_known_or_hypothetical_job() -> None:
+def test_reclaim_request_accepts_existing_or_hypothetical_job() -> None:
     known = decode_reclaim_question({"job": "ns/j", "forbidTakeBack": True}, OPTIONS)
     assert (known.job, known.made, known.options.forbid_take_back) == ("ns/j", None, True)
     question = {"queue": "q", "resources": {"cpu": 1000, "gpu": 0.5}, "queuePriorityInQuotaReclaim": True}

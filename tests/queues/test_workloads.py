@@ -34,14 +34,14 @@ CLASSES = [PriorityClass("train", 50), PriorityClass("build", 100), PriorityClas
         pytest.param(Preemptibility.UNSET, "gone", [], True, id="50 without a global default"),
     ],
 )
-def test_preemptibility_follows_group_setting_then_priority(
+def test_explicit_preemptibility_overrides_priority_class(
     said: Preemptibility, priority_class: str, classes: list[PriorityClass], preemptible: bool
 ) -> None:
     group = PodGroup("ns", "pg", "q", priority_class, said)
     assert is_preemptible(group, Directory.of(priority_classes=classes)) is preemptible
 
 
-def test_pod_group_is_resolved_in_pod_namespace_and_determines_queue() -> None:
+def test_pod_takes_queue_from_pod_group_in_same_namespace() -> None:
     directory = Directory.of(pod_groups=[PodGroup("ns", "pg", "team"), PodGroup("ns", "pg", "shadowed")])
     annotated = Pod("u", "p", "ns", annotations={"pod-group-name": "pg"}, labels={"kai.scheduler/queue": "other"})
     group = pod_group_of(annotated, directory)
@@ -72,7 +72,7 @@ def test_compact_pod_copy_has_same_charge_as_original(
             assert growth(kept, new, pod_level=pod_level) == growth(found, new, pod_level=pod_level)
 
 
-def test_equal_pod_parts_are_deduplicated() -> None:
+def test_identical_containers_and_statuses_are_shared_between_pods() -> None:
     shared: dict[int, Any] = {}
     one, other = (slim(pod({"cpu": "2"}, actual=({"cpu": "2"},)), shared) for _ in range(2))
     assert one.containers[0] is other.containers[0]

@@ -101,7 +101,7 @@ def test_io_packages_do_not_import_each_other() -> None:
         assert not BELOW[room] & set(EDGES)
 
 
-def test_queue_packages_import_only_earlier_queue_packages() -> None:
+def test_queue_packages_import_only_lower_layers() -> None:
     layers = ["rules", "scheduler", "accounting", "output"]
     for index, layer in enumerate(layers):
         assert modules(f"queues/{layer}")

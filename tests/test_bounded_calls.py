@@ -22,7 +22,7 @@ def test_result_or_exception_is_propagated() -> None:
     assert calls.timed_out_count == 0
 
 
-def test_timed_out_call_is_not_restarted_and_completes_in_the_background() -> None:
+def test_timed_out_call_completes_in_the_background_without_restarting() -> None:
     free, ended = threading.Event(), threading.Event()
     calls = BoundedCalls(0.01, ended.set)
     call = calls.start_call("slow", lambda: free.wait(30))
@@ -65,7 +65,7 @@ def test_call_runs_inline_if_no_thread_can_be_started(monkeypatch: pytest.Monkey
     assert [calls.run("sum", lambda: 1 + 1) for _ in range(2)] == [2, 2]
 
 
-def test_idle_thread_exits_with_its_owner() -> None:
+def test_idle_thread_exits_when_the_executor_is_garbage_collected() -> None:
     thread = BoundedCalls(60.0).run("who", threading.current_thread)
     thread.join(60.0)
     assert not thread.is_alive()

@@ -68,9 +68,7 @@ def test_client_works_in_a_script_named_agent(protobuf: str, socket: Path, tmp_p
     assert run_script(tmp_path / "agent.py", source, socket, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=protobuf) == ["db"]
 
 
-def test_submodules_of_user_package_named_agent_are_not_confused_with_pinfold_modules(
-    socket: Path, tmp_path: Path
-) -> None:
+def test_user_package_named_agent_does_not_resolve_to_pinfold_submodules(socket: Path, tmp_path: Path) -> None:
     (tmp_path / "agent").mkdir()
     for name in ("__init__", "client", "proto"):
         (tmp_path / "agent" / f"{name}.py").write_text('NAME = "own"\n')

@@ -42,7 +42,7 @@ def container() -> Any:
     return of_kind("Deployment")["spec"]["template"]["spec"]["containers"][0]
 
 
-def test_every_file_that_the_configuration_names_is_mounted() -> None:
+def test_every_file_referenced_by_the_configuration_is_mounted() -> None:
     section = yaml.safe_load(of_kind("ConfigMap")["data"]["config.yaml"])["queues"]
     mounted = [each["mountPath"] for each in container()["volumeMounts"]]
     named = [
@@ -59,7 +59,7 @@ def test_every_file_that_the_configuration_names_is_mounted() -> None:
     assert volumes == {each["name"] for each in container()["volumeMounts"]}
 
 
-def test_role_allows_only_watches_access_reviews_and_forwarding() -> None:
+def test_cluster_role_grants_only_the_required_permissions() -> None:
     rules = of_kind("ClusterRole")["rules"]
     granted = {each for rule in rules for each in product(rule["apiGroups"], rule["resources"], rule["verbs"])}
     watched = {(kind.api_version.rpartition("/")[0], kind.path.rpartition("/")[2]) for kind in KINDS}
@@ -70,7 +70,7 @@ def test_role_allows_only_watches_access_reviews_and_forwarding() -> None:
     assert {(each.group, each.resource, each.verb) for each in forwarded} <= granted
 
 
-def test_account_can_read_create_and_renew_only_its_own_lease() -> None:
+def test_service_account_can_read_and_renew_only_its_own_lease() -> None:
     lease = Config.model_validate(yaml.safe_load(of_kind("ConfigMap")["data"]["config.yaml"])).queues.lease
     assert lease is not None
     role, binding, namespace = of_kind("Role"), of_kind("RoleBinding"), of_kind("Deployment")["metadata"]["namespace"]

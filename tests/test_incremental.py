@@ -156,7 +156,7 @@ def test_skipping_unchanged_pods_gives_the_same_plan(history: list[Step]) -> Non
     assert skipped
 
 
-def test_pods_with_the_same_name_are_not_skipped() -> None:
+def test_pods_with_duplicate_names_are_always_reconciled() -> None:
     twins = [replace(pod(uid, cpu="100m"), name="db") for uid in "ab"]
     state = State(EPOCH, pods={each.uid: PodRecord(each, source="kubelet") for each in twins})
     assert UnchangedPodTracker().select_pods_to_reconcile(
@@ -167,7 +167,7 @@ def test_pods_with_the_same_name_are_not_skipped() -> None:
     ]
 
 
-def test_reconcile_scope_computed_for_another_state_is_ignored(history: list[Step]) -> None:
+def test_reconcile_scope_from_a_different_state_is_ignored(history: list[Step]) -> None:
     for step in history[::4]:
         seen = replace(
             step.seen,
@@ -196,7 +196,7 @@ def test_incremental_snapshot_encoding_equals_full_encoding(some_steps: list[Ste
             assert encoder.encode(following, step.last.state) == json.dumps(whole, separators=(",", ":"))
 
 
-def test_incremental_podresources_equal_full_computation(some_steps: list[Step]) -> None:
+def test_incremental_podresources_response_matches_full_rebuild(some_steps: list[Step]) -> None:
     views, encoder, devices, rng = PodResourcesViewBuilder(), AnswersEncoder(), PassedDevices(), random.Random(0)
     gpu = Passed(v1.ContainerResources(devices=[v1.ContainerDevices(resource_name="gpu")]).SerializeToString())
     for state in (step.plan.state for step in some_steps):
@@ -209,7 +209,7 @@ def test_incremental_podresources_equal_full_computation(some_steps: list[Step])
         assert encoder.encode(views.build_view(state, CPUSet(6), devices)) == AnswersEncoder().encode(full)
 
 
-def test_incremental_reports_equal_full_computation(some_steps: list[Step]) -> None:
+def test_incremental_reports_match_full_rebuild(some_steps: list[Step]) -> None:
     node = NodeIdentity("n1")
     maker, encoder, splits, fingerprints = (
         OccupancyMaker(node),
@@ -232,7 +232,7 @@ def test_incremental_reports_equal_full_computation(some_steps: list[Step]) -> N
         assert fingerprints.compute(names) == fingerprint(names)
 
 
-def test_incremental_events_equal_full_computation(some_steps: list[Step]) -> None:
+def test_incremental_events_match_full_rebuild(some_steps: list[Step]) -> None:
     incremental, full = PodEvents(State(EPOCH)), PodEvents(State(EPOCH))
     for state in (step.plan.state for step in some_steps):
         copied = replace(state, pods={uid: replace(record) for uid, record in state.pods.items()})

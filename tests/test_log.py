@@ -40,13 +40,15 @@ def stderr_lines(command: list[str], log: Path, journal: str | None) -> list[str
         pytest.param("8:1", "", id="the variable of a service that a shell came from"),
     ],
 )
-def test_error_has_error_priority_in_the_journal(tmp_path: Path, journal: str | None, prefix: str) -> None:
+def test_command_errors_are_written_to_journald_at_error_priority(
+    tmp_path: Path, journal: str | None, prefix: str
+) -> None:
     error, hint = stderr_lines(REFUSED, tmp_path / "log", journal)
     assert error == f"{prefix}pinfold: error: flag: cpuManagerPolicie: unknown key"
     assert hint.startswith(f"{prefix}         hint:")
 
 
-def test_stream_without_a_descriptor_is_not_the_journal() -> None:
+def test_stream_without_file_descriptor_is_not_detected_as_journald() -> None:
 
     assert not is_journal_stream(io.StringIO())
 
@@ -58,7 +60,7 @@ LOG = (
 
 
 @pytest.mark.parametrize(("level", "priority"), [("logging.INFO", 6), ("logging.WARNING", 4), ("logging.ERROR", 3)])
-def test_a_log_line_has_its_priority_for_the_journal(tmp_path: Path, level: str, priority: int) -> None:
+def test_journald_log_lines_start_with_a_priority_prefix(tmp_path: Path, level: str, priority: int) -> None:
     assert stderr_lines([sys.executable, "-c", LOG.format(level)], tmp_path / "log", "{}") == [
         f"<{priority}>event cpus=1-2"
     ]
@@ -86,7 +88,7 @@ log_event(logging.getLogger(), logging.INFO, "last")
 """
 
 
-def test_stalled_reader_blocks_nothing_and_dropped_lines_are_reported() -> None:
+def test_stalled_log_reader_does_not_block_the_process() -> None:
     program = subprocess.Popen(
         [sys.executable, "-c", UNREAD], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
@@ -118,7 +120,7 @@ def test_process_exits_although_its_log_is_not_read() -> None:
     assert program.wait(30) == 0
 
 
-def test_lines_lost_on_a_full_disk_are_counted_and_leave_no_partial_line(tmp_path: Path) -> None:
+def test_full_disk_leaves_no_partial_log_lines(tmp_path: Path) -> None:
     script = """
 import logging, resource, signal, sys
 from agent.log import configure_logging

@@ -86,7 +86,7 @@ def assert_accepts_parameters(found: Any, parameters: str, line: str) -> None:
         assert got == {renamed.get(value, value): value for value in got.values()}, f"{line}: today {signature}"
 
 
-def test_warning_contains_the_new_name() -> None:
+def test_deprecation_warning_contains_the_new_name() -> None:
     _, told = import_with_warnings("agent.policy.judgement", "judge")
     assert told == ["agent.policy.judgement.judge is now agent.policy.admission.pod.admit_pod"]
 
@@ -104,7 +104,7 @@ def test_deprecated_member_and_parameter_names_work() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_removed_names_without_a_replacement_still_work() -> None:
+def test_deprecated_names_without_a_replacement_still_work() -> None:
     reserved, ledger = importlib.import_module("agent.queues.reserved"), importlib.import_module("agent.queues.ledger")
     size = importlib.import_module("agent.queues.resize_growth").CPUMemory
     queues = {"team": Queue("team", "root"), "root": Queue("root", "")}
@@ -119,7 +119,7 @@ def test_removed_names_without_a_replacement_still_work() -> None:
 
 
 @pytest.mark.parametrize("spread", ["spread_cores", "distribute_across_cores"])
-def test_deprecated_pick_functions_accept_separate_options(spread: str) -> None:
+def test_deprecated_cpu_selection_functions_accept_old_keyword_arguments(spread: str) -> None:
     topology = regular(8, sockets=2, numa=2, smt=2)
     packed, _ = import_with_warnings("agent.policy.cpu_packed", "pick_packed")
     distributed, _ = import_with_warnings("agent.policy.cpu_distributed", "pick_distributed")
@@ -167,6 +167,6 @@ def test_commands_import_no_deprecated_name(command: list[str]) -> None:
         ("queues.accounting", "Accounting"),
     ],
 )
-def test_already_imported_packages_also_get_their_deprecated_names(module, name):
+def test_deprecated_names_resolve_in_already_imported_packages(module, name):
     program = f"import agent.accountant.server, agent.daemon.run; from agent.{module} import {name}"
     subprocess.run([sys.executable, "-W", "ignore", "-c", program], check=True, timeout=120)

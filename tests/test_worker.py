@@ -99,7 +99,7 @@ def test_unexpected_exception_is_reported_as_a_source_error_and_retried(
     assert caplog.records[0].exc_info
 
 
-def test_retry_after_is_honored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_loop_honors_the_retry_after_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
 
     def noted(*arguments: Any) -> float:
@@ -119,7 +119,7 @@ def test_retry_after_is_honored(monkeypatch: pytest.MonkeyPatch) -> None:
     assert waits[2] <= 2.0
 
 
-def test_crashed_worker_is_logged_restarted_and_unhealthy_until_it_recovers(monkeypatch, caplog) -> None:
+def test_crashed_worker_is_reported_unhealthy_until_recovery(monkeypatch, caplog) -> None:
     now, restarted, done = [0.0], threading.Event(), threading.Event()
     monkeypatch.setattr(worker, "FIRST_WAIT_SECONDS", 0.001)
     monkeypatch.setattr(worker, "time", SimpleNamespace(monotonic=lambda: now[0]))
@@ -136,7 +136,7 @@ def test_crashed_worker_is_logged_restarted_and_unhealthy_until_it_recovers(monk
         one.stop()
 
 
-def test_repeated_crashes_back_off(monkeypatch) -> None:
+def test_restart_delay_increases_after_repeated_crashes(monkeypatch) -> None:
     counts = []
     monkeypatch.setattr(worker, "backoff_seconds", lambda crashes: counts.append(crashes) or 0.0)
     one = Worker("fragile", crash_once(crash_once(crash_once(lambda: None))))
@@ -145,7 +145,7 @@ def test_repeated_crashes_back_off(monkeypatch) -> None:
     assert counts == [0, 1, 2]
 
 
-def test_refresh_interrupts_backoff_in_eager_mode(monkeypatch):
+def test_eager_retry_loop_skips_backoff_when_triggered_manually(monkeypatch):
     monkeypatch.setattr("agent.worker.FIRST_WAIT_SECONDS", 3600.0)
     errors = []
     follower = RetryLoop("test", lambda: 1 / 0, errors.append, lambda: None, longest_seconds=3600.0, eager=True)

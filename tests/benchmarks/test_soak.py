@@ -28,7 +28,7 @@ from tests.states import EPOCH
 
 
 @pytest.mark.long
-def test_simulated_minute_violates_no_invariant_and_leaks_nothing(tmp_path: Path) -> None:
+def test_short_simulated_soak_violates_no_invariant(tmp_path: Path) -> None:
     path = tmp_path / "soak.json"
     arguments = ["--minutes", "0", "--simulated-hours", "0.01", "-o", "json", "--output-file", str(path)]
     result = CliRunner().invoke(main, arguments)
@@ -45,7 +45,7 @@ def test_simulated_minute_violates_no_invariant_and_leaks_nothing(tmp_path: Path
 
 
 @pytest.mark.real
-def test_short_real_churn_prints_a_results_table() -> None:
+def test_short_soak_of_a_real_agent_prints_a_results_table() -> None:
     try:
         part = real.soak(real.Scale(churn=8, idle=1, settle=0.1, askers=1))
     except CannotRunError as reason:
@@ -77,7 +77,7 @@ def test_growth_is_distinguished_from_noise(values: list[float], growing: bool) 
 
 
 @pytest.mark.parametrize(("step", "growing"), [(1, False), (2, True)])
-def test_single_step_increase_is_growth_only_if_large_enough(step, growing):
+def test_only_a_large_step_increase_counts_as_growth(step, growing):
     assert trend("threads", "", [(number, 22 + step * (number >= 60)) for number in range(120)], 1).growing is growing
 
 
@@ -94,7 +94,7 @@ def test_too_few_samples_give_no_trend() -> None:
 
 
 @pytest.mark.parametrize(("rise", "overfull"), [(7.5, False), (8.5, True)])
-def test_warm_up_growth_has_its_own_limit_and_is_excluded_from_the_trend(rise: float, overfull: bool) -> None:
+def test_warm_up_growth_is_excluded_from_the_trend(rise: float, overfull: bool) -> None:
     samples = [(100.0 + number, 10 + rise * min(number / 30, 1)) for number in range(100)]
     found = trend("things", "MiB", samples, grain=1.5, warm_up=30, room=8)
     assert found is not None
@@ -128,7 +128,7 @@ for line in sys.stdin:
         pytest.param(1_000, 10, ["agent: Python's memory blocks grows"], id="a few values of a pod"),
     ],
 )
-def test_leak_per_pod_is_detected(tmp_path: Path, size: int, pieces: int, said: list[str]) -> None:
+def test_per_pod_memory_leak_is_detected(tmp_path: Path, size: int, pieces: int, said: list[str]) -> None:
     path = tmp_path / "blocks"
     command = [sys.executable, "-c", _LEAKY, str(path), str(size), str(pieces if size else 0)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:

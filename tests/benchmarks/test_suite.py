@@ -34,7 +34,7 @@ CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0,
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.real] * (name in NEED_ROOT)) for name in (*BENCHMARKS, *CURVES)]
 )
-def test_every_benchmark_runs_and_its_results_round_trip(name: str, tmp_path: Path) -> None:
+def test_results_of_every_benchmark_can_be_saved_and_loaded(name: str, tmp_path: Path) -> None:
     found = run(name, QUICK, lambda: 0.0)
     if found.left_out:
         pytest.skip(found.left_out)
@@ -58,7 +58,7 @@ def test_command_prints_valid_json() -> None:
     assert json.loads(result.stdout)["runs"]["take_cpus"]["rows"]
 
 
-def test_quick_results_cannot_be_recorded() -> None:
+def test_record_flag_cannot_be_combined_with_quick_flag() -> None:
     assert CliRunner().invoke(main, ["--quick", "--record"]).exit_code == 2
 
 
@@ -70,7 +70,7 @@ def test_recording_preserves_results_of_other_benchmarks(tmp_path: Path) -> None
     assert set(record.decode((tmp_path / "results.json").read_text())) == {"hints", "restart"}
 
 
-def test_result_row_shows_reference_timing_and_whether_target_is_met() -> None:
+def test_result_row_compares_timing_with_reference_and_target() -> None:
     assert dict(zip(HEAD, cells(ROW), strict=True)) == {
         "what": "restart",
         "p50": "2 ms",

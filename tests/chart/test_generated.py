@@ -12,10 +12,10 @@ def outdated_files(files):
     return [path.name for path, text in files.items() if path.read_text() != text]
 
 
-def test_the_schema_version_and_monitoring_files_are_current():
+def test_generated_chart_files_are_up_to_date():
     assert outdated_files(chart_files()) == [], "run `make generate`"
 
 
 @pytest.mark.real
-def test_the_manifests_are_rendered_from_the_chart():
+def test_committed_manifests_match_the_rendered_chart():
     assert outdated_files(example_files(str(packages.helm() / "helm"))) == [], "run `make generate`"

@@ -91,7 +91,7 @@ def test_distribution_preset_sets_host_paths_in_agent_and_cleanup_pods(rendered,
         assert host_path(template, found.node.kubeletRoot) == kubelet
 
 
-def test_node_pools_do_not_overlap_and_override_only_the_keys_they_set(rendered):
+def test_node_pools_select_disjoint_nodes_and_inherit_unset_values(rendered):
     own = {"reservedSystemCPUs": "0,64", "enforcement": {"nri": None, "unplaced": "share"}}
     own["reports"] = {"kubernetes": {"events": False}}
     pools = {"large": {"labelValues": ["m.metal", "c.metal"], "config": own}, "edge": {"distribution": "k3s"}}
@@ -113,7 +113,7 @@ def test_node_pools_do_not_overlap_and_override_only_the_keys_they_set(rendered)
     assert config(objects, "pinfold-pool-edge").enforcement.runtimeEndpoint.startswith("/run/k3s/")
 
 
-def test_only_the_pool_whose_configuration_changes_is_rolled_out(rendered):
+def test_config_change_rolls_out_only_the_affected_node_pool(rendered):
     before, after = (
         rendered({"pools": {"a": {"config": {"topologyManagerPolicy": name}}}}) for name in ("none", "restricted")
     )
@@ -121,14 +121,14 @@ def test_only_the_pool_whose_configuration_changes_is_rolled_out(rendered):
     assert pod(before, "pinfold-pool-a") != pod(after, "pinfold-pool-a")
 
 
-def test_numeric_set_values_are_converted_to_strings(rendered):
+def test_numeric_helm_values_are_converted_to_strings(rendered):
     found = config(rendered({}, "--set=config.reservedSystemCPUs=0,config.kubeReserved.cpu=2"))
     assert (found.reservedSystemCPUs, found.kubeReserved) == ("0", {"cpu": "2"})
     found = config(rendered({"config": {"kubeReserved": {"cpu": 0.5, "memory": 1073741824}}}))
     assert found.kubeReserved == {"cpu": "0.5", "memory": "1073741824"}
 
 
-def test_null_removes_a_default(rendered):
+def test_null_value_removes_a_default_setting(rendered):
     objects = rendered(
         {"nodeSelector": None, "config": {"reports": None, "metrics": None, "sources": {"kubelet": None}}}
     )
@@ -137,7 +137,7 @@ def test_null_removes_a_default(rendered):
     assert granted_permissions(objects) == {"get nodes", "list pods", "watch pods"}
 
 
-def test_status_reporting_is_enabled_only_with_node_resource_topology(rendered):
+def test_status_reporting_requires_noderesourcetopology_reporting(rendered):
     assert config(rendered({})).reports.kubernetes.status
     without = rendered({"config": {"reports": {"kubernetes": {"nodeResourceTopology": False}}}})
     assert not config(without).reports.kubernetes.status
@@ -167,7 +167,7 @@ def test_the_monitoring_objects_have_the_documented_rules_and_dashboard(rendered
     assert objects["ConfigMap/pinfold-dashboard"]["data"] == {"pinfold.json": (folder / "dashboard.json").read_text()}
 
 
-def test_the_webhook_and_the_agents_trust_the_ca_of_the_generated_certificate(rendered, tmp_path):
+def test_webhook_and_agents_trust_the_generated_ca(rendered, tmp_path):
     objects = rendered({}, *WITH_ACCOUNTANT)
     secret = {
         key: base64.b64decode(text).decode() for key, text in objects["Secret/pinfold-queues-tls"]["data"].items()
@@ -214,7 +214,7 @@ def test_cert_manager_issues_separate_secrets_for_server_and_agents(rendered, is
         ({"config": {"metrics": {"port": 0}}, "monitoring": {"podMonitor": {"enabled": True}}}, "config.metrics.port"),
     ],
 )
-def test_invalid_value_is_rejected_with_its_key(rendered, values, message):
+def test_validation_error_names_the_invalid_helm_value(rendered, values, message):
     with pytest.raises(subprocess.CalledProcessError) as failed:
         rendered(values)
     assert message in failed.value.stderr
@@ -248,7 +248,7 @@ def test_a_pool_can_turn_host_isolation_off(rendered, value):
 
 
 @pytest.mark.parametrize(("installed", "expected"), [("true", True), ("{}", True), ("false", False), ("null", False)])
-def test_host_mounts_are_kept_for_one_helm_revision_after_host_isolation_is_removed(tmp_path, installed, expected):
+def test_host_mounts_remain_for_one_revision_after_disabling_host_isolation(tmp_path, installed, expected):
     """The copy of the chart renders no object, so that the API server need not know their kinds."""
     chart = shutil.copytree(CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("templates"))
     (chart / "templates").mkdir()

@@ -21,11 +21,11 @@ def test_misspelled_command_gets_a_suggestion(capsys: pytest.CaptureFixture[str]
     assert "no such command: stauts; did you mean status?" in err
 
 
-def test_help_command_matches_help_option(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_command_and_help_flag_print_the_same_text(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "help", "config", "check")[1] == run(capsys, "config", "check", "--help")[1]
     assert run(capsys, "help")[1] == run(capsys, "--help")[1]
     assert run(capsys, "help", "status", "more")[0] == 2
 
 
-def test_version_command_matches_version_option(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_command_and_version_flag_print_the_same_text(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "version")[1] == run(capsys, "--version")[1]

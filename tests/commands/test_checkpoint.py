@@ -44,14 +44,14 @@ def test_verify_prints_one_line_per_file_and_sets_exit_status(capsys: pytest.Cap
     assert "damaged (cpu v4): dataChecksum" in out
 
 
-def test_verify_as_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_command_supports_json_output(capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys, "verify", "-o", "json", *CHECKPOINTS.glob("*/*/*_state"))
     assert status == 0
     assert {each["verdict"] for each in json.loads(out)["files"]} == {"valid"}
 
 
 @pytest.mark.parametrize("path", sorted(CHECKPOINTS.glob("*/*/*_state")), ids=lambda path: "-".join(path.parts[-3:-1]))
-def test_show_prints_every_kind_of_file(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_command_prints_every_checkpoint_type(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys, "show", path)
     assert status == 0
     assert len(out.splitlines()) > 3
@@ -69,7 +69,7 @@ def test_show_prints_only_the_verdict_for_a_damaged_file(capsys: pytest.CaptureF
     assert out.count("\n") == 1
 
 
-def test_manager_is_detected_from_content_if_file_name_is_unknown(
+def test_checkpoint_type_is_detected_from_content_when_file_name_is_unknown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for number, path in enumerate(sorted(CHECKPOINTS.glob("*/*/*_state"))):
@@ -97,7 +97,7 @@ def kubelet_directory(folder: Path) -> Path:
     return folder
 
 
-def test_import_writes_only_with_apply(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_writes_state_only_with_apply_flag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kubelet, target = kubelet_directory(tmp_path / "kubelet"), tmp_path / "state"
     common = ("import", kubelet, *SETTINGS, "--set", f"state.directory={target}")
     status, _, err = run(capsys, *common)
@@ -175,7 +175,7 @@ def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_pa
 
 
 @pytest.mark.parametrize(("cpus", "ends"), [("1", True), ("1-8,17-24", True), ("1-7,17-23", False)])
-def test_export_drops_full_pcpus_option_if_it_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
+def test_export_omits_full_pcpus_only_option_that_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
     options, held = create_node_to_migrate(tmp_path), CPUSet.parse(cpus)
     file = write_cpu_checkpoint("static", CPUState(CPUSet.parse("0-31") - held, {"db": {"app": held}}), CPUVersion.V2)
     (tmp_path / "node/var/lib/kubelet/cpu_manager_state").write_bytes(file)
@@ -199,7 +199,7 @@ def test_export_undoes_host_isolation(tmp_path, capsys):
     assert host.values() == before
 
 
-def test_second_import_updates_changed_settings_and_keeps_the_others(tmp_path, capsys):
+def test_second_import_updates_only_changed_settings(tmp_path, capsys):
     options = create_node_to_migrate(tmp_path)
     run(capsys, "import", "--apply", *options)
     run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)
@@ -351,7 +351,9 @@ def test_export_does_not_overwrite_the_kubelets_allocated_pods_file(
     assert (kubelet / "allocated_pods_state").read_text() == "the kubelet's own"
 
 
-def test_export_overwrites_a_checkpoint_with_policy_none(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_export_may_overwrite_a_checkpoint_whose_policy_is_none(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     kubelet, target, back = kubelet_directory(tmp_path / "kubelet"), tmp_path / "state", tmp_path / "back"
     back.mkdir()
     run(capsys, "import", kubelet, *SETTINGS, "--set", f"state.directory={target}", "--accept-unverified", "--apply")
@@ -367,7 +369,7 @@ def test_export_rejects_a_damaged_state(tmp_path: Path, capsys: pytest.CaptureFi
     assert "truncated" in err
 
 
-def test_repair_lists_steps_and_performs_them_with_apply(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repair_changes_state_only_with_apply_flag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     state = small_state(pods=3)  # a state for 16 CPUs, in which pod uid-2 is allocated CPU 3
     pods = {uid: replace(record, first=FirstGrant.of(state.grants, uid)) for uid, record in state.pods.items()}
     write_state_file(tmp_path, replace(state, pods=pods))

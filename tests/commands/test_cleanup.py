@@ -64,7 +64,7 @@ def cleanup(state, capsys):
     return run
 
 
-def test_cleanup_removes_pinfold_state_and_reports_but_keeps_other_exporters_reports(cleanup, state):
+def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
     pods = [make_object("theirs", manager="exporter"), make_object("ours", manager="pinfold")]
     objects = {
         DAEMONSETS: [make_object("old", deletionTimestamp="now")],
@@ -120,7 +120,7 @@ def test_cleanup_runs_only_after_uninstall_is_confirmed(cleanup, state, objects,
         (None, 1, "has no cleanup DaemonSet"),
     ],
 )
-def test_wait_succeeds_only_when_every_node_is_released(cleanup, status, expected, message):
+def test_wait_command_succeeds_only_when_every_node_is_released(cleanup, status, expected, message):
     waiting = {"phase": "Pending", "initContainerStatuses": [{"state": {"waiting": {"reason": "ErrImagePull"}}}]}
     objects = {
         DAEMONSETS: [{**make_object("pinfold-cleanup", generation=1), "status": status}] if status else [],

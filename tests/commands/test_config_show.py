@@ -21,7 +21,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]
     return ended.value.code, captured.out, captured.err
 
 
-def test_changed_option_shows_only_non_default_values(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_changed_flag_omits_default_values(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "config.yaml"
     file.write_text("cpuManagerPolicy: static\nhttp:\n  port: 9300\n")
     assert run(capsys, "show", "--changed", "--config", str(file))[1].splitlines() == [
@@ -32,17 +32,13 @@ def test_changed_option_shows_only_non_default_values(capsys: pytest.CaptureFixt
     assert found["values"] == {"cpuManagerPolicy": "static", "http.port": 9300}
 
 
-def test_enabled_section_with_default_values_is_shown_as_changed(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
+def test_changed_flag_shows_a_section_enabled_with_defaults(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "config.yaml"
     file.write_text("enforcement:\n  nri: {}\n")
     assert run(capsys, "show", "--changed", "--config", str(file))[1] == f"enforcement.nri: {{}}  # {file}:2\n"
 
 
-def test_capitalized_policy_is_reported_with_its_line_and_a_suggestion(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
+def test_policy_name_with_wrong_case_gets_a_suggestion(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "config.yaml"
     file.write_text("http:\n  port: 9300\ncpuManagerPolicy: Static\n")
     status, _, err = run(capsys, "check", "--config", str(file))
@@ -62,7 +58,7 @@ def test_capitalized_policy_is_reported_with_its_line_and_a_suggestion(
     ],
     ids=["no policy", "all reserved", "some assignable"],
 )
-def test_check_reports_when_no_pod_can_be_pinned(
+def test_config_check_reports_when_no_pod_can_be_pinned(
     capsys: pytest.CaptureFixture[str], settings: tuple[str, ...], why: str
 ) -> None:
     flags = [word for setting in settings for word in ("--set", setting)]
@@ -72,5 +68,5 @@ def test_check_reports_when_no_pod_can_be_pinned(
     assert ("no container gets" in out) == bool(why)
 
 
-def test_policy_names_in_the_config_schema_match_the_managers() -> None:
+def test_config_schema_lists_every_topology_manager_policy() -> None:
     assert POLICIES["topologyManagerPolicy"] == tuple(TopologyPolicyName)

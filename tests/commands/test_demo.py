@@ -38,7 +38,7 @@ def test_each_demo_step_has_a_one_line_introduction_and_a_result(output: str) ->
 
 
 @real_as_root
-def test_demo_output_has_no_duplicate_lines_and_shows_the_rejection_once(output: str) -> None:
+def test_demo_output_has_no_duplicate_lines(output: str) -> None:
     lines = Counter(line.strip() for line in output.splitlines() if line.strip())
     assert [line for line, count in lines.items() if count > 1] == []
     assert output.count("TopologyAffinityError") == 1
@@ -46,7 +46,7 @@ def test_demo_output_has_no_duplicate_lines_and_shows_the_rejection_once(output:
 
 
 @real_as_root
-def test_shared_pool_shrinks_when_a_cpu_is_allocated_and_grows_when_it_is_released(output: str) -> None:
+def test_demo_shows_the_shared_pool_shrinking_and_growing_back(output: str) -> None:
     before, during, after = map(CPUSet.parse, re.findall(r"^   the shared pool .*? CPUs? ([\d,-]+)", output, re.M))
     (exclusive,) = map(CPUSet.parse, re.findall(r"pinned: exclusive CPU (\d+)$", output, re.M))
     assert during == before - exclusive != before == after

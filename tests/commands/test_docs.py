@@ -30,7 +30,7 @@ def test_page_names_are_unique() -> None:
     assert [name for name, count in Counter(path.name.lower() for path in files).items() if count > 1] == []
 
 
-def test_lists_every_page_under_its_section_with_its_title(capsys: pytest.CaptureFixture[str]) -> None:
+def test_page_list_shows_titles_grouped_by_section(capsys: pytest.CaptureFixture[str]) -> None:
     status, output, _ = docs(capsys)
     sections = {block.partition(":\n")[0]: block.splitlines()[1:] for block in output.split("\n\n")}
     assert status == 0
@@ -68,7 +68,7 @@ def test_unknown_page_is_an_input_error_with_a_hint(name: str, hint: str, capsys
     assert hint in error
 
 
-def test_path_option_prints_the_location(capsys: pytest.CaptureFixture[str]) -> None:
+def test_path_flag_prints_the_location_of_the_manual(capsys: pytest.CaptureFixture[str]) -> None:
     assert docs(capsys, "--path")[1] == f"{MANUAL}\n"
     assert docs(capsys, "--path", "glossary")[1] == f"{MANUAL / 'reference/glossary.md'}\n"
 

@@ -61,7 +61,7 @@ def test_doctor_supports_json_output(tmp_path: Path) -> None:
     ]
 
 
-def test_doctor_probes_the_socket_of_the_pods_source(tmp_path: Path) -> None:
+def test_doctor_probes_the_kubelet_pods_api_socket(tmp_path: Path) -> None:
     path, root = tmp_path / "pods.sock", tmp_path / "machine"
     shutil.copytree(TWO_SOCKETS, root)
     flags = config(tmp_path, sources={"pods": {"socket": str(path)}}, node={"root": str(root)})
@@ -114,7 +114,9 @@ def test_other_cpu_pinning_programs_are_reported(tmp_path: Path) -> None:
         ("", "ignore", ""),
     ],
 )
-def test_isolcpus_are_checked(tmp_path: Path, isolated: str, key: str, warning: str) -> None:
+def test_doctor_warns_when_isolcpus_conflicts_with_the_configuration(
+    tmp_path: Path, isolated: str, key: str, warning: str
+) -> None:
     root = shutil.copytree(TWO_SOCKETS, tmp_path / "root", symlinks=True)
     (root / "sys/devices/system/cpu/isolated").write_text(f"{isolated}\n")
     node = {"root": str(root), "isolatedCPUs": key}

@@ -54,7 +54,7 @@ def manifest(path: Path, *cpus: str, budget: str = "") -> str:
     return str(path)
 
 
-def test_explain_shows_the_cpus_and_allocation_rule_of_a_pod_that_fits(
+def test_explain_shows_cpus_and_allocation_rule_for_an_admitted_pod(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     status, out = run(capsys, *STATIC, manifest(tmp_path / "web.yaml", "4"))
@@ -77,7 +77,9 @@ def test_pods_in_one_file_are_admitted_in_order(capsys: pytest.CaptureFixture[st
     assert third["rule"].startswith("topologyManagerPolicy single-numa-node requires all resources on a single")
 
 
-def test_earlier_pods_count_against_node_allocatable(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_earlier_pods_in_a_file_consume_node_allocatable_resources(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     status, out = run(capsys, *STATIC[:2], "-o", "json", manifest(tmp_path / "web.yaml", "20", "20"))
     assert status == 1
     assert [each["reason"] for each in json.loads(out)] == ["", "OutOfcpu"]

@@ -165,7 +165,7 @@ def test_reports_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, m
     assert cause["message"].endswith(f"on CPU 2; {movable}")
 
 
-def test_reports_a_busy_smt_sibling_and_what_runs_on_it(host):
+def test_reports_the_workload_on_a_busy_smt_sibling(host):
     def change():
         host.set_idle_ticks({2: 10_000, 3: 0})
         host.thread(OTHER, "nginx", 3, 100)

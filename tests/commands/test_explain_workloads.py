@@ -53,7 +53,7 @@ def socket(agent: Agent) -> tuple[str, Path]:
     return "--socket", agent.directory / "control.sock"
 
 
-def test_chart_is_checked_and_skipped_kinds_are_listed_in_one_line(run: Run) -> None:
+def test_explain_evaluates_the_workloads_in_a_rendered_helm_chart(run: Run) -> None:
     text = chart(SERVICE, workload("Deployment", pod=WITH_INIT, replicas=3), SERVICE, workload("CronJob"))
     status, out, err = run("explain", *STATIC, "-", stdin=text)
     assert (status, err) == (0, "note: skipped 2 Service\n")
@@ -81,7 +81,7 @@ def test_helm_hooks_and_workloads_with_zero_replicas_do_not_consume_resources(ru
     assert json.loads(out)[3]["podsInTheWay"] == ["default/daemonset/web"]
 
 
-def test_lint_of_directory_skips_non_pod_manifests_and_rejects_empty_files(run: Run, tmp_path: Path) -> None:
+def test_linting_a_directory_skips_non_pod_manifests(run: Run, tmp_path: Path) -> None:
     (tmp_path / "service.yaml").write_text(chart(SERVICE))
     status, _, err = run("explain", "--lint", tmp_path)
     assert (status, "service.yaml: no pod found: skipped 1 Service" in err) == (2, True)
@@ -101,9 +101,7 @@ def test_status_and_queues_commands_report_an_empty_file(run: Run, agent: Agent,
 
 @pytest.mark.parametrize("kind", ["Pod", "Deployment"])
 @pytest.mark.parametrize(("cpus", "status"), [(2, 0), (99, 1)])
-def test_explain_checks_cpus_and_notes_that_devices_are_not_checked(
-    run: Run, kind: str, cpus: int, status: int
-) -> None:
+def test_explain_notes_that_device_requests_are_not_checked(run: Run, kind: str, cpus: int, status: int) -> None:
     found, out, _ = run(
         "explain",
         *STATIC,
@@ -114,7 +112,7 @@ def test_explain_checks_cpus_and_notes_that_devices_are_not_checked(
     assert "note: nvidia.com/gpu is not checked" in out
 
 
-def test_standalone_agent_rejects_a_device_request_in_a_pod_but_not_in_a_job(run: Run, agent: Agent) -> None:
+def test_device_request_is_rejected_for_standalone_pods_but_not_jobs(run: Run, agent: Agent) -> None:
     text = chart(
         *(
             workload(kind, {"name": "a"}, pod_spec_with_limits(cpu=2, **{"nvidia.com/gpu": 1}))
@@ -125,7 +123,7 @@ def test_standalone_agent_rejects_a_device_request_in_a_pod_but_not_in_a_job(run
     assert [each["reason"] for each in json.loads(out)] == ["OutOfnvidia.com/gpu", ""]
 
 
-def test_explain_treats_workload_in_large_chart_as_new_pod(run: Run, agent: Agent) -> None:
+def test_explain_accepts_a_helm_chart_above_the_manifest_size_limit(run: Run, agent: Agent) -> None:
     large = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "x" * MAX_BYTES}}
     status, out, err = run("explain", *socket(agent), "-o", "json", "-", stdin=chart(large, workload("Deployment")))
     (found,) = json.loads(out)
@@ -146,7 +144,7 @@ def test_explain_predicts_the_agents_decision_for_an_edited_manifest(run: Run, a
     assert run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))[0] == 1
 
 
-def test_status_shows_all_shared_pool_reasons_only_when_a_pod_name_is_given(run: Run, agent: Agent) -> None:
+def test_status_shows_best_effort_reason_only_when_filtered_by_pod_name(run: Run, agent: Agent) -> None:
     agent.manifest("shared", pod_text("idle") + "---\n" + pod_text("almost", "1500m"))
     agent.until_pod("almost")
     out = run("status", *socket(agent))[1]
@@ -155,7 +153,7 @@ def test_status_shows_all_shared_pool_reasons_only_when_a_pod_name_is_given(run:
     assert "default/idle shares CPUs: QoS class BestEffort" in run("status", *socket(agent), "idle")[1]
 
 
-def test_missing_agent_suggests_the_offline_mode(run: Run, tmp_path: Path) -> None:
+def test_explain_suggests_offline_flag_when_no_agent_is_running(run: Run, tmp_path: Path) -> None:
     status, _, err = run("explain", "--socket", tmp_path / "none.sock", "-", stdin=pod_text("web"))
     assert (status, "add --offline or --lint" in err) == (3, True)
 
@@ -170,7 +168,7 @@ def test_explain_shows_free_memory_reserved_for_multi_numa_allocations(run: Run)
 
 
 @pytest.mark.long
-def test_pod_keeps_its_cpus_while_its_manifest_has_an_invisible_character(tmp_path: Path) -> None:
+def test_invisible_character_in_manifest_does_not_release_the_pods_cpus(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("web", pod_text("web", "2"))
         (before,) = agent.until_pod("web")["pods"]

@@ -83,7 +83,7 @@ def archive(agent: Agent, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_bundle_contains_and_lists_all_files(archive: Path) -> None:
+def test_bundle_index_lists_the_expected_files(archive: Path) -> None:
     about = read_archive_index(archive)
     assert (about["layout"], about["redacted"], about["leftOut"]) == (1, True, {})
     wanted = {"versions.json", "config.json", "pinfold_state", "status.json", "topology.json", "decisions.jsonl"}
@@ -124,7 +124,7 @@ def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None
     assert "1-2,17-18" in done.stdout
 
 
-def test_redacted_state_and_machine_capture_are_still_readable(agent: Agent, archive: Path) -> None:
+def test_state_and_topology_in_a_redacted_bundle_are_readable(agent: Agent, archive: Path) -> None:
     state = decode(read_archive_files(archive)["pinfold_state"])
     held = [str(sets) for entries in state.grants.cpu.entries.values() for sets in entries.values()]
     assert sorted(held) == sorted(agent.cpus().values())
@@ -150,7 +150,7 @@ def test_pseudonyms_differ_between_bundles(agent: Agent, archive: Path, tmp_path
     assert not names[0] & names[1]
 
 
-def test_size_is_limited_and_skipped_files_are_listed(agent: Agent, tmp_path: Path) -> None:
+def test_bundle_respects_the_size_limit(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "small.tar.gz"
     done = run_gather(agent, path, "--max-bytes", "65536")
     assert done.returncode == 0
@@ -159,7 +159,7 @@ def test_size_is_limited_and_skipped_files_are_listed(agent: Agent, tmp_path: Pa
         assert f"left out {name}" in done.stdout
 
 
-def test_bundle_is_collected_without_an_agent_and_with_a_damaged_state(tmp_path: Path) -> None:
+def test_bundle_is_collected_despite_missing_agent_and_damaged_state(tmp_path: Path) -> None:
     agent = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}})
     agent.write_config()
     agent.state.mkdir()
@@ -171,7 +171,7 @@ def test_bundle_is_collected_without_an_agent_and_with_a_damaged_state(tmp_path:
     assert "topology.json" in read_archive_index(path)["files"]
 
 
-def test_a_file_is_never_overwritten(agent: Agent, archive: Path) -> None:
+def test_existing_output_file_is_not_overwritten(agent: Agent, archive: Path) -> None:
     done = run_gather(agent, archive)
     assert done.returncode == 2
     assert "already exists" in done.stderr

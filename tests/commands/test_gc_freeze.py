@@ -45,7 +45,7 @@ while thread.is_alive():
 """
 
 
-def test_collection_does_not_break_a_tuple_that_another_thread_is_building() -> None:
+def test_garbage_collection_is_safe_during_concurrent_tuple_construction() -> None:
     done = subprocess.run(
         [sys.executable, "-c", CONCURRENT_TUPLES], capture_output=True, text=True, timeout=120, check=True
     )

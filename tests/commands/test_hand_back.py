@@ -26,9 +26,7 @@ def hierarchy(tmp_path: Path) -> Hierarchy:
 
 
 @pytest.mark.parametrize("driver", Driver)
-def test_parent_cpusets_are_reset_top_down_without_changing_container_cpusets(
-    hierarchy: Hierarchy, driver: Driver
-) -> None:
+def test_resetting_parent_cpusets_leaves_container_cpusets_unchanged(hierarchy: Hierarchy, driver: Driver) -> None:
     burstable, shared = qos_cgroup(driver, QOSClass.BURSTABLE), pod_cgroup(driver, QOSClass.BURSTABLE, "u-1")
     exclusive, untouched = (pod_cgroup(driver, QOSClass.GUARANTEED, uid) for uid in ("u-2", "u-3"))
     leaves = {pod / container_leaf(driver, Runtime.CONTAINERD, "a" * 64): pod for pod in (shared, exclusive, untouched)}

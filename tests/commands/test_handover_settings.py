@@ -26,7 +26,7 @@ reservedSystemCPUs: "0-1"
 """
 
 
-def test_kubelet_settings_are_imported_unless_pinfold_sets_them(tmp_path: Path) -> None:
+def test_import_skips_kubelet_settings_already_set_in_pinfold_config(tmp_path: Path) -> None:
     kubelet, own = tmp_path / "var/lib/kubelet", tmp_path / "config.yaml"
     kubelet.mkdir(parents=True)
     # its policies are already none; the checkpoints have the previous ones
@@ -94,7 +94,7 @@ ALPHA, MANAGERS = "CPUManagerPolicyAlphaOptions", "PodLevelResourceManagers"
         ),
     ],
 )
-def test_kubelet_gets_the_feature_gates_that_it_needs_and_supports(minor, ours, theirs, expected):
+def test_exported_feature_gates_depend_on_config_and_kubelet_version(minor, ours, theirs, expected):
     config, current = Config.model_validate({**STATIC, **ours}), {"featureGates": theirs}
     managers = needs_pod_level_feature_gate(config, current, minor)
     assert (

@@ -76,7 +76,7 @@ def host(tmp_path: Path) -> Host:
 
 
 @pytest.mark.parametrize(("version", "files"), [(2, V2), (1, V1)])
-def test_apply_writes_the_plan_idempotently_and_remove_deletes_all_files(
+def test_apply_flag_idempotently_writes_the_planned_drop_in_files(
     host: Host, version: int, files: Mapping[str, str]
 ) -> None:
     host.boot(version)
@@ -97,7 +97,7 @@ def test_apply_writes_the_plan_idempotently_and_remove_deletes_all_files(
     assert "nothing to change" in host.run("--remove").output
 
 
-def test_remove_prints_commands_to_reset_the_cpusets_of_running_units(host: Host) -> None:
+def test_remove_flag_prints_commands_to_reset_cpusets_of_running_units(host: Host) -> None:
     group = host.directory / "cgroup" / "system.slice"
     group.mkdir()
     (group / "cpuset.cpus").write_text("0,16\n")
@@ -111,7 +111,7 @@ def test_remove_prints_commands_to_reset_the_cpusets_of_running_units(host: Host
     assert json.loads(host.run("--remove", "-o", "json").output)["next"] == []
 
 
-def test_drop_ins_follow_changes_of_reserved_cpus_and_cgroup_version(host: Host) -> None:
+def test_drop_in_files_are_updated_when_node_configuration_changes(host: Host) -> None:
     host.run("--apply")
     host.values["reservedSystemCPUs"] = "0-1,16-17"
     assert "replace" in host.run().output
@@ -182,7 +182,7 @@ def test_kubelet_cgroup_root_that_maps_to_a_host_unit_is_rejected(host: Host) ->
     assert "is inside system.slice" in str(host.run("--apply").exception)
 
 
-def test_shared_option_adds_the_current_shared_pool(host: Host, tmp_path: Path) -> None:
+def test_shared_flag_lets_host_services_use_the_shared_pool(host: Host, tmp_path: Path) -> None:
     with running(tmp_path / "agent", node={"root": str(TWO_SOCKETS)}, reservedSystemCPUs="0,16") as agent:
         agent.manifest("db", pod_text("db", "4"))
         agent.until_pod("db")

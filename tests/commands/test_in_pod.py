@@ -56,7 +56,7 @@ def test_invalid_configuration_fails_without_a_usable_fallback(agent, tmp_path, 
     assert "fallback" not in output.replace(str(tmp_path), "")
 
 
-def test_observe_mode_saves_only_the_kubelets_allocations(tmp_path):
+def test_observe_mode_does_not_persist_simulated_allocations(tmp_path):
     host = Host(tmp_path)
     kubeadm(host)
     enforcement = {"backend": "cgroup", "onKubeletPolicy": "observe", "cgroupRoot": str(tmp_path / "cgroup")}
@@ -67,7 +67,7 @@ def test_observe_mode_saves_only_the_kubelets_allocations(tmp_path):
     assert not (agent.state / "pinfold_state").exists()
 
 
-def test_hints_in_the_pod_do_not_rely_on_systemd(tmp_path):
+def test_hints_inside_a_pod_do_not_mention_systemctl(tmp_path):
     host = Host(tmp_path)
     kubeadm(host)
     config = ("--config", host.file())
@@ -82,13 +82,13 @@ def test_hints_in_the_pod_do_not_rely_on_systemd(tmp_path):
         assert "systemctl" not in output
 
 
-def test_gather_in_the_pod_prints_how_to_download_the_archive(agent, tmp_path):
+def test_gather_command_inside_a_pod_prints_download_instructions(agent, tmp_path):
     status, output = pinfold("gather", "--config", agent.write_config(), "-o", tmp_path / "a.tar.gz")
     assert status == 0
     assert f"kubectl -n ns exec pinfold-x -c pinfold -- cat {tmp_path}/a.tar.gz > a.tar.gz" in output
 
 
-def test_host_services_command_in_a_pod_neither_writes_files_nor_suggests_apply(agent):
+def test_host_services_command_rejects_apply_flag_inside_a_pod(agent):
     agent.config["enforcement"] = {"cgroupRoot": str(ScriptedV2(agent.directory / "cgroup").root)}
     config = ("--config", agent.write_config())
     assert "--apply" not in pinfold("host-services", *config, "--directory", agent.directory / "systemd")[1]

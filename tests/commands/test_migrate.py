@@ -83,7 +83,7 @@ def test_migration_step_is_chosen_from_kubelet_and_pinfold_policies(written, con
     assert decide_migration(policies(written), policies(configured), policies("cpu memory")) is step
 
 
-def test_allocations_survive_an_import_and_an_export_while_the_api_server_is_down(tmp_path, logged):
+def test_migration_preserves_allocations_while_the_api_server_is_down(tmp_path, logged):
     node = Node(tmp_path)
     assert node.migration.poll()
     node.facts = None
@@ -102,7 +102,7 @@ def test_rollback_keeps_the_kubelets_fractional_cpu_reservation(tmp_path, logged
     assert "to roll back, restart the kubelet with {cpuManagerPolicy: static}" in logged()
 
 
-def test_a_restart_with_the_same_policy_changes_nothing(tmp_path):
+def test_kubelet_restart_with_the_same_policy_changes_nothing(tmp_path):
     node = Node(tmp_path)
     assert node.restart(STATIC)
     assert node.policy == "static"
@@ -117,7 +117,7 @@ def test_state_is_not_converted_until_the_kubelet_is_stopped(tmp_path, logged):
     assert "waiting for the restart" in logged()
 
 
-def test_edited_systemd_unit_overrides_the_flags_of_the_previous_kubelet_process(tmp_path):
+def test_edited_kubelet_unit_takes_precedence_over_old_process_flags(tmp_path):
     node = Node(tmp_path, {"kubeReserved": {"cpu": "1"}})
     node.put("/proc/700/cmdline", "\0".join(["kubelet", "--config", CONFIG, "--cpu-manager-policy=static"]))
     host = Host(tmp_path / "outside")  # a container reaches the unit only through /proc
@@ -163,18 +163,16 @@ def test_import_stops_the_agent_and_replaces_its_state(tmp_path):
         ({}, {"reservedSystemCPUs": "2"}, "do not fit pinfold's configuration"),
     ],
 )
-def test_node_is_not_ready_while_pinfolds_settings_differ_from_the_kubelets(
-    tmp_path, logged, kubelet, options, missing
-):
+def test_node_is_not_ready_while_pinfold_and_kubelet_settings_differ(tmp_path, logged, kubelet, options, missing):
     assert not Node(tmp_path, STATIC | kubelet, **options).migration.poll()
     assert missing in logged()
 
 
-def test_reserved_system_cpus_may_be_unset_if_pinfold_picks_the_same_cpus(tmp_path):
+def test_reserved_cpus_setting_is_optional_when_the_default_matches_the_kubelet(tmp_path):
     assert Node(tmp_path, STATIC | {"reservedSystemCPUs": "0"}).migration.poll()
 
 
-def test_mismatched_kubelet_policies_are_logged_and_no_files_are_exported(tmp_path, logged):
+def test_rollback_is_blocked_when_kubelet_policies_do_not_match(tmp_path, logged):
     node = Node(tmp_path)
     node.restart({})
     assert not node.restart(STATIC | {"memoryManagerPolicy": "Static"})

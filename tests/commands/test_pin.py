@@ -194,7 +194,7 @@ def test_stopped_service_has_no_enforcement_status(pinned):
     assert pinned.pods()["db"]["enforcement"] is None
 
 
-def test_pinning_a_container_creates_a_slice_but_no_drop_in(node):
+def test_pinning_a_container_creates_only_a_systemd_slice(node):
     lines = node.pin("shop", container=True, cpu="1", memory="1Gi")
     assert lines[1] == "Start the container with --cgroup-parent=pinfold-pin.shop.slice"
     assert str(node.hierarchy.observe(ROOT / "pinfold-pin.shop.slice").effective) == "1"
@@ -208,7 +208,7 @@ def test_fractional_cpu_request_is_reported_as_shared(node):
 
 
 @pytest.mark.parametrize("count", [1, 4])
-def test_pinning_again_resizes_without_a_feature_gate(pinned, count):
+def test_repeated_pin_command_resizes_the_service_without_a_feature_gate(pinned, count):
     assert pinned.pin(cpu=str(count))[1] == "The workload is now running on these CPUs"
     assert len(CPUSet.parse(pinned.cpus())) == count
     assert (pinned.saved / f"{SLICE}.d/cpus").read_text() == pinned.cpus()
@@ -262,7 +262,7 @@ def test_pin_is_rolled_back_if_another_drop_in_overrides_the_slice(node):
     assert (node.pods(), node.files()) == ({}, {})
 
 
-def test_unrelated_files_and_pods_are_not_changed(node):
+def test_pin_command_does_not_overwrite_unrelated_manifests_or_pods(node):
     other = "{apiVersion: v1, kind: Pod, metadata: {name: db}, spec: {containers: [{name: a, image: b}]}}"
     (node.manifests / "mine.yaml").write_text(other)
     (node.manifests / "pin-shop.yaml").write_text("# mine")
@@ -290,23 +290,23 @@ def test_a_paused_node_rejects_a_resize(pinned):
     assert "cpu: '2'" in (pinned.manifests / "pin-db.yaml").read_text()
 
 
-def test_slice_that_was_overridden_later_is_reported(pinned):
+def test_status_reports_a_service_moved_to_another_slice(pinned):
     pinned.db["Slice"] = "other.slice"
     pinned.restart()
     assert "has Slice=other.slice" in pinned.pods()["db"]["enforcementReason"]
 
 
-def test_main_process_outside_its_unit_is_reported_as_not_applied(pinned):
+def test_status_reports_main_process_outside_the_unit_cgroup(pinned):
     pinned.kernel.end(PID)
     assert "has left the unit's cgroup" in pinned.pods()["db"]["enforcementReason"]
 
 
-def test_narrower_unit_cpuset_is_reported_as_not_applied(pinned):
+def test_status_reports_unit_cpuset_narrower_than_the_allocation(pinned):
     pinned.kernel.write(pinned.kernel.root / ROOT / SLICE / "db.service/cpuset.cpus", "2")
     assert "the CPUs are 2, not 1-2; remove AllowedCPUs=" in pinned.pods()["db"]["enforcementReason"]
 
 
-def test_threads_with_a_different_affinity_are_reported_as_not_applied(pinned):
+def test_status_reports_threads_with_mismatched_cpu_affinity(pinned):
     if os.sched_getaffinity(0) == {1, 2}:
         pytest.skip("the test process has exactly the allocated CPUs")
     pinned.restart(os.getpid())
@@ -325,13 +325,13 @@ def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
         pinned.unpin()
 
 
-def test_pin_cancels_a_pending_unpin(pinned):
+def test_pin_command_cancels_a_pending_unpin(pinned):
     pinned.unpin()
     assert pinned.pin(cpu="3", memory="1Gi")[1] == "The workload is now running on these CPUs"
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
 
 
-def test_deleting_manifest_releases_cpus_and_keeps_systemd_slice_active(pinned):
+def test_deleting_a_manifest_releases_cpus_without_stopping_the_slice(pinned):
     pinned.stop()
     (pinned.manifests / "pin-db.yaml").unlink()
     pinned.host.agent.call("look", {})
@@ -340,7 +340,7 @@ def test_deleting_manifest_releases_cpus_and_keeps_systemd_slice_active(pinned):
     assert (pinned.pods(), pinned.cpus()) == ({}, "0-7")
 
 
-def test_pinned_service_keeps_its_cpus_after_a_reboot_even_if_the_state_is_lost(machine):
+def test_service_stays_pinned_after_a_reboot_that_loses_agent_state(machine):
     with machine.agent():
         machine.pin("shop", container=True, cpu="1", memory="1Gi")
         machine.pin(cpu="2", memory="1Gi")

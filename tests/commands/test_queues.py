@@ -39,7 +39,7 @@ def test_status_shows_the_queue_tree_with_usage_bars() -> None:
     assert shown["violations"] == shown["problems"] == []
 
 
-def test_status_explains_a_fair_share() -> None:
+def test_status_explains_how_a_fair_share_is_calculated() -> None:
     result = run("status", str(EXAMPLE), "--queue", "vision")
     assert "queue research, gpu: fair share 8 GPUs of 8 GPUs in the cluster = quota 8 GPUs + " in result.output
     assert "queue vision, gpu: fair share 3.5 GPUs of 8 GPUs in research = quota 3.5 GPUs + " in result.output
@@ -58,7 +58,7 @@ def test_status_explains_a_fair_share() -> None:
         ([], 0, "NO_GROWTH"),
     ],
 )
-def test_check_resize_reports_its_result_by_exit_status(options: list[str], code: int, reason: str) -> None:
+def test_resize_check_exit_status_reflects_the_decision(options: list[str], code: int, reason: str) -> None:
     found, shown = run_json("check-resize", str(EXAMPLE), "--pod", "vision/serve", *options)
     assert (found, shown["reason"]) == (code, reason)
 
@@ -69,7 +69,7 @@ def test_rejected_resize_has_a_hint() -> None:
     assert "2 cores more would fit" in result.output
 
 
-def test_reclaim_lists_candidate_queues_and_why_others_are_excluded() -> None:
+def test_reclaim_command_reports_candidate_queues_and_victims() -> None:
     code, refused = run_json("reclaim", str(EXAMPLE), "--job", "vision/urgent")
     assert (code, refused["possible"], refused["victims"]) == (1, False, [])
     assert refused["candidates"]["language"]["steps"][-1]["amounts"] == {"allocated": 6, "quota": 8}
@@ -93,7 +93,7 @@ def test_simulate_runs_until_the_cluster_is_stable() -> None:
     )
 
 
-def test_reads_json_and_standard_input_and_accepts_a_total() -> None:
+def test_status_command_accepts_json_on_stdin() -> None:
     queues = {
         "kind": "List",
         "apiVersion": "v1",
@@ -204,7 +204,7 @@ def test_yaml_may_begin_with_a_brace(tmp_path: Path) -> None:
     assert "flow" in run("status", str(tmp_path / "q.yaml")).output
 
 
-def test_kai_settings_apply_unless_overridden_on_the_command_line(tmp_path: Path) -> None:
+def test_kai_scheduling_shard_settings_affect_the_reclaim_decision(tmp_path: Path) -> None:
     arguments = {"queuePriorityInQuotaReclaim": "true"}
     shard = {
         "apiVersion": "kai.scheduler/v1",
@@ -234,7 +234,7 @@ def test_queue_order_is_shown(tmp_path: Path) -> None:
     assert run("status", file, "--order").output == "top level: b before a by priority (-90, -50)\n"
 
 
-def test_cluster_dump_with_interleaved_logs_is_read(tmp_path: Path) -> None:
+def test_cluster_dump_with_interleaved_logs_is_parsed(tmp_path: Path) -> None:
     """`kubectl cluster-info dump` and `jq .items[]` write concatenated JSON, interleaved logs, and directories."""
     logs = "==== START logs for container c of pod t/p ====\nkind: { \n==== END logs for container c of pod t/p ====\n"
     first = {"kind": "QueueList", "apiVersion": "scheduling.run.ai/v2", "items": [queue_object("one")]}

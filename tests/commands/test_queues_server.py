@@ -43,7 +43,7 @@ COMMANDS = [
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_server_and_files_give_the_same_output(server: str, command: list[str]) -> None:
+def test_output_is_the_same_for_server_and_file_input(server: str, command: list[str]) -> None:
     name, *options = command
     of_files, of_server = run(name, str(EXAMPLE), *options), run(name, "--server", server, *options)
     assert of_server.output == of_files.output
@@ -56,7 +56,7 @@ def test_server_returns_json_output(server: str) -> None:
     assert {each["name"] for each in shown["queues"]} == {"research", "vision", "language"}
 
 
-def test_pod_from_a_file_is_checked_by_the_server(server: str) -> None:
+def test_server_checks_the_resize_of_a_pod_read_from_a_file(server: str) -> None:
     result = run("check-resize", str(EXAMPLE), "--server", server, "--pod", "vision/serve", "--set", "main.cpu=12")
     assert "resize rejected: pod vision/serve" in result.output
     assert result.return_value == 1
@@ -73,7 +73,7 @@ def test_pod_from_a_file_is_checked_by_the_server(server: str) -> None:
         (["check-resize", "--pod", "a/b", "--scheduler-name", "x"], "--scheduler-name cannot be used"),
     ],
 )
-def test_local_only_options_are_rejected_with_the_server_option(server: str, command: list[str], message: str) -> None:
+def test_server_flag_cannot_be_combined_with_local_only_flags(server: str, command: list[str], message: str) -> None:
     error = run(*command, "--server", server).exception
     assert isinstance(error, click.UsageError)
     assert message in str(error)

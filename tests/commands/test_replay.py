@@ -60,7 +60,7 @@ def test_invalid_line_does_not_affect_the_next_record(
     assert third["output"] == {"cpus": "0"}
 
 
-def test_check_reports_differences_and_tolerates_malformed_fields(tmp_path: Path) -> None:
+def test_check_flag_reports_malformed_expected_results_as_differences(tmp_path: Path) -> None:
     wants: list[object] = [5, [], "x", {"cpus": ["0"]}, {"error": 1}]
     records: list[object] = [MACHINE, PICK]
     records += [{**PICK, "id": "\ud800\x1b[31m", "want": want} for want in wants]

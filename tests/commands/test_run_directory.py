@@ -108,7 +108,7 @@ def test_user_configuration_overrides_generated_settings(directory: Path) -> Non
 
 
 @real_as_root
-def test_every_command_reads_the_configuration_in_the_directory(
+def test_gather_command_uses_the_configuration_in_the_run_directory(
     directory: Path, steps: list[str], tmp_path: Path
 ) -> None:
     archive = tmp_path / "support.tar.gz"

@@ -48,7 +48,7 @@ def rows(text: str) -> dict[str, list[str]]:
     return {words[0]: words[1:] for line in text.splitlines() if "/" in (words := line.split() or [""])[0]}
 
 
-def test_each_container_has_a_line_with_its_cpus(invoke) -> None:
+def test_status_prints_the_cpus_of_each_container(invoke) -> None:
     status, out, _ = invoke("status")
     assert status == 0
     assert out.startswith("ready  CPU policy static")
@@ -80,7 +80,7 @@ def test_pods_can_be_selected_by_manifest_file(invoke, tmp_path: Path) -> None:
     assert invoke("status", "-o", "name", "-f", str(file))[1] == "default/web\n"
 
 
-def test_status_shows_allocation_of_a_pod_not_yet_reported_by_any_source(invoke) -> None:
+def test_status_shows_cpus_allocated_to_an_unknown_pod(invoke) -> None:
     status = json.loads(invoke("status", "-o", "json")[1])
     assert "no source" not in "".join(format_node_status(status))
     status["numa"][0]["held"].append({"pod": "unknown/uid-a", "cpus": "6-7"})
@@ -100,7 +100,7 @@ def test_misspelled_pod_name_gets_a_suggestion(invoke, command: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["db", "pod/db", "default/db", "pod/default/db"])
-def test_explain_accepts_the_same_pod_name_forms(invoke, name: str) -> None:
+def test_explain_accepts_the_same_pod_name_formats_as_status(invoke, name: str) -> None:
     status, out, _ = invoke("explain", name)
     assert (status, out.splitlines()[0]) == (0, "pod default/db  Guaranteed, admitted")
 

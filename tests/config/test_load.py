@@ -72,7 +72,7 @@ def test_drop_in_can_disable_a_section(tmp_path: Path) -> None:
         (["podResources.clients.team-a.socket=/s"], "podResources.clients", None),
     ],
 )
-def test_set_flag_is_parsed_according_to_the_type_of_its_key(
+def test_command_line_override_is_converted_to_the_field_type(
     tmp_path: Path, flags: list[str], key: str, value: object
 ) -> None:
     found = loaded(tmp_path, "", *flags)
@@ -84,7 +84,7 @@ def test_set_flag_is_parsed_according_to_the_type_of_its_key(
 
 
 @pytest.mark.parametrize("flag", ["node.maxPods", "=1", "a..b=1", "node.maxPods=[1", "node.maxPods=2001-99-99"])
-def test_malformed_set_flag_is_a_usage_error(flag: str) -> None:
+def test_malformed_command_line_override_is_a_usage_error(flag: str) -> None:
     with pytest.raises(click.BadParameter):
         parse_config_overrides((flag,))
 
@@ -126,7 +126,7 @@ def alias_bomb(link: str) -> str:
         ("kubeletConfig: /nonexistent/kubelet.yaml\n", [], "/nonexistent/kubelet.yaml: No such file"),
     ],
 )
-def test_invalid_configuration_is_rejected_with_its_key(tmp_path: Path, text: str, flags: list[str], said: str) -> None:
+def test_configuration_error_names_the_invalid_key(tmp_path: Path, text: str, flags: list[str], said: str) -> None:
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, text, *flags)
     assert said in str(refused.value)
@@ -215,7 +215,7 @@ def test_eviction_threshold_is_a_quantity_or_a_percentage(threshold: str, expect
     assert amounts["memory"].number == expected
 
 
-def test_show_prints_every_value_with_its_origin(tmp_path: Path) -> None:
+def test_config_show_prints_the_origin_of_every_value(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text("reports:\n  kubernetes:\n    force: true\nqueues: {api: {port: 1}}\nfeatureGates: {A: true}\n")
     done = CliRunner().invoke(
@@ -290,7 +290,7 @@ def test_reserved_memory_from_kubelet_config_matches_the_kubelet_calculation(
     assert kubelet_memory(tmp_path, text, *drop_ins) == expected
 
 
-def test_value_from_kubelet_drop_in_has_file_and_line_as_origin(tmp_path: Path) -> None:
+def test_kubelet_drop_in_value_records_its_source_file_and_line(tmp_path: Path) -> None:
     (tmp_path / "10.conf").write_text(KUBELET + "cpuManagerPolicy: static\n")
     found = loaded(tmp_path, f"kubeletConfig: {tmp_path}\n")
     assert (found.config.cpuManagerPolicy, found.find_key_origin("cpuManagerPolicy")) == (
@@ -305,7 +305,7 @@ def test_empty_kubelet_config_is_rejected(tmp_path: Path) -> None:
         loaded(tmp_path, f"kubeletConfig: {tmp_path / 'kubelet.yaml'}\n")
 
 
-def test_warns_about_files_and_keys_without_effect(tmp_path: Path) -> None:
+def test_empty_files_and_ignored_keys_cause_warnings(tmp_path: Path) -> None:
     kubelet = tmp_path / "kubelet.yaml"
     kubelet.write_text(KUBELET + "cpuManagerPolcy: static\nmaxPods: 10\n")
     found = loaded(tmp_path, "", x=f"kubeletConfig: {kubelet}\n")

@@ -103,7 +103,7 @@ def test_unknown_commands_and_options_are_detected(line: str, said: str | None) 
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_pages_name_commands_and_options_that_exist(page: Path) -> None:
+def test_documented_commands_and_options_exist(page: Path) -> None:
     wrong = [
         f"{line.strip()}: {why}"
         for line in command_lines(page)
@@ -113,14 +113,14 @@ def test_pages_name_commands_and_options_that_exist(page: Path) -> None:
     assert not wrong
 
 
-def test_pages_name_plugin_commands_and_options_that_exist() -> None:
+def test_documented_kubectl_plugin_commands_and_options_exist() -> None:
     typed = [line.partition("kubectl pinfold ")[2] for page in PAGES for line in command_lines(page)]
     asked = [normalize_arguments(words(line)) for line in typed if line]
     assert len(asked) > 3
     assert [why for arguments in asked if (why := usage_error(arguments, plugin))] == []
 
 
-def test_help_texts_hints_and_configuration_files_name_commands_that_exist() -> None:
+def test_commands_mentioned_in_user_facing_text_exist() -> None:
     texts = {
         str(path.relative_to(ROOT)): list(literals(path))
         for path in sorted((ROOT / "agent").rglob("*.py"))
@@ -161,7 +161,7 @@ def test_every_command_has_an_example_in_its_help() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_python_commands_name_modules_and_files_that_exist(page: Path) -> None:
+def test_documented_python_commands_refer_to_existing_modules_and_files(page: Path) -> None:
     for line in command_lines(page):
         for module in re.findall(r"python3? -m ((?!venv|pytest|build)[\w.]+)", line):
             assert importlib.util.find_spec(module) is not None, line
@@ -171,7 +171,7 @@ def test_python_commands_name_modules_and_files_that_exist(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_benchmarks_that_a_page_names_exist(page: Path) -> None:
+def test_documented_benchmarks_exist(page: Path) -> None:
     lines = [line for line in command_lines(page) if re.search(r"python -m benchmarks(?= |$)", line)]
     asked = [words(line.partition("-m benchmarks")[2]) for line in lines]
     assert [why for arguments in asked if (why := usage_error(arguments, benchmarks))] == []

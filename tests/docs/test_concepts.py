@@ -28,7 +28,7 @@ def test_qos_table_covers_every_class():
 
 
 @pytest.mark.parametrize(("resources", "qos", "cpus", "memory"), QOS_ROWS)
-def test_qos_table_matches_explain_with_the_static_memory_example(resources, qos, cpus, memory, capsys, tmp_path):
+def test_qos_table_matches_explain_command_output(resources, qos, cpus, memory, capsys, tmp_path):
     (config,) = [block for block in fenced(POLICIES, "yaml") if "Static" in block]
     container = {"name": "main", "image": "app", "resources": yaml.safe_load(resources)}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": {"containers": [container]}}

@@ -66,7 +66,7 @@ def test_every_documented_key_exists() -> None:
     ],
     ids=lambda row: row[0],
 )
-def test_row_has_type_default_and_reload(expected: tuple[str, ...]) -> None:
+def test_reference_row_shows_type_default_and_reload_behavior(expected: tuple[str, ...]) -> None:
     assert tuple(ROWS[expected[0].strip("`")][:4]) == expected
 
 

@@ -160,7 +160,7 @@ def test_e2e_tests_run_every_selected_guide_section() -> None:
     ],
     ids=["systemd", "node_vm"],
 )
-def test_guest_scripts_run_every_selected_guide_section(tier: str, headings: dict[str, list[str]]) -> None:
+def test_vm_test_scripts_run_every_selected_guide_section(tier: str, headings: dict[str, list[str]]) -> None:
     source = (ROOT / "tests" / tier).read_text(encoding="utf-8")
     assert set(re.findall(r'(?:follow\(self.sections, |guide\()"([^"]+)"', source)) == headings.keys()
 
@@ -176,5 +176,5 @@ def test_guest_scripts_run_every_selected_guide_section(tier: str, headings: dic
         ("", "unexpected\n", False),
     ],
 )
-def test_shown_output_must_match_except_for_ellipses_and_ages(shown: str, printed: str, expected: bool) -> None:
+def test_output_comparison_ignores_only_ellipses_and_ages(shown: str, printed: str, expected: bool) -> None:
     assert matches(shown, printed) is expected

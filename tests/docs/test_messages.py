@@ -35,7 +35,7 @@ def source_text() -> str:
 
 
 @pytest.mark.parametrize(("page", "at_least"), [("troubleshooting.md", 30), ("queues.md", 5)])
-def test_explained_messages_exist_in_the_source(source_text: str, page: str, at_least: int) -> None:
+def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str, at_least: int) -> None:
     found = list(fragments(page))
     assert len(found) >= at_least
     assert [part for part in found if part not in _EXTERNAL and _ASSEMBLED.get(part, part) not in source_text] == []

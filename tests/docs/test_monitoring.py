@@ -103,7 +103,9 @@ def expressions() -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("where", "expression"), list(expressions()))
-def test_expressions_use_series_and_labels_that_exist(where: str, expression: str, labels: dict[str, set[str]]) -> None:
+def test_promql_expressions_use_only_existing_metrics_and_labels(
+    where: str, expression: str, labels: dict[str, set[str]]
+) -> None:
     used = _SERIES.findall(expression)
     assert used or "up{" in expression, f"{where}: no series"
     known: set[str] = set(_FROM_PROMETHEUS)
@@ -116,7 +118,7 @@ def test_expressions_use_series_and_labels_that_exist(where: str, expression: st
 
 
 @pytest.mark.parametrize("page", PAGES, ids=page_name)
-def test_pages_name_only_series_that_exist(page: Path, families: dict[str, Family]) -> None:
+def test_metrics_mentioned_in_docs_exist(page: Path, families: dict[str, Family]) -> None:
     for name, given in re.findall(r"`(pinfold_\w+)(?:\{([^}]*)\})?`", page.read_text()):
         if name not in ("pinfold_state", "pinfold_ledger"):  # these name files and file formats
             family = families.get(name) or families.get(re.sub(r"_(bucket|sum|count)$", "", name))
@@ -124,7 +126,7 @@ def test_pages_name_only_series_that_exist(page: Path, families: dict[str, Famil
             assert set(re.findall(r"(?:^|,) ?(\w+)", given)) <= family.labels.keys() | _FROM_PROMETHEUS, name
 
 
-def test_reference_lists_exactly_the_scraped_metrics_with_type_labels_and_help(families: dict[str, Family]) -> None:
+def test_metrics_reference_matches_the_scraped_metrics(families: dict[str, Family]) -> None:
     page = (ROOT / "docs/reference/metrics.md").read_text()
     rows = re.findall(r"^\| `(\w+)` \| (gauge|counter|histogram) \| (.*) \| (.*) \|$", page, re.MULTILINE)
     listed = {name: (kind, set(re.findall(r"`(\w+)`", labels)), text) for name, kind, labels, text in rows}
@@ -282,7 +284,7 @@ def test_alert_fires_with_expected_labels(
     assert_accepted("test", "rules", tmp_path / "test.yaml")
 
 
-def test_agent_alerts_preserve_node_label_and_show_it_in_summary() -> None:
+def test_agent_alert_summaries_include_the_node_label() -> None:
     agent, _ = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
     for rule in agent["rules"]:
         assert "$labels.node" in rule["annotations"]["summary"], rule["alert"]

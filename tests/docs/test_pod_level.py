@@ -39,7 +39,7 @@ def test_commands_print_what_the_page_shows(
 @pytest.mark.parametrize(
     ("policy", "reason"), [("best-effort", "EmptyPodSharedPoolError"), ("restricted", "TopologyAffinityError")]
 )
-def test_server_that_takes_all_cpus_is_rejected(
+def test_example_pod_is_rejected_if_one_container_takes_all_pod_cpus(
     policy: str, reason: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     file = tmp_path / "pods.yaml"
@@ -52,7 +52,9 @@ def test_server_that_takes_all_cpus_is_rejected(
 
 @pytest.mark.long
 @pytest.mark.parametrize("scope", SCOPES)
-def test_agent_allocates_what_the_page_shows(scope: str, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_agent_allocations_match_the_documented_example(
+    scope: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     with running(tmp_path, **yaml.safe_load((EXAMPLES / f"scope-{scope}.yaml").read_text())) as agent:
         agent.manifest("pods", (EXAMPLES / "pods.yaml").read_text())
         pods = agent.until_pod("pipeline")["pods"]

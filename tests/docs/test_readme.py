@@ -18,7 +18,7 @@ def blocks(text: str) -> list[str]:
     return re.findall(r"^```\w*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-def test_first_two_blocks_are_one_command_each() -> None:
+def test_first_two_code_blocks_each_contain_one_command() -> None:
     run, test, *_ = blocks(README.read_text(encoding="utf-8"))
     assert len(run.splitlines()) == len(test.splitlines()) == 1
     assert run.endswith("pinfold demo\n")

@@ -21,7 +21,7 @@ def test_committed_reference_is_up_to_date(capsys):
     assert (main(["--check"]), capsys.readouterr().out) == (0, "")
 
 
-def test_check_reports_outdated_files_and_a_run_repairs_them(tmp_path, capsys):
+def test_generator_detects_and_regenerates_outdated_files(tmp_path, capsys):
     directory = shutil.copytree(REFERENCE, tmp_path / "reference")
     main([], directory)
     page, schema = directory / "configuration.md", directory / "report.schema.json"
@@ -36,14 +36,14 @@ def test_check_reports_outdated_files_and_a_run_repairs_them(tmp_path, capsys):
     assert schema.exists()
 
 
-def test_filling_a_region_preserves_the_prose_and_is_idempotent():
+def test_updating_a_generated_section_preserves_the_surrounding_text():
     filled = fill_regions(REGION, {"a": r"new \1"})
     assert re.fullmatch(r"before\n<!--.*-->\n\nnew \\1\n\n<!-- END GENERATED -->\nafter\n", filled)
     assert fill_regions(filled, {"a": r"new \1"}) == filled
 
 
 @pytest.mark.parametrize("regions", [{}, {"a": "", "b": ""}])
-def test_rejects_page_with_extra_or_missing_region(regions):
+def test_page_with_extra_or_missing_generated_section_is_rejected(regions):
     with pytest.raises(ValueError, match="expected"):
         fill_regions(REGION, regions)
 
@@ -52,7 +52,7 @@ def test_table_cells_escape_pipes_and_newlines():
     assert table(["A"], [["`a|b`\n  c"]]) == "| A |\n| --- |\n| `a\\|b` c |"
 
 
-def test_docs_command_becomes_a_link_to_an_existing_page():
+def test_docs_command_reference_is_converted_to_a_markdown_link():
     assert link_pages("See `pinfold docs state`.") == "See [state.md](../concepts/state.md)."
     with pytest.raises(ValueError, match="no such page"):
         link_pages("See `pinfold docs nothing`.")

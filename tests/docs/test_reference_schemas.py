@@ -159,7 +159,7 @@ def test_accountant_decodes_the_sample_report():
     assert [pod.name for pod in decode_report((REFERENCE / "report.sample.json").read_bytes()).pods.values()] == ["db"]
 
 
-def test_status_sample_and_table_have_the_keys_of_a_running_agent(tmp_path):
+def test_documented_status_keys_match_a_running_agent(tmp_path):
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         real = agent.until_pod("a")

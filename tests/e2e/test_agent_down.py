@@ -34,7 +34,7 @@ def reboot(cluster, name):
     return cluster.first_cpus(name)
 
 
-def test_pod_keeps_its_cpu_across_reboot_and_an_unpinned_start_is_reported(cluster):
+def test_pod_is_pinned_to_the_same_cpu_after_a_reboot(cluster):
     cluster.start(pod("pinned", ONE_CPU))
     cpus = assert_pinned(cluster.first_cpus("pinned"))
     if reboot(cluster, "pinned") == cpus:  # the kubelet starts all pods at once, so the agent is rarely first
@@ -44,7 +44,7 @@ def test_pod_keeps_its_cpu_across_reboot_and_an_unpinned_start_is_reported(clust
     cluster.wait_for_affinity(cluster.pid("pinned"), cpus)
 
 
-def test_unpinned_container_is_restarted_once_and_only_with_restart_policy_always(cluster):
+def test_unpinned_container_is_restarted_only_if_restart_policy_is_always(cluster):
     script = "trap 'sleep 1; echo stopped >> /data/runs; exit 0' TERM; sleep 3600 & wait"
     main = container("main", ONE_CPU, script, volumeMounts=[{"name": "data", "mountPath": "/data"}])
     with cluster.configured(restartUnpinned=True):

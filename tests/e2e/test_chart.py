@@ -96,7 +96,7 @@ def test_helm_test_passes_only_if_its_pod_is_pinned(cluster, guide):
         cluster.kubectl("-n", "kube-system", "delete", "pod", "pinfold-test", "--ignore-not-found")
 
 
-def test_valid_value_is_rolled_out_and_invalid_value_stops_the_rollout(cluster, guide, neighbour, db):
+def test_rollout_succeeds_only_with_valid_helm_values(cluster, guide, neighbour, db):
     guide.follow("Change a setting")
     assert policy(cluster) == "restricted"
 
@@ -133,7 +133,7 @@ def test_restarted_agent_uses_fallback_config_when_configmap_is_invalid(cluster,
         cluster.kubectl("delete", "pod", *AGENT)
 
 
-def test_node_added_to_a_pool_gets_the_pool_settings_and_keeps_its_pods_pinned(cluster, db):
+def test_node_added_to_a_pool_gets_the_pool_settings(cluster, db):
     cluster.upgrade({"pools": {"large": {"config": {"topologyManagerPolicy": "single-numa-node"}}}})
     cluster.kubectl("label", "node", NODE, "pinfold/pool=large")
     try:
@@ -145,7 +145,7 @@ def test_node_added_to_a_pool_gets_the_pool_settings_and_keeps_its_pods_pinned(c
         cluster.kubectl("label", "node", NODE, "pinfold/pool-")
 
 
-def test_uninstall_releases_the_node_and_a_later_install_pins_again(cluster, guide, neighbour, db):
+def test_pods_are_unpinned_by_uninstall_and_pinned_by_reinstall(cluster, guide, neighbour, db):
     wait_for_reports(cluster)
     guide.follow("Remove the Helm release")
     assert_released(cluster, neighbour)
@@ -161,7 +161,7 @@ def test_uninstall_releases_the_node_and_a_later_install_pins_again(cluster, gui
     assert_pins_again(cluster, neighbour)
 
 
-def test_uninstall_reports_an_unreachable_node_and_releases_the_others(cluster, neighbour, db):
+def test_uninstall_releases_reachable_nodes_and_reports_unreachable_nodes(cluster, neighbour, db):
     labels = {"pinfold/enabled": "true", "kubernetes.io/os": "linux"}
     cluster.upgrade({"cleanup": {"timeoutSeconds": 15}})
     wait_for_reports(cluster)
@@ -204,7 +204,7 @@ def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, ne
     assert_never_moved(cluster, "db", db)
 
 
-def test_documented_commands_delete_what_a_stopped_agent_has_published(cluster, guide, db):
+def test_documented_commands_delete_the_reports_of_a_stopped_agent(cluster, guide, db):
     wait_for_reports(cluster)
     with cluster.agent_down():
         guide.run(bash_blocks("upgrade.md", "Remove the systemd service"))

@@ -46,14 +46,14 @@ def wait_until_held(cluster, name):
     cluster.wait("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", f"pod/{name}")
 
 
-def test_unplaced_pod_with_share_annotation_runs_in_the_shared_pool_and_is_reported(cluster, shared):
+def test_unplaced_pod_with_share_annotation_runs_in_the_shared_pool(cluster, shared):
     cluster.apply(annotated(pod("extra", ONE_MORE, "sleep 1", restartPolicy="Never"), "share"))
     cluster.wait("jsonpath={.status.phase}=Succeeded", "pod/extra")
     assert cluster.first_cpus("extra") == shared
     assert_owner_is_warned(cluster, "extra")
 
 
-def test_unplaced_pod_waits_by_default_and_starts_pinned_when_a_cpu_is_released(cluster, shared):
+def test_unplaced_pod_waits_for_a_free_cpu_by_default(cluster, shared):
     cluster.apply(pod("extra", ONE_MORE, restartPolicy="Never"))
     wait_until_held(cluster, "extra")
     assert_owner_is_warned(cluster, "extra")
@@ -67,7 +67,7 @@ def test_unplaced_pod_waits_by_default_and_starts_pinned_when_a_cpu_is_released(
     wait_for_value(lambda: mark(cluster, "extra"), "", **POLLING)
 
 
-def test_wait_mode_starts_critical_pods_and_evicts_a_waiting_pod(cluster, shared):
+def test_waiting_pod_is_evicted_but_critical_pod_starts_immediately(cluster, shared):
     with cluster.configured(eviction={"afterSeconds": 10}, periodSeconds=2):
         for manifest in (
             pod("extra", ONE_MORE, priorityClassName="system-cluster-critical"),

@@ -28,7 +28,7 @@ def test_example_pod_is_already_pinned_when_its_process_starts(cluster, guide, n
     assert re.search(rf"default/pinned +main +Guaranteed +{cpus} +exclusive", guide.output("pinfold status"))
 
 
-def test_resized_example_pod_gets_a_second_cpu_only_if_the_node_has_one_to_spare(cluster, guide):
+def test_example_resize_succeeds_only_if_a_second_cpu_is_free(cluster, guide):
     guide.run(bash_blocks("resize.md", "Resize a pod on Kubernetes"))
     assert "default/pinned" in guide.output("pinfold status")
     pid, first = cluster.pid("pinned"), assert_pinned(cluster.first_cpus("pinned"))
@@ -52,7 +52,7 @@ def test_the_image_has_bytecode_for_the_standard_library(cluster):
     )
 
 
-def test_documented_kubelet_reservation_clears_the_warning_and_fits_the_example_pod(cluster, guide):
+def test_documented_kubelet_cpu_reservation_clears_the_doctor_warning(cluster, guide):
     warning = "the kubelet reserves 0 CPUs, and pinfold reserves 1"
     assert warning in guide.output("pinfold doctor")
     assert warning in cluster.kubectl("logs", *AGENT, "--tail=-1")
@@ -81,7 +81,7 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
     assert permissions("pinfold") - permissions("default") == expected
 
 
-def test_agent_token_can_write_only_its_own_annotations_and_events_on_its_own_node(cluster):
+def test_agent_token_can_modify_only_objects_of_its_own_node(cluster):
     cluster.apply(pod("here", nodeName=NODE), pod("elsewhere", nodeName="node2"))
     agent = cluster.get("pods", *AGENT)["items"][0]["metadata"]["name"]
     bound = ("--bound-object-kind=Pod", f"--bound-object-name={agent}")

@@ -47,7 +47,7 @@ def fit(cluster, manifest):
     return result
 
 
-def test_pods_command_shows_the_cpus_that_fit_command_predicted(cluster, neighbour):
+def test_fit_command_predicts_the_cpus_that_are_actually_allocated(cluster, neighbour):
     wait_for_node(cluster, "Ready")
     wait_for_value(lambda: free_cpus(cluster), len(cluster.cpus) - 1, **POLLING)
     predicted = fit(cluster, pod("pinned", ONE_CPU))
@@ -65,7 +65,7 @@ def test_pods_command_shows_the_cpus_that_fit_command_predicted(cluster, neighbo
     assert "not enough cpus" in too_large["reason"]
 
 
-def test_reports_paused_and_released_nodes_as_the_reason_a_pod_is_not_pinned(cluster, neighbour):
+def test_pod_status_explains_that_the_node_is_paused_or_released(cluster, neighbour):
     try:
         cluster.in_agent("pinfold", "pause")
         wait_for_node(cluster, "Ready,Paused")
@@ -88,7 +88,7 @@ def test_reports_paused_and_released_nodes_as_the_reason_a_pod_is_not_pinned(clu
         cluster.in_agent("pinfold", "pause", "--off")
 
 
-def test_container_outside_its_cpuset_is_reported_as_not_applied(cluster, neighbour):
+def test_plugin_reports_a_container_running_outside_the_allocated_cpuset(cluster, neighbour):
     cluster.start(pod("pinned", ONE_CPU))
     pod_with_status(cluster, "pinned", "Pinned")
     pid = cluster.pid("pinned")
@@ -116,7 +116,7 @@ def test_stopped_agent_is_reported_as_down(cluster, neighbour):
     assert pod_with_status(cluster, "pinned", "Pinned")["cpus"] == str(cluster.affinity(cluster.pid("pinned")))
 
 
-def test_documented_role_is_necessary_and_sufficient(cluster):
+def test_documented_rbac_role_grants_access_to_the_plugin(cluster):
     assert "you need permission to list nodes at the cluster scope" in plugin(cluster, "nodes", "--as=viewer")
     cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/reference/kubectl.md", "yaml"))
     cluster.kubectl("create", "clusterrolebinding", "viewer", "--clusterrole=pinfold-view", "--user=viewer")

@@ -27,7 +27,7 @@ def verdicts(cluster, name):
     return [each["enforcement"] for found in pods if found["name"] == name for each in found["containers"]]
 
 
-def test_pins_with_custom_cgroup_root_and_cfs_quota_disabled(cluster):
+def test_pinning_works_with_custom_cgroup_root_and_cfs_quota_disabled(cluster):
     cluster.run("sh", "-ec", CREATE_ROOT)
     config = cluster.directory / "var/lib/kubelet/config.yaml"
     with cluster.with_lines("kubelet", config, "cgroupRoot: /kubelet\ncpuCFSQuota: false\n"):

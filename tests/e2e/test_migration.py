@@ -122,7 +122,7 @@ def test_a_node_is_migrated_and_rolled_back_without_moving_a_container(cluster, 
     cluster.wait_for_affinity(cluster.pid("wide"), cluster.cpus)
 
 
-def test_observing_agent_takes_over_when_kubelet_restarts_with_policy_none(cluster, static_kubelet):
+def test_agent_leaves_observe_mode_when_kubelet_policy_becomes_none(cluster, static_kubelet):
     cpus = assert_pinned(cluster.first_cpus("db"))
     wait_until_observing(cluster)
     cluster.node("stop", "kubelet")

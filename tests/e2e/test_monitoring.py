@@ -42,7 +42,7 @@ def test_documented_scrape_config_discovers_the_agent(cluster):
         wait_for_value(lambda: query("sum by (node) (pinfold_nri_connected)"), [({"node": NODE}, 1)], **POLLING)
 
 
-def test_another_pod_reaches_metrics_and_health_but_not_the_status_page(cluster):
+def test_other_pods_can_reach_only_metrics_and_health_endpoints(cluster):
     address = cluster.agent_pod()["status"]["podIP"]
     cluster.start(pod("client"))
 

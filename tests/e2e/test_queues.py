@@ -101,7 +101,7 @@ def call(cluster, path, token="", body=None, port=9558):
     return int(text[-3:]), text[:-3]
 
 
-def test_resize_is_rejected_above_the_queue_limit_and_applied_within_it(cluster, worker):
+def test_resize_succeeds_only_within_the_queue_limit(cluster, worker):
     def shares():
         return int(cluster.kubectl("exec", "worker", "--", "cat", "/sys/fs/cgroup/cpu/cpu.shares"))
 
@@ -130,7 +130,7 @@ def test_forged_admission_review_reserves_no_quota(cluster, worker):
     assert cluster.resize("worker", {"cpu": "500m"}, check=False) == "pod/worker patched\n"
 
 
-def test_agents_report_with_their_tokens_and_only_for_their_node(cluster, worker):
+def test_agent_token_can_submit_reports_only_for_its_own_node(cluster, worker):
     def token(account, *flags):
         return cluster.kubectl("create", "token", account, *flags).strip()
 
@@ -208,7 +208,7 @@ def kill(cluster):
 
 
 @pytest.mark.parametrize("event", [drain, upgrade, kill], ids=lambda event: event.__name__)
-def test_concurrent_resizes_never_exceed_the_queue_limit_and_downsizes_are_allowed(racers, event):
+def test_concurrent_resizes_never_exceed_the_queue_limit(racers, event):
     cluster, stop = racers, racers.directory / event.__name__
 
     def is_settled():
@@ -246,7 +246,7 @@ def without_replicas(cluster):
         cluster.kubectl(*SYSTEM, "rollout", "status", "deployment/pinfold-queues")
 
 
-def test_only_upsizes_fail_while_no_accountant_replica_is_running(cluster, racers):
+def test_only_request_increases_are_rejected_while_the_accountant_is_down(cluster, racers):
     def containers(**cpu):
         return [{"name": name, "resources": {"requests": {"cpu": amount}}} for name, amount in cpu.items()]
 

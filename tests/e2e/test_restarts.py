@@ -33,7 +33,7 @@ def restart_containerd(cluster):
 
 
 @pytest.mark.parametrize("restart", [replace_agent, kill_agent, restart_kubelet, restart_containerd])
-def test_component_restart_keeps_container_cpus_and_new_pods_start_pinned(cluster, neighbour, restart):
+def test_pinning_keeps_working_after_a_component_restart(cluster, neighbour, restart):
     watch = "trap exit TERM; while sleep 0.1; do grep Cpus_allowed_list /proc/self/status; done"
     cluster.start(pod("before", ONE_CPU, watch))
     cpus, pid = assert_pinned(cluster.first_cpus("before")), cluster.pid("before")

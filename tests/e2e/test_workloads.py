@@ -43,7 +43,7 @@ def shares_file(burstable_pod):
     return f"/sys/fs/cgroup/cpu/kubepods/burstable/pod{burstable_pod['metadata']['uid']}/cpu.shares"
 
 
-def test_agent_starts_and_pins_while_the_shared_pool_is_overloaded(cluster, light_node):
+def test_agent_still_pins_pods_while_the_shared_pool_is_overloaded(cluster, light_node):
     spin = "trap exit TERM; " + "(while :; do :; done) & " * 2 * len(cluster.cpus) + "wait"
     cluster.start(pod("busy", {"requests": {"cpu": "400m"}}, spin))
     # No scheduler would place a pod with this request, so the weight is written directly.
@@ -57,7 +57,7 @@ def test_agent_starts_and_pins_while_the_shared_pool_is_overloaded(cluster, ligh
     assert int(cluster.run("cat", shares_file(agent))) >= 512
 
 
-def test_shared_containers_of_a_pinned_pod_avoid_its_exclusive_cpu_and_keep_their_quota(cluster):
+def test_non_exclusive_containers_of_a_pinned_pod_use_the_shared_pool(cluster):
     small, quota = {"limits": {"cpu": "100m", "memory": "32Mi"}}, "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us"
     init = [container("proxy", small, f"{quota}; {IDLE}", restartPolicy="Always"), container("setup", small, quota)]
     apps = [container("main", ONE_CPU, f"{quota}; {IDLE}"), container("logs", small, f"{quota}; {IDLE}")]
@@ -72,14 +72,14 @@ def test_shared_containers_of_a_pinned_pod_avoid_its_exclusive_cpu_and_keep_thei
     assert quotas == ["-1", "10000", "10000", "10000"]
 
 
-def test_init_containers_start_pinned_and_the_main_container_reuses_their_cpu(cluster, neighbour):
+def test_main_container_reuses_the_exclusive_cpu_of_init_containers(cluster, neighbour):
     cluster.start(pod("staged", ONE_CPU, initContainers=[container(name, ONE_CPU, "true") for name in ("one", "two")]))
     cpus = assert_pinned(cluster.first_cpus("staged"))
     assert [cluster.first_cpus("staged", name) for name in ("one", "two")] == [cpus, cpus]
     assert cluster.affinity(neighbour) == cluster.cpus - cpus
 
 
-def test_a_crashing_container_keeps_its_cpu_and_restarts_on_it(cluster, neighbour):
+def test_crashing_container_restarts_on_the_same_cpu(cluster, neighbour):
     script = f"grep Cpus_allowed_list /proc/self/status >> /data/runs; [ $(wc -l < /data/runs) = 3 ] || exit 1; {IDLE}"
     main = container("main", ONE_CPU, script, volumeMounts=[{"name": "data", "mountPath": "/data"}])
     cluster.apply(pod("crashing", containers=[main], volumes=[{"name": "data", "emptyDir": {}}]))

@@ -79,7 +79,7 @@ SIZES = st.lists(st.tuples(st.integers(1, 9), st.sampled_from(["1Gi", "3Gi", "7G
     st.sampled_from(["None", "Static"]),
     st.lists(SIZES, min_size=1, max_size=6),
 )
-def test_exact_result_matches_the_agents_decision(
+def test_exact_fit_prediction_matches_the_agents_decision(
     policy: str, scope: str, options: Any, memory: str, pods: Any
 ) -> None:
     machine = read_machine(Config.model_validate({"node": {"root": str(TWO_SOCKETS)}}))
@@ -140,13 +140,15 @@ ZONE_A = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "zone", "operator"
         ({"containers": [{"name": "app"}]}, {}, "would not be pinned: QoS class BestEffort"),
     ],
 )
-def test_node_that_cannot_pin_reports_a_reason(pod_spec: dict[str, Any], node: dict[str, Any], reason: str) -> None:
+def test_fit_result_explains_why_a_node_is_unsuitable(
+    pod_spec: dict[str, Any], node: dict[str, Any], reason: str
+) -> None:
     result = fit_on_node(Worker(small(), named("busy", app("cpu=500m"))), pod_spec, **node)
     assert (result.fits, result.estimate) == ("No" if reason else "Yes", ())
     assert reason in result.reason
 
 
-def test_no_fit_without_a_working_agent_or_cpu_policy() -> None:
+def test_fit_requires_a_working_agent_and_the_static_cpu_policy() -> None:
     worker = Worker()
     assert fit_on_node(worker, spec(), node_view(None, [])).fits == "No"
     assert fit_on_node(worker, spec(), node_view(worker.topology(), [])).fits == "No"
@@ -162,7 +164,7 @@ def test_no_fit_without_a_working_agent_or_cpu_policy() -> None:
 @pytest.mark.parametrize(
     "change", [{"topology": {"cores": ["0"]}}, {"config": {}}, {"config": {"cpu_policy": "new"}}, {"free": 1}]
 )
-def test_damaged_inputs_affect_only_their_node(change: dict[str, Any]) -> None:
+def test_corrupt_admission_annotation_makes_the_fit_result_unknown(change: dict[str, Any]) -> None:
     worker = Worker()
     topology = worker.topology()
     annotations = topology["metadata"]["annotations"]
@@ -181,7 +183,7 @@ def test_damaged_inputs_affect_only_their_node(change: dict[str, Any]) -> None:
         (spec("1", {"memory": "65Gi"}), "No", "None"),
     ],
 )
-def test_fit_is_an_estimate_when_the_agent_publishes_only_zones(pod_spec: dict[str, Any], fits: str, numa: str) -> None:
+def test_fit_is_an_estimate_when_status_reporting_is_disabled(pod_spec: dict[str, Any], fits: str, numa: str) -> None:
     worker = Worker(small(), named("db", guaranteed("2")))
     result = fit_on_node(worker, pod_spec, worker.node_view(worker.topology(status=False)))
     assert (result.fits, result.cpus, str(result.numa_nodes)) == (fits, None, numa)
@@ -227,7 +229,7 @@ def test_supported_workload_kinds_are_decoded(kind: str, fields: dict[str, int],
     )
 
 
-def test_pod_level_resources_fit_only_a_node_with_pod_scope() -> None:
+def test_pod_level_resources_require_pod_topology_scope() -> None:
     pod = {"containers": [{"name": "app"}], "resources": {"limits": {"cpu": "2", "memory": "1Gi"}}}
     gates = {"PodLevelResourceManagers": True}
     found = fit_on_node(Worker(small(feature_gates=gates)), pod)
@@ -275,7 +277,7 @@ def test_estimate_spans_numa_nodes_where_the_policy_allows_it(policy: str, memor
     assert (estimated.fits, estimated.numa_nodes) == (exact.fits, exact.numa_nodes)
 
 
-def test_a_template_that_requests_isolated_cpus_gets_them() -> None:
+def test_pod_template_can_request_isolated_cpus() -> None:
     worker, deployment = Worker(small(isolated_cpus=CPUSet.parse("6-7"))), manifest("Deployment", spec("2"))
     assert not fit(deployment, worker).nodes[0].cpus & CPUSet.parse("6-7")
     deployment["spec"]["template"]["metadata"] = {"annotations": {"cpu-load-balancing.crio.io": "disable"}}

@@ -19,14 +19,14 @@ def cells(worker: Worker, *columns: str) -> list[str]:
     return [build_node_output(worker.node_view(), NOW).cells[column] for column in columns]
 
 
-def test_shows_policies_and_what_is_free_by_numa_node() -> None:
+def test_node_row_shows_policies_and_free_resources_per_numa_node() -> None:
     worker = Worker(small(), named("db", guaranteed("2", "3Gi")))
     assert cells(worker, "STATUS", "POLICY", "FREE-CPUS", "FREE-MEMORY", "PINNED", "REASON") == [
         "Ready", "static/Static/single-numa-node", "0:1,1:4", "0:60Gi,1:64Gi", "1", ""
     ]  # fmt: skip
 
 
-def test_resources_without_a_policy_are_not_shown_as_free() -> None:
+def test_free_amount_is_hidden_when_the_manager_policy_is_none() -> None:
     assert cells(Worker(small(memory_policy="None")), "FREE-CPUS", "FREE-MEMORY") == ["0:3,1:4", "<none>"]
     assert cells(Worker(small(cpu_policy="none")), "FREE-CPUS", "FREE-MEMORY") == ["<none>", "0:63Gi,1:64Gi"]
 
@@ -57,7 +57,7 @@ def test_resources_without_a_policy_are_not_shown_as_free() -> None:
         ),
     ],
 )
-def test_mode_and_problems_are_shown(view: dict[str, Any], status: str, free: str, reason: str) -> None:
+def test_node_row_shows_agent_mode_and_problems(view: dict[str, Any], status: str, free: str, reason: str) -> None:
     worker = Worker(small(), named("db", guaranteed("2")))
     worker.show(**view)
     assert cells(worker, "STATUS", "FREE-CPUS") == [status, free]

@@ -30,7 +30,7 @@ def pod_table_row(worker: Worker, name: str) -> dict[str, str]:
     return row(worker.pod(name), worker.node_view())
 
 
-def test_pinned_pod_has_its_cpus_and_numa_nodes() -> None:
+def test_pinned_pod_row_shows_cpus_and_numa_nodes() -> None:
     found = pod_table_row(Worker(small(), named("db", guaranteed("4"), guaranteed("100m", name="log"))), "db")
     assert found == {
         "NAME": "db", "NODE": "n1", "STATUS": "Pinned", "CPUS": "4-7", "NUMA": "1", "MEMORY-NUMA": "0-1",
@@ -38,14 +38,14 @@ def test_pinned_pod_has_its_cpus_and_numa_nodes() -> None:
     }  # fmt: skip
 
 
-def test_pod_level_resources_in_container_scope_are_reported_as_shared() -> None:
+def test_pod_level_resources_are_not_pinned_under_container_scope() -> None:
     pod = named("db", app(), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
     found = pod_table_row(Worker(small(feature_gates=PODS_ON), pod), "db")
     assert found["STATUS"] == "Shared"
     assert "set topologyManagerScope: pod" in found["REASON"]
 
 
-def test_pod_level_allocation_is_pinned() -> None:
+def test_pod_with_pod_level_allocation_has_pinned_status() -> None:
     pod = named("db", guaranteed("1"), app(name="log"), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
     found = pod_table_row(Worker(small(feature_gates=PODS_ON, topology_scope="pod"), pod), "db")
     assert (found["STATUS"], found["CPUS"], found["CONTAINERS"]) == ("Pinned", "4-7", "app=4;log=5-7")
@@ -90,7 +90,7 @@ def test_unchanged_status_is_not_published_again() -> None:
     assert len(worker.reports) == 1
 
 
-def test_pod_is_pending_while_only_its_shared_pool_init_container_runs() -> None:
+def test_pod_is_pending_while_a_non_exclusive_init_container_runs() -> None:
     sizes = "cpu=100m memory=1Gi"
     worker = Worker(small(memory_policy="None"), named("db", init(sizes, sizes), guaranteed("2")))
     worker.show(verification=NodeVerification({"db": {"init": APPLIED}}))
@@ -132,7 +132,7 @@ def test_shared_pool_pod_is_annotated_only_while_its_cgroup_has_drifted() -> Non
     assert pod_table_row(worker, "web")["STATUS"] == "NotApplied"
 
 
-def test_pod_annotation_is_shown_as_last_report_when_the_agent_is_down() -> None:
+def test_pod_row_shows_last_known_status_when_agent_is_down() -> None:
     worker = Worker(small(), DB)
     for node in (worker.node_view(worker.topology(Heartbeat(NOW - 999, 60))), node_view(worker.topology(), [])):
         found = row(worker.pod("db"), node)
@@ -141,14 +141,14 @@ def test_pod_annotation_is_shown_as_last_report_when_the_agent_is_down() -> None
     assert row(worker.pod("db"), node_view(None, []))["REASON"] == "node n1 has no agent"
 
 
-def test_pod_on_a_released_node_is_not_pinned_despite_an_outdated_annotation() -> None:
+def test_released_node_status_overrides_a_stale_pod_annotation() -> None:
     worker = Worker(small(), DB)
     before = worker.pod("db")
     worker.show(**RELEASED)
     assert row(before, worker.node_view())["STATUS"] == "NotPinned"
 
 
-def test_status_is_unknown_if_the_annotation_is_missing_copied_or_damaged() -> None:
+def test_invalid_or_missing_annotation_gives_unknown_status() -> None:
     worker = Worker(small(), DB)
     pod = worker.pod("db")
     for change, reason in (

@@ -47,7 +47,7 @@ def test_contention_between_threads_of_the_same_container_is_not_interference(ev
     assert metric(seen, "disturbed") == 0
 
 
-def test_interference_is_measured_for_a_pod_level_allocation_and_its_exclusive_container(everything: Seen) -> None:
+def test_interference_is_measured_at_both_pod_and_container_level(everything: Seen) -> None:
     team = [each for each in step(everything, "own_threads")["all"] if each["name"] == "team"]
     found = [(each["container"], len(CPUSet.parse(each["cpus"])), each["level"]) for each in team]
     assert found == [("", 4, "quiet"), ("own", 2, "quiet")]
@@ -83,7 +83,7 @@ def test_explain_reports_only_the_noisy_service_as_the_interfering_task(everythi
     assert found["unit", "noisy.service"]["remedy"].startswith("enable enforcement.hostIsolation")
 
 
-def test_explain_counts_the_containers_own_threads(everything: Seen) -> None:
+def test_explain_reports_contention_between_threads_of_one_container(everything: Seen) -> None:
     assert causes(everything)["own threads", ""]["message"].startswith(
         "2 of the workload's own threads compete for 1 CPU"
     )

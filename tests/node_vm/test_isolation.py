@@ -56,7 +56,7 @@ def test_host_isolation_removes_only_the_exclusive_cpu_from_host_cpusets(everyth
     assert host["pinfold.slice"] == "0-7"
 
 
-def test_irq_bound_to_the_exclusive_cpu_moves_within_its_numa_node(everything: Seen) -> None:
+def test_irq_is_moved_off_exclusive_cpu_within_the_same_numa_node(everything: Seen) -> None:
     start = step(everything, "start")
     cpu = CPUSet.parse(start["cpu"])
     node = next(each for each in map(CPUSet.parse, ("0-3", "4-7")) if cpu <= each)
@@ -76,13 +76,13 @@ def test_host_is_isolated_before_the_container_starts(everything: Seen, exclusiv
     assert str(CPUSet.of(seen["affinity"])) == seen["cpus"]
 
 
-def test_isolation_outlasts_a_daemon_reload_and_leaves_allowed_cpus_unchanged(everything: Seen) -> None:
+def test_host_isolation_survives_a_systemd_daemon_reload(everything: Seen) -> None:
     seen = step(everything, "daemon_reload")
     assert seen["at once"]["system.slice"] == seen["before"]["system.slice"]
     assert seen["admin"] == "1-4"
 
 
-def test_a_new_irq_avoids_exclusive_cpus_even_if_its_driver_moves_it(everything: Seen, exclusive: CPUSet) -> None:
+def test_new_and_moved_irqs_are_kept_off_exclusive_cpus(everything: Seen, exclusive: CPUSet) -> None:
     new, moved = step(everything, "new_irq"), step(everything, "moved_irq")
     assert new["is new"]
     assert new["cpus"] == moved["cpus"] == str(CPUSet.parse("0-7") - exclusive)
@@ -95,7 +95,7 @@ def test_disabling_host_isolation_restores_all_host_settings(everything: Seen, o
     assert "hostIsolation" not in seen["status"]
 
 
-def test_release_restores_host_settings_and_resume_reapplies_isolation(
+def test_release_and_resume_commands_undo_and_reapply_host_isolation(
     everything: Seen, original: Seen, exclusive: CPUSet
 ) -> None:
     seen = step(everything, "release")
@@ -104,7 +104,7 @@ def test_release_restores_host_settings_and_resume_reapplies_isolation(
     assert using(seen["resumed"], exclusive) == set()
 
 
-def test_agent_without_host_isolation_restores_settings_left_by_a_killed_agent(
+def test_disabling_isolation_after_an_agent_crash_restores_host_settings(
     everything: Seen, original: Seen, exclusive: CPUSet
 ) -> None:
     seen = step(everything, "key_removed_after_kill")
@@ -112,7 +112,7 @@ def test_agent_without_host_isolation_restores_settings_left_by_a_killed_agent(
     assert seen["host"] == original
 
 
-def test_irqbalance_banned_cpus_are_merged_and_reapplied_after_it_restarts(everything: Seen, exclusive: CPUSet) -> None:
+def test_irqbalance_ban_on_exclusive_cpus_survives_an_irqbalance_restart(everything: Seen, exclusive: CPUSet) -> None:
     seen = step(everything, "irqbalance")
     assert seen["first"] == seen["second"] == str(exclusive | CPUSet.parse("7"))
     assert seen["restored"] == "7"
@@ -120,7 +120,7 @@ def test_irqbalance_banned_cpus_are_merged_and_reapplied_after_it_restarts(every
     assert (using(seen["host"], exclusive), seen["problems"]) == (set(), [])
 
 
-def test_offline_release_restores_host_settings_after_sigkill_during_isolation(everything: Seen) -> None:
+def test_offline_release_restores_host_settings_after_the_agent_is_killed(everything: Seen) -> None:
     seen = step(everything, "killed_at_writes")
     for run in seen["runs"]:
         assert run["killed"] == -signal.SIGKILL

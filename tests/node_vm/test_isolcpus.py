@@ -16,14 +16,14 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
     return run_scenario("inside_isolcpus", pinfold_job, tmp_path_factory.mktemp("isolcpus"), boots=["isolcpus=4-7"])
 
 
-def test_isolated_cpus_are_shared_by_default_and_status_suggests_the_setting(everything: Seen) -> None:
+def test_isolated_cpus_are_in_the_shared_pool_by_default(everything: Seen) -> None:
     seen = step(everything, "ignored")
     assert seen["affinities"] == {"web": list(range(8))}
     assert seen["status"]["ready"]
     assert any("node.isolatedCPUs" in problem for problem in seen["status"]["problems"])
 
 
-def test_isolated_cpus_go_to_exclusive_containers_only(everything: Seen) -> None:
+def test_only_exclusive_containers_run_on_isolated_cpus(everything: Seen) -> None:
     seen = step(everything, "exclusive")
     assert seen["affinities"] == {"web": [0, 1, 2, 3], "one": [4], "three": [5, 6, 7]}
     assert (seen["status"]["ready"], seen["status"]["problems"]) == (True, [])

@@ -75,7 +75,7 @@ def test_exclusive_container_starts_pinned_to_one_numa_node(everything: Seen, na
     assert placement(seen["running"][name]) == EXCLUSIVE[name]
 
 
-def test_running_shared_containers_leave_exclusive_cpus_and_keep_their_quota(everything: Seen) -> None:
+def test_running_shared_containers_are_moved_off_exclusive_cpus(everything: Seen) -> None:
     seen = step(everything, "pods")
     assert seen["printed"]["web"]["cpus"] == "0-7"
     assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
@@ -86,14 +86,14 @@ def test_new_shared_pod_starts_outside_exclusive_cpus(everything: Seen) -> None:
     assert step(everything, "pods")["printed"]["batch"] == {"cpus": SHARED_POOL, "mems": "0-1", "quota": "max"}
 
 
-def test_memory_pinned_container_starts_outside_the_exclusive_cpus_of_its_pod(everything: Seen) -> None:
+def test_container_with_only_pinned_memory_starts_in_the_shared_pool(everything: Seen) -> None:
     proxy = step(everything, "pods")["printed"]["proxy"]
     assert proxy["cpus"] == SHARED_POOL
     assert proxy["mems"] in ("0", "1")
 
 
 @pytest.mark.parametrize("event", ["daemon-reload without the agent", "restart of the agent"])
-def test_no_container_moves_or_restarts(everything: Seen, event: str) -> None:
+def test_component_restart_does_not_move_or_restart_containers(everything: Seen, event: str) -> None:
     assert step(everything, "restarts")[event] == step(everything, "pods")["running"]
 
 
@@ -111,7 +111,7 @@ def test_containers_are_pinned_again_after_a_reboot(everything: Seen) -> None:
     assert {seen["running"][name]["cpus"] for name in SHARED} == {str(rest)}
 
 
-def test_unit_starts_between_the_runtime_and_the_kubelet(everything: Seen) -> None:
+def test_agent_unit_starts_after_containerd_and_before_the_kubelet(everything: Seen) -> None:
     assert step(everything, "after_reboot")["order"] == ["containerd", "pinfold", "kubelet"]
 
 
@@ -157,7 +157,7 @@ def test_agent_pod_measures_interference(everything: Seen) -> None:
     assert None not in (reading["lost"], reading["others"])
 
 
-def test_kubelet_keeps_existing_allocations_and_pins_a_new_pod_after_a_rollback(everything: Seen) -> None:
+def test_kubelet_keeps_existing_allocations_after_a_rollback(everything: Seen) -> None:
     seen = step(everything, "roll_back")
     assert (seen["ActiveState"], seen["UnitFileState"]) == ("inactive", "disabled")
     assert seen["running"]["cache"] == seen["before"]["cache"]
@@ -165,7 +165,7 @@ def test_kubelet_keeps_existing_allocations_and_pins_a_new_pod_after_a_rollback(
     assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
 
 
-def test_migration_moves_no_container_and_the_agent_releases_imported_cpus(everything: Seen) -> None:
+def test_migration_from_the_kubelet_moves_no_container(everything: Seen) -> None:
     seen = step(everything, "migrate")
     assert seen["UnitFileState"] == "enabled"
     assert seen["running"] == step(everything, "roll_back")["running"]
@@ -176,7 +176,7 @@ def test_broken_agent_does_not_keep_the_kubelet_from_starting(everything: Seen) 
     assert step(everything, "broken_agent") == {"fails": "active", "hangs": "active"}
 
 
-def test_pod_shared_pool_container_starts_outside_exclusive_cpus_and_keeps_its_quota(everything: Seen) -> None:
+def test_non_exclusive_container_starts_in_the_pod_shared_pool(everything: Seen) -> None:
     seen = step(everything, "pod_pool")
     assert seen["slice"] == {"cpus": "2", "mems": "0", "quota": "max"}
     assert seen["member"] == {"cpus": "3", "mems": "0", "quota": "200000"}
@@ -190,7 +190,7 @@ def test_memory_page_migration_blocks_neither_systemd_nor_the_agent_loop(everyth
     assert waiting["worker"] > 1 >= max(waiting["systemd"], waiting["loop"])
 
 
-def test_pinning_updates_and_release_reach_the_nested_cgroup_of_crun(everything: Seen) -> None:
+def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
     seen = step(everything, "crun")
     assert seen["cgroup"].endswith(".scope/container")
     assert seen["printed"]["pinned"] == {"cpus": "2", "mems": "0", "quota": "max"}

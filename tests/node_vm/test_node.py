@@ -56,7 +56,7 @@ def test_kernel_confines_exclusive_and_shared_containers_to_disjoint_cpus(everyt
     assert shared["cpu.max"].split()[0] == "50000"
 
 
-def test_a_pod_level_allocation_confines_its_pod(everything: Seen) -> None:
+def test_containers_are_confined_to_the_pod_level_cpu_allocation(everything: Seen) -> None:
     seen = step(everything, "pod_level")
     pod_cpus = cpus(seen["status"]["cpus"])
     assert len(pod_cpus) == 2
@@ -71,7 +71,7 @@ def test_cgroup_drift_is_repaired(everything: Seen) -> None:
     assert seen["after"] == seen["before"]
 
 
-def test_cpuset_partition_of_another_program_is_not_reported_as_drift_or_error(everything: Seen) -> None:
+def test_cpuset_partition_of_another_program_is_not_treated_as_drift(everything: Seen) -> None:
     seen = step(everything, "partition")
     assert (seen["partition"], seen["web"]["cpuset.cpus"], seen["web"]["affinity"]) == ("root", "0-1,6-7", "0,1,6")
     assert seen["status"] == {"ready": True, "enforcement": {"applied": 4, "unknown": 0, "not applied": 0}}
@@ -131,7 +131,7 @@ def test_host_services_are_confined_to_reserved_cpus_and_restored(everything: Se
     assert {cpus(text) for text in seen["remove"].values()} == {cpus("0-7")}
 
 
-def test_an_exclusive_cpu_goes_offline_and_comes_back(everything: Seen) -> None:
+def test_container_regains_an_exclusive_cpu_that_comes_back_online(everything: Seen) -> None:
     seen = step(everything, "offline")
     assert seen["cpu"] in seen["marked"]
     assert cpus(seen["during"]["affinity"]) == cpus(seen["before"]["affinity"]) - cpus(seen["cpu"])
@@ -139,7 +139,7 @@ def test_an_exclusive_cpu_goes_offline_and_comes_back(everything: Seen) -> None:
     assert seen["after"] == seen["before"]
 
 
-def test_a_shared_cpu_goes_offline_and_comes_back(everything: Seen) -> None:
+def test_offline_cpu_is_removed_from_shared_container_affinity(everything: Seen) -> None:
     seen = step(everything, "offline_shared")
     assert cpus(seen["during"]) == cpus(seen["before"]) - cpus(seen["cpu"])
 

@@ -48,7 +48,7 @@ def test_commands_print_what_the_guide_shows(everything: Seen, heading: str) -> 
     assert "not applied" not in ran["said"]
 
 
-def test_a_pinned_service_keeps_its_user_sandbox_and_readiness(everything: Seen) -> None:
+def test_pinning_preserves_the_user_and_sandbox_settings_of_a_service(everything: Seen) -> None:
     before, seen = step(everything, "install")["redis"], step(everything, "pin_service")
     same = ("Uid", "CapBnd", "NoNewPrivs", "Seccomp", "ActiveState")
     assert [seen["redis"][name] for name in same] == [before[name] for name in same]
@@ -74,7 +74,7 @@ def test_a_rejected_request_changes_nothing(everything: Seen) -> None:
     assert (seen["after"], seen["redis"]) == (seen["before"], step(everything, "resize")["redis"])
 
 
-def test_pinning_of_a_service_is_not_applied_until_it_restarts(everything: Seen) -> None:
+def test_pinning_takes_effect_only_after_the_service_restarts(everything: Seen) -> None:
     before = step(everything, "template")["before"]
     assert (before["kernel"][CPUS], before["pod"]["enforcement"]) == ("0-7", "not applied")
     assert r"systemctl restart 'worker@a\x2db.service'" in before["pod"]["enforcementReason"]
@@ -88,13 +88,13 @@ def test_forking_template_service_can_be_pinned_by_its_alias(everything: Seen) -
 
 
 @pytest.mark.parametrize(("how", "setting"), [("affinity", "CPUAffinity="), ("cpuset", "AllowedCPUs=")])
-def test_service_with_a_narrower_affinity_is_reported_as_not_applied(everything: Seen, how: str, setting: str) -> None:
+def test_status_reports_service_affinity_narrower_than_the_allocation(everything: Seen, how: str, setting: str) -> None:
     pod = step(everything, "own_affinity")[how]
     assert pod["enforcement"] == "not applied"
     assert setting in pod["enforcementReason"]
 
 
-def test_services_start_on_their_last_allocated_cpus_after_a_reboot_without_the_agent(everything: Seen) -> None:
+def test_services_stay_pinned_after_a_reboot_without_the_agent(everything: Seen) -> None:
     allocated, seen = step(everything, "shrink_while_stopped")["pods"], step(everything, "boot_without_agent")
     assert (seen["agent"], seen["redis"][CPUS]) == ("failed", "1-3")
     assert len(CPUSet.parse(allocated["worker"]["cpus"])) == 1
@@ -122,14 +122,14 @@ def test_host_isolation_moves_other_services_off_the_pinned_cpus(everything: See
     assert CPUSet.parse(seen["host"][CPUS]) == CPUSet.parse("0-7") - pinned
 
 
-def test_release_also_resets_the_persisted_cpusets(everything: Seen) -> None:
+def test_release_command_resets_the_persisted_cpusets(everything: Seen) -> None:
     seen = step(everything, "release")
     saved = [text.split()[-1] for path, text in seen["released"]["files"].items() if "AllowedCPUs" in path]
     assert (seen["released"]["redis"][CPUS], saved) == ("0-7", ["AllowedCPUs=0-7"] * 3)
     assert seen["redis"][CPUS] == "1-3"
 
 
-def test_a_service_restarts_pinned_and_can_be_released_while_the_agent_is_stopped(everything: Seen) -> None:
+def test_service_cpus_can_be_released_while_the_agent_is_stopped(everything: Seen) -> None:
     seen = step(everything, "release_without_agent")
     assert (seen["code"], seen["before"][CPUS]) == (0, seen["allocated"]), seen["said"]
     assert (seen["redis"]["Pid"], seen["redis"][CPUS]) == (seen["before"]["Pid"], "0-7")

@@ -27,7 +27,7 @@ def test_archive_is_reproducible(tmp_path: Path) -> None:
     assert archives[0].read_bytes() == archives[1].read_bytes()
 
 
-def test_only_the_installer_is_executable_and_root_owns_everything(tmp_path: Path) -> None:
+def test_archive_has_normalized_file_modes_and_owners(tmp_path: Path) -> None:
     pack(tree(tmp_path / "pinfold", 0o600, 0), tmp_path / "archive.tar.gz")
     with tarfile.open(tmp_path / "archive.tar.gz") as archive:
         members = archive.getmembers()

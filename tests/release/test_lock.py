@@ -22,7 +22,7 @@ def test_every_declared_requirement_is_locked_at_an_allowed_version(section):
         assert re.search(r"==(\S+)", entry)[1] in requirement.specifier, f"{requirement}: run `make lock`"
 
 
-def test_the_lock_has_only_hashed_pins_and_no_index():
+def test_lock_file_contains_only_pinned_versions_with_hashes():
     lines = [line for line in LOCK.read_text().splitlines() if line and not line.startswith("#")]
     assert lines == "".join(locked(*SECTIONS).values()).splitlines()
     assert "://" not in LOCK.read_text()

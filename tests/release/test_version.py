@@ -11,12 +11,12 @@ from agent.version import build_commit
 from release.image_tags import files, retag
 
 
-def test_build_reports_its_commit(tmp_path: Path) -> None:
+def test_built_package_reads_its_commit_from_the_commit_file(tmp_path: Path) -> None:
     (tmp_path / "commit.txt").write_text("0123456789ab-dirty\n")
     assert build_commit(tmp_path) == "0123456789ab-dirty"
 
 
-def test_checkout_reports_its_commit(tmp_path: Path) -> None:
+def test_source_checkout_reads_its_commit_from_git(tmp_path: Path) -> None:
     def git(*words: str) -> str:
         identity = ("-c", "user.name=a", "-c", "user.email=a@example.org")
         done = subprocess.run(
@@ -42,7 +42,7 @@ def test_commit_is_unknown_outside_builds_and_checkouts(tmp_path: Path) -> None:
     assert build_commit(package) == "unknown"
 
 
-def test_the_command_prints_release_and_commit() -> None:
+def test_version_flag_prints_release_and_commit() -> None:
     command = [sys.executable, "-m", "agent", "--version"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout == f"pinfold {__version__} (commit {build_commit()})\n"

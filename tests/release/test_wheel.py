@@ -13,7 +13,7 @@ from agent import __version__
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_pinfold_compiled_variable_still_builds_a_pure_python_wheel(tmp_path: Path) -> None:
+def test_wheel_is_pure_python_even_with_pinfold_compiled_env_var(tmp_path: Path) -> None:
     """Builds that set PINFOLD_COMPILED=1 keep working: the variable changes nothing."""
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     environment = {**os.environ, "PINFOLD_COMPILED": "1"}

@@ -96,7 +96,7 @@ def test_documented_commands_build_the_wheel(clone: Path) -> None:
     assert [path.name for path in clone.glob("dist/*.whl")] == [f"pinfold-{__version__}-py3-none-any.whl"]
 
 
-def test_trial_agent_runs_a_command_on_the_exclusive_cpu_of_the_sample_pod(clone: Path) -> None:
+def test_documented_trial_steps_run_a_command_on_an_exclusive_cpu(clone: Path) -> None:
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("needs two CPUs")
     start, run_pinned = bash_blocks("install.md", "Try pinfold without installing")

@@ -183,7 +183,7 @@ def test_directories_and_socket_have_documented_owners_and_modes(everything: See
     }
 
 
-def test_started_unit_is_active_enabled_and_reports_its_status(everything: Seen) -> None:
+def test_started_unit_is_active_and_reports_readiness(everything: Seen) -> None:
     seen = step(everything, "start")
     assert seen["unit"] == {
         "ActiveState": "active",
@@ -275,7 +275,7 @@ def test_invalid_reload_fails_and_keeps_the_previous_config(everything: Seen) ->
     assert seen["then"]["StatusText"].startswith("ready: ")
 
 
-def test_stop_preserves_state_pinning_and_the_socket_directory(everything: Seen) -> None:
+def test_stopping_the_service_preserves_state_and_cpu_pinning(everything: Seen) -> None:
     seen = step(everything, "stop")
     assert seen["unit"] == {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
     assert seen["seconds"] < 30, "the agent ends by itself, systemd need not kill it"
@@ -327,7 +327,7 @@ def test_journal_entries_have_log_priorities(everything: Seen) -> None:
     assert {entry["PRIORITY"] for entry in started} == {"6"}
 
 
-def test_the_documented_upgrade_replaces_a_lower_version(everything: Seen) -> None:
+def test_documented_upgrade_replaces_an_older_version(everything: Seen) -> None:
     assert __version__ != OLD_VERSION
     assert step(everything, "upgrade")["versions"] == [OLD_VERSION, __version__]
 

@@ -50,7 +50,7 @@ def doctor_results(host):
 
 
 @pytest.mark.parametrize("layout", [*WITH_UNIT, *WITHOUT_UNIT])
-def test_running_kubelet_is_found_with_its_directory_and_settings(host, layout):
+def test_directory_and_settings_of_a_running_kubelet_are_discovered(host, layout):
     layout(host)
     loaded = load_with_kubelet_defaults(host.file())
     kubelet = locate_kubelet(loaded.config)
@@ -75,7 +75,7 @@ def test_import_applies_the_settings_shown_in_its_dry_run(host, layout):
 
 
 @pytest.mark.parametrize("layout", WITHOUT_UNIT)
-def test_migration_changes_nothing_until_missing_settings_are_specified(host, layout):
+def test_import_changes_nothing_when_kubelet_settings_are_missing(host, layout):
     layout(host)
     saved = host.folder / "saved.yaml"
     saved.write_text(invoke(host, config_command.show_kubelet))
@@ -90,7 +90,7 @@ def test_migration_changes_nothing_until_missing_settings_are_specified(host, la
     assert imported_settings(host) == TAKEN_OVER
 
 
-def test_forced_takeover_warns(host):
+def test_forced_import_warns_about_missing_kubelet_settings(host):
     layouts.talos(host)
     host.stop()
     host.config["reservedSystemCPUs"] = "0"
@@ -104,13 +104,13 @@ def test_migration_plan_lists_flags_set_only_on_the_running_kubelet(host):
     assert "the running kubelet has other values for topologyManagerPolicy." in invoke(host, import_command, "--plan")
 
 
-def test_migration_plan_fails_if_kubelet_root_is_known_only_from_running_process(host):
+def test_import_plan_rejects_kubelet_root_dir_that_is_not_persisted(host):
     host.run("kubelet", "kubelet", "--root-dir=/data", *layouts.FLAGS, directory="/data")
     with pytest.raises(BadInputError, match="cannot be found once the kubelet is stopped"):
         invoke(host, import_command, "--plan")
 
 
-def test_hand_back_to_kubelet_writes_to_its_root_directory_and_fails_if_none_is_found(host):
+def test_checkpoint_export_requires_kubelet_root_directory(host):
     layouts.k0s(host)
     host.stop()
     invoke(host, import_command, "--apply")
@@ -136,25 +136,25 @@ def test_distribution_runtime_socket_is_imported(host):
     assert load(host.file()).config.enforcement.runtimeEndpoint == "/run/k3s/containerd/containerd.sock"
 
 
-def test_doctor_fails_if_configured_kubelet_root_differs_from_running_kubelet(host):
+def test_doctor_fails_on_kubelet_root_directory_mismatch(host):
     layouts.k0s(host)
     host.config["node"]["kubeletRoot"] = "/var/lib/kubelet"
     assert [level for level, _ in doctor_results(host)] == ["failure"]
 
 
-def test_kubelet_in_another_pid_namespace_belongs_to_another_node(host):
+def test_kubelet_in_another_pid_namespace_is_ignored(host):
     host.run("kubelet", "kubelet", "--root-dir=/other", *layouts.FLAGS, directory="/other", pids="700\t1")
     ((level, text),) = doctor_results(host)
     assert (level, text.startswith("cannot determine whether the kubelet pins")) == ("warning", True)
 
 
-def test_warns_that_k3s_settings_are_unknown_without_its_systemd_unit(host):
+def test_missing_k3s_systemd_unit_causes_a_warning(host):
     layouts.k3s_config(host)
     (host.root / "etc/systemd/system/k3s.service").unlink()
     assert any("k3s hides its command line" in each for each in load_with_kubelet_defaults(host.file()).warnings)
 
 
-def test_configz_is_preferred_to_the_files(host):
+def test_kubelet_configz_endpoint_takes_precedence_over_config_files(host):
     layouts.kubeadm(host)
     host.state.write_text('{"policyName":"none"}')
     live = {"cpuManagerPolicy": "static", "maxPods": 30, "cpuCFSQuota": True, "cpuCFSQuotaPeriod": "5ms"}
@@ -199,7 +199,7 @@ def test_warns_only_about_misspelled_kubelet_config_keys(host):
     ]
 
 
-def test_unreadable_drop_ins_leave_the_settings_unknown(host):
+def test_kubelet_settings_are_unknown_if_drop_in_files_are_unreadable(host):
     layouts.eks(host)
     shutil.rmtree(host.root / "etc/kubernetes/kubelet/config.json.d")
     assert locate_kubelet(load(host.file()).config).settings is None

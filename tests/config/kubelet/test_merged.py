@@ -25,7 +25,7 @@ def node(root: Path, text: str, *flags: str) -> Path:
     return own
 
 
-def test_precedence_is_kubelet_files_then_kubelet_flags_then_pinfold_config(tmp_path: Path) -> None:
+def test_pinfold_config_overrides_kubelet_flags_which_override_kubelet_files(tmp_path: Path) -> None:
     text = (
         KUBELET + "kubeReserved: {cpu: '1', memory: 1Gi}\nfeatureGates: {A: true, B: true}\nreservedSystemCPUs: '1'\n"
     )

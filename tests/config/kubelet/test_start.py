@@ -19,7 +19,7 @@ from agent.config.kubelet.start import find_kubelet, find_running_kubelet
         ("kubelet\0--root-dir=/data/kubelet", "var/lib/kubelet", False),
     ],
 )
-def test_kubelet_is_matched_by_its_root_directory(tmp_path: Path, arguments: str, own: str, runs: bool) -> None:
+def test_running_kubelet_is_identified_by_root_directory(tmp_path: Path, arguments: str, own: str, runs: bool) -> None:
     process, inside = tmp_path / "proc" / "7", tmp_path / "inside"
     for directory in (process, inside / "var/lib/kubelet", inside / "data/kubelet"):
         directory.mkdir(parents=True)
@@ -29,7 +29,7 @@ def test_kubelet_is_matched_by_its_root_directory(tmp_path: Path, arguments: str
     assert bool(find_running_kubelet(tmp_path / "proc", inside / own)) == runs
 
 
-def test_kubelet_in_a_container_belongs_to_another_node(tmp_path: Path) -> None:
+def test_containerized_kubelet_with_a_different_root_directory_is_ignored(tmp_path: Path) -> None:
     here, container, process = tmp_path / "kubelet", tmp_path / "container", tmp_path / "proc" / "7"
     for directory in (here, container / "var/lib/kubelet", process):
         directory.mkdir(parents=True)
@@ -91,7 +91,9 @@ def unit(root: Path, files: dict[str, str]) -> None:
         pytest.param({"etc/systemd/system/kubelet.service": "[Service]\nExecStart='\n"}, None, id="half a quote"),
     ],
 )
-def test_stopped_kubelet_is_found_through_its_unit(tmp_path: Path, files: dict[str, str], policy: str | None) -> None:
+def test_flags_of_a_stopped_kubelet_are_read_from_the_systemd_unit(
+    tmp_path: Path, files: dict[str, str], policy: str | None
+) -> None:
     unit(tmp_path, files)
     start = find_kubelet(tmp_path, tmp_path / "var/lib/kubelet")
     if policy is None:
@@ -102,7 +104,7 @@ def test_stopped_kubelet_is_found_through_its_unit(tmp_path: Path, files: dict[s
         assert start.flags.values["cpuManagerPolicy"] == policy
 
 
-def test_running_kubelet_takes_precedence_over_its_unit(tmp_path: Path) -> None:
+def test_running_kubelet_flags_take_precedence_over_systemd_unit_flags(tmp_path: Path) -> None:
     unit(tmp_path, {"etc/systemd/system/kubelet.service": "[Service]\nExecStart=/usr/bin/kubelet --reserved-cpus=1\n"})
     unit(tmp_path, {"proc/7/comm": "kubelet\n", "proc/7/cmdline": "/usr/bin/kubelet\0--reserved-cpus\0000\0"})
     start = find_kubelet(tmp_path, tmp_path / "var/lib/kubelet")

@@ -28,9 +28,10 @@ def available(
 ) -> dict[int, dict[str, int]]:
     """Return the CPUs or bytes available to a new pod, by NUMA node and resource.
 
-    pods: the records of the pods in `grants`, to account for memory that a scale-down has not released yet.
-    hugepages: the hugepages that are actually free; used only with `node.freeHugepages: refuse`. Other resources
-        without an enabled manager are omitted.
+    Resources whose manager is disabled are omitted, except for hugepages that are checked against the kernel's counts.
+
+    pods: the records of the admitted pods, used to subtract memory that a scale-down has not released yet.
+    hugepages: the free hugepages that the kernel reports; used only with `node.freeHugepages: refuse`.
     """
     found: dict[int, dict[str, int]] = {node: {} for node in managers.machine.numa_nodes}
     if managers.cpu is not None:

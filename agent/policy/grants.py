@@ -102,12 +102,12 @@ def _release_cpus_above_peak_request(
     kept = held - take_cpus(manager.topology, held - others, extra, manager.pick)
     again = {
         **cpu.entries[pod.uid],
-        **{name: _remap_to_retained_cpus(cpus, kept) for name, cpus in entries.items() if name in init},
+        **{name: _replace_released_cpus(cpus, kept) for name, cpus in entries.items() if name in init},
     }
     return CPUState(cpu.default | ((held - kept) & manager.managed), {**cpu.entries, pod.uid: again}, cpu.pod_entries)
 
 
-def _remap_to_retained_cpus(cpus: CPUSet, kept: CPUSet) -> CPUSet:
+def _replace_released_cpus(cpus: CPUSet, kept: CPUSet) -> CPUSet:
     """Remap `cpus` to an equally sized subset of `kept`, changing as few CPUs as possible."""
     same = cpus & kept
     return same | CPUSet.of(cpu for cpu, _ in zip(kept - same, range(len(cpus) - len(same)), strict=False))
@@ -156,9 +156,10 @@ def container_started(grants: Grants, pod: Pod, name: str) -> Grants:
 
 
 def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
-    """Return the grants with extra memory reserved for scaled-down pods that may still be using it (KEP-1287).
+    """Return the allocations with extra memory reserved for scaled-down pods that may still be using it (KEP-1287).
 
-    If the memory spans NUMA nodes, its location is unknown, so it is reserved on each of them. `free_again` undoes this.
+    If a pod's memory spans several NUMA nodes, the full extra amount is reserved on each, because its location is unknown.
+    `free_again` removes the reservation.
     """
     stuck: dict[int, int] = {}
     for record in pods:
@@ -188,9 +189,9 @@ def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
     """Undo the temporary memory reservation of `hold_back`, but keep the result of the admission or resize.
 
-    before: the original grants.
-    held_back: the grants that `hold_back` returned.
-    after: the grants after the admission or resize was decided on `held_back`.
+    before: the node's allocations before the temporary reservation.
+    held_back: the allocations with the temporary reservation.
+    after: the allocations after the admission or resize, still with the temporary reservation.
     """
     if held_back is before:
         return after

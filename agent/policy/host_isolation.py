@@ -96,9 +96,9 @@ class RestoreRecord:
 
 @dataclass(frozen=True, slots=True)
 class AffinityWrite:
-    """A new value for a host setting.
+    """A planned change to the CPU affinity of a host cgroup, an IRQ or the unbound workqueues.
 
-    restores: whether it is the original value, which does not need to be saved.
+    restores: whether the write restores the original affinity, in which case nothing needs to be saved.
     """
 
     setting: AffinitySetting
@@ -111,10 +111,11 @@ def plan_affinity_writes(
 ) -> tuple[RestoreRecord, tuple[AffinityWrite, ...]]:
     """Plan the affinity writes that keep host activity off the exclusive CPUs.
 
-    Returns the record of original values, which must be saved first, and the writes. That record can restore the host even
-    if only some of the writes succeed.
+    Returns the original affinities and the writes. Save the original affinities before writing: they can restore the host
+    even if only some writes succeed.
 
-    unknown: saved settings that could not be read. Their entries are kept; other missing settings no longer exist.
+    unknown: the keys of settings that could not be read. Their saved values are kept. Any other setting that is
+        missing from `settings` is assumed to be deleted.
     """
     saved = {key: record.saved[key] for key in unknown if key in record.saved}
     irqs = {

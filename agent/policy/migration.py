@@ -35,9 +35,9 @@ def decide_migration(
 ) -> MigrationStep:
     """Decide whether to import or export the allocations, so that the kubelet can start without moving any container.
 
-    written: the policies in its state files.
-    configured: the policies of its next start.
-    own: pinfold's policies.
+    written: the manager policies recorded in the kubelet's state files.
+    configured: the manager policies that the kubelet will use at its next start.
+    own: the manager policies that pinfold uses.
     """
     if written == configured:
         return MigrationStep.WAIT

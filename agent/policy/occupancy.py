@@ -99,14 +99,15 @@ class OccupancyMaker:
         devices: NodeDevices = NO_DEVICES,
         hugepages: FreeHugepages | None = None,
     ) -> Occupancy:
-        """Build the occupancy report for a state. An unchanged pod is the same object as in the previous report.
+        """Build the node's occupancy report from a state. Entries of unchanged pods are reused from the previous report.
 
-        managers, capacity: those that apply to the state.
-        now_seconds: Unix time.
-        pinning: if off, all policies are reported as none; if paused, nothing is available.
-        bound: see `bound_pods`.
+        managers: the resource managers with which the state was computed.
+        capacity: the node's capacity and allocatable resources.
+        now_seconds: the report's timestamp, in Unix time.
+        pinning: the node's pinning mode. OFF reports every policy as none, and PAUSED reports no available resources.
+        bound: the pods that are bound to this node, including terminated pods.
         devices: the devices that the kubelet reports for its device plugins.
-        hugepages: the hugepages that are actually free, if a shortage can reject a pod.
+        hugepages: the free hugepages that the kernel reports. Set only if admission checks them.
         """
         gates, machine = managers.gates, managers.machine
         splits = self._splits.bytes_by_pod(state.grants.memory, state.pods)

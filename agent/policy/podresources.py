@@ -40,11 +40,11 @@ def podresources_view(
     passed: Mapping[str, Mapping[str, Passed]] = _NONE_PASSED,
     allocatable_devices: bytes = b"",
 ) -> PodResourcesView:
-    """Build the view that PodResources clients see.
+    """Build the data that the PodResources API serves.
 
-    pods: in response order.
-    allocatable_cpus: online minus reserved CPUs; empty with CPU policy `none`.
-    passed: pod UID -> container -> devices passed through from another server.
+    pods: the pods to report, in the order in which the response lists them.
+    allocatable_cpus: the online CPUs minus the reserved CPUs; empty with CPU policy `none`.
+    passed: the devices that another PodResources server reports, by pod UID and container name.
     """
     pods = tuple(pods)
     return PodResourcesView(
@@ -66,12 +66,12 @@ class PodResourcesViewBuilder:
         )  # pod UID -> (whether the pod is terminal, its view)
 
     def build_view(self, state: State, allocatable_cpus: CPUSet, devices: PassedDevices) -> PodResourcesView:
-        """Return the PodResources view of a state.
+        """Build the data that the PodResources API serves for a state.
 
-        devices: the devices passed through from another server.
+        devices: the devices that another PodResources server reports, which are passed through.
         """
 
-        def build_entry(uid: str) -> tuple[bool, PodView]:
+        def build_pod_entry(uid: str) -> tuple[bool, PodView]:
             pod = state.pods[uid].pod
             if pod.terminal:
                 return True, _build_pod_view(pod, Grants(), self._shape, {})
@@ -79,7 +79,7 @@ class PodResourcesViewBuilder:
 
         asked = dict.fromkeys(devices.uids) if devices.pods else {}
         views = self._pods.update(
-            build_entry, state.pods, *state.grants.allocation_maps, asked, context=devices.pods
+            build_pod_entry, state.pods, *state.grants.allocation_maps, asked, context=devices.pods
         ).values()
         return PodResourcesView(
             pods=tuple([pod for terminal, pod in views if not terminal]),

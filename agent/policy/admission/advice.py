@@ -37,11 +37,11 @@ def advised(
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
 ) -> AdmissionResult:
-    """Return the rejection with advice on how to get the pod admitted, such as a CPU count that fits now.
+    """Add advice to a rejection on how to get the pod admitted, such as a CPU count that fits now.
 
-    Each suggestion is verified. This costs at most seven trial admissions, or nine with isolated CPUs.
+    Each suggestion is verified by a trial admission. At most seven trials run, or nine with isolated CPUs.
 
-    amounts: a cache to reuse when checking many pods.
+    amounts: a cache of the pods' requests, to reuse when checking many pods.
     """
     if refused.admitted or not _CAPACITY_HINT.search(refused.hint):
         return refused

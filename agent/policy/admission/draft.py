@@ -51,14 +51,14 @@ class AdmissionDraft:
     def filter_by_cpu_kind(self, cpus: CPUSet, container: str) -> CPUSet:
         """Filter `cpus` to the CPU kind (ordinary or isolated) chosen for the container.
 
-        container: its name, or "" for the whole pod.
+        container: the container's name, or "" for the whole pod.
         """
         return cpus & self.kinds[container] if container in self.kinds else cpus
 
     def cpu_provider(self, count: int, container: str = "", counts: Mapping[str, int] | None = None) -> ProviderHints:
         """Return the topology hints for `count` exclusive CPUs; None if `count` is 0 or the CPU policy is none.
 
-        counts: CPUs by container, if `count` is the total of the pod's containers.
+        counts: the exclusive CPU count of each container. Set only if `count` is the total for the pod's containers.
         """
         manager = self.managers.cpu
         if manager is None or count == 0:
@@ -79,7 +79,7 @@ class AdmissionDraft:
     def memory_provider(self, request: Mapping[str, int] | None) -> ProviderHints:
         """Return the topology hints for a memory request; None if there is no request or the memory policy is None.
 
-        request: bytes by resource.
+        request: the requested bytes of memory and of each hugepage size.
         """
         if self.managers.memory is None or request is None:
             return None
@@ -87,10 +87,11 @@ class AdmissionDraft:
         return memory_hints(self.machine, request, self.memory_reuse)
 
     def merge(self, container: str, providers: Sequence[ProviderHints], asked: Mapping[str, int], message: str) -> Hint:
-        """Merge the providers' hints and return the NUMA affinity to allocate with.
+        """Merge the providers' topology hints, and return the NUMA affinity for the allocation.
 
-        container: its name, or "" for the whole pod.
-        message: the start of the rejection message.
+        container: the container's name, or "" for the whole pod.
+        message: the prefix of the rejection message.
+
         Raises TopologyAffinityError if the topology policy rejects the merged hint.
         """
         managers = self.managers

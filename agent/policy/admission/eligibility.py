@@ -50,8 +50,8 @@ def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
 def exclusive_requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveRequests:
     """Return the pod's requests for exclusive CPUs and pinned memory under the node's topologyManagerScope.
 
-    With container scope, pod-level requests are ignored.
-    With pod scope, a pod with pod-level resources needs pod-level CPUs for its containers to get exclusive CPUs.
+    Container scope ignores pod-level requests. In pod scope, if a pod sets pod-level resources, its containers get
+    exclusive CPUs only if the pod itself does.
     """
     asked = exclusive_requests(pod, managers.gates)
     if managers.effective_scope is not TopologyScope.POD:

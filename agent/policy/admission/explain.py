@@ -98,12 +98,12 @@ def derive(
     *,
     is_paused: bool = False,
 ) -> Derivation:
-    """Explain the admission result of `pod` on a node with these allocations.
+    """Explain why `pod` is admitted or rejected on a node with these allocations.
 
-    owners: display names by pod UID.
-    judge: runs a full admission; used to try smaller requests and the removal of other pods.
-    records: the records of the pods in `grants`.
-    hugepages: the hugepages that are actually free.
+    owners: the display name of each pod, by UID.
+    judge: a function that runs a trial admission, to test smaller requests and the removal of other pods.
+    records: the records of the pods that have allocations.
+    hugepages: the free hugepages that the kernel reports.
     is_paused: whether the agent is paused, and so makes no exclusive allocations.
     """
     asked = exclusive_requests(pod, managers.gates)
@@ -231,11 +231,11 @@ def aligned_nodes(mask: NodeMask | None) -> str:
 
 
 def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge, cpu_step: int = 1) -> Nearest | None:
-    """Return the largest smaller request that would be admitted, or None.
+    """Return the largest reduced request with which the pod would be admitted, or None.
 
-    Tries the CPUs of each container (or of the pod) first, then memory.
+    Tries to reduce the CPUs of each container (or of the pod) first, then the memory.
 
-    cpu_step: exclusive CPUs are allocated only in multiples of this.
+    cpu_step: the allocation granularity; exclusive CPU counts must be multiples of this number.
     """
     if asked.pod_cpus:
         counts = {"": asked.pod_cpus}
@@ -290,7 +290,7 @@ def _bisect_largest_fitting_amount(top: int, fits: Callable[[int], bool]) -> int
 def _pod_with_resource_amount(pod: Pod, name: str, resource: str, amount: int) -> Pod:
     """Return the pod with one container's request and limit set to `amount`.
 
-    name: the container, or "" for the pod-level resources.
+    name: the container's name, or "" to change the pod-level resources.
     """
     quantity = Quantity.of(amount)
     if name == "" and pod.resources is not None:

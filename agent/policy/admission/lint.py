@@ -40,7 +40,7 @@ class LintSeverity(StrEnum):
 class LintFinding:
     """One lint finding in a pod manifest.
 
-    rule: a stable name, for filters and documentation.
+    rule: the stable name of the lint rule, for filters and documentation.
     advice: the suggested fix.
     """
 
@@ -65,8 +65,8 @@ _SEVERITY_ORDER = (LintSeverity.ERROR, LintSeverity.WARNING, LintSeverity.NOTE)
 def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) -> tuple[LintFinding, ...]:
     """Return the lint findings for a pod, most severe first.
 
-    pod: with API defaults applied.
-    scope: the topology manager's scope. If None, both are checked, and each message names the scope it applies to.
+    pod: the pod to lint, with API defaults applied.
+    scope: the topology manager's scope. If None, both scopes are checked, and each message names its scope.
     """
     findings = [*_lint_invalid_fields(pod, gates), *_lint_implausible_amounts(pod)]
     if gates.pod_level_resources and pod.resources is not None:

@@ -32,11 +32,10 @@ class NodeCapacity:
 
 
 class OutOfResource(Refusal):
-    """A rejection because the node has too little of one resource left.
+    """A pod rejection because the node has too little of one resource left.
 
-    `reason` is "OutOf" followed by the resource name.
-
-    lacking: the shortfall, in the unit of the message.
+    reason: "OutOf" followed by the resource name.
+    lacking: the missing amount, in the unit that the rejection message uses.
     """
 
     rule = "the pod must fit the node's allocatable resources minus the requests of the running pods"
@@ -84,11 +83,12 @@ def check_node_fit(
 ) -> None:
     """Check that a pod fits the node's allocatable resources together with the running pods.
 
-    cpu is counted in millicores, and everything else in whole units. A resource that the node does not have is ignored
-    unless the pod requests it.
+    CPU is counted in millicores, and other resources in whole units. Only resources that the pod requests are checked.
 
-    amounts: the cache from the previous check.
-    allocated: the pod before a resize. Only increases are checked, so that a pod on an overcommitted node can shrink.
+    amounts: a cache of the running pods' requests from the previous check.
+    allocated: the pod at its size before a resize. If set, only increased requests are checked, so that a pod on an
+        overcommitted node can shrink.
+
     Raises OutOfResource if the pod does not fit.
     """
     amounts = amounts or PodAmounts()
@@ -112,8 +112,8 @@ def describe_resize_reservations(
 ) -> str:
     """List the unfinished resizes that reserve this resource, largest first, for a rejection message.
 
-    A resize reserves the amount that the pod is charged for, minus min(allocated, desired).
-    Returns "" if there are no such resizes.
+    The reserved amount is the request that admission counts for the pod, minus min(allocated, desired).
+    Returns "" if no resize reserves the resource.
     """
     holders = []
     for record in records:

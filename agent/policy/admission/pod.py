@@ -66,10 +66,10 @@ def admit_pod(
 ) -> AdmissionResult:
     """Decide whether a pod is admitted now: check API validation, the resource managers, node fit and free hugepages.
 
-    node: None if a kubelet has already checked that the pod fits.
-    hugepages: the hugepages that are actually free; checked only with `node.freeHugepages: refuse`.
+    node: the node's allocatable resources; None if a kubelet has already checked that the pod fits.
+    hugepages: the free hugepages that the kernel reports; checked only with `node.freeHugepages: refuse`.
     devices: the devices that a kubelet has allocated to the pod; None if there are none or they are unknown.
-    amounts: a cache to reuse when checking many pods.
+    amounts: a cache of the pods' requests, to reuse when checking many pods.
     """
     gates = managers.gates
     try:

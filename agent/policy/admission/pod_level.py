@@ -34,7 +34,7 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
     try:
         affinity = draft.merge("", providers, {"cpu": asked.pod_cpus, **(memory or {})}, POD_SCOPE_REJECTION)
     except TopologyAffinityError:
-        _reject_if_pool_is_empty(draft, asked)
+        _reject_if_pod_shared_pool_is_empty(draft, asked)
         raise
     draft.affinities = {container.name: affinity for container in pod.containers}
     if managers.cpu is not None and asked.pod_cpus:
@@ -54,11 +54,12 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
 def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: Mapping[str, int], budget: int) -> None:
     """Check that the pod shared pool is not empty if any container needs it.
 
-    For sidecars and app containers, the pool is the pod-level amount minus their exclusive allocations. For a
-    regular init container, only the allocations of earlier sidecars are subtracted.
+    The pool is the pod-level amount minus the exclusive allocations of sidecars and app containers. While a regular
+    init container runs, only the sidecars that started before it are subtracted.
 
-    slices: the exclusive amount by container; containers that are not listed use the pod shared pool.
-    budget: the pod-level amount, in the same unit.
+    slices: each container's exclusive amount. Containers that are not listed use the pod shared pool.
+    budget: the pod-level amount, in the same unit as `slices`.
+
     Raises EmptyPodSharedPoolError if the pool would be empty.
     """
     sidecars = 0
@@ -102,10 +103,10 @@ def slice_cpus(manager: CPUManager, pod: Pod, slices: Mapping[str, int], pod_cpu
 def slice_memory(
     pod: Pod, slices: Mapping[str, Mapping[str, int]], budget: Mapping[str, int], nodes: NodeMask
 ) -> dict[str, Blocks]:
-    """Divide the pod-level memory among the containers, in the order of `slice_cpus`, on the pod's NUMA nodes.
+    """Divide the pod-level memory among the containers, in spec order, on the pod's NUMA nodes.
 
-    slices: container -> resource -> exclusive bytes.
-    budget: resource -> the pod's bytes.
+    slices: each container's exclusive memory, in bytes by resource.
+    budget: the pod-level memory, in bytes by resource.
     """
     entries: dict[str, Blocks] = {}
     pool = dict(budget)
@@ -123,7 +124,7 @@ def slice_memory(
     return entries
 
 
-def _reject_if_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
+def _reject_if_pod_shared_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
     """Raise TopologyAffinityError if the pod shared pool would be empty. The error names the empty pool as the cause."""
     managers, pod = draft.managers, draft.pod
     try:

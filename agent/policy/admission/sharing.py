@@ -91,9 +91,10 @@ def find_sharing_reasons(
 ) -> dict[str, SharingReason]:
     """Return, by container name, why each container without exclusive CPUs runs in a shared pool.
 
-    pod: with API defaults applied.
+    pod: the pod to examine, with API defaults applied.
     managers: the node's resource managers; None to report only reasons in the pod spec.
-    running: the pod's record and the node's grants, if the pod is already admitted. Its actual allocation is then used.
+    running: the pod's record and the node's allocations, if the pod is already admitted. The reasons then reflect
+        the pod's actual allocation.
     """
     reasons = _reasons_for_new_pod(pod, managers)
     return (
@@ -119,9 +120,9 @@ def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, Shari
     gates = _PERMISSIVE_GATES if managers is None else managers.gates
     pod_level = pod_level_resources_set(pod)
     if managers is not None and (reason := _node_config_reason(managers)) is not None:
-        return _same_reason_for_all_containers(pod, reason)
+        return _assign_reason_to_all_containers(pod, reason)
     if pod_level and not gates.pod_level_resources:
-        return _same_reason_for_all_containers(
+        return _assign_reason_to_all_containers(
             pod, _disabled_gates_reason("PodLevelResources", "PodLevelResourceManagers")
         )
     if (qos := pod_qos(pod, pod_level_resources=gates.pod_level_resources)) is not QOSClass.GUARANTEED:
@@ -129,15 +130,15 @@ def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, Shari
     if not pod_level:
         return {
             each.name: _fractional_cpu_reason(holder)
-            for each, holder in _container_resources_fields(pod)
+            for each, holder in _iter_container_resources(pod)
             if not exclusive_cpus(each)
         }
     if not gates.pod_level_resource_managers:
-        return _same_reason_for_all_containers(pod, _disabled_gates_reason("PodLevelResourceManagers"))
+        return _assign_reason_to_all_containers(pod, _disabled_gates_reason("PodLevelResourceManagers"))
     return dict(_pod_level_reasons(pod, managers))
 
 
-def _same_reason_for_all_containers(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
+def _assign_reason_to_all_containers(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
     return {each.name: reason for each in pod.containers}
 
 
@@ -180,21 +181,21 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
     """
     cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
-        return _same_reason_for_all_containers(
+        return _assign_reason_to_all_containers(
             pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE)
         )
     if gates.pod_level_resources and pod_level_resources_set(pod):
-        return _same_reason_for_all_containers(
-            pod, _unequal_request_and_limit_reason(cause, head + "{name} {facts}", _pod_level_resources_field(pod))
+        return _assign_reason_to_all_containers(
+            pod, _unequal_request_and_limit_reason(cause, head + "{name} {facts}", _describe_pod_level_resources(pod))
         )
     if gates.pod_level_resources and pod.resources is not None:
         message = head + "spec.resources is empty, and overrides the containers' resources"
-        return _same_reason_for_all_containers(
+        return _assign_reason_to_all_containers(
             pod, SharingReason(cause, message, "remove spec.resources", (SuggestedChange("spec.resources", ""),))
         )
     own = {
         each.name: _unequal_request_and_limit_reason(cause, head + "{name} {facts}", holder)
-        for each, holder in _container_resources_fields(pod)
+        for each, holder in _iter_container_resources(pod)
         if not container_equivalent_guaranteed(each)
     }
     return {each.name: own.get(each.name) or next(iter(own.values())) for each in pod.containers}
@@ -205,10 +206,12 @@ def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[st
     asked = exclusive_requests(pod, _PERMISSIVE_GATES)
     pod_scope = managers is not None and managers.effective_scope is TopologyScope.POD
     if pod_scope and not asked.pod_cpus:
-        yield from _same_reason_for_all_containers(pod, _fractional_cpu_reason(_pod_level_resources_field(pod))).items()
+        yield from _assign_reason_to_all_containers(
+            pod, _fractional_cpu_reason(_describe_pod_level_resources(pod))
+        ).items()
         return
     unequal = "a container that {facts} runs in the " + ("pod's" if pod_scope else "node's") + " shared pool"
-    for container, holder in _container_resources_fields(pod):
+    for container, holder in _iter_container_resources(pod):
         if container.name in asked.cpus:
             continue
         if (
@@ -256,7 +259,7 @@ def _fractional_cpu_reason(holder: _SpecResourcesField) -> SharingReason:
 def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder: _SpecResourcesField) -> SharingReason:
     """Explain that a container runs in a shared pool because requests and limits differ.
 
-    message: a format string with the fields `name` and `facts`.
+    message: the template of the explanation, with the placeholders `{name}` and `{facts}`.
     """
     name, path, resources = holder.name, holder.path, holder.resources
     facts, steps, changes = list[str](), list[str](), list[SuggestedChange]()
@@ -279,12 +282,12 @@ def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder:
     return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
 
 
-def _container_resources_fields(pod: Pod) -> Iterator[tuple[Container, _SpecResourcesField]]:
+def _iter_container_resources(pod: Pod) -> Iterator[tuple[Container, _SpecResourcesField]]:
     for path, each in pod.spec_paths():
         yield each, _SpecResourcesField(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
 
 
-def _pod_level_resources_field(pod: Pod) -> _SpecResourcesField:
+def _describe_pod_level_resources(pod: Pod) -> _SpecResourcesField:
     """Return the pod's `spec.resources` field, with the minimum amounts that its containers require."""
     requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
     least = maximum(requests, *(each.resources.limits for each in pod.containers))

@@ -48,8 +48,8 @@ class CauseKind(StrEnum):
 class ThreadSnapshot:
     """A snapshot of one thread.
 
-    cpu: the CPU on which it last ran.
-    cpu_seconds: its CPU time since it started.
+    cpu: the CPU on which the thread last ran.
+    cpu_seconds: the CPU time that the thread has used since it started.
     """
 
     pid: int
@@ -64,8 +64,8 @@ class ThreadSnapshot:
 class InterruptSnapshot:
     """A snapshot of one IRQ.
 
-    counts: interrupts by CPU since boot.
-    movable: whether its affinity can be changed; None if the kernel does not report this.
+    counts: the number of interrupts on each CPU since boot.
+    movable: whether the IRQ's affinity can be changed; None if the kernel does not report this.
     """
 
     devices: str
@@ -115,7 +115,7 @@ class DiagnosedWorkload:
 class InterferenceCause:
     """One source of interference, with its remedy.
 
-    name: the unit, container, thread, IRQ, CPU or NUMA nodes, if any.
+    name: the name of the interfering unit, container, thread, IRQ, CPU or NUMA nodes, if known.
     """
 
     kind: CauseKind

@@ -15,11 +15,12 @@ Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, wit
 
 
 def isolation_gap(exclusive: CPUSet, timeline: Timeline, started: float) -> float:
-    """Return the longest time, in seconds, that an exclusive CPU remained shared during one change.
+    """Return the longest time, in seconds, that an exclusive CPU remained shared during one series of cgroup writes.
 
-    A CPU's gap starts when it is written to its owner's cpuset, or at `started` if there is no such write. The gap
-    ends when the CPU is removed from the last other cgroup. All times are seconds on one clock.
-    Failed writes are skipped here and reported as cgroup errors.
+    The interval starts when the CPU is added to its owner's cpuset, or at `started` if no write adds it. It ends when
+    the CPU has been removed from all other cgroups. All timestamps are seconds on the same clock.
+
+    Failed writes are ignored, because they are reported as cgroup errors.
     """
     granted: dict[int, float] = {}
     left: dict[int, float] = {}

@@ -63,11 +63,12 @@ class Intent:
 def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
     """Return the desired settings of the cgroup `key`.
 
-    `settings.cpus` is None with CPU policy `none`, or when the shared pool is empty. An empty cpuset is never written,
-    because runtimes and cgroup v2 treat it as "no restriction" (kubernetes/kubernetes#141196). Offline CPUs and NUMA
-    nodes are omitted: cgroup v1 would reject them, and cgroup v2 would not make them effective.
+    The cpuset is None if the CPU policy is `none` or the shared pool is empty. An empty cpuset is never written, because
+    runtimes and cgroup v2 treat it as "no restriction" (kubernetes/kubernetes#141196).
 
-    pods: by UID, with their allocated resources. For a pod that is not listed, only the CPUs are known.
+    Offline CPUs and NUMA nodes are omitted: cgroup v1 would reject them, and cgroup v2 would not make them effective.
+
+    pods: the pods at their allocated sizes, by UID. For a pod that is not listed, only the cpuset is computed.
     """
     wanted = _drop_offline_cpus_and_nodes(
         _desired_settings_for_cgroup(key, grants, pods, rules), grants.cpu.default, rules
@@ -168,8 +169,8 @@ def _desired_pod_settings(uid: str, cpu: CPUState, pod: Pod | None, rules: Cgrou
 def _is_pod_quota_disabled(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> bool:
     """Return whether the CFS quota of the pod's cgroup is removed.
 
-    A pod-level allocation already limits the pod through its cpuset. In scope container, the pod's quota would let the
-    other containers' usage throttle the exclusive CPUs.
+    A pod with a pod-level allocation needs no quota, because its cpuset limits it. In container scope, shared containers
+    could use up the pod's quota, which would throttle the containers with exclusive CPUs.
     """
     if rules.strict_pod_quota or not rules.lift_quotas:
         return False
@@ -232,7 +233,7 @@ def _adjusted_container_quota(cpu: CPUState, pod: Pod, container: Container, rul
     total = _pod_bounds(pod).cpu_limit_millis
     if total is None:
         return _quota_from_cpu_limit(container)
-    rest = total - 1000 * len(_concurrent_exclusive_cpus(cpu, pod, container))
+    rest = total - 1000 * len(_exclusive_cpus_of_concurrent_containers(cpu, pod, container))
     if pod.resources is not None and pod.resources.limits.get("cpu"):
         return quota_of(_shared_container_cpu_limit_millis(cpu, pod, container, rest))
     limit = container.resources.limits.get("cpu")
@@ -268,7 +269,7 @@ def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Conta
     return parts[container.name]
 
 
-def _concurrent_exclusive_cpus(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
+def _exclusive_cpus_of_concurrent_containers(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
     """Return the pod's exclusive CPUs that are in use while `container` runs.
 
     An init container runs only alongside sidecars. Other containers also run alongside the app containers.
@@ -332,12 +333,12 @@ def _pod_bounds(pod: Pod) -> _PodBounds:
     limits = pod_limits(pod, _SPEC)
     return _PodBounds(
         cpu_request_millis=request.milli_value() if request else 0,
-        cpu_limit_millis=limits["cpu"].milli_value() if _has_limit(pod, "cpu") else None,
-        memory_limit_bytes=limits["memory"].value() if _has_limit(pod, "memory") else None,
+        cpu_limit_millis=limits["cpu"].milli_value() if _has_pod_wide_limit(pod, "cpu") else None,
+        memory_limit_bytes=limits["memory"].value() if _has_pod_wide_limit(pod, "memory") else None,
     )
 
 
-def _has_limit(pod: Pod, resource: str) -> bool:
+def _has_pod_wide_limit(pod: Pod, resource: str) -> bool:
     if pod.resources is not None and pod.resources.limits.get(resource):
         return True
     return bool(pod.containers) and all(one.resources.limits.get(resource) for one in pod.containers)

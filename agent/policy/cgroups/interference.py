@@ -117,7 +117,8 @@ class InterferenceReading:
     def level(self) -> InterferenceLevel:
         """The overall interference level.
 
-        QUIET requires only the `others` measure to be available, because CPU time can be lost only to other tasks.
+        QUIET can be reported even if only the CPU time of other tasks (`others`) was measured, because a workload can lose
+        CPU time only to other tasks.
         """
         if self.exceeded_measure:
             return InterferenceLevel.DISTURBED
@@ -140,13 +141,14 @@ class MeasurementHistory(NamedTuple):
         if not self.intervals:
             return InterferenceReading(cpus, reason=self.reason)
 
-        def fraction(index: int, divisor: int) -> float:
+        def interference_fraction(index: int, divisor: int) -> float:
             known = [(length, value) for length, each in self.intervals if (value := each[index]) is not None]
             return min(sum(value for _, value in known) / sum(length for length, _ in known) / divisor, 1.0)
 
         is_known = [each is not None for each in self.intervals[-1][1]]
         shares = (
-            fraction(index, each) if is_known[index] else None for index, each in enumerate((1, len(cpus), len(cpus)))
+            interference_fraction(index, each) if is_known[index] else None
+            for index, each in enumerate((1, len(cpus), len(cpus)))
         )
         totals = (total if known else None for total, known in zip(self.totals, is_known, strict=True))
         seconds = sum(length for length, _ in self.intervals)
@@ -223,9 +225,9 @@ def find_measurement_targets(
 ) -> Mapping[Owner, MeasurementTarget | str]:
     """Return the CPUs and cgroup to measure for each running container or pod with exclusive CPUs.
 
-    For a container or pod that cannot be measured, the value is the reason as a string.
+    If a container or pod cannot be measured, its value is a string that explains why.
 
-    observed: the cgroup settings as read before the last writes.
+    observed: each cgroup's settings, as read before the most recent writes.
     """
     cpu = state.grants.cpu
     running: dict[str, list[ContainerCgroup]] = {}
@@ -233,7 +235,7 @@ def find_measurement_targets(
         if key.pod in cpu.entries and key.pod in state.pods:
             running.setdefault(key.pod, []).append(key)
 
-    def build_target(
+    def build_measurement_target(
         name: str, cpus: CPUSet, pod: PodCgroup, members: list[ContainerCgroup]
     ) -> MeasurementTarget | str:
         if not cpus:
@@ -253,7 +255,7 @@ def find_measurement_targets(
         return MeasurementTarget(cpus, paths[own], limited)
 
     return {
-        (uid, name): build_target(name, cpus & online, PodCgroup(uid), members)
+        (uid, name): build_measurement_target(name, cpus & online, PodCgroup(uid), members)
         for uid, keys in running.items()
         for name, cpus in exclusive_cpus_by_owner(cpu, state.pods[uid].pod)
         if (members := [each for each in keys if name in (WHOLE_POD, each.container)])

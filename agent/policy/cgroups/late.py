@@ -50,10 +50,12 @@ def disable_restarts_for_all_containers(state: State) -> LatePinnedContainers:
 def has_inherited_cpuset(
     key: ContainerCgroup, own: CPUSet, observed: Mapping[CgroupKey, Observed], reserved: CPUSet
 ) -> bool:
-    """Return whether a container still has its inherited cpuset instead of its exclusive CPUs (`own`).
+    """Return whether a container still has the cpuset inherited from its pod, instead of its exclusive CPUs.
 
-    An inherited cpuset equals the pod's cpuset or includes reserved CPUs. This distinguishes it from a cpuset that
-    is only out of date after a resize or move.
+    A cpuset counts as inherited if it equals the pod's cpuset or includes reserved CPUs. A cpuset that is only out of
+    date after a resize or move does not count.
+
+    own: the container's exclusive CPUs.
     """
     cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
     return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))

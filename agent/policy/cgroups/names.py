@@ -153,10 +153,12 @@ class KubepodsCgroup:
         return self.path if qos is QOSClass.GUARANTEED else self._child_cgroup_path(self.path, qos.lower())
 
     def pod_cgroup_path(self, qos: QOSClass, uid: str) -> PurePosixPath:
-        """Return a pod's cgroup. Raises CgroupNameError if the UID is invalid.
+        """Return the path of a pod's cgroup.
 
-        uid: for static pods the config hash, as in the kubelet's /pods. The systemd driver writes '-' as '_', and
-            `parse_cgroup` reverses that, so a UID that contains '_' is rejected with this driver.
+        uid: the pod's UID. For a static pod, this is the config hash that the kubelet's /pods reports.
+
+        Raises CgroupNameError if the UID is invalid. With the systemd driver, a UID must not contain '_', because that driver
+        encodes '-' as '_'.
         """
         if self.path.suffix == ".slice" and "_" in uid:
             raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' is not allowed with the systemd cgroup driver")

@@ -62,25 +62,29 @@ def pins(
 ) -> PinPlan:
     """Plan the writes that bring every observed cgroup to its desired settings. The plan is empty if nothing differs.
 
-    observed: the settings that the kernel reports, never the last written ones. A cpuset is correct only if it is both
-        configured and effective.
+    A cpuset is up to date only if both its configured and its effective value match.
+
+    observed: each cgroup's settings as read from the kernel, never the values that were last written.
     """
     return pins_of(Intents(grants, pods, rules), observed)
 
 
 def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
-    """Plan the cgroup writes like `pins`, using cached desired settings. An idle iteration runs only this function."""
+    """Plan the writes that bring every observed cgroup to its cached desired settings (`intents`).
+
+    An idle iteration runs only this function.
+    """
     planned: list[Pin] = []
     starved: list[CgroupKey] = []
     for key, seen in observed.items():
         wanted = intents.of(key)
         if wanted.settings.cpus is None and intents.exclusive:
             starved.append(key)
-        planned += _plan_cgroup_writes(key, seen, wanted, _cpus_retained_by_pod(key, observed, intents))
+        planned += _plan_cgroup_writes(key, seen, wanted, _unchanged_cpus_of_parent_pod(key, observed, intents))
     return PinPlan(tuple(sorted(planned, key=_write_order_key)), intents.exclusive, tuple(sorted(starved, key=str)))
 
 
-def _cpus_retained_by_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:
+def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:
     """Return the intersection of the parent pod's current and desired cpusets; empty if unknown."""
     above = PodCgroup(key.pod) if isinstance(key, ContainerCgroup) else None
     if above is None or above not in observed:
@@ -138,7 +142,7 @@ def _diff_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settin
     """Diff all settings except `cpuset.cpus`, and return (limit decreases to write first, all other changes)."""
     quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
     memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None
-    less_cpu, less_memory = _is_lower_limit(seen.quota_us, quota), _is_lower_limit(seen.memory_bytes, memory)
+    less_cpu, less_memory = _is_limit_decrease(seen.quota_us, quota), _is_limit_decrease(seen.memory_bytes, memory)
     rest = Settings(
         mems=wanted.mems if seen.mems != wanted.mems else None,
         quota_us=None if less_cpu else quota,
@@ -148,7 +152,7 @@ def _diff_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settin
     return Settings(quota_us=quota if less_cpu else None, memory_bytes=memory if less_memory else None), rest
 
 
-def _is_lower_limit(seen: int | None, wanted: int | None) -> bool:
+def _is_limit_decrease(seen: int | None, wanted: int | None) -> bool:
     return wanted is not None and wanted != NO_LIMIT and (seen == NO_LIMIT or wanted < (seen or 0))
 
 

@@ -58,7 +58,7 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
 def cleared_cpuset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
     """Return the systemd properties that reset AllowedCPUs and AllowedMemoryNodes if `settings` does not set them.
 
-    keep_cpus: never reset AllowedCPUs.
+    keep_cpus: whether to leave AllowedCPUs unchanged in any case.
     """
     lacks = {"AllowedMemoryNodes": settings.mems is None, "AllowedCPUs": settings.cpus is None and not keep_cpus}
     return tuple(each for each in NO_SETS if lacks[each[0]])

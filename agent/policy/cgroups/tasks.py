@@ -31,7 +31,10 @@ class TaskLocation(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ContainerTasks:
-    """The location of a container's tasks. `path` and `seen` are set only for cgroups that pinfold does not write."""
+    """The cgroup in which a container's tasks were found.
+
+    path, seen: that cgroup's path and settings. Set only if pinfold does not manage the cgroup.
+    """
 
     place: TaskLocation
     path: str = ""

@@ -108,8 +108,8 @@ def verify_container(
 ) -> ContainerVerdict:
     """Verify that the kernel enforces one running container's allocation.
 
-    observed: the cgroups that pinfold manages, read after the last write.
-    errors: the read or write error of each cgroup that had one.
+    observed: the settings of the cgroups that pinfold manages, as read after the most recent write.
+    errors: the error message for each cgroup that could not be read or written.
     """
     wanted = intents.of(key)
     if wanted.settings.cpus is None and intents.exclusive:
@@ -173,9 +173,9 @@ def _describe_child_cgroup_restrictions(container: Observed, child: Observed) ->
 def describe_unit_restrictions(unit: str, own: Observed, child: Observed | None, affinity: CPUSet) -> str:
     """Describe why a systemd unit cannot use all CPUs or memory nodes of its `pinfold pin` slice; "" if it can.
 
-    own: the slice's cgroup.
-    child: the unit's cgroup; None if the unit has no cpuset.
-    affinity: the CPUs that any of the unit's threads may use; empty if they have exited.
+    own: the settings of the slice's cgroup.
+    child: the settings of the unit's cgroup; None if the unit has no cpuset.
+    affinity: the combined CPU affinity of the unit's threads; empty if the threads have exited.
     """
     if child is not None and (narrower := _describe_child_cgroup_restrictions(own, replace(child, quota_us=None))):
         settings = "AllowedCPUs= and AllowedMemoryNodes= (for a container, --cpuset-cpus and --cpuset-mems)"
@@ -187,11 +187,12 @@ def describe_unit_restrictions(unit: str, own: Observed, child: Observed | None,
 
 
 def describe_service_outside_slice(service: str, path: str, configured: str, wanted: str, kill_mode: str) -> str:
-    """Describe a service that runs outside its slice, and the remedy.
+    """Describe a service that runs outside its pod's slice, and how to fix that.
 
-    path: the service's cgroup; "" if its processes have left it.
-    configured, wanted: the service's `Slice=`, and the pod's slice.
-    kill_mode: its `KillMode=`. systemd reuses the old cgroup as long as any process is left in it.
+    path: the service's cgroup path; "" if the service's processes have left that cgroup.
+    configured: the service's `Slice=` setting.
+    wanted: the name of the pod's slice.
+    kill_mode: the service's `KillMode=` setting. systemd reuses the old cgroup as long as any process is left in it.
     """
     if configured != wanted:
         remedy = f"see `systemctl cat {shlex.quote(service)}`, remove any other Slice=, and run `pinfold pin` again"
@@ -274,8 +275,8 @@ def mark_unenforced_on_released_node(
 ) -> Mapping[ContainerCgroup, ContainerVerdict]:
     """Mark containers with exclusive CPUs or pinned memory as not enforced, because pinning is removed from the node.
 
-    verdicts: the results of verifying the unpinned settings. Failures keep their original reason.
-    allocated: the settings that would apply with pinning enabled.
+    verdicts: each container's verification result for the unpinned settings. Failures keep their original reason.
+    allocated: the cgroup settings that would apply with pinning enabled.
     """
 
     def has_allocation(key: ContainerCgroup) -> bool:
@@ -291,11 +292,12 @@ def apply_grace_period(
     grace_seconds: float,
     outdated: Collection[str] = (),
 ) -> tuple[Mapping[ContainerCgroup, ContainerVerdict], Mapping[ContainerCgroup, float]]:
-    """Report containers with missing tasks as `unknown` during a grace period, in case they have just exited.
+    """Report containers without tasks as `unknown` during a grace period, in case they have just exited.
 
-    Returns the updated verdicts and the next `missing_since`.
+    Returns the updated verification results, and the `missing_since` for the next call.
 
-    outdated: UIDs of pods whose source is unreachable. Their status may be stale, so their grace period is extended.
+    missing_since: the time at which each container's tasks were first found missing.
+    outdated: the UIDs of pods whose source is unreachable. Their status may be stale, so their grace period is extended.
     """
     since = {
         key: now if key.pod in outdated else missing_since.get(key, now)

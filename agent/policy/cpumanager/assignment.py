@@ -50,8 +50,10 @@ def take_cpus(
 ) -> CPUSet:
     """Select `n` of the available CPUs.
 
-    min_numa_nodes: distribute over at least this many NUMA nodes if they can share evenly, as a device affinity requires
-        (kubernetes/kubernetes#139430). 0 is the kubelet's rule: as few nodes as possible.
+    min_numa_nodes: the minimum number of NUMA nodes to distribute the CPUs over, if an even split exists. Device
+        affinity can require this (kubernetes/kubernetes#139430). With 0, as few nodes as possible are used, as in
+        the kubelet.
+
     Raises NotEnoughCPUs if fewer than `n` CPUs are available.
     """
     free = available.mask & topology.all.mask
@@ -69,7 +71,7 @@ def _select_packed_cpus(topology: CPUTopology, free: int, need: int, options: Pi
 
     `free` must have enough CPUs.
     """
-    stages = [_take_full_first_topology_level, _take_full_second_topology_level]
+    stages = [_take_whole_outer_numa_nodes_or_sockets, _take_whole_inner_numa_nodes_or_sockets]
     stages += [_take_cpus_by_uncore_cache] if options.prefer_uncore and not options.distribute_across_numa else []
     spread = _take_threads_across_cores if options.spread_by_topology else _take_threads_socket_by_socket
     stages += [spread] if options.distribute_across_cores else [_take_full_cores, _take_threads_core_by_core]
@@ -88,12 +90,12 @@ def _select_packed_cpus(topology: CPUTopology, free: int, need: int, options: Pi
 # selection.
 
 
-def _take_full_first_topology_level(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_whole_free_cpu_groups(_sort_first_topology_level(topology, free), free, need)
+def _take_whole_outer_numa_nodes_or_sockets(topology: CPUTopology, free: int, need: int) -> int:
+    return _take_whole_free_cpu_groups(_sort_outer_numa_nodes_or_sockets(topology, free), free, need)
 
 
-def _take_full_second_topology_level(topology: CPUTopology, free: int, need: int) -> int:
-    return _take_whole_free_cpu_groups(_sort_second_topology_level(topology, free), free, need)
+def _take_whole_inner_numa_nodes_or_sockets(topology: CPUTopology, free: int, need: int) -> int:
+    return _take_whole_free_cpu_groups(_sort_inner_numa_nodes_or_sockets(topology, free), free, need)
 
 
 def _take_cpus_by_uncore_cache(topology: CPUTopology, free: int, need: int) -> int:
@@ -210,37 +212,37 @@ def _sort_by_fewest_free_cpus(masks: Iterable[int], free: int, within: int = -1)
 
     Ties keep their order (ascending id).
 
-    within: the enclosing group; groups without a free CPU inside it are omitted.
+    within: a CPU mask that filters the groups. Only groups with a free CPU in this mask are returned.
     """
     return sorted((mask for mask in masks if mask & free & within), key=lambda mask: (mask & free).bit_count())
 
 
-def _sort_first_topology_level(topology: CPUTopology, free: int) -> list[int]:
+def _sort_outer_numa_nodes_or_sockets(topology: CPUTopology, free: int) -> list[int]:
     return _sort_by_fewest_free_cpus(topology.outer_masks, free)
 
 
-def _sort_second_topology_level(topology: CPUTopology, free: int) -> list[int]:
+def _sort_inner_numa_nodes_or_sockets(topology: CPUTopology, free: int) -> list[int]:
     inner_of = topology.inner_of
     return [
         inner
-        for outer in _sort_first_topology_level(topology, free)
+        for outer in _sort_outer_numa_nodes_or_sockets(topology, free)
         for inner in _sort_by_fewest_free_cpus(inner_of[outer], free, outer)
     ]
 
 
 def _sort_available_numa_nodes(topology: CPUTopology, free: int) -> list[int]:
     return (
-        _sort_first_topology_level(topology, free)
+        _sort_outer_numa_nodes_or_sockets(topology, free)
         if topology.numa_is_outer
-        else _sort_second_topology_level(topology, free)
+        else _sort_inner_numa_nodes_or_sockets(topology, free)
     )
 
 
 def _sort_available_sockets(topology: CPUTopology, free: int) -> list[int]:
     return (
-        _sort_second_topology_level(topology, free)
+        _sort_inner_numa_nodes_or_sockets(topology, free)
         if topology.numa_is_outer
-        else _sort_first_topology_level(topology, free)
+        else _sort_outer_numa_nodes_or_sockets(topology, free)
     )
 
 
@@ -248,7 +250,7 @@ def _sort_available_cores(topology: CPUTopology, free: int) -> Iterable[int]:
     cores_of = topology.cores_of
     return (
         core
-        for inner in _sort_second_topology_level(topology, free)
+        for inner in _sort_inner_numa_nodes_or_sockets(topology, free)
         for core in _sort_by_fewest_free_cpus(cores_of[inner], free, inner)
     )
 
@@ -269,8 +271,8 @@ def _select_cpus_across_numa_nodes(
 
     Falls back to packed selection if `need` is not a multiple of the group size, or if no even split exists.
 
-    free: must contain enough CPUs.
-    min_numa_nodes: the node count to try first. Larger counts are tried next, then smaller ones.
+    free: the mask of free CPUs, which must contain at least `need` CPUs.
+    min_numa_nodes: the number of NUMA nodes to try first. Larger numbers are tried next, then smaller ones.
     """
     group_size = options.cpu_group_size
     if need % group_size == 0:
@@ -290,10 +292,10 @@ def _select_cpus_across_numa_nodes(
 def _numa_node_counts_to_try(
     topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int
 ) -> Iterable[int]:
-    """Return the candidate NUMA node counts for distributing the CPUs, in order of preference.
+    """Return the candidate numbers of NUMA nodes to distribute the CPUs over, in order of preference.
 
-    The minimum is the request divided by the average node size. The maximum is one node per CPU group. Counts
-    ascend from the minimum or `min_numa_nodes`, whichever is larger. Any smaller counts follow in descending order.
+    The lowest candidate is the request divided by the average node size. The highest uses one node per CPU group.
+    Candidates of at least `min_numa_nodes` come first, in ascending order. The rest follow in descending order.
     """
     groups_per_node = ceil(ceil(topology.num_cpus / group_size) / len(topology.numa_masks))
     least = ceil(groups / groups_per_node)
@@ -307,7 +309,7 @@ def _take_cpus_from_each_numa_node(
 ) -> int:
     """Select CPUs from each NUMA node: first its even share, then any additional CPU groups one by one.
 
-    split: pairs of (node mask, number of groups).
+    split: for each NUMA node, its CPU mask and the number of CPU groups to take from it.
     """
     taken = 0
     for node, groups in split:

@@ -35,12 +35,13 @@ _NEVER = 1 << 62  # the cost of an impossible split; far above any real cost
 
 
 def best_split(counts: Sequence[int], width: int, groups: int, group_size: int) -> tuple[int, ...] | None:
-    """Return the number of CPU groups to take from each NUMA node, in the order of `counts`.
+    """Split a CPU request evenly over NUMA nodes, and return the number of CPU groups to take from each node.
 
-    Each chosen node contributes at least `groups // width` groups. Returns None if no `width` nodes can share the groups
-    evenly.
+    Returns None if no even split exists. Each chosen node contributes at least `groups // width` groups.
 
-    counts: free CPUs per NUMA node, in selection order.
+    counts: the number of free CPUs on each NUMA node, in selection order. The result has the same order.
+    width: the number of NUMA nodes to use.
+    groups: the number of CPU groups requested, each of `group_size` CPUs.
     """
     share, left = divmod(groups, width)
     able = [node for node, count in enumerate(counts) if count >= share * group_size]
@@ -72,13 +73,13 @@ class _BalanceScoreConverter:
     free_after: int  # the total number of free CPUs after the allocation
 
     @cached_property
-    def _squared_deviation_at_zero_cost(self) -> int:
+    def _baseline_squared_deviation(self) -> int:
         # the mean is rounded to thousandths before it is used
         mean = (2000 * self.free_after + self.nodes) // (2 * self.nodes)
         return 1_000_000 * self.squares - 2000 * mean * self.free_after + self.nodes * mean**2
 
     def cost_to_score(self, cost: int) -> int:
-        deviations = self._squared_deviation_at_zero_cost + 1_000_000 * self.group_size * cost
+        deviations = self._baseline_squared_deviation + 1_000_000 * self.group_size * cost
         return (isqrt(4 * deviations // self.nodes) + 1) // 2
 
     def max_cost_for_score(self, score: int) -> int:
@@ -86,7 +87,7 @@ class _BalanceScoreConverter:
         if score < 0:
             return -_NEVER
         deviations = (self.nodes * (2 * score + 1) ** 2 - 1) // 4
-        return (deviations - self._squared_deviation_at_zero_cost) // (1_000_000 * self.group_size)
+        return (deviations - self._baseline_squared_deviation) // (1_000_000 * self.group_size)
 
     def max_cost_with_same_score(self, cost: int) -> int:
         """Return the largest cost that has the same score as `cost`."""
@@ -197,10 +198,10 @@ def _remainder_cost_lower_bound(spare: Sequence[int], left: int, group_size: int
 
 
 class _RemainderDistributionSearch:
-    """A search for the most balanced distribution of the remainder, after CPU groups are split evenly over NUMA nodes.
+    """A search for the most balanced way to assign the CPU groups left over after an even split across NUMA nodes.
 
-    spare: the free CPUs of every node that has at least one whole group, in selection order.
-    left: the number of remaining groups; at least one, and no more than the nodes have in total.
+    spare: the free CPU count of each NUMA node that still has a whole CPU group, in selection order.
+    left: the number of CPU groups left over. It must be at least 1, and must fit on these nodes.
     """
 
     def __init__(self, spare: Sequence[int], left: int, group_size: int) -> None:
@@ -248,9 +249,10 @@ class _RemainderDistributionSearch:
     def _find_single_pass_distribution(self, limit: int) -> Sequence[int] | None:
         """Find the first distribution that takes at most one CPU group per NUMA node and costs at most `limit`.
 
-        Returns the groups per node, or None.
-        The kubelet tries large node subsets first, and takes one group from each of a subset's first `left` nodes.
-        Distributions that use only early nodes are therefore found first.
+        Returns the number of CPU groups for each node, or None.
+
+        The search order is the kubelet's, in which distributions that use only the earliest nodes come first. The kubelet
+        tries large node subsets first, and takes one group from each of a subset's leading nodes.
         """
         left = self._left
         wanted = -((limit - left * self._size) // 2)  # the total spare CPUs that the contributing nodes need
@@ -309,7 +311,10 @@ class _RemainderDistributionSearch:
         return going_on[self._left]
 
     def _min_node_subset_cost(self, start: int, members: int, left: int, rounds: int, more: bool) -> int:
-        """Return the lowest cost of taking `left` groups from exactly `members` nodes at index `start` or later."""
+        """Return the lowest balance cost of taking `left` CPU groups from exactly `members` NUMA nodes.
+
+        start: the index of the first NUMA node that may be used.
+        """
         if not members:
             return _NEVER if left else 0
         if len(self._spare) - start < members or not members <= left <= members * (rounds + 1):
@@ -326,7 +331,7 @@ class _RemainderDistributionSearch:
         Returns the CPU groups per node, or None. `members` must be less than the number of remaining groups.
         """
         alive = [
-            _PartialNodeSubset(members, self._left, rounds, True, limit, ())
+            _RemainderSearchState(members, self._left, rounds, True, limit, ())
             for rounds in self._round_robin_pass_counts
             if self._lowest_by_rounds(rounds) <= limit
             and self._cached_subset_cost(0, members, self._left, rounds, True) <= limit
@@ -340,7 +345,7 @@ class _RemainderDistributionSearch:
                     allowed = state.allowed - self._node_balance_cost(place, groups)
                     rest = (state.members - 1, state.left - groups, state.rounds, goes_on)
                     if self._cached_subset_cost(place + 1, *rest) <= allowed:
-                        taking.append(_PartialNodeSubset(*rest, allowed, (*state.given, groups)))
+                        taking.append(_RemainderSearchState(*rest, allowed, (*state.given, groups)))
             alive = taking or [
                 replace(state, given=(*state.given, 0))
                 for state in alive
@@ -351,7 +356,7 @@ class _RemainderDistributionSearch:
 
 
 @dataclass(frozen=True, slots=True)
-class _PartialNodeSubset:
+class _RemainderSearchState:
     """A partial subset of NUMA nodes, built node by node during the remainder search."""
 
     members: int  # the number of NUMA nodes still to choose

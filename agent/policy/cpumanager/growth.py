@@ -21,10 +21,12 @@ from agent.policy.refusal import SMTAlignmentError
 
 
 def grow(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None) -> CPUSet:
-    """Return `held` plus `count` CPUs from `free`, preferring those in the NUMA affinity.
+    """Add `count` free CPUs to a cpuset, preferring CPUs within the NUMA affinity, and return the enlarged cpuset.
 
-    Reserved CPUs are never chosen. If the set that admission would choose for the new size contains `held`, that set is
-    returned.
+    The result equals a fresh allocation of the new size, if that allocation includes all current CPUs. Reserved CPUs are
+    never added.
+
+    held: the current cpuset.
 
     Raises NotEnoughCPUs or SMTAlignmentError.
     """
@@ -52,11 +54,12 @@ def _choose_enlarged_cpuset(
 
 
 def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
-    """Shrink the cpuset `held` to `total` CPUs, keeping its initial allocation.
+    """Shrink a cpuset to `total` CPUs, keeping the CPUs of its initial allocation.
 
-    The remaining CPUs are selected from `held` with `grow`, preferring the NUMA nodes of the initial allocation.
+    Among the other CPUs, those on the NUMA nodes of the initial allocation are kept first.
 
-    first: the initial allocation. CPUs that have gone offline are ignored.
+    held: the current cpuset.
+    first: the CPUs of the initial allocation. CPUs that have gone offline are ignored.
     """
     kept = first & held
     if total >= len(held):
@@ -75,9 +78,12 @@ def _simulate_fresh_allocation(
 
 
 def _add_cpus_per_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
-    """Grow the cpuset `held` until it has as many CPUs on each NUMA node as `ideal`.
+    """Grow a cpuset until it has as many CPUs on each NUMA node as a target cpuset.
 
-    Returns None if `held` already has more CPUs than `ideal` on some node.
+    Returns None if the cpuset already exceeds the target on some node.
+
+    held: the current cpuset.
+    ideal: the target cpuset.
     """
     result = held
     for mask in manager.topology.numa_masks.values():
@@ -92,7 +98,7 @@ def _add_cpus_per_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, i
 def _take_nearest_cpus(
     manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
 ) -> CPUSet:
-    """Select `count` CPUs, first within the NUMA affinity, and as close as possible to `held`."""
+    """Select `count` CPUs as close as possible to the current cpuset (`held`), starting within the NUMA affinity."""
     taken = CPUSet()
     for region in _candidate_cpusets_nearest_first(manager, usable, held, affinity):
         pool = (usable & region) - taken
@@ -122,7 +128,7 @@ def _candidate_cpusets_nearest_first(
 
 
 def _expand_to_topology_boundaries(masks: Iterable[int], held: CPUSet) -> CPUSet:
-    """Return all CPUs of the cores, caches, NUMA nodes or sockets in `masks` that overlap `held`."""
+    """Expand a cpuset to whole cores, caches, NUMA nodes or sockets: return the union of the `masks` that overlap it."""
     result = 0
     for mask in masks:
         if mask & held.mask:

@@ -47,11 +47,11 @@ def generate_cpu_pool_assignments(
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield the ways to assign ordinary or isolated CPUs to each container, in order of preference.
 
-    Only combinations that fit in the free CPUs are yielded. If none fits, one fallback is yielded: each container
-    gets the kind with more free CPUs, so that the rejection reports the larger number.
+    Only assignments that fit in the free CPUs are yielded. If none fits, a single fallback assigns each container to the
+    pool with more free CPUs, so that the rejection reports the larger number.
 
-    counts: exclusive CPUs by container, or by `POD`.
-    free: see `CPUManager.unallocated_cpus`.
+    counts: the exclusive CPU count by container name, or under the key `POD` for the whole pod.
+    free: the unallocated CPUs, both ordinary and isolated.
     min_shared: the number of CPUs that must stay in the shared pool.
     """
     ordinary, isolated = manager.ordinary_and_isolated_pools
@@ -120,9 +120,11 @@ def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, 
 def peak_cpu_demand_by_pool(
     manager: CPUManager, sets: Iterable[tuple[ContainerKind, CPUSet, int]]
 ) -> Sequence[tuple[CPUSet, int]]:
-    """Return the peak number of CPUs of each kind (ordinary, isolated) that a pod needs after a resize.
+    """Return the peak number of ordinary CPUs and of isolated CPUs that a pod needs after a resize.
 
-    sets: (container kind, current CPUs, desired count) for each container, in spec order. A set grows within its kind.
+    An isolated cpuset grows only by isolated CPUs, and any other cpuset only by ordinary CPUs.
+
+    sets: each container's kind, current cpuset and desired CPU count, in spec order.
     """
     sets = list(sets)
 

@@ -54,7 +54,7 @@ class CPUManager:
         return self.usable(online - self.isolated), self.usable(online & self.isolated)
 
     def cpu_pool_for_resize(self, held: CPUSet) -> CPUSet:
-        """Return the CPU pool to grow `held` from: the isolated CPUs if `held` is fully isolated, else the ordinary CPUs."""
+        """Return the CPU pool from which a cpuset can grow: the isolated CPUs if it is fully isolated, else the ordinary CPUs."""
         return self.ordinary_and_isolated_pools[-1 if held and held <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
@@ -112,9 +112,10 @@ def reserve(
     """Create the static policy and reserve CPUs for the system.
 
     explicit: the CPUs to reserve. If empty, `count` CPUs are selected with the normal allocation algorithm.
-    isolated: CPUs that are never shared. They are selected last.
+    isolated: the isolated CPUs, which are never shared. They are reserved only if there are too few other CPUs.
 
-    Raises CPUReservationError if the set's size is not `count`, a CPU does not exist, or the shared pool would be empty.
+    Raises CPUReservationError if the number of reserved CPUs differs from `count`, a reserved CPU does not exist, or the
+    shared pool would be empty.
     """
     reserved = explicit
     if not reserved and count <= topology.num_cpus:
@@ -176,12 +177,13 @@ def allocate(
     *,
     min_numa_nodes: int = 0,
 ) -> CPUSet:
-    """Select `cpus` exclusive CPUs, first from the NUMA affinity and then from any node.
+    """Select `cpus` exclusive CPUs, first within the NUMA affinity and then from any NUMA node.
 
-    shared: the shared pool.
-    affinity: the NUMA nodes of the merged hint; None for any.
+    shared: the CPUs of the shared pool, from which exclusive CPUs are taken.
+    affinity: the NUMA nodes of the merged topology hint; None for no preference.
     reusable: the CPUs of the pod's terminated init containers.
-    min_numa_nodes: the number of nodes that a device hint requires (see `take_cpus`).
+    min_numa_nodes: the number of NUMA nodes that the devices' topology hint requires.
+
     Raises NotEnoughCPUs or SMTAlignmentError.
     """
     candidates = (shared - manager.reserved) | reusable

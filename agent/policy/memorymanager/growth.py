@@ -21,14 +21,15 @@ from agent.policy.topologymanager.providers import breaks_groups, memory_family
 def replace_blocks(
     machine: MachineState, request: Request, held: NodeMask, floor: NodeMask, affinity: Hint | None
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
-    """Return the memory blocks for a resized request, and the resulting machine state.
+    """Return the memory blocks for a resized request, and the updated memory tables.
 
     NUMA nodes that no longer exist are ignored.
 
-    machine: the state without the container's current allocation.
+    machine: the NUMA nodes' memory tables, without the container's current allocation.
     held: the NUMA nodes of the current allocation.
-    floor: the NUMA nodes of the initial allocation.
-    affinity: the merged hint for an increase. None for a decrease, which returns to `floor` if it fits there.
+    floor: the NUMA nodes of the initial allocation. A decreased request moves back to these nodes if it fits there.
+    affinity: the merged topology hint for an increase; None for a decrease.
+
     Raises AllocationError if the request does not fit.
     """
     here = node_mask(machine)
@@ -69,7 +70,7 @@ def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> Pro
 
     If the increase does not fit, each resource has an empty tuple.
 
-    machine: the state without the container's current allocation.
+    machine: the NUMA nodes' memory tables, without the container's current allocation.
     """
     family = memory_family(machine, request, {})
     hints: ResourceHints = () if family is None else containing(family, held)

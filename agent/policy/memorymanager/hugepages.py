@@ -63,12 +63,12 @@ class HugepagesInUse(AllocationError):  # noqa: N818 - a negative result, not a 
 
 
 def missing_hugepages(grants: Grants, pod: Pod, free: Mapping[int, Mapping[str, int]]) -> tuple[MissingHugepages, ...]:
-    """Return the pod's hugepage requests that exceed what is actually free.
+    """Return the pod's hugepage requests that exceed the free hugepages that the kernel reports.
 
-    Pages that are allocated to other pods but not yet used count as free, because the kernel cannot distinguish them. A
-    pod without memory blocks may use pages from all nodes. Nodes for which the kernel reports nothing are not checked.
+    Pages that are allocated to other pods but not yet used count as free, because the kernel cannot distinguish them.
+    A pod without pinned memory may use pages from all NUMA nodes. Nodes without a free count are not checked.
 
-    grants: the allocations after the pod's admission.
+    grants: the node's allocations after the pod's admission.
     """
     return tuple(
         MissingHugepages(resource, nodes, asked, there)

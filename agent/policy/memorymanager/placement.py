@@ -22,10 +22,13 @@ _GROUP_RULE = "a NUMA node cannot serve both single-node and multi-node allocati
 def allocate_memory(
     machine: MachineState, request: Request, affinity: Hint, reusable: Reusable
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
-    """Allocate memory for one request, and return the blocks and the resulting machine state.
+    """Allocate memory for one request, and return the memory blocks and the updated memory tables.
 
-    affinity: the merged hint. If it has no NUMA nodes, the memory manager uses its own best hint. A hint with too little
-        free memory is extended to more nodes, but never from preferred to non-preferred.
+    If the hint's NUMA nodes have too little free memory, the hint is extended to more nodes. A preferred hint must remain
+    preferred when it is extended.
+
+    affinity: the merged topology hint. If it has no NUMA nodes, the memory manager uses its own best hint.
+
     Raises AllocationError, with the kubelet's message, if the request does not fit.
     """
     check_page_sizes(machine, request)
@@ -78,12 +81,12 @@ def best_memory_hint(
     *,
     containing: NodeMask = 0,
 ) -> Hint | None:
-    """Return the memory manager's best hint that contains the given nodes: preferred, then fewest nodes, then lowest ids.
+    """Return the memory manager's best topology hint for a request; None if no hint fits or nothing is requested.
 
-    Preferred hints have the fewest nodes, so this is the narrowest mask. Returns None if there is no such mask, or if
-    nothing is requested.
+    The best hint has the fewest NUMA nodes, so preferred hints win. Ties go to the lowest node ids.
 
-    containing: 0 for the default hint (upstream getDefaultHint), or the mask to extend (extendTopologyManagerHint).
+    containing: the NUMA nodes that the hint must include, as in the kubelet's extendTopologyManagerHint. With 0, the
+        result is the kubelet's default hint (getDefaultHint).
     """
     family = memory_family(machine, request, reusable) if request else None
     if family is None:

@@ -37,8 +37,9 @@ class MemoryManager:
 def reserve(machine: Machine, reserved: Mapping[int, Request], node_allocatable: Request) -> MemoryManager:
     """Create the Static policy with the configured memory reservation.
 
-    reserved: reservedMemory.
-    node_allocatable: the bytes of kubeReserved, systemReserved and evictionHard, by resource.
+    reserved: the `reservedMemory` setting, in bytes by NUMA node and resource.
+    node_allocatable: the sum of kubeReserved, systemReserved and evictionHard, in bytes by resource.
+
     Raises MemoryReservationError if `reserved` is invalid, or does not add up to `node_allocatable`.
     """
     totals: dict[str, int] = {}

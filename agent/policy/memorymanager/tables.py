@@ -64,10 +64,12 @@ class Count:
 
 
 def count(fresh: MachineState, memory: MemoryState) -> Count:
-    """Recompute the memory tables by charging every block of `memory` to `fresh`, the tables of an empty node.
+    """Recompute the memory tables of the NUMA nodes from the pods' memory blocks.
 
-    A multi-node block keeps its split from the old tables if that adds up; otherwise it is split again. NUMA nodes that
-    are not in `fresh` are ignored.
+    A block that spans several NUMA nodes keeps its previous per-node amounts if they add up to its size. Otherwise the
+    block is split again.
+
+    fresh: the memory tables of the machine without allocations. NUMA nodes that are missing from it are ignored.
     """
     assignments: dict[int, int] = {}
     cells: dict[int, NodeMask] = {node: 1 << node for node in fresh}
@@ -113,12 +115,12 @@ def _allocatable_bytes(machine: MachineState, node: int, resource: str) -> int:
 
 
 def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str, Split]]:
-    """Return the bytes per NUMA node by pod UID and container. The key of a pod-level allocation is "".
+    """Return each container's memory in bytes per NUMA node, by pod UID and container name.
 
-    Single-node blocks are subtracted from the tables first. The remainder goes to multi-node blocks in admission order,
-    so that the sums over all pods equal the tables' reserved amounts.
+    A pod-level allocation has the container name "". The results add up to the reserved amounts in the memory tables:
+    single-node blocks are counted first, and the remainder is attributed to multi-node blocks in admission order.
 
-    order: pod UIDs in admission order.
+    order: the pod UIDs in admission order.
     """
     uids = [uid for uid in order if uid in memory.entries or uid in memory.pod_entries]
     uids = list(dict.fromkeys((*uids, *memory.entries, *memory.pod_entries)))

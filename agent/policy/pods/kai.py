@@ -41,8 +41,9 @@ class GPURequest:
     def hundredths(self, device_memory_mib: int | None) -> int:
         """Return the request in hundredths of a GPU, the unit that KAI-Scheduler uses.
 
-        device_memory_mib: the memory of one GPU on the pod's node (label nvidia.com/gpu.memory). A memory request is rounded
-            up to a hundredth of it per device, and is 0 while the node is unknown.
+        A request for GPU memory is rounded up to whole hundredths per device. It counts as 0 while the pod's node is unknown.
+
+        device_memory_mib: the memory of one GPU on the pod's node (label nvidia.com/gpu.memory).
         """
         by_memory = self.memory
         if by_memory is not None:
@@ -64,7 +65,7 @@ def whole(amount: float) -> int:
 def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
     """Return a pod's GPU request.
 
-    requests: the total requests of its containers, either from the spec or effective.
+    requests: the total resource requests of the pod's containers, either as specified or as in effect.
     """
     slices = sum(
         int(match[1]) * amount.value()

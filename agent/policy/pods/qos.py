@@ -15,14 +15,14 @@ _QOS_RESOURCES = (CPU, MEMORY)  # no other resource affects the QoS class
 def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
     """Compute the QoS class from the pod spec.
 
-    Uses `.spec.resources` if it is set (even if empty), and otherwise all containers, including init containers.
-    A zero amount counts as unset.
+    Uses `.spec.resources` if it is set (even if empty), and otherwise all containers, including init containers. A zero
+    amount counts as unset.
 
-    BestEffort: no requests or limits.
-    Guaranteed: all cpu and memory limits are set, and total requests equal total limits.
-    Burstable: all other pods.
+    - BestEffort: no requests or limits.
+    - Guaranteed: all cpu and memory limits are set, and total requests equal total limits.
+    - Burstable: all other pods.
 
-    pod_level_resources: the feature gate PodLevelResources.
+    pod_level_resources: whether the PodLevelResources feature gate is enabled.
     """
     if pod_level_resources and pod.resources is not None:
         return _qos_class_of_resources([pod.resources])

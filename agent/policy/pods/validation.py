@@ -62,8 +62,8 @@ def require_valid(pod: Pod, *, pod_level_resources: bool) -> None:
 def validate_pod(pod: Pod, *, pod_level_resources: bool) -> tuple[Violation, ...]:
     """Return all validation errors in a pod's resources.
 
-    pod: with API defaults applied (`agent.formats.manifests`).
-    pod_level_resources: the feature gate PodLevelResources; if it is off, `.spec.resources` is ignored.
+    pod: the pod to validate, with API defaults applied by `agent.formats.manifests`.
+    pod_level_resources: whether the PodLevelResources feature gate is enabled. If not, `.spec.resources` is ignored.
     """
     return tuple(_find_pod_violations(pod, pod_level_resources))
 

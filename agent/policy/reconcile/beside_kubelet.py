@@ -117,7 +117,10 @@ def _has_same_qos_class(one: Pod, other: Pod) -> bool:
 
 
 def _reuse_pod_if_resources_unchanged(before: Pod | None, now: Pod | None) -> Pod | None:
-    """Return `before` if the sizes are unchanged, and otherwise `now`. Label and annotation changes are ignored."""
+    """Return the previous pod object if its resources are unchanged, otherwise the new one.
+
+    Changes to labels and annotations are ignored.
+    """
     return before if before is not None and now is not None and same_sizes(before, now) else now
 
 

@@ -44,9 +44,9 @@ class UnconfirmedPods:
         heard: Mapping[str, float],
         now: float,
     ) -> UnconfirmedPods:
-        """Return the pods that are unconfirmed after this observation.
+        """Process the latest pod lists, and return the pods whose existence is still unconfirmed.
 
-        wanted: the pods of all sources other than manifests.
+        wanted: the pods that the sources list, excluding pods from manifests.
         heard: the time of each configured source's last response, on the same clock as `now`.
         """
         uids = self.uids

@@ -25,9 +25,9 @@ def ending(
 ) -> frozenset[str]:
     """Return the UIDs of pods that were deleted or replaced. They are released once their containers have stopped.
 
-    This includes allocations without a pod record, as long as no source lists the pod.
+    The result includes allocations that have no pod record, unless a source lists the pod.
 
-    uids: the records to check, if `wanted` comes from a `Scope`.
+    uids: the UIDs of the pods to check; by default all admitted pods. Set this if `wanted` is only a subset of the pods.
     """
     by_uid = speakers(state, with_uids(state, wanted))
     known = (
@@ -51,9 +51,10 @@ def with_uids(
 ) -> list[DesiredPod]:
     """Return the desired pods with a UID filled in for each.
 
-    The order of precedence is: the pod's own UID, the UID saved for its manifest, a fresh UID ("" if none is left).
+    A pod keeps its own UID if it has one. Otherwise it gets the UID saved for its manifest, or else the next of
+    `fresh_uids` ("" if none is left).
 
-    waiting: rejected pods by "namespace/name"; they keep the UID under which they were rejected.
+    waiting: the previously rejected pods, by "namespace/name". Each keeps the UID under which it was rejected.
     """
     fresh = iter(fresh_uids)
     remembered = dict(waiting)
@@ -130,11 +131,11 @@ class MissingPods:
     def alive(
         self, state: State, wanted: Iterable[DesiredPod], ending: Iterable[str], heard: Mapping[str, float], now: float
     ) -> frozenset[str]:
-        """Return the UIDs of the missing pods that may still be running.
+        """Return the UIDs of pods that are missing from the kubelet's list but may still be running.
 
-        ending: the result of the function `ending`, without the pods that a source has reported as deleted.
-        heard: the time of each source's last response.
-        now: the time on any monotonic clock.
+        ending: the UIDs of pods that appear to be deleted or replaced, excluding deletions that a source has reported.
+        heard: the time of each pod source's last response.
+        now: the current time on a monotonic clock.
         """
         listed = {each.pod.uid: each for each in wanted if admitted_by_kubelet(each.source)}
         ended = (uid for uid, each in listed.items() if each.terminal or (each.pod.terminating and not each.running))

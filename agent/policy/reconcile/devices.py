@@ -31,7 +31,7 @@ def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_sec
     missing = {
         resource
         for container in record.pod.containers
-        for resource in _device_resources(container)
+        for resource in _requested_device_resources(container)
         if _node_may_have_resource(devices, record.pod.uid, resource)
         and resource not in reported.get(container.name, {})
     }
@@ -65,7 +65,7 @@ def asks_for_a_place(managers: Managers, pod: Pod) -> bool:
     return cpus or (managers.memory is not None and bool(asked.memory or asked.pod_memory))
 
 
-def _device_resources(container: Container) -> Iterator[str]:
+def _requested_device_resources(container: Container) -> Iterator[str]:
     """Yield a container's extended resources. Regular init containers are skipped: PodResources does not list them."""
     if container.kind is ContainerKind.INIT:
         return

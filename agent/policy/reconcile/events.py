@@ -42,10 +42,11 @@ _NONE_REPORTED = _ReportedReasons()
 class PodEvents:
     """Computes the Events to emit between successive states. Each reason is reported once until the pod recovers.
 
-    A pod's reason can alternate as other pods come and go, which would otherwise repeat Events.
+    Without this deduplication, Events would repeat whenever a pod's reason alternates as other pods start and terminate.
 
-    state: the agent's initial state, which the previous process has already reported.
-    repeat_unplaced: report its unplaced pods again, because that process may have had Events disabled or lost them.
+    state: the state at agent startup. Its problems are assumed to have been reported by the previous agent process.
+    repeat_unplaced: whether to report the pods that were unplaced at startup again, because the previous process may
+        have had Events disabled or lost them.
     """
 
     def __init__(self, state: State, *, repeat_unplaced: bool = False) -> None:
@@ -111,7 +112,7 @@ def device_events(
 ) -> Iterator[PodEvent]:
     """Yield Events for pods whose devices have become misaligned with their CPUs, or aligned again.
 
-    before, after: the misalignment by pod UID.
+    before, after: the previous and the current device misalignments, by pod UID.
     """
     for uid, record in state.pods.items():
         if admitted_by_kubelet(record.source):

@@ -43,7 +43,7 @@ class EvictionRule:
 def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
     """Return why this unplaced pod is exempt from eviction; "" if it may be evicted.
 
-    controller: the kind of its owner; "" for none.
+    controller: the kind of the pod's controller, such as DaemonSet; "" if the pod has none.
     """
     if mark.reason in _EXEMPT_REASONS:
         return _EXEMPT_REASONS[mark.reason]
@@ -61,11 +61,11 @@ def waiting_since(
 ) -> Mapping[str, float]:
     """Return the start time of each evictable pod's eviction timer, by UID.
 
-    A timer runs while the pod is unplaced. All timers reset if the agent is paused or not ready, or if a source is
+    A timer runs while the pod is unplaced. All timers reset if the agent is paused or not ready, or if a pod source is
     unreachable.
 
-    before: the previous result.
-    now: the time on any monotonic clock.
+    before: the start times that the previous call returned.
+    now: the current time on a monotonic clock.
     """
     if not ready or seen.paused or seen.silent_sources:
         return {}
@@ -82,9 +82,9 @@ def next_eviction(
 ) -> Pod | None:
     """Return the next pod to evict, if any. The lowest priority goes first; ties go to the last pod in placement order.
 
-    since: the result of `waiting_since`.
-    not_before: by UID, the earliest time to retry a failed eviction.
-    after: how long a pod must have been unplaced, in seconds.
+    since: the start time of each pod's eviction timer, by UID.
+    not_before: the earliest time to retry each failed eviction, by pod UID.
+    after: the number of seconds that a pod must be unplaced before it is evicted.
     """
     chosen: Pod | None = None
     for record, wanted in _evictable_pods(state, seen):

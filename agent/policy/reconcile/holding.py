@@ -20,10 +20,10 @@ _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
 def can_get_exclusive_resources(qos: QOSClass | None, managers: Managers) -> bool:
     """Return whether pods of this QoS class can get exclusive CPUs or pinned memory, and so must wait for admission.
 
-    The runtime knows the QoS class before the pod is listed. A single container's CPU request is not checked,
-    because another container of the pod may request exclusive CPUs.
+    Only the QoS class is checked, which the runtime knows before the kubelet lists the pod. One container's CPU request
+    would not be enough, because another container of the pod may request exclusive CPUs.
 
-    qos: None for a container that the kubelet does not manage.
+    qos: the pod's QoS class; None for a container that the kubelet does not manage.
     """
     return qos is QOSClass.GUARANTEED and (managers.cpu is not None or managers.memory is not None)
 
@@ -39,12 +39,12 @@ def container_start_delay_reason(
 ) -> str:
     """Return why a container of this pod must wait before it is created; "" if it may start.
 
-    An unknown pod (`record` and `listed` are both None) never waits, because it may be critical.
+    Containers of an unknown pod never wait, because the pod may be critical.
 
-    record: None if no decision about the pod is saved yet.
-    listed: the pod as its source lists it now.
-    default: `enforcement.unplaced`.
-    is_restart: the container has run before.
+    record: the pod's record in the state; None if no admission decision is saved yet.
+    listed: the pod as its source currently lists it; None if no source lists it.
+    default: the `enforcement.unplaced` setting, which a pod annotation can override.
+    is_restart: whether the container has run before.
     """
     pod = listed.pod if listed is not None else record.pod if record is not None else None
     if pod is None or (record is not None and record.unplaced is None):

@@ -67,7 +67,7 @@ class Refused:
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
 
     def after(self, last: Refused | None) -> Refused:
-        """Return this rejection with the earlier reasons copied from `last`, if both are for the same pod."""
+        """Return this rejection with the history of reasons from the previous rejection (`last`), if the pod is the same."""
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
         return replace(self, earlier_reasons=last.earlier_reasons | {last.reason})
@@ -108,7 +108,7 @@ class DesiredPod:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The pods that a reconciliation must process; see `agent.policy.reconcile.steady`."""
+    """The subset of pods that a reconciliation must process. Unchanged pods with nothing pending are excluded."""
 
     # managers, state, listed: the inputs from which this scope was computed
     managers: Managers

@@ -41,7 +41,7 @@ def failed(pod: Pod, generation: int, error: str) -> str:
 def waits(desired: Pod, generation: int, state: ResizeState, detail: str, error: str) -> str:
     """Return the Event message for a deferred or infeasible resize.
 
-    detail: what a deferred resize is missing, such as `OutOfcpu`.
+    detail: the reason why a deferred resize does not fit, such as `OutOfcpu`.
     """
     word = "Infeasible" if state is ResizeState.INFEASIBLE else detail
     return f"Pod resize {word}: {_format_resize_summary(desired, generation, error)}"

@@ -99,9 +99,9 @@ class Reconciliation:
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
-        """Store the grants after a resize of this pod.
+        """Store the node's allocations after a resize of this pod.
 
-        free: the result of `free_for` that the resize started from.
+        free: the allocations against which the resize was checked, as returned by `free_for`.
         """
         self.hold(free_again(self.state.grants, free, grants, uid))
 
@@ -260,7 +260,7 @@ def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
 def try_resizes(run: Reconciliation, *, retry: bool) -> None:
     """Decide new resizes, and retry deferred ones if resources may have been released.
 
-    retry: also retry infeasible resizes.
+    retry: whether to retry infeasible resizes too.
     """
     _apply_kubelet_resizes(run, retry=retry or run.released or run.resized)
     gates = run.managers.gates
@@ -280,7 +280,7 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
 def _apply_kubelet_resizes(run: Reconciliation, *, retry: bool) -> None:
     """Adjust the exclusive CPUs and pinned memory of the pods that a kubelet has resized.
 
-    retry: also retry the pods whose new size did not fit before.
+    retry: whether to also retry pods whose new size did not fit before.
     """
     for uid, record in run.pod_records_in_scope().items():
         short = record.degraded is not None and record.degraded.reason == RESIZE_SHORT

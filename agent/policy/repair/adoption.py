@@ -162,12 +162,12 @@ def _reserve_cpus_of_unlisted_pods(
 def adopt(
     managers: Managers, grants: Grants, running: Mapping[str, RunningPod]
 ) -> tuple[Grants, tuple[RepairStep, ...]]:
-    """Add the allocations recovered from the pods' cgroups, and return the grants and the repair steps.
+    """Add the allocations recovered from the pods' cgroups, and return all allocations and the repair steps.
 
-    Pods that already have an allocation are skipped. A pod that requests exclusive CPUs but has none in its cgroups stays
-    in the shared pool, and gets a step that reports this.
+    Pods that already have an allocation are skipped. If a pod requests exclusive CPUs but its cgroups have none, it stays
+    in the shared pool, and a repair step reports this.
 
-    running: all visible containers of the node, by pod UID.
+    running: the node's running pods with their visible containers, by pod UID.
     """
     steps: list[RepairStep] = []
     for uid, each in running.items():

@@ -39,9 +39,9 @@ def repair_cpus(
 ) -> CPURepair:
     """Plan the repair of the CPU state.
 
-    manager: the current static policy; None with policy none.
-    min_shared_cpus: the number of CPUs that replacements must leave in the shared pool.
-    isolated: the machine's CPUs of `isolcpus=`, whether or not the manager treats them separately.
+    manager: the static CPU manager; None if the CPU policy is `none`.
+    min_shared_cpus: the number of CPUs that must stay in the shared pool when lost CPUs are replaced.
+    isolated: the CPUs of the boot option `isolcpus=`, even if the manager treats them as ordinary CPUs.
     """
     held = {uid: cpu.held_by(uid) for uid in holders.order if cpu.held_by(uid)}
     if manager is None:

@@ -31,7 +31,7 @@ class MemoryRepair:
 def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:
     """Plan the repair of the memory state.
 
-    manager: the current Static policy; None with policy None.
+    manager: the static memory manager; None if the memory policy is `None`.
     """
     if manager is None:
         return _plan_repair_for_none_policy(memory, change, holders)

@@ -59,8 +59,8 @@ def decide_resize(
 ) -> ResizeResult:
     """Decide whether a resize is allocated, deferred or infeasible.
 
-    running: every admitted pod, with the sizes that it occupies.
-    amounts: a cache to reuse when deciding many resizes.
+    running: all admitted pods, each with the resources that it currently occupies.
+    amounts: a cache of the pods' requests, to reuse when deciding many resizes.
     """
     gates, allocated = managers.gates, record.pod
     violations = resize_violations(allocated, desired, pod_level_resources=gates.pod_level_resources)
@@ -124,10 +124,10 @@ def _check_resize_feasibility(
 
 
 def _is_request_changed(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
-    """Return whether the resize changes the request for this resource, for a container or a pod-level allocation.
+    """Return whether the resize changes a container's or a pod-level allocation's request for this resource.
 
-    Regular init containers are ignored. The kubelet differs: it checks only containers, so it leaves a pod-level
-    allocation unchanged (docs/reference/differences.md).
+    Regular init containers are ignored. The kubelet checks only containers, so it leaves a pod-level allocation unchanged
+    (docs/reference/differences.md).
     """
     before = {container.name: container.resources.requests.get(resource) for container in allocated.containers}
     if any(

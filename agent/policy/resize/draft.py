@@ -74,7 +74,7 @@ class ResizeDraft:
         return self.managers.cpu is None
 
     def shrunk(self, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
-        """Return `held` reduced to `total` CPUs. The removed CPUs are not released yet."""
+        """Shrink a cpuset to `total` CPUs, and return the result. The removed CPUs are not yet returned to the shared pool."""
         assert self.managers.cpu is not None
         return shrink(self.managers.cpu, held, first, total)
 
@@ -85,7 +85,7 @@ class ResizeDraft:
         self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)
 
     def grown(self, held: CPUSet, total: int, affinity: Hint) -> CPUSet:
-        """Grow `held` to `total` CPUs of the same kind, from the free and the reusable CPUs.
+        """Grow a cpuset to `total` CPUs, using free and reusable CPUs from the same pool (ordinary or isolated).
 
         Raises NotEnoughCPUs or SMTAlignmentError.
         """
@@ -99,7 +99,8 @@ class ResizeDraft:
     def resize_blocks(self, blocks: Blocks, first: Blocks, wanted: Mapping[str, int], affinity: Hint | None) -> Blocks:
         """Return the resized memory blocks, and update the memory tables.
 
-        affinity: the merged hint for an increase; None for a decrease.
+        affinity: the merged topology hint for an increase; None for a decrease.
+
         Raises AllocationError if the new size does not fit.
         """
         without = memory_static.release(self.machine, blocks)
@@ -120,10 +121,11 @@ class ResizeDraft:
         return merged.best
 
     def cpu_provider(self, held: CPUSet, total: int, *, of_containers: bool = False) -> ProviderHints:
-        """Return the topology hints for resizing the cpuset `held` to `total` CPUs.
+        """Return the topology hints for resizing a cpuset to `total` CPUs.
 
-        of_containers: whether `held` combines the CPUs of all containers. Each container then keeps its CPU kind
-        (ordinary or isolated).
+        held: the current cpuset.
+        of_containers: whether `held` is the union of all containers' cpusets. If so, each container stays in its CPU
+            pool (ordinary or isolated).
         """
         manager = self.managers.cpu
         if manager is None or not held:
@@ -145,9 +147,9 @@ class ResizeDraft:
     def memory_provider(
         self, blocks: Sequence[Blocks], wanted: Mapping[str, int], *, grows: bool, nodes: NodeMask
     ) -> ProviderHints:
-        """Return the topology hints for the desired memory that include its current NUMA nodes.
+        """Return the topology hints for the desired memory. Every hint includes the NUMA nodes that are already in use.
 
-        blocks: the current allocation.
+        blocks: the memory blocks of the current allocation.
         """
         if self.managers.memory is None or not wanted:
             return None

@@ -21,7 +21,8 @@ _Align = Callable[[Container], Hint]
 def resize_init_containers(draft: ResizeDraft, align: _Align) -> None:
     """Resize the allocations of the init containers. Call this after resizing all other containers.
 
-    align: merges the hints for a container that needs more from the node.
+    align: a function that returns the NUMA affinity for an init container that needs more resources from the node.
+
     Raises Refusal or NotEnoughCPUs.
     """
     sidecars: list[str] = []

@@ -33,10 +33,10 @@ from agent.policy.topologymanager.options import TopologyScope
 
 
 class PinnedResizeRefusal(Refusal):
-    """The resize of a pinned pod is rejected.
+    """A rejected resize of a pod with exclusive CPUs or pinned memory.
 
-    never: whether it would be rejected even on an otherwise empty node.
-    reason: an identifier for Events and metrics.
+    never: whether the resize is infeasible, that is, rejected even on an otherwise empty node.
+    reason: the identifier of the cause, for Events and metrics.
     """
 
     def __init__(self, message: str, *, never: bool, detail: str, hint: str = "") -> None:
@@ -58,8 +58,10 @@ def resize_pinned(
 ) -> PinnedResize:
     """Resize a pod that has exclusive CPUs or pinned memory, or would have them at its new size.
 
-    first: its initial allocation; containers that are missing from it use their current allocation.
-    old, new: the allocated and the desired pod, of the same QoS class.
+    first: the pod's initial allocation. For a container that is missing from it, the current allocation is used.
+    old: the pod at its allocated size.
+    new: the pod at its desired size, which must have the same QoS class.
+
     Raises PinnedResizeRefusal if the resize is deferred or infeasible.
     """
     asked = exclusive_requests(new, managers.gates)
@@ -102,16 +104,13 @@ def _relax_minimum_allocation(floor: FirstGrant, asked: ExclusiveRequests) -> Fi
     """Relax the pod's minimum allocation so that the pod can shrink: drop any part that exceeds the new request."""
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
-        {
-            name: _drop_memory_minimum_above_request(blocks, asked.memory.get(name))
-            for name, blocks in floor.memory.items()
-        },
+        {name: _relax_minimum_memory(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
         CPUSet() if floor.pod_cpus is not None and len(floor.pod_cpus) > asked.pod_cpus else floor.pod_cpus,
-        None if floor.pod_memory is None else _drop_memory_minimum_above_request(floor.pod_memory, asked.pod_memory),
+        None if floor.pod_memory is None else _relax_minimum_memory(floor.pod_memory, asked.pod_memory),
     )
 
 
-def _drop_memory_minimum_above_request(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
+def _relax_minimum_memory(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
     return blocks if all((wanted or {}).get(block.type, 0) >= block.size for block in blocks) else ()
 
 

@@ -48,7 +48,7 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
     total = draft.asked.pod_cpus
     check_shared_pool("cpu", draft.pod.containers, draft.asked.cpus, total)
     if total < len(pod_cpus):
-        draft.pod_cpus = draft.shrunk(pod_cpus, _cpus_to_keep(draft, pod_cpus, total), total)
+        draft.pod_cpus = draft.shrunk(pod_cpus, _cpus_retained_on_scale_down(draft, pod_cpus, total), total)
         draft.cpus = {name: cpus & draft.pod_cpus for name, cpus in draft.cpus.items()}
         draft.give_back(pod_cpus)
     elif total > len(pod_cpus) and affinity is not None:
@@ -56,7 +56,7 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
     _resize_container_cpusets(draft)
 
 
-def _cpus_to_keep(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
+def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
     """Return the CPUs that a shrinking pod must keep.
 
     These are its initial allocation and, if they fit, the exclusive CPUs of the containers that do not shrink.

@@ -52,9 +52,9 @@ def _compute_cpu_shortfalls(
 def _compute_cpu_pool_shortfalls(
     managers: Managers, manager: CPUManager, units: list[tuple[CPUSet, int]], free: CPUSet, spare: int
 ) -> Iterator[Shortfall]:
-    """Yield the CPU shortfalls of the allocations of one kind (ordinary or isolated).
+    """Yield the CPU shortfalls of a resize within one CPU pool (ordinary or isolated).
 
-    spare: the maximum number of CPUs that they may take.
+    spare: the maximum number of CPUs that the resize may take from the pool.
     """
     growths = [(held, total) for held, total in units if held and total > len(held)]
     more = sum(total - len(held) for held, total in growths)
@@ -73,9 +73,9 @@ def _compute_cpu_pool_shortfalls(
 def _current_and_desired_cpus(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, kind: CPUSet
 ) -> list[tuple[CPUSet, int]]:
-    """Return (current CPUs, desired count) for each separately aligned part of the pod: the whole pod, or each container.
+    """Return (current CPUs, desired count) for each unit of NUMA alignment: the whole pod, or each container.
 
-    kind: the ordinary or the isolated CPUs; only allocations that grow within them are included.
+    kind: the CPU pool (ordinary or isolated). Only allocations that grow from this pool are included.
     """
     assert managers.cpu is not None
     kind_of = managers.cpu.cpu_pool_for_resize

@@ -89,7 +89,7 @@ def effective_requests(record: PodRecord) -> Mapping[str, Quantity]:
 def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity]]:
     """Return the effective requests of each container, before aggregation.
 
-    pod: the result of `as_status`.
+    pod: the pod with its desired sizes in the spec and its allocated and actual sizes in the status (see `as_status`).
     """
     statuses = {status.name: status for status in pod.status.container_statuses}
     infeasible = resize_infeasible(pod)

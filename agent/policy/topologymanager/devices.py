@@ -35,7 +35,7 @@ def device_hints(nodes: NodeMask, devices: PodDevices | None) -> DeviceHints:
     """Return the topology hints for a pod's devices.
 
     nodes: the NUMA nodes of the machine.
-    devices: None if they are unknown, which means no preference.
+    devices: the devices allocated to the pod; None if they are unknown, which results in no NUMA preference.
     """
     if devices is None:
         return NO_HINTS

@@ -66,7 +66,10 @@ class Rooms:
 def best_of_size(
     packing: Packing, size: int, distances: NUMADistances | None, beat: NodeMask | None = None
 ) -> SearchResult:
-    """Return the best hint intersection with `size` NUMA nodes: the closest if distances are given, else the lowest mask."""
+    """Return the best set of `size` NUMA nodes that is an intersection of the resources' topology hints.
+
+    distances: the NUMA distances. If given, the nodes that are closest together win. If None, the lowest bitmask wins.
+    """
     return packing.lowest(size) if distances is None else closest(packing, size, distances, beat)
 
 
@@ -81,9 +84,9 @@ class Packing:
         self.nodes, self.slacks, self.budget = nodes, slacks, budget
         self.ids = node_ids(nodes)
         self.room: Room = tuple(limit for slack in slacks for limit in slack.limits)
-        self._requirement_slices_by_resource = _requirement_slices_by_resource(slacks)
+        self._index_ranges_by_resource = _index_ranges_by_resource(slacks)
         self._identical_families = [
-            [span for span, other in zip(self._requirement_slices_by_resource, slacks, strict=True) if other is slack]
+            [span for span, other in zip(self._index_ranges_by_resource, slacks, strict=True) if other is slack]
             for rank, slack in enumerate(slacks)
             if slack in slacks[rank + 1 :] and slack not in slacks[:rank]
         ]
@@ -100,7 +103,7 @@ class Packing:
         If one resource would lose nothing, only that option is returned.
         """
         ways = []
-        for slack, span in zip(self.slacks, self._requirement_slices_by_resource, strict=True):
+        for slack, span in zip(self.slacks, self._index_ranges_by_resource, strict=True):
             if node in slack.costs:
                 way = [0] * len(self.room)
                 way[span] = slack.costs[node]
@@ -125,7 +128,7 @@ class Packing:
 
     def _search_lowest_mask(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
         """Find the lowest NUMA node mask by depth-first search, trying to exclude the highest-numbered nodes first."""
-        if self._can_any_resource_spare_nodes(index, drops, rooms):
+        if self._can_one_resource_exclude_nodes(index, drops, rooms):
             return kept | sum(1 << node for node in self.ids[: index - drops])
         rooms = self.promising(index, drops, kept, rooms)
         if not rooms.each:
@@ -180,8 +183,11 @@ class Packing:
                 result[span] = part
         return tuple(result)
 
-    def _can_any_resource_spare_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
-        """Return whether one resource alone has enough spare capacity to exclude the next `drops` NUMA nodes below `index`."""
+    def _can_one_resource_exclude_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
+        """Return whether a single resource has enough spare capacity to exclude several NUMA nodes.
+
+        index, drops: the nodes to exclude are the `drops` nodes directly below position `index`.
+        """
         if drops > index or not rooms.each:
             return False
         if drops == 0:
@@ -198,7 +204,7 @@ class Packing:
     def _cumulative_capacity_loss(self) -> list[tuple[list[Room], list[int]]]:
         """Running totals over the NUMA nodes, per resource: (capacity lost by excluding them, number of required nodes)."""
         result = []
-        for slack, span in zip(self.slacks, self._requirement_slices_by_resource, strict=True):
+        for slack, span in zip(self.slacks, self._index_ranges_by_resource, strict=True):
             total = [0] * len(self.room)
             sums, stuck = [tuple(total)], [0]
             for node, ways in zip(self.ids, self._charges, strict=True):
@@ -211,11 +217,12 @@ class Packing:
         return result
 
     def promising(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> Rooms:
-        """Discard search states with too little spare capacity to exclude `drops` more NUMA nodes below `index`.
+        """Prune the search states that have too little spare capacity to exclude `drops` more NUMA nodes.
 
-        Sets `doubtful` if no state remains and the beam limit may have discarded a valid one.
+        Sets `doubtful` if no state remains and the beam limit may have discarded a valid state.
 
-        kept: the nodes at `index` or above that stay in the intersection.
+        index: the number of NUMA nodes that are still undecided.
+        kept: the already decided NUMA nodes that stay in the intersection.
         """
         each = rooms.each
         self.budget.spend(len(each) + 1)
@@ -250,11 +257,7 @@ class Packing:
         result = []
         for chosen in list(
             product(
-                *(
-                    range(span.start, span.stop)
-                    for span in self._requirement_slices_by_resource
-                    if span.start < span.stop
-                )
+                *(range(span.start, span.stop) for span in self._index_ranges_by_resource if span.start < span.stop)
             )
         )[:8]:
             weights = tuple(
@@ -271,7 +274,7 @@ class Packing:
         return result
 
 
-def _requirement_slices_by_resource(slacks: Sequence[Slack]) -> list[slice]:
+def _index_ranges_by_resource(slacks: Sequence[Slack]) -> list[slice]:
     """Return the slice that each resource occupies in a tuple of spare capacities (`Room`)."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
@@ -295,9 +298,9 @@ def _drop_dominated_search_states(rooms: list[Room], budget: Budget) -> list[Roo
 
 
 def closest(packing: Packing, size: int, distances: NUMADistances, beat: NodeMask | None = None) -> SearchResult:
-    """Return the intersection of exactly `size` nodes that are closest together; on a tie, the lowest mask value.
+    """Return the hint intersection of `size` NUMA nodes with the shortest total distance. Ties go to the lowest bitmask.
 
-    beat: a mask to improve on; if none is better, the result's mask is None.
+    beat: the best NUMA node mask found so far. If no intersection is better, the result's mask is None.
     """
     search = _ClosestNodesSearch(packing, size, distances, beat)
     for beam in BEAMS:
@@ -340,7 +343,7 @@ class _ClosestNodesSearch:
                 return
             order = sorted(range(index), key=lambda other: (other != seed, self._pair[seed][other], other))
             self._update_best_mask_if_closer(sum(1 << self._ids[other] for other in order[: self._size]))
-        self._search_with_and_without_node(index, 0, 0, cross, rooms)
+        self._branch_on_next_numa_node(index, 0, 0, cross, rooms)
 
     def _update_best_mask_if_closer(self, mask: NodeMask) -> None:
         self._packing.budget.spend(self._size)
@@ -348,13 +351,15 @@ class _ClosestNodesSearch:
         if (self._bound is None or found < self._bound) and self._packing.allows(mask):
             self.best, self._bound = mask, found
 
-    def _search_with_and_without_node(
+    def _branch_on_next_numa_node(
         self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms
     ) -> None:
-        """Search recursively, first excluding and then including the next NUMA node below `index`.
+        """Search recursively, first without and then with the next undecided NUMA node.
 
-        inside: the total distance within `kept`.
-        cross: each node's total distance to `kept`.
+        index: the number of NUMA nodes that are still undecided.
+        kept: the NUMA nodes chosen so far.
+        inside: the total distance between the chosen nodes.
+        cross: each node's total distance to the chosen nodes.
         """
         wanted = self._size - kept.bit_count()
         if wanted > index or not self._can_improve_best_mask(index, kept, inside, cross, wanted):
@@ -369,10 +374,10 @@ class _ClosestNodesSearch:
                 self.best, self._bound = mask, found
             return
         node = index - 1
-        self._search_with_and_without_node(node, kept, inside, cross, self._packing.charge(node, rooms))
+        self._branch_on_next_numa_node(node, kept, inside, cross, self._packing.charge(node, rooms))
         if wanted:
             nearer = [so_far + 2 * more for so_far, more in zip(cross[:node], self._pair[node], strict=False)]
-            self._search_with_and_without_node(
+            self._branch_on_next_numa_node(
                 node, kept | 1 << self._ids[node], inside + self._own[node] + cross[node], nearer, rooms
             )
 

@@ -41,11 +41,11 @@ def cpu_hints(
 ) -> ResourceHints:
     """Return the topology hints for `n` exclusive CPUs; an empty tuple if they fit nowhere.
 
-    Preferred hints have the fewest nodes that would suffice if all their CPUs were free.
+    Preferred hints have the fewest NUMA nodes that would suffice if all their CPUs were free.
 
-    available: the free assignable CPUs.
-    reusable: the CPUs of the pod's terminated init containers; every mask must contain all their nodes.
-    parts: disjoint CPU sets, each with the number of CPUs that must come from it; by default any CPU is acceptable.
+    available: the free CPUs that can be allocated.
+    reusable: the CPUs of the pod's terminated init containers. Every hint must include the NUMA nodes of these CPUs.
+    parts: disjoint CPU pools, each paired with the number of CPUs to take from it. By default, any CPU is acceptable.
     """
     nodes = topology.numa_masks
 
@@ -91,13 +91,15 @@ def _min_numa_node_count(amounts: Mapping[int, int], n: int) -> int:
 def memory_hints(
     machine: Mapping[int, NUMANodeState], request: Mapping[str, int], reusable: Mapping[NodeMask, Mapping[str, int]]
 ) -> dict[str, ResourceHints]:
-    """Return the topology hints for a memory request, identical for each resource.
+    """Return the topology hints for a memory request. Every requested resource gets the same hints.
 
-    The result is empty if the request fits nowhere, which the merge treats as no preference. A node is used either alone
-    or in one group of nodes, never both. Preferred hints have the fewest nodes whose allocatable memory would suffice.
+    The result is empty if the request fits nowhere, which the merge treats as no preference.
 
-    request: bytes by resource.
-    reusable: the bytes of terminated init containers, by the exact mask on which they can be reused.
+    Preferred hints have the fewest NUMA nodes whose allocatable memory would suffice. A NUMA node can serve either
+    single-node allocations or one multi-node group, never both.
+
+    request: the requested bytes of memory and of each hugepage size.
+    reusable: the memory of terminated init containers, by NUMA node mask. It is reused only on exactly those nodes.
     """
     family = memory_family(machine, request, reusable)
     return {} if family is None else dict.fromkeys(request, family)

@@ -26,9 +26,11 @@ LAST_STEPS = 500  # extra steps to find a mask of the target size after the budg
 
 
 class CommonMasks:
-    """A search for the best masks that several resources' hints have in common, using tables or bin packing.
+    """A search for the best NUMA node mask that the topology hints of several resources have in common.
 
-    default: all NUMA nodes of the machine.
+    Uses lookup tables or bin packing.
+
+    default: the mask of all NUMA nodes of the machine.
     """
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
@@ -40,14 +42,14 @@ class CommonMasks:
         self._tables = TableSearch(offers, default, nodes, distances) if fits else None
 
     def best_preferred(self) -> SearchResult:
-        """Return the best mask that every resource prefers."""
+        """Return the best NUMA node mask that is a preferred hint of every resource."""
         if self._tables is not None and self._tables_first:
             return self._tables.best_preferred()
         found = best_preferred(self._offers, self._default, self._distances)
         return found if found.exact or self._tables is None else self._tables.best_preferred()
 
     def best_intersection(self) -> SearchResult:
-        """Return the best intersection of one hint per resource; see the module-level `best_intersection`."""
+        """Return the best NUMA node mask that is an intersection of one topology hint per resource."""
         if self._tables is not None and self._tables_first:
             return self._tables.best_intersection()
         found = best_intersection(self._offers, self._default, self._distances)
@@ -304,9 +306,9 @@ class _HintIntersectionSearch:
 
 
 def best_preferred(offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> SearchResult:
-    """Return the best mask that every resource prefers.
+    """Return the best NUMA node mask that is a preferred hint of every resource.
 
-    default: all NUMA nodes of the machine.
+    default: the mask of all NUMA nodes of the machine.
     """
     return _PreferredHintSearch(offers, default, distances).run()
 
@@ -322,7 +324,7 @@ class _PreferredHintSearch:
 
     def run(self) -> SearchResult:
         listed = {mask for offer in self._offers for mask in offer.listed if self._is_preferred_by_all_resources(mask)}
-        best = self._best_mask([mask & self._default for mask in listed if mask & self._default])
+        best = self._select_best_numa_mask([mask & self._default for mask in listed if mask & self._default])
         # a resource that also accepts any node does not restrict the others
         strict = [offer.hints for offer in self._offers if not offer.anywhere_preferred]
         families = [hints for hints in strict if isinstance(hints, CapacityHints)]
@@ -345,7 +347,7 @@ class _PreferredHintSearch:
             named |= prefers
         return named
 
-    def _best_mask(self, masks: Iterable[NodeMask]) -> NodeMask | None:
+    def _select_best_numa_mask(self, masks: Iterable[NodeMask]) -> NodeMask | None:
         return fittest(masks, 1, self._distances)
 
     def _find_preferred_mask_by_capacity(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
@@ -360,7 +362,7 @@ class _PreferredHintSearch:
         for size in fixed or range(max(least, 1), most + 1):
             found = self._best_mask_with_node_count(families, nodes, size)
             if found is not None:
-                return found if best is None else self._best_mask([found, best])
+                return found if best is None else self._select_best_numa_mask([found, best])
         return best
 
     def _best_mask_with_node_count(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
@@ -372,7 +374,7 @@ class _PreferredHintSearch:
             if slack is not None and size <= part.bit_count():
                 found.append(best_of_size(Packing(part, (slack,), self._budget), size, self._distances))
         self._exact &= all(result.exact for result in found)
-        return self._best_mask(result.mask for result in found if result.mask is not None)
+        return self._select_best_numa_mask(result.mask for result in found if result.mask is not None)
 
 
 def _preferred_masks(hints: CapacityHints | tuple[Hint, ...]) -> frozenset[NodeMask | None]:

@@ -51,12 +51,12 @@ class Universe:
 
 
 def numbers(table: Table, universe: Universe) -> list[int]:
-    """Return the indices of the sets in a table, in ascending order."""
+    """Return the indices of the NUMA node sets in a hint table, in ascending order."""
     return [number for number, inside in enumerate(table.to_bytes(universe.size, "little")) if inside]
 
 
 def table_of(masks: Iterable[NodeMask], universe: Universe) -> Table:
-    """Build the table that contains exactly these masks."""
+    """Build the hint table that contains exactly these NUMA node masks."""
     content = bytearray(universe.size)
     for mask in masks:
         content[universe.number(mask)] = 1
@@ -105,13 +105,13 @@ def _build_node_subsets_table(universe: Universe, nodes: NodeMask, required: Nod
 
 @cache
 def sizes(nodes: int) -> bytes:
-    """Return the number of nodes in each set, by table index."""
+    """Return the number of NUMA nodes in each node set, by table index."""
     return bytes(number.bit_count() for number in range(1 << nodes))
 
 
 @cache
 def of_size(size: int, nodes: int) -> Table:
-    """Build the table of all sets with exactly `size` nodes."""
+    """Build the hint table of all sets of exactly `size` NUMA nodes."""
     return int.from_bytes(bytes(count == size for count in sizes(nodes)), "little")
 
 
@@ -172,7 +172,7 @@ class TableSearch:
         self._tables: dict[int, Table] = {}
 
     def best_preferred(self) -> SearchResult:
-        """Return the best mask that every resource prefers."""
+        """Return the best NUMA node mask that is a preferred hint of every resource."""
         preferred = [
             self._cached_hint_table(offer) & preferred_sizes(offer.hints, self._universe)
             if isinstance(offer.hints, CapacityHints)
@@ -183,7 +183,7 @@ class TableSearch:
         for offer, table in zip(self._offers, preferred, strict=True):
             if not offer.anywhere_preferred:
                 common &= table
-        return SearchResult(self._best_mask(common, 1))
+        return SearchResult(self._select_best_numa_mask(common, 1))
 
     def best_intersection(self) -> SearchResult:
         """Return the best intersection of one hint per resource.
@@ -199,7 +199,7 @@ class TableSearch:
                 table |= 1 << 8 * (self._universe.size - 1)
             tables.append(table)
         common = reduce(lambda one, other: intersections(one, other, self._universe), tables)
-        return SearchResult(self._best_mask(common, target))
+        return SearchResult(self._select_best_numa_mask(common, target))
 
     def _cached_hint_table(self, offer: MergeHints) -> Table:
         key = id(offer.hints)  # memory and hugepages share their hints
@@ -207,7 +207,7 @@ class TableSearch:
             self._tables[key] = hint_table(offer.hints, self._universe)
         return self._tables[key]
 
-    def _best_mask(self, table: Table, target: int) -> NodeMask | None:
+    def _select_best_numa_mask(self, table: Table, target: int) -> NodeMask | None:
         universe = self._universe
         if self._default.bit_count() < len(universe.nodes):
             masks = {universe.mask(number) & self._default for number in numbers(table, universe)}
@@ -222,7 +222,7 @@ class TableSearch:
 
 
 def narrowest_size(table: Table, universe: Universe) -> int:
-    """Return the number of nodes in the smallest set of a table; 0 if the table is empty."""
+    """Return the number of NUMA nodes in the smallest set of a hint table; 0 if the table is empty."""
     count = len(universe.nodes)
     return next((size for size in range(count + 1) if table & of_size(size, count)), 0)
 

@@ -84,10 +84,10 @@ def evaluate_workload_fit(workload: Workload, nodes: Sequence[tuple[ClusterNode,
 
 def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
     """Simulate adding replicas to a node and yield each result, until a replica does not fit."""
-    if excluded := _why_node_is_ineligible(workload.template, node):
+    if excluded := _find_ineligibility_reason(workload.template, node):
         yield NodeFit(node.name, FitVerdict.NO, excluded, eligible=False)
         return
-    if (unavailable := _result_if_agent_unavailable(agent)) is not None:
+    if (unavailable := _check_agent_availability(agent)) is not None:
         yield unavailable
         return
     try:
@@ -125,7 +125,7 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
         inputs = replace(inputs, free=verdict.grants, requested=requested, pod_count=inputs.pod_count + 1)
 
 
-def _why_node_is_ineligible(pod: Pod, node: ClusterNode) -> str:
+def _find_ineligibility_reason(pod: Pod, node: ClusterNode) -> str:
     """Return why the scheduler would not consider the node for this pod, or "" if it would.
 
     Cordoned and unhealthy nodes are detected by their taints.
@@ -137,7 +137,7 @@ def _why_node_is_ineligible(pod: Pod, node: ClusterNode) -> str:
     return why_not(tuple(pod.node_selector.items()), needs, NodeFacts(node.labels, taints), {})
 
 
-def _result_if_agent_unavailable(agent: FleetNode) -> NodeFit | None:
+def _check_agent_availability(agent: FleetNode) -> NodeFit | None:
     """Return the fit result for a node whose agent is unhealthy or not enforcing, or None if the agent can pin pods."""
     status = agent.published.status
     if agent.health in (AgentHealth.NO_AGENT, AgentHealth.DOWN, AgentHealth.NOT_READY):

@@ -65,9 +65,9 @@ class AgentRuntimeStatus:
 
 
 class StatusBuilder:
-    """Builds the annotations of one node, reusing the results for unchanged pods.
+    """A builder for one node's status annotations, which reuses the results for unchanged pods.
 
-    in_pod: the agent runs in a pod.
+    in_pod: whether the agent runs in a pod.
     """
 
     def __init__(self, *, in_pod: bool) -> None:
@@ -88,7 +88,7 @@ class StatusBuilder:
             uid: before[uid] if before.get(uid) == own else own for uid, own in node.verification.by_pod.items()
         }
         pinnings = self._pinnings.update(
-            lambda uid: _build_status_if_needed(state.pods[uid], state.grants, managers, node),
+            lambda uid: _build_pod_status_if_needed(state.pods[uid], state.grants, managers, node),
             state.pods,
             *state.grants.allocation_maps,
             self._verdicts,
@@ -116,7 +116,7 @@ class StatusBuilder:
         )
 
 
-def _build_status_if_needed(
+def _build_pod_status_if_needed(
     record: PodRecord, grants: Grants, managers: Managers, node: AgentRuntimeStatus
 ) -> PodPinning | None:
     """Return the pinning status to publish for a pod, or None if the pod needs no annotation.

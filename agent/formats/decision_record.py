@@ -125,10 +125,10 @@ def decision_record(
     after: State,
     decisions: Sequence[Decision],
 ) -> dict[str, Any] | None:
-    """Return the decisions of one loop iteration as an `admission` record, or None if none can be replayed.
+    """Return the decisions of one reconcile iteration as an `admission` record, or None if none can be replayed.
 
-    before: the preceding state, or the ID of the previous record.
-    after: the state after the decisions.
+    before: the node's state before the decisions, or the ID of the previous record, which ends in that state.
+    after: the node's state after the decisions.
     """
     ops: list[dict[str, Any]] = []
     outcomes: list[dict[str, Any]] = []
@@ -160,8 +160,9 @@ def _encode_admit_operation(decision: Decision, after: State) -> dict[str, Any]:
     """Encode an admission decision as the `admit` operation of a decision record.
 
     Besides the pod, the operation has these fields:
+
     second: whether a kubelet has already admitted the pod.
-    placed: set if the pod was already running without its allocation.
+    placed: true if the decision retried the allocation for a pod that was already running; otherwise absent.
     devices: the NUMA nodes of the pod's devices, if known.
     """
     record = after.pods.get(decision.pod.uid)

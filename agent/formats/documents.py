@@ -159,10 +159,10 @@ _UNITS = (("GiB", 30), ("MiB", 20), ("KiB", 10))
 
 
 def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES, *, as_go: bool = False) -> Document:
-    """Parse a file that contains one document. The value is None if the file is empty.
+    """Parse a file that contains one document. The document's value is None if the file is empty.
 
-    as_go: behave like Go's parsers: use the first of several documents, use the last of duplicate keys, and allow
-        invisible characters in keys.
+    as_go: whether to be as lenient as Go's parsers. If so, extra documents are ignored, the last duplicate key wins,
+        and keys may contain invisible characters.
 
     Raises DocumentError if the file is invalid.
     """
@@ -187,7 +187,7 @@ def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES
 def read_value(text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: bool = False) -> Document:
     """Parse one document: as JSON if it starts with a brace or bracket, otherwise as YAML.
 
-    twice: allow duplicate keys in YAML and use the last value.
+    twice: whether YAML may have duplicate keys, in which case the last value is used.
 
     Raises DocumentError if the document is invalid.
     """
@@ -267,9 +267,9 @@ def read_yaml(
 ) -> Document:
     """Parse one YAML document.
 
-    most: the maximum number of values.
-    twice: allow duplicate keys; the last one wins.
-    invisible: allow invisible characters in keys and indentation.
+    most: the maximum number of values in the document, after expanding aliases.
+    twice: whether to allow duplicate keys, in which case the last value is used.
+    invisible: whether to allow invisible characters in keys and indentation.
 
     Raises DocumentError, with the line number, if the document is invalid.
     """
@@ -413,7 +413,8 @@ class _YamlValueBuilder:
 
     Expanded aliases count against the size and depth limits.
 
-    apart: streaming mode. Each List item with a `kind` is moved to `ready`, and line numbers are not recorded.
+    apart: whether to stream the items of a Kubernetes List. If so, each finished item that has a `kind` is appended
+        to `ready`, and line numbers are not recorded.
     """
 
     def __init__(self, first_line: int, most: int, *, apart: bool = False, twice: bool = False) -> None:

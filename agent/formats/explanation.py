@@ -86,9 +86,9 @@ def explain(
     A pod that is already admitted is shown with its current allocation.
 
     devices: the known devices of the node's pods.
-    hugepages: the hugepages that are actually free; None if the configuration ignores them.
-    is_paused: the agent is paused and makes no new exclusive allocations.
-    enforcement: notes for a pod that is already admitted (`Verification.notes`).
+    hugepages: the node's currently free hugepages, or None if admission does not check them.
+    is_paused: whether the agent is paused, and so makes no new exclusive allocations.
+    enforcement: notes on whether an admitted pod's cgroups match its allocation (`Verification.notes`).
     """
     here = _find_running_pod(state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
@@ -363,10 +363,10 @@ def _build_explanation(
 def _render_explanation_lines(
     derivation: Derivation, grants: Grants, gates: FeatureGates, kind: str = "Pod", outcome: str = ""
 ) -> Iterator[str]:
-    """Yield the lines of the text output.
+    """Yield the lines of the text output of `pinfold explain`.
 
-    grants: the grants after the decision.
-    outcome: shown instead of "admitted" or "rejected".
+    grants: the node's allocations after the admission decision.
+    outcome: the text to show in the heading instead of "admitted" or "rejected".
     """
     pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "rejected")
     yield f"{kind.lower()} {pod.namespaced_name}  {derivation.exclusive_requests.qos}, {outcome}"
@@ -535,7 +535,7 @@ def _describe_hints(hints: ResourceHints) -> str:
     if isinstance(hints, CapacityHints):
         if (hints.nodes | union_of(hints.others)).bit_count() > _LISTED_NODES:
             return (
-                f"{_describe_capacity_hints(hints)}{_describe_additional_hints(hints)}"
+                f"{_describe_capacity_hints(hints)}{_describe_extra_topology_hints(hints)}"
                 if hints.is_open() or hints.others
                 else "none"
             )
@@ -551,7 +551,7 @@ def _describe_capacity_hints(hints: CapacityHints) -> str:
     return f"subsets of {aligned_nodes(hints.nodes)}{required} (preferred size: {size})"
 
 
-def _describe_additional_hints(hints: CapacityHints) -> str:
+def _describe_extra_topology_hints(hints: CapacityHints) -> str:
     return f", {_join_hints([aligned_nodes(mask) for mask in hints.others])}" if hints.others else ""
 
 

@@ -30,7 +30,7 @@ def find_invisible_character(text: str) -> str:
 def find_invisible_in_indentation(line: str, *, separator: bool = False) -> str:
     """Return the invisible character in a line's indentation, or "" if there is none.
 
-    separator: also check the space after the line's first `-` or `key:`.
+    separator: whether to also check the space after the line's first `-` or `key:`.
     """
     return _get_matched_character((_SEPARATOR if separator else _INDENTATION).match(line))
 

@@ -149,9 +149,9 @@ def _parse_list(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
 
 
 def _parse_literal_block(lines: list[str], at: int, indent: int, *, clip: bool) -> tuple[Value, int]:
-    """Parse a literal block scalar.
+    """Parse a YAML literal block scalar.
 
-    clip: end the text with one line break.
+    clip: whether the text ends with one line break (`|`) rather than none (`|-`).
     """
     end = at
     while end < len(lines) and (not lines[end].strip(" ") or lines[end].startswith(" " * (indent + 1))):

@@ -85,8 +85,9 @@ def decode_manifests(
 ) -> Manifests:
     """Decode a manifest file. Errors are returned in `problems`, not raised.
 
-    source: the file name, for messages.
-    pod_level_resources, gates: see `apply_defaults`.
+    source: the file name to use in error messages.
+    pod_level_resources: whether the PodLevelResources feature gate is enabled; used only if `gates` is None.
+    gates: the feature gates that determine the pods' defaults (see `apply_defaults`).
     """
     pods: list[DesiredPod] = []
     problems: list[ManifestError] = []

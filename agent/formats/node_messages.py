@@ -126,10 +126,10 @@ def _encode_topology_hint(affinity: Affinity | None) -> v1.Hint | None:
 
 
 def explanation_message(text: str, encoded: Mapping[str, Any], json_text: str) -> v1.Explanation:
-    """Return the Explanation message.
+    """Return the gRPC Explanation message for a pod.
 
-    encoded: the JSON object from `agent.formats.explanation`.
-    json_text: `encoded`, serialized.
+    encoded: the explanation as a JSON object, built by `agent.formats.explanation`.
+    json_text: the same explanation, serialized as JSON text.
     """
     near = encoded["nearest"]
     return v1.Explanation(

@@ -97,12 +97,12 @@ def encode_node_resource_topology(
 ) -> dict[str, Any]:
     """Return the NodeResourceTopology object to send to the API server.
 
-    node_uid: the UID of the owning Node; "" for no owner.
-    pods_fingerprint: include the pod fingerprint, which schedulers with a reservation cache require.
-    running_pods_only: fingerprint only Running pods, for schedulers with informerMode: Shared.
-    settled: an opaque annotation value; changing it makes schedulers retry pending pods.
-    renewed: toggling it makes a caching scheduler reread the object; see `offers_less` and `is_emptied`.
-    fingerprints: a cache shared between calls, so that only new pods are hashed.
+    node_uid: the UID of the Node that owns the object, or "" for no owner.
+    pods_fingerprint: whether to include the pod fingerprint, which schedulers with a reservation cache require.
+    running_pods_only: whether to fingerprint only Running pods, for schedulers with informerMode: Shared.
+    settled: an opaque annotation value that the caller changes to make schedulers retry pending pods.
+    renewed: a flag that the caller toggles to make a caching scheduler reread the object (see `offers_less` and `is_emptied`).
+    fingerprints: a cache of pod name hashes that is shared between calls, so that only new pods are hashed.
     """
     metadata: dict[str, Any] = {"name": report.node}
     if node_uid:

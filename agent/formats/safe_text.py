@@ -13,7 +13,7 @@ _ESCAPES = {code: f"\\u{code:04x}" for codes in (*_CONTROL, *_DIRECTION, _SURROG
 def visible(text: str, *, lines: bool = False) -> str:
     """Escape the characters that are invisible or that a terminal would interpret.
 
-    lines: preserve newlines and tabs.
+    lines: whether to leave newlines and tabs unescaped.
     """
     shown = text.translate(_ESCAPES)
     return shown if lines else shown.replace("\n", "\\n").replace("\t", " ")

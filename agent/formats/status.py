@@ -54,11 +54,11 @@ def encode_status(
 ) -> dict[str, Any]:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
-    problems: one sentence per problem.
-    released: show pods as unpinned; `numa` still lists their retained allocations.
-    pods: include the list of pods.
-    misaligned: UID -> why the pod's devices are not aligned with its CPUs.
-    late_starts: UID -> the containers that started before their cpuset was applied.
+    problems: the node's problems, one sentence each.
+    released: whether all pods have been unpinned. Their retained allocations are still listed under `numa`.
+    pods: whether to include the list of pods.
+    misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
+    late_starts: the containers that started before their cpuset was applied, by pod UID.
     """
     late = late_starts or {}
     shown = [

@@ -63,7 +63,8 @@ class IncrementalCache(Generic[K, V]):
 
         The arguments are cached and must not be modified afterwards.
 
-        compute: may read only `context` and the given key's entries in `keys` and `others`.
+        compute: the function that computes one key's result. It may read only `context` and that key's entries in
+            `keys` and `others`.
         context: an input shared by all results, compared by equality.
         """
         inputs = (keys, *others)

@@ -53,8 +53,10 @@ class _SimulatedNode:
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay an `admission` record, and return the node's initial state (`init`) and the outcome of each operation.
 
-    If the configuration is invalid, the result has `error` and empty outcomes. The daemon's records
-    (`agent.formats.decision_record`) start from the state in `before`, or from the end of the record named in `follows`.
+    A record that the daemon wrote starts from a saved state: either its own `before` field, or the final state of
+    the record that its `follows` field names.
+
+    If the configuration is invalid, the result has an `error` field and no outcomes.
     """
     if "follows" in record_input:
         return _replay_from_previous_state(record_input, context)
@@ -114,7 +116,11 @@ def _replay_operation(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
 
 
 def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
-    """Replay one recorded pod admission. If its `placed` field is set, the pod was already running without an allocation."""
+    """Replay one recorded pod admission, and return its outcome.
+
+    An operation with `placed: true` retries the allocation for a pod that is already running. That pod is first
+    removed from the simulated node, and then admitted like a new pod.
+    """
     pod = decode_pod(op["pod"])
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
     if op.get("placed"):
@@ -143,7 +149,10 @@ def _admit_simulated_pod(
 def _admit_with_capacity_check(
     node: _SimulatedNode, fit: NodeCapacity, pod: Pod, devices: PodDevices | None, *, second: bool
 ) -> AdmissionResult:
-    """Run the daemon's full admission. Node fit is skipped for a pod that a kubelet has already admitted."""
+    """Run the daemon's full admission, which also checks the node's allocatable resources.
+
+    second: whether a kubelet has already admitted the pod. If so, the allocatable resources are not checked.
+    """
     known = node.records
     node.records = {
         uid: known[uid] if uid in known and known[uid].pod is each else PodRecord(each)

@@ -209,7 +209,7 @@ def _find_difference(record: object, line: JSONObject, profile: str) -> str | No
     if profile == "main" and isinstance(want, Mapping):
         want = {**want, **(record.get("want_later") or {})}
     if want is None:
-        return _check_safety(record, output)
+        return _find_safety_violation(record, output)
     errors = record.get("alternative_errors")
     if errors:
         error_text = output.get("error") or output.get("new_error") or ""
@@ -219,7 +219,7 @@ def _find_difference(record: object, line: JSONObject, profile: str) -> str | No
             else f"error {error_text!r}, expected one of {errors}"
         )
     if kind == "admission":
-        return _compare_admission(record, output)
+        return _compare_admission_result(record, output)
     if kind == "startup" and "error" not in want and output.get("error"):
         return f"error {output['error']!r}, expected a successful start"
     if kind == "take_cpus" and "error" in want and output.get("cpus"):
@@ -238,7 +238,7 @@ def _without_informational_fields(kind: object, want: Any) -> Any:
     return want
 
 
-def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
+def _find_safety_violation(record: JSONObject, output: JSONObject) -> str | None:
     match record.get("kind"):
         case "take_cpus":
             return _find_cpu_selection_violation(record["input"], output)
@@ -250,10 +250,11 @@ def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
     return None
 
 
-def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
+def _compare_admission_result(record: JSONObject, output: JSONObject) -> str | None:
     """Compare a replayed `admission` record with its expected result, and return the first difference or None.
 
-    The initial state and the first `parity_until` operations must match, and all operations must be safe.
+    The initial state must match, and so must as many operations as the record's `parity_until` field specifies.
+    Every operation is also checked for unsafe results, such as a CPU that is allocated to two pods.
     """
     want, ops = record["want"], output.get("ops") or []
     if len(ops) != len(record["input"]["ops"]):

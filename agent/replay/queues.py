@@ -75,21 +75,21 @@ def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
 
 def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `queue_order` record. Return the comparison result, the deciding rule, and the result with swapped queues."""
-    left, right = (_decode_queue_order_operand(record_input[side]) for side in ("left", "right"))
+    left, right = (_decode_queue_to_compare(record_input[side]) for side in ("left", "right"))
     total = _decode_quantities(record_input["total"])
     off = QueueOptions(profile=Profile.parse(context.profile))
     return {
-        "off": _compare_in_both_orders(left, right, total, off),
-        "on": _compare_in_both_orders(left, right, total, replace(off, queue_priority_in_quota_reclaim=True)),
+        "off": _compare_queues_both_ways(left, right, total, off),
+        "on": _compare_queues_both_ways(left, right, total, replace(off, queue_priority_in_quota_reclaim=True)),
     }
 
 
-def _decode_queue_order_operand(record: JSONObject) -> Contender:
+def _decode_queue_to_compare(record: JSONObject) -> Contender:
     victims = tuple(map(_decode_quantities, record.get("victims") or ()))
     return Contender(_decode_queue_share(record["queue"]), _decode_quantities(record.get("job")), victims)
 
 
-def _compare_in_both_orders(
+def _compare_queues_both_ways(
     left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions
 ) -> Mapping[str, Any]:
     order = compare(left, right, total, options)

@@ -106,9 +106,9 @@ def answer(record: object, context: Context) -> dict[str, Any]:
 
 
 def answers(lines: Iterable[str], context: Context) -> Iterator[tuple[object, dict[str, Any]]]:
-    """Yield the decoded record and its result for each non-blank line.
+    """Replay each non-blank line, and yield the decoded record with its result.
 
-    lines: decoded with surrogateescape, so that invalid UTF-8 can be reported.
+    lines: the JSON lines of a record file, decoded with surrogateescape so that invalid UTF-8 can be reported.
     """
     for text in lines:
         if not text.strip():

@@ -281,9 +281,9 @@ _KNOWN_FIELDS = {
     *("checksum", "data", "dataChecksum"),
 }
 _DAMAGED_FILE_HINT = (
-    "nothing was imported; run `pinfold checkpoint verify` for details. Without this file, pinfold recovers the "
-    "allocations from the cgroups of running containers: set the kubelet's policies to none, move the file away "
-    "and start pinfold"
+    "nothing was imported. To diagnose the file, run `pinfold checkpoint verify`. To continue without the file, "
+    "set the kubelet's policies to none, move the file away and start pinfold. The agent then recovers the "
+    "allocations from the cgroups of running containers"
 )
 
 

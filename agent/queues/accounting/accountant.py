@@ -57,7 +57,10 @@ class AccountantOptions:
     untrusted_reports: bool = False
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
-        """Return these options merged with the charge and resize settings of KAI's Config, except for `fixed` options."""
+        """Return a copy of these options with the charge and resize settings of KAI's Config applied.
+
+        Settings that are named in `fixed` are ignored.
+        """
         found = {key: value for key, value in settings.items() if key not in self.fixed}
         resize = replace(
             self.resize,
@@ -123,10 +126,10 @@ class Accountant:
     def take_objects(
         self, changes: QueueObjects | ObjectChanges, now: float, pods: PodChanges | None = None
     ) -> Collection[str]:
-        """Apply the current queues, pod groups, priority classes, nodes and pods. Return the deleted nodes.
+        """Update the accountant with the current cluster objects, and return the names of the deleted nodes.
 
-        changes: all objects, or the result of comparing them with `known`.
-        pods: changes to the API server's pods, in addition to the pods in `changes`; None if pods are not watched.
+        changes: all queues, pod groups, priority classes, nodes and pods, or only their changes since the last update.
+        pods: additional pod changes from the API server watch, or None if pods are not watched.
         """
         if isinstance(changes, QueueObjects):
             changes = compare(self.known, changes)
@@ -150,9 +153,9 @@ class Accountant:
             self.pods_followed = True
             self.accounting.mark_pods_watched(now)
         changed_pods = {**changes.pods, **(pods or {})}
-        touched = self._pod_groups_to_recheck(changed_pods)
+        touched = self._find_pod_groups_to_recheck(changed_pods)
         self._update_observed_pods(changed_pods, changes.groups, gpu_changed, now)
-        self._update_non_preemptible_pods(changes.groups, touched | self._pod_groups_to_recheck(changed_pods), now)
+        self._update_non_preemptible_pods(changes.groups, touched | self._find_pod_groups_to_recheck(changed_pods), now)
         if changes.groups is None or changes.groups:
             self.ledger_watch.follow(self.ledger.reservations)
         gone: Collection[str] = ()
@@ -187,16 +190,16 @@ class Accountant:
         concerned |= {node: set(report.pods) for node in nodes if (report := self.reports.get(node)) is not None}
         for node, uids in concerned.items():
             if (report := self.reports.get(node)) is not None:
-                pods = {uid: self._reported_pod_charge(node, uid, report.pods[uid]) for uid in uids}
+                pods = {uid: self._compute_reported_pod_charge(node, uid, report.pods[uid]) for uid in uids}
                 self.accounting.restate(node, pods, now)
 
-    def _reported_pod_charge(self, node: str, uid: str, pod: ReportedPod) -> PodCharge:
-        if self._has_other_scheduler(uid):
+    def _compute_reported_pod_charge(self, node: str, uid: str, pod: ReportedPod) -> PodCharge:
+        if self._is_owned_by_other_scheduler(uid):
             pod = pod._replace(queue="")
         charge = charge_of_reported(pod, self.directory, self._registry.device_memory.get(node))
         return with_core(charge, self.cores.get((pod.namespace, pod.pod_group)))
 
-    def _has_other_scheduler(self, uid: str) -> bool:
+    def _is_owned_by_other_scheduler(self, uid: str) -> bool:
         """Return whether another scheduler owns the pod, in which case the pod's queue label is ignored."""
         pod = self.observed.pods.get(uid)
         return pod is not None and pod.scheduler_name not in ("", self.options.resize.scheduler_name)
@@ -223,8 +226,15 @@ class Accountant:
             if place is not None:
                 self.accounting.observe_pod(place, uid, charge, now)
                 report = self.reports.get(place)
-                if report is not None and uid in report.pods and uid in changes and self._has_other_scheduler(uid):
-                    self.accounting.restate(place, {uid: self._reported_pod_charge(place, uid, report.pods[uid])}, now)
+                if (
+                    report is not None
+                    and uid in report.pods
+                    and uid in changes
+                    and self._is_owned_by_other_scheduler(uid)
+                ):
+                    self.accounting.restate(
+                        place, {uid: self._compute_reported_pod_charge(place, uid, report.pods[uid])}, now
+                    )
             if charge is not None:
                 group = pod_group_of(observed.pods[uid], self.directory)
                 self.groups[uid] = charge.pod if group is None else kept_once(f"{group.namespace}/{group.name}")
@@ -233,7 +243,7 @@ class Accountant:
         self.ledger_watch.settle(changes)
         self.ledger_watch.catch_up(changes, now)
 
-    def _pod_groups_to_recheck(self, uids: Iterable[str]) -> set[GroupKey]:
+    def _find_pod_groups_to_recheck(self, uids: Iterable[str]) -> set[GroupKey]:
         """Return the pod groups of these pods, if the profile supports semi-preemptible groups."""
         if self.options.queues.profile is not Profile.MAIN:
             return set()
@@ -243,10 +253,10 @@ class Accountant:
     def _update_non_preemptible_pods(
         self, groups: Collection[GroupKey] | None, more: Collection[GroupKey], now: float
     ) -> None:
-        """Recompute the non-preemptible pods of semi-preemptible groups.
+        """Recompute which pods are non-preemptible in each semi-preemptible pod group.
 
-        groups: the changed pod groups, or None for all.
-        more: additional groups whose pods changed.
+        groups: the pod groups whose object changed, or None for all pod groups.
+        more: the pod groups whose member pods changed.
         """
         if self.options.queues.profile is not Profile.MAIN:
             return
@@ -284,7 +294,7 @@ class Accountant:
     def take_report(self, report: NodeReport, now: float) -> Taken:
         """Apply a node report; see `Accounting`. If the result is GAP, the node must send a full report."""
         was_stale = self.accounting.is_stale(report.node)
-        charges = {uid: self._reported_pod_charge(report.node, uid, pod) for uid, pod in report.pods.items()}
+        charges = {uid: self._compute_reported_pod_charge(report.node, uid, pod) for uid, pod in report.pods.items()}
         if report.base is None:
             taken = self.accounting.take_report(report.node, report.stamp, charges, now)
         else:
@@ -296,11 +306,11 @@ class Accountant:
         if taken is Taken.APPLIED:
             first = report.node not in self.reports
             known = self.reports.get(report.node)
-            groups = self._pod_groups_to_recheck(
+            groups = self._find_pod_groups_to_recheck(
                 report.pods.keys() if known is None else report.pods.keys() | known.pods.keys()
             )
             touched = self._merge_report(report)
-            self._update_non_preemptible_pods((), groups | self._pod_groups_to_recheck(touched), now)
+            self._update_non_preemptible_pods((), groups | self._find_pod_groups_to_recheck(touched), now)
             self.ledger_watch.settle(touched)
             touched = [*touched, *self.accounting.observed_of(report.node)] if first else touched
             self.ledger_watch.catch_up(touched, now, first=first)
@@ -328,13 +338,13 @@ class Accountant:
         return report.pods.keys() | gone
 
     def rebuild_ledger(self, now: float) -> bool:
-        """Rebuild the ledger by reserving every pod request that exceeds the pod's current charge.
+        """Rebuild the reservation ledger after it was lost or another replica was the leader.
 
-        Call this when the ledger is missing or another replica was the leader. Existing reservations are retained.
-        Growth that the API server reports shortly afterwards is also reserved.
+        Each pod gets a reservation for the part of its request that is not charged yet. Existing reservations are retained.
+        Growth that the API server reports shortly after the rebuild is also reserved.
 
-        Returns False if the API server's pods are not known yet, which defers the rebuild. Resize checks then resume
-        after the rebuild, or after any lost reservations have expired.
+        Returns False, and defers the rebuild, if the API server's pods are not known yet. Resize checks then wait
+        until the rebuild is done or the lost reservations have expired.
         """
         return self.ledger_watch.rebuild(now, pods_known=self.pods_known)
 

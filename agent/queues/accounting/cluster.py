@@ -232,9 +232,9 @@ class NodeRegistry:
         self._missing = None
 
     def missing(self, accounted: Callable[[], Collection[str]]) -> frozenset[str]:
-        """Return the nodes that exist, or existed before the restart, but are not accounted for.
+        """Return the nodes that have no accounting data, including nodes known from before a restart.
 
-        accounted: returns the accounted nodes; called only if the cached result is invalid.
+        accounted: a function that returns the nodes with accounting data. It is called only on a cache miss.
         """
         if self._missing is None:
             self._missing = frozenset((self.listed.keys() | self._remembered).difference(accounted()))

@@ -50,13 +50,13 @@ class Standing:
 
 
 def next_standing(standing: Standing, found: LeaseRecord | None, options: ElectionOptions, now: float) -> Standing:
-    """Return the candidate's state after it has read the Lease.
-
-    found: the Lease, or None if it does not exist.
-    now: when the response arrived.
+    """Return the candidate's election state after it has read the Lease.
 
     Leadership ends immediately if the Lease has another holder or was cleanly released. An empty holder field alone
     does not end leadership.
+
+    found: the Lease that was read, or None if it does not exist.
+    now: the time at which the API server's response arrived.
     """
     lost = found is not None and (found.holder not in ("", options.identity) or is_lease_released(found))
     return replace(
@@ -100,12 +100,12 @@ def claim(standing: Standing, options: ElectionOptions, now: float, wall: float)
 
 
 def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, sent: float, now: float) -> Standing:
-    """Return the candidate's state after a successful write of the Lease.
-
-    record: the stored record, with its version.
-    sent: when the write was sent.
+    """Return the candidate's election state after it has successfully written the Lease.
 
     A new term starts when the candidate acquires the Lease, or renews it after its leadership has lapsed.
+
+    record: the Lease as the API server stored it, with its resourceVersion.
+    sent: the time at which the write request was sent.
     """
     if record.holder != options.identity:
         return replace(standing, seen=record, seen_since=now)
@@ -145,12 +145,12 @@ def address_from_identity(identity: str) -> str:
 
 
 def find_previous_leader(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
-    """Return the identity of the previous leader if it released the Lease cleanly.
+    """Return the identity of the previous leader, or None if it did not release the Lease cleanly.
 
-    held: the last record with a holder that the candidate has seen.
-    claimed: the record that the candidate's claim replaced.
+    The result is "" if the Lease was released but its last holder is unknown.
 
-    Returns "" if the Lease was released by an unknown holder, and None if it expired instead.
+    held: the last version of the Lease in which this candidate saw a holder.
+    claimed: the version of the Lease that this candidate overwrote to become the leader.
     """
     if not is_lease_released(claimed):
         return None

@@ -73,7 +73,11 @@ class Reserved:
     amounts: Mapping[str, tuple[CPUMemory, CPUMemory]] = field(default_factory=dict)
 
     def changed(self, ended: Iterable[Reservation], begun: Iterable[Reservation]) -> Reserved:
-        """Return the sums with the `ended` reservations subtracted and the `begun` ones added."""
+        """Return the reserved amounts by queue after removing and adding reservations.
+
+        ended: the reservations to subtract.
+        begun: the reservations to add.
+        """
         amounts = dict(self.amounts)
         for sign, reservations in ((-1, ended), (1, begun)):
             for each in reservations:
@@ -151,12 +155,13 @@ def admit(
     seen: CPUMemory,
     now: float,
 ) -> tuple[ResizeAnswer, Ledger]:
-    """Decide a resize with existing reservations counted, and reserve its growth if it is admitted.
+    """Decide whether to admit a pod resize, and reserve its growth in the ledger if it is admitted.
 
-    charges: the charges by queue, excluding reservations.
-    seen: the pod's own part of those charges.
+    Existing reservations count against limits and quotas. If the ledger is full, a resize that needs a new
+    reservation is rejected.
 
-    If the ledger is full, growth that needs a new reservation is rejected.
+    charges: the resources charged to each queue, excluding reservations.
+    seen: the CPU and memory that this pod is currently charged for.
     """
     ledger = expire(ledger, now)
     delta = growth(old, new, pod_level=options.pod_level)
@@ -218,10 +223,10 @@ def settle(
 ) -> Ledger:
     """Update reservations from the pods' current charges, and release those of completed resizes and deleted pods.
 
-    occupied: the charged size by pod UID.
+    occupied: the CPU and memory that each pod is charged for, by UID.
     gone: the UIDs of deleted pods.
-    decided: the target sizes stored by the API server, which replace the admitted targets.
-    kept: pods whose charge may predate the resize; their reservations stay even if the sizes match.
+    decided: the target size that the API server stored for each pod, by UID. It replaces the admitted target size.
+    kept: the UIDs of pods whose charge may predate the resize. Their reservations are not released as completed.
     """
     concerned = ledger.reservations.keys() & (occupied.keys() | set(gone))
     if not concerned:
@@ -249,11 +254,13 @@ def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
 
 
 def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, limits: LedgerOptions) -> Ledger:
-    """Release the reservations that the API server's pods show to be obsolete.
+    """Release the reservations that are obsolete according to the API server's pods.
 
-    generations: the generation by UID of each pod that existed at time `seen`.
+    A reservation is obsolete in three cases: its pod does not exist, the API server did not store the resize in
+    time, or the resize completed long ago.
 
-    A reservation is obsolete if its pod does not exist, its resize was not stored in time, or its resize completed long ago.
+    generations: the `metadata.generation` of each existing pod, by UID.
+    seen: the time at which `generations` was last known to be current.
     """
 
     def is_obsolete(uid: str, each: Reservation) -> bool:
@@ -290,12 +297,12 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 
 
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
-    """Reserve each pod's uncharged growth: its requests at the API server minus its charge.
+    """Reserve the part of each pod's requests that is not yet charged to its queue.
 
-    wanted: the new reservations by pod UID; `target` is the requested size and `seen` is the charge.
+    If a pod already has a reservation, the larger target size and the later expiry are used. A rebuild may overfill
+    the ledger, which then rejects new growth until it has space.
 
-    An existing reservation is merged, using the larger target and the later expiry. The ledger may exceed its
-    capacity as a result; new growth is then rejected until there is space.
+    wanted: the new reservations by pod UID, each with the pod's requested size (`target`) and charged size (`seen`).
     """
     changes: dict[str, Reservation | None] = {}
     for uid, new in wanted.items():

@@ -82,15 +82,17 @@ class JournalContent:
 
 def encode_head(lines: int) -> bytes:
     """Encode the header of a journal that is written with `lines` initial entries."""
-    return _with_checksum({"schema": SCHEMA, "lines": lines})
+    return _prefix_with_checksum({"schema": SCHEMA, "lines": lines})
 
 
 def encode_line(uid: str, reservation: Reservation | None) -> bytes:
     """Encode a journal line that sets a pod's reservation, or releases it if `reservation` is None."""
-    return _with_checksum({"uid": uid, "reservation": None if reservation is None else encode_reservation(reservation)})
+    return _prefix_with_checksum(
+        {"uid": uid, "reservation": None if reservation is None else encode_reservation(reservation)}
+    )
 
 
-def _with_checksum(value: Mapping[str, object]) -> bytes:
+def _prefix_with_checksum(value: Mapping[str, object]) -> bytes:
     text = json.dumps(value, separators=(",", ":")).encode()
     return b"%08x %s\n" % (zlib.crc32(text), text)
 
@@ -115,7 +117,7 @@ def read_journal(data: bytes) -> JournalContent:
                     raise _CorruptLineError(f"schema {schema} has no header line")
                 expected = head["lines"].count()
             else:
-                _apply_entry(text, found)
+                _apply_journal_entry(text, found)
         except (_CorruptLineError, FieldError, ValueError, RecursionError) as error:
             damage.append(f"line {number}: {error}")
     if checked and _has_valid_checksum(last[:-1]):
@@ -145,7 +147,7 @@ def _has_valid_checksum(line: bytes) -> bool:
     return True
 
 
-def _apply_entry(text: bytes, found: dict[str, Reservation]) -> None:
+def _apply_journal_entry(text: bytes, found: dict[str, Reservation]) -> None:
     fields = Field(json.loads(text))
     fields.only({"uid", "reservation"})
     uid, reservation = fields["uid"].text(), fields.get("reservation")

@@ -85,12 +85,12 @@ class LedgerWatch:
                 if each is not None or uid in self._observed.charges
             }
             gone = [uid for uid in concerned if uid not in occupied]
-            decided = self._stored_resize_targets(concerned)
+            decided = self._get_stored_resize_targets(concerned)
             kept = [uid for uid in concerned if self._is_charge_possibly_outdated(uid, decided)]
             self.ledger = settle(self.ledger, occupied, gone, decided, kept)
             self.follow(concerned)
 
-    def _stored_resize_targets(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
+    def _get_stored_resize_targets(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
         """Return the target size of each pod whose resize the API server has already stored."""
         pods, charges, reservations = self._observed.pods, self._observed.charges, self.ledger.reservations
         sizes = {uid: decided_size(reservations[uid], pods[uid]) for uid in uids if uid in charges}
@@ -147,7 +147,7 @@ class LedgerWatch:
     def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
         """Reserve pod growth that appears shortly after a ledger rebuild.
 
-        first: True if the pods are from a node's first report. Their growth is reserved however late the report arrives.
+        first: whether the pods come from a node's first report. If so, their growth is reserved at any time after the rebuild.
         """
         if now < self._catching_up_until or (first and self._rebuilt):
             self._reserve_uncharged_growth(uids, now)

@@ -43,12 +43,12 @@ def node_name_of_user(user: User) -> str:
 
 
 def has_permission(user: User, permission: Permission, users: Mapping[str, Collection[str]] | None) -> bool:
-    """Return whether a user has a permission without consulting RBAC.
+    """Return whether a user has a permission, without consulting RBAC.
 
-    users: the configured permissions by user name. If it is None, because `auth` is not configured, nodes may read
-        and all other users may do everything.
+    A kubelet may always report for its own node. If `auth` is not configured, kubelets may also read, and all other
+    users have every permission.
 
-    A kubelet's identity may always report for its own node.
+    users: the configured permissions by user name, or None if `auth` is not configured.
     """
     is_node = user.name.startswith(NODE_PREFIX)
     if is_node and permission is Permission.REPORT_OWN_NODE:

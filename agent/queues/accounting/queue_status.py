@@ -14,14 +14,14 @@ from agent.queues.rules.resize_admission import CPUMemory, QueueCharge, status_c
 
 
 class StatusWatch:
-    """A tracker of how long each queue's status has differed from the accountant's sums. Callers pass in the time."""
+    """A tracker of how long each `Queue.status` has differed from the accountant's own totals for that queue."""
 
     def __init__(self, *, patience_seconds: float = 60.0) -> None:
         self._grace_seconds = patience_seconds
         self._since: dict[str, float] = {}
 
     def update(self, totals: Totals, now: float) -> None:
-        """Compare the status of every queue in the tree with its sums."""
+        """Compare each `Queue.status` with the accountant's totals, and record when each mismatch began."""
         self._since = {
             name: self._since.get(name, now)
             for name, queue in totals.tree.queues.items()

@@ -46,12 +46,14 @@ class Unready(StrEnum):
 def decide(
     accountant: Accountant, old: Pod, new: Pod, now: float, *, reserve: bool = True
 ) -> tuple[ResizeAnswer, Unready | None, Ledger]:
-    """Decide a resize without modifying the accountant.
+    """Decide whether to admit a pod resize, without modifying the accountant.
 
-    reserve: False returns the ledger unchanged, for a dry run.
+    reserve: whether to reserve the admitted growth in the returned ledger; False for a dry run.
 
-    Returns the result, the reason if it is based on incomplete state, and the ledger that must be saved before
-    responding.
+    Returns a tuple of:
+    - the decision;
+    - the reason why the accounting data is incomplete, or None;
+    - the ledger, which the caller must save before it responds.
     """
     reserve = reserve and not _is_resize_superseded(accountant, old, new)
     old = _without_outdated_status(accountant, old)
@@ -59,28 +61,28 @@ def decide(
     queue = "" if group is None else group.queue
     path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
     charges, options = (
-        _queue_charges(accountant, path, now, _charge_freed_by_downsize(accountant, old)),
+        _compute_queue_charges(accountant, path, now, _resources_freed_by_downsize(accountant, old)),
         accountant.options,
     )
     directory = accountant.directory if group is None else _with_pod_preemptibility(accountant, group, old)
     if options.ledger is None:
         answer, ledger = decide_resize(old, new, directory, options.resize, charges), accountant.ledger
     else:
-        args = (directory, options.resize, options.ledger, charges, _charged_size(accountant, old), now)
+        args = (directory, options.resize, options.ledger, charges, _get_charged_pod_size(accountant, old), now)
         answer, ledger = admit(accountant.ledger, old, new, *args)
-    unready = _unready_reason(accountant, queue, now) if _needs_complete_accounting(accountant, answer) else None
+    unready = _find_not_ready_reason(accountant, queue, now) if _needs_complete_accounting(accountant, answer) else None
     return answer, unready, ledger if reserve else accountant.ledger
 
 
 def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
     """Return whether the API server has a pod with this UID, name and pod group."""
 
-    def name_and_pod_group(each: Pod) -> tuple[str, str | None]:
+    def get_name_and_pod_group(each: Pod) -> tuple[str, str | None]:
         return each.namespaced_name, each.annotations.get(POD_GROUP_ANNOTATION)
 
-    return (known := accountant.observed.pods.get(uid_of(pod))) is not None and name_and_pod_group(
+    return (known := accountant.observed.pods.get(uid_of(pod))) is not None and get_name_and_pod_group(
         known
-    ) == name_and_pod_group(pod)
+    ) == get_name_and_pod_group(pod)
 
 
 def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
@@ -117,11 +119,12 @@ def _is_resize_superseded(accountant: Accountant, old: Pod, new: Pod) -> bool:
 
 
 def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], now: float) -> dict[str, str]:
-    """Check resizes of the agent's manifest pods, and return the rejection messages by "namespace/name".
+    """Check resizes of manifest pods against their queues, and return the rejection messages by "namespace/name".
 
-    resizes: pairs of the old and the new pod.
+    These pods come from the agent's manifest files, so no API server has admitted the resizes. Each pod belongs to
+    the queue in its label, regardless of its scheduler.
 
-    No API server has admitted these resizes. Each pod belongs to the queue in its label, regardless of its scheduler.
+    resizes: an (old pod, new pod) pair for each resize.
     """
     refused, ledger, options = dict[str, str](), Ledger(), accountant.options
     for before, after in resizes:
@@ -144,14 +147,14 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
             for pod in (before, after)
         )
         path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-        charges, limits = _queue_charges(accountant, path, now), LedgerOptions()
+        charges, limits = _compute_queue_charges(accountant, path, now), LedgerOptions()
         answer, ledger = admit(ledger, old, new, directory, options.resize, limits, charges, occupies(old), now)
         if not answer.allowed:
             refused[before.namespaced_name] = answer.message
     return refused
 
 
-def _charge_freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
+def _resources_freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
     """Return the resources that an unreported downsize has freed: the pod's charge minus its current size.
 
     New growth of the pod uses this amount first.
@@ -164,12 +167,12 @@ def _charge_freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | N
     return None if less == NO_AMOUNTS else charge._replace(allocated=less, requested=NO_AMOUNTS)
 
 
-def _queue_charges(
+def _compute_queue_charges(
     accountant: Accountant, names: Iterable[str], now: float, without: PodCharge | None = None
 ) -> dict[str, QueueCharge]:
-    """Return the charges of these queues for the resize check, excluding reservations.
+    """Return the charges of the named queues for the resize check, excluding reservations.
 
-    without: a charge to subtract.
+    without: a pod charge to subtract from its queue and that queue's ancestors.
     """
     complete, totals, watch = accountant.is_complete(now), accountant.accounting.totals, accountant.status_watch
     less = set() if without is None else {queue.name for queue in totals.tree.path(without.queue)}
@@ -185,7 +188,7 @@ def _queue_charges(
     }
 
 
-def _unready_reason(accountant: Accountant, queue: str, now: float) -> Unready | None:
+def _find_not_ready_reason(accountant: Accountant, queue: str, now: float) -> Unready | None:
     """Return why growth in this queue cannot be checked yet, or None if it can."""
     if not accountant.has_objects:
         return Unready.NO_OBJECTS
@@ -209,7 +212,7 @@ def _needs_complete_accounting(accountant: Accountant, answer: ResizeAnswer) -> 
     return answer.reason is ResizeReason.FITS
 
 
-def _charged_size(accountant: Accountant, old: Pod) -> CPUMemory:
+def _get_charged_pod_size(accountant: Accountant, old: Pod) -> CPUMemory:
     """Return a pod's charged size, falling back to the size in the Pod object."""
     charge = accountant.accounting.charge_of(uid_of(old))
     return occupies(old) if charge is None else charge.allocated.cpu_memory()

@@ -64,7 +64,7 @@ class Accounting:
 
     Updates are incremental, and the sums do not depend on the order in which reports arrive.
 
-    untrusted_reports: limit reports to the node's capacity even if the pods are not watched.
+    untrusted_reports: whether to cap each node's reported charges at its capacity even if pods are not watched.
     """
 
     def __init__(self, tree: QueueTree, *, patience_seconds: float = 60.0, untrusted_reports: bool = False) -> None:
@@ -147,7 +147,10 @@ class Accounting:
             self._recompute_pod_charges(node, changed, now)
 
     def observe(self, node: str, pods: PodCharges, now: float) -> None:
-        """Set the charges of a node's pods as the API server lists them. The node UNPLACED has the unscheduled pods."""
+        """Set the charges of a node's pods from the API server's pod list.
+
+        Unscheduled pods are stored under the placeholder node name UNPLACED.
+        """
         state = self._get_or_create_node(node)
         before = state.api or {}
         state.api = dict(pods)
@@ -395,10 +398,10 @@ def _deduplicate_pod_charges(claims: list[tuple[str, PodCharge]]) -> list[tuple[
     if len(claims) < 2:
         return claims
     first, *others = sorted(claims, key=lambda claim: (claim[0] != UNPLACED, *claim[1][3:], claim[0]), reverse=True)
-    return [first, *(each for each in others if each[0] != UNPLACED and not _includes_charge(first[1], each[1]))]
+    return [first, *(each for each in others if each[0] != UNPLACED and not _charge_covers_other(first[1], each[1]))]
 
 
-def _includes_charge(charge: PodCharge, other: PodCharge) -> bool:
+def _charge_covers_other(charge: PodCharge, other: PodCharge) -> bool:
     return (
         charge.queue == other.queue
         and (other.preemptible or not charge.preemptible)

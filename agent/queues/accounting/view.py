@@ -1,7 +1,7 @@
-"""Snapshots of the accountant for queries: allocations, fair shares, exceeded bounds, nodes, reservations and jobs.
+"""Snapshots of the accountant for queries: allocations, fair shares, exceeded limits and quotas, nodes and jobs.
 
-`capture` copies the mutable state, and is fast because resize reviews wait for it. `view_of` computes the rest from
-that copy.
+A snapshot is built in two steps. The function `capture` only copies the mutable state, because resize checks are
+blocked while it runs. The function `view_of` then computes everything else from that copy.
 """
 
 from __future__ import annotations
@@ -63,7 +63,9 @@ class Capture:
     fixed: frozenset[str] = frozenset()  # KAI settings that the local configuration overrides
 
     def part(self, shard: str | None = "") -> Part:
-        """Return the named shard: the default one for "", or the whole cluster for None.
+        """Return the part of the cluster that a SchedulingShard manages.
+
+        shard: the shard's name, "" for the default shard, or None for the whole cluster.
 
         Raises ShardError if the shard does not exist.
         """
@@ -72,9 +74,9 @@ class Capture:
         return replace(found, settings={key: each for key, each in found.settings.items() if key not in self.fixed})
 
     def within(self, part: Part, before: AccountantView | None = None) -> Capture:
-        """Return a copy of this state that is limited to one shard and uses that shard's settings.
+        """Return a copy of the accountant's state that is limited to one shard and uses that shard's settings.
 
-        before: an earlier view of any shard, whose queue tree is reused if possible.
+        before: an earlier snapshot of the accountant, whose queue tree is reused if possible.
         """
         options = part.build_queue_options(self.options)
         if part.shard is None:
@@ -182,10 +184,9 @@ def view_of(
 ) -> AccountantView:
     """Compute the fair shares, exceeded limits and quotas, and reservations from a copy of the accountant's state.
 
-    total: the total cluster capacity, overriding the sum of the nodes.
-    before: an earlier view of the same accountant and total. It does not affect the result: unchanged queues are
-        reused as the same objects, so the cost is proportional to the change.
-    shard: the SchedulingShard to show; see `Capture.part`.
+    total: the cluster capacity to use instead of the sum of the nodes' capacities.
+    before: an earlier snapshot of the same accountant with the same `total`. Its unchanged queues are reused to save time.
+    shard: the name of the SchedulingShard to show, "" for the default shard, or None for the whole cluster.
 
     Raises ShardError if the shard does not exist.
     """
@@ -252,10 +253,10 @@ def _find_violations(
     passed: Iterable[BoundViolation],
     options: QueueOptions,
 ) -> Iterator[BoundViolation]:
-    """Yield the limits and quotas that the queues in `shares` exceed.
+    """Yield the limits and quotas that the queues in `shares` exceed, reusing earlier results for unchanged queues.
 
-    known: the shares of an earlier view.
-    passed: the violations of that view, which are reused for unchanged queues.
+    known: the queue shares in the previous snapshot.
+    passed: the exceeded limits and quotas in the previous snapshot.
     """
     found: dict[str, list[BoundViolation]] = {}
     for each in passed:
@@ -295,7 +296,12 @@ class CapturedJobs:
 
 
 def captured_jobs(accountant: Accountant, queue: str | None = None) -> CapturedJobs:
-    """Copy the input of `jobs_of_capture`, for all queues or one. The accountant must not change during the call."""
+    """Copy the accountant's pods and pod groups, so that jobs can be built from them later.
+
+    The accountant must not change during the call.
+
+    queue: the queue whose pods to copy, or None for all queues.
+    """
     groups, pods, pod_groups = accountant.groups, accountant.observed.pods, accountant.directory.pod_groups
     if queue is None:
         counted, groups, pods = accountant.accounting.counted(), groups.copy(), pods.copy()
@@ -318,9 +324,9 @@ def captured_jobs(accountant: Accountant, queue: str | None = None) -> CapturedJ
 
 
 def jobs_of_capture(taken: CapturedJobs, part: Part | None = None) -> list[Job]:
-    """Build the jobs of the captured pods.
+    """Build the scheduler's jobs from a copy of the accountant's pods and pod groups.
 
-    part: return only the jobs of this shard.
+    part: the shard whose jobs to return, or None for all jobs.
     """
     members: dict[str, list[Member]] = {}
     for uid, (node, charge) in taken.counted.items():
@@ -345,7 +351,10 @@ def jobs_of_capture(taken: CapturedJobs, part: Part | None = None) -> list[Job]:
 
 
 def room_of(view: AccountantView, jobs: Iterable[Job]) -> Room:
-    """Return the nodes' free resources with these jobs running. With a configured total, the cluster is one node."""
+    """Return the free resources of each node while these jobs are running.
+
+    If the total capacity is configured explicitly, the cluster is treated as a single node.
+    """
     taken, tolerance = view.capture, view.capture.options.profile.tolerance
     if view.total_is_set or not taken.allocatable:
         return Room.whole(unallocated(view.shares, view.total), tolerance)

@@ -73,9 +73,9 @@ def decode_resize_question(document: object, find: FindPod) -> tuple[Pod, Pod]:
 
 
 def resized(pod: Pod, sizes: Mapping[str, str]) -> Pod:
-    """Return the pod with new resource requests.
+    """Return a copy of the pod with new resource requests.
 
-    sizes: amounts by "CONTAINER.cpu" or "CONTAINER.memory"; without CONTAINER, a pod-level request.
+    sizes: the new requests, keyed by "CONTAINER.cpu" or "CONTAINER.memory". A key without CONTAINER sets a pod-level request.
 
     Raises AgentError for an unknown container or resource, or an invalid amount.
     """

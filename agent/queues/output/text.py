@@ -94,19 +94,19 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
         share, divided = shares[queue.name], f"in {queue.parent}" if queue.parent else "in the cluster"
         for position, (resource, steps) in enumerate(zip(RESOURCES, fair.phases(tree, queue.name), strict=True)):
 
-            def format_value(number: float, of: ResourceName = resource) -> str:
+            def format_resource_amount(number: float, of: ResourceName = resource) -> str:
                 return format_amount(of, number)
 
             given = [dict(step.amounts) for step in steps]
-            quota, over_quota, left_over = (format_value(each["given"]) for each in given)
-            fair_share, of = (format_value(given[0][key]) for key in ("fair share", "of"))
+            quota, over_quota, left_over = (format_resource_amount(each["given"]) for each in given)
+            fair_share, of = (format_resource_amount(given[0][key]) for key in ("fair share", "of"))
             usage = "".join(f", {label} {value:g}" for label, value in steps[1].values)
             reduced = steps[0].rule is QueueRule.DESERVED_BY_PRIORITY
             yield (
                 f"queue {queue.name}, {resource}: fair share {fair_share} of {of} {divided}"
                 f" = quota {quota} + over-quota {over_quota} + rounding remainder {left_over}"
-                f" (requested {format_value(share.request[position])}, quota {format_value(queue.deserved[position])},"
-                f" limit {format_value(queue.limit[position])},"
+                f" (requested {format_resource_amount(share.request[position])}, quota {format_resource_amount(queue.deserved[position])},"
+                f" limit {format_resource_amount(queue.limit[position])},"
                 f" over-quota weight {queue.over_quota_weight[position]:g}{usage})"
                 + ("; quotas exceed the capacity and are assigned by priority" if reduced else "")
             )
@@ -232,7 +232,7 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
 def _format_victims(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> Iterator[str]:
     """Yield one line for each job whose pods are evicted or moved.
 
-    moves: the new node of each moved pod.
+    moves: the destination node of each moved pod, by pod name.
     """
     given: dict[tuple[str, str, str], list[JobPod]] = {}
     for piece in pieces:
@@ -315,7 +315,10 @@ def _format_event(event: SimulatedEvent) -> str:
 
 
 def _format_steps(steps: Iterable[QueueStep]) -> Iterator[str]:
-    """Yield one line per distinct step. Rules are rechecked for every victim, often with the same values."""
+    """Yield one line for each distinct rule check.
+
+    Duplicates are common, because the rules are checked again for every victim.
+    """
     yield from dict.fromkeys(f"  {step}" for step in steps)
 
 

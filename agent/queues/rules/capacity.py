@@ -34,10 +34,10 @@ class Task:
 
 @dataclass(frozen=True, slots=True)
 class CapacityAnswer:
-    """The result of checking a job against limits and quotas.
+    """The result of checking a job against the limits and quotas of its queues.
 
-    steps: every check that was made.
-    reason: the kind of the first check that failed.
+    steps: the individual limit and quota checks, in order.
+    reason: the kind of the first check that failed, or "" if all passed.
     """
 
     schedulable: bool
@@ -141,9 +141,9 @@ def _check_limits_or_quotas(
     requested: ResourceQuantities,
     tolerance: float,
 ) -> CapacityAnswer:
-    """Check the request against each queue's limits or quotas from leaf to root, stopping at the first failure.
+    """Check a request against each queue's limits or quotas from leaf to root, stopping at the first failure.
 
-    A total of -1 is an ordinary number here, not "unlimited".
+    If the allocation plus the request is -1, that sum is compared as an ordinary number and does not mean "unlimited".
     """
     steps = []
     for share, allocated, bounds in checks:
@@ -178,7 +178,7 @@ class BoundViolation:
 
 
 def violations(shares: QueueShares, profile: Profile) -> Iterator[BoundViolation]:
-    """Yield every exceeded limit and quota, in the order of `shares`. Queues without `spec.resources` have none."""
+    """Yield every limit and quota that these queues exceed. Queues without `spec.resources` are skipped."""
     return (each for share in shares.values() for each in violations_of(share, profile))
 
 

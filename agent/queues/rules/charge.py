@@ -77,10 +77,9 @@ class PodCharge(NamedTuple):
 
 
 def larger(a: PodCharge, b: PodCharge) -> PodCharge:
-    """Merge two sources' charges for one pod.
+    """Merge two charges for the same pod, taking the larger amount of each resource.
 
-    The result has the larger amounts. Its queue is that of `a`, or that of `b` if `a` has none. It is non-preemptible
-    if either charge is.
+    The queue comes from `a`, falling back to `b`. The result is preemptible only if both charges are preemptible.
     """
     return PodCharge(
         a.pod,
@@ -92,9 +91,9 @@ def larger(a: PodCharge, b: PodCharge) -> PodCharge:
 
 
 def with_core(charge: PodCharge, core: Collection[str] | None) -> PodCharge:
-    """Return the charge with `preemptible` set according to the pod's role in a semi-preemptible group.
+    """Return a pod's charge, marked non-preemptible if the pod is in the core of its semi-preemptible pod group.
 
-    core: the group's non-preemptible pods; None for any other kind of group, which leaves the charge unchanged.
+    core: the names of the group's non-preemptible pods. If None, the charge is returned unchanged.
     """
     return charge if core is None else charge._replace(preemptible=charge.pod not in core)
 
@@ -137,7 +136,7 @@ def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCha
     """
     if pod.status.phase not in ("Pending", "Running"):
         return None
-    return _build_pod_charge(pod, _allocated_and_requested(pod, options), directory, options)
+    return _build_pod_charge(pod, _compute_allocated_and_requested(pod, options), directory, options)
 
 
 class PodCharges:
@@ -156,12 +155,12 @@ class PodCharges:
         parts = pod.containers, pod.status, pod.resources, pod.overhead
         key = (*map(id, parts), *gpus, pod.scheduling_gates, gpus[1] and pod.node_name, not pod.node_name)
         if (amounts := self._amounts.get(key)) is None:
-            amounts = self._amounts[key] = _allocated_and_requested(pod, self._options)
+            amounts = self._amounts[key] = _compute_allocated_and_requested(pod, self._options)
             self._pods.append(pod)
         return _build_pod_charge(pod, amounts, self._directory, self._options)
 
 
-def _allocated_and_requested(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
+def _compute_allocated_and_requested(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
     """Return a pod's allocated and requested amounts."""
     if is_allocated(pod):
         requests = pod_requests(pod, _EFFECTIVE)
@@ -237,9 +236,9 @@ class Totals:
         return copied
 
     def within(self, tree: QueueTree) -> Totals:
-        """Return the sums for a subset of the queues, without recomputing them.
+        """Return the summed charges of a subset of the queues, without recomputing them.
 
-        tree: the subset, which must include the ancestors of each of its queues.
+        tree: the tree of the queues to include. It must contain the ancestors of each included queue.
         """
         others = self._tree.queues.keys() - tree.queues.keys()
         part = Totals(tree)
@@ -267,7 +266,7 @@ class Totals:
 
     def of(self, queue: str) -> QueueTotals:
         """Return the totals of one queue, which are zero if nothing is charged to it."""
-        return _to_totals(self._sums.get(queue))
+        return _sums_to_queue_totals(self._sums.get(queue))
 
     def charged(self) -> Iterable[str]:
         """Return the queues that have a charge, directly or through descendants."""
@@ -275,7 +274,7 @@ class Totals:
 
     def unknown(self) -> Mapping[str, QueueTotals]:
         """Return the totals of unknown queues that pods refer to. The key "" is for pods without a queue."""
-        return {name: _to_totals(own) for name, own in self._own.items() if name not in self._tree.queues}
+        return {name: _sums_to_queue_totals(own) for name, own in self._own.items() if name not in self._tree.queues}
 
     def changed_since(self, before: Totals) -> set[str]:
         """Return the queues whose object or sums changed since an earlier copy."""
@@ -287,14 +286,14 @@ class Totals:
         return changed & queues.keys()
 
     def shares(self, names: Iterable[str] | None = None) -> dict[str, QueueShare]:
-        """Return the queues with their sums as QueueShares, with fair shares of 0.
+        """Return a QueueShare with the summed charges of each queue. Fair shares are left at 0.
 
-        names: the queues to return, or None for all.
+        names: the names of the queues to include, or None for all queues.
         """
         shares, queues = {}, self._tree.queues
         for name in queues if names is None else names:
             queue = queues[name]
-            sums = _to_totals(self._sums.get(name))
+            sums = _sums_to_queue_totals(self._sums.get(name))
             shares[name] = QueueShare(
                 queue,
                 sums.allocated.quantities(),
@@ -329,7 +328,7 @@ def _add_to_sums(sums: dict[str, Sequence[int]], name: str, amounts: Sequence[in
         del sums[name]  # no pods are left, and the amounts are exact, so they are zero too
 
 
-def _to_totals(sums: Sequence[int] | None) -> QueueTotals:
+def _sums_to_queue_totals(sums: Sequence[int] | None) -> QueueTotals:
     if sums is None:
         return QueueTotals()
     return QueueTotals(QueueAmounts(*sums[0:3]), QueueAmounts(*sums[3:6]), QueueAmounts(*sums[6:9]), sums[9])

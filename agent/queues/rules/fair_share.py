@@ -40,7 +40,7 @@ class Division:
 class FairShares:
     """The fair share of every queue, and how each parent's share was divided among its children.
 
-    divisions: by parent name; the key "" is the division of the whole cluster.
+    divisions: the division of each resource among a queue's children, by queue name. The key "" is the whole cluster.
     """
 
     shares: Mapping[str, ResourceQuantities]
@@ -67,18 +67,18 @@ def divide_cluster(
 ) -> FairShares:
     """Compute the fair share of every queue in the tree.
 
-    The total is divided among the top-level queues, then each queue's fair share among its children. Each resource is
-    divided independently. Unless `options.quota_by_priority` is set, quotas are never scaled down, so the fair shares
-    of siblings can add up to more than the total.
+    Each resource is divided among the top-level queues, and then recursively among their children. The fair shares
+    of siblings can add up to more than the total, because quotas are scaled down only with
+    `options.quota_by_priority`.
 
-    shares: each queue's request (allocated plus pending, including children) and usage. `options.past_usage`, if
-        set, replaces the usage.
-    before: an earlier result for the same options and tree structure. Unchanged sibling groups are reused from it.
-    changed: the queues whose entry in `shares` changed since `before`.
+    shares: each queue's requested resources (allocated plus pending, including children) and past usage.
+    options: the scheduler's settings. If `past_usage` is set, it overrides the usage in `shares`.
+    before: an earlier result for the same options and tree structure, whose unchanged parts are reused.
+    changed: the names of the queues whose entry in `shares` has changed since that earlier result.
     """
     result = {} if before is None else dict(before.shares)
     divisions = {} if before is None else dict(before.divisions)
-    due = _parents_to_recompute(tree, total, before, changed)
+    due = _find_parents_to_recompute(tree, total, before, changed)
     usage = _aggregate_usage(tree, options.past_usage) if options.past_usage else {}
     for parent in ("", *tree.queues):  # parents before children
         if parent not in due or not (names := tree.children.get(parent)):
@@ -110,7 +110,7 @@ def _aggregate_usage(tree: QueueTree, given: Mapping[str, ResourceQuantities]) -
     return usage
 
 
-def _parents_to_recompute(
+def _find_parents_to_recompute(
     tree: QueueTree, total: ResourceQuantities, before: FairShares | None, changed: Collection[str]
 ) -> set[str]:
     """Return the parents whose division must be recomputed because a child or the total changed."""
@@ -197,9 +197,11 @@ def _distribute_over_quota(
     fair: list[float],
     k_value: float,
 ) -> tuple[float, dict[int, float]]:
-    """Distribute the remainder by over-quota weight among the unsatisfied queues of one priority level.
+    """Distribute surplus resources by over-quota weight among the unsatisfied queues of one priority level.
 
-    Adds to `fair` in place. Returns the new remainder and the fractions lost to rounding down.
+    fair: the queues' fair shares, which are increased in place.
+
+    Returns the undistributed amount, and the fraction that each queue lost to rounding down.
     """
     fractions: dict[int, float] = {}
     unsatisfied = [position for position in level if most[position] > fair[position]]

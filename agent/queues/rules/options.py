@@ -71,9 +71,9 @@ class QueueOptions:
         object.__setattr__(self, "saturation_multiplier", max(1.0, self.saturation_multiplier))
 
     def with_settings(self, settings: Mapping[str, object], given: Collection[str] = ()) -> QueueOptions:
-        """Return these options with the settings from KAI's objects applied.
+        """Return a copy of these options with the settings from KAI's objects applied.
 
-        given: the names of the options that the settings do not override.
+        given: the names of the explicitly set options, which KAI's settings do not override.
         """
         found: dict[str, Any] = {}
         for name, (key, kind) in _SETTINGS.items():

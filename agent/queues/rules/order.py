@@ -37,8 +37,8 @@ class OrderRule(StrEnum):
 class Contender:
     """A queue that competes to be scheduled next.
 
-    job: the request of its next job, or zero if it has none.
-    victims: the resources of the victims already taken from it.
+    job: the resources that the queue's next job requests, or zero if it has no job.
+    victims: the resources of each victim that was already evicted from the queue.
     """
 
     share: QueueShare
@@ -82,9 +82,9 @@ class Standing(NamedTuple):
 
 
 def standing(contender: Contender, total: ResourceQuantities, options: QueueOptions) -> Standing:
-    """Compute the sort key of a queue.
+    """Compute the key by which a queue is sorted into scheduling order.
 
-    total: the cluster capacity, used in place of an unlimited share.
+    total: the cluster capacity, which is used if the queue's share is unlimited.
     """
     share, queue = contender.share, contender.share.queue
     held, due = plus(share.allocated, contender.job), allocatable_share(share)
@@ -92,18 +92,17 @@ def standing(contender: Contender, total: ResourceQuantities, options: QueueOpti
     uses_zero_share = any(amount > 0 and each == 0 for amount, each in zip(held, due, strict=True))
     for victim in contender.victims:
         held = minus(held, victim)
-    dominant, alone = _dominant_share(held, due, total), _dominant_share(share.allocated, due, total)
+    dominant, alone = _compute_dominant_share(held, due, total), _compute_dominant_share(share.allocated, due, total)
     values = (over_fair_share(share), over_quota, -queue.priority, uses_zero_share, dominant, alone)
     return Standing(values, due, queue.created, queue.name)
 
 
 def compare(left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions) -> Order:
-    """Return which of two queues is scheduled first, and by which rule.
+    """Return which of two queues is scheduled first, and which rule decided it.
 
-    total: the cluster capacity, used in place of an unlimited share.
+    As in KAI-Scheduler, `right` wins if the queues tie on every rule. `in_order` breaks such ties by name instead.
 
-    The comparison is not antisymmetric: as upstream, the right queue wins a complete tie. `in_order` breaks such ties
-    by name.
+    total: the cluster capacity, which is used if a queue's share is unlimited.
     """
     return _compare_queue_sort_keys(standing(left, total, options), standing(right, total, options), options)
 
@@ -130,7 +129,7 @@ def _build_comparison_result(rule: OrderRule, left: float, right: float) -> Orde
     return Order(left < right, rule, left, right)
 
 
-def _dominant_share(held: ResourceQuantities, share: ResourceQuantities, total: ResourceQuantities) -> float:
+def _compute_dominant_share(held: ResourceQuantities, share: ResourceQuantities, total: ResourceQuantities) -> float:
     """Return the dominant share: the highest ratio of allocation to share among the resources, clamped at 0."""
     dominant = 0.0
     for amount, due, whole in zip(held, share, total, strict=True):

@@ -36,7 +36,11 @@ class Strategy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueLevel:
-    """The two queues that a reclaim compares: the reclaimer's and the victim's ancestors below their lowest common ancestor."""
+    """The pair of queues that the reclaim rules compare.
+
+    These are the two sibling queues at which the paths to the reclaiming job and to the victim split. For example,
+    if a job in research/vision reclaims from prod/web, the pair is research and prod.
+    """
 
     reclaimer_side: QueueShare
     victim_side: QueueShare
@@ -71,7 +75,7 @@ class ReclaimResult:
 
 
 def level_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> QueueLevel | None:
-    """Return the two queues at which the reclaimer's and the victim's paths from the root diverge.
+    """Return the two sibling queues at which the paths to the reclaiming queue and to the victim's queue split.
 
     If one queue is an ancestor of the other, that ancestor is used for both sides. Returns None for an unknown queue.
     """
@@ -156,14 +160,20 @@ class Reclaimer:
 
 @dataclass(frozen=True, slots=True)
 class Victims:
-    """The preemptible pods of one queue in eviction order. Pods that must be evicted together share one amount."""
+    """The victims that a reclaim would evict from one queue.
+
+    resources: the resources of each victim, in eviction order. Pods that must be evicted together count as one victim.
+    """
 
     queue: str
     resources: tuple[ResourceQuantities, ...]
 
 
 class ReclaimScenario:
-    """A reclaim scenario under validation: each affected queue's remaining allocation and reclaimed resources."""
+    """A proposed reclaim that is being validated.
+
+    It tracks the remaining allocation of each affected queue, and which resources are reclaimed from that queue.
+    """
 
     def __init__(self, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
         self.taken: list[AllowedVictim] = []
@@ -198,7 +208,7 @@ class ReclaimScenario:
                     return found
                 strategy = found
             self.taken.append(AllowedVictim(group.queue, strategy, level, held))
-            gives = _resource_mask(resources)
+            gives = _nonzero_resource_bitmask(resources)
             for share in path:
                 name = share.queue.name
                 remaining[name] = minus(remaining.get(name, share.allocated), resources)
@@ -240,12 +250,13 @@ class ReclaimScenario:
         return self._under_quota[name]
 
     def out_of_bounds(self) -> QueueStep | None:
-        """Check the saturation and non-preemptible quota of the reclaimer's queue and its ancestors.
+        """Check the reclaiming queue and its ancestors, and return the first failed check or None.
 
-        Returns the first failed check, or None.
+        Each queue must pass the saturation check (allocation relative to fair share) against every sibling that
+        loses resources. For a non-preemptible job, each queue must also stay within its quota.
         """
         request = self._reclaimer.resources
-        wanted = _resource_mask(request)
+        wanted = _nonzero_resource_bitmask(request)
         losers: dict[str, list[QueueShare]] = {}
         for name in self._remaining:
             share = self._shares[name]
@@ -276,7 +287,7 @@ class ReclaimScenario:
             our_share, their_share = ours.fair_share[position], sibling.fair_share[position]
             if their_share <= 0:  # zero or unlimited: upstream never fails this comparison
                 continue
-            our_saturation = _saturation_ratio(held[position], our_share)
+            our_saturation = _compute_saturation_ratio(held[position], our_share)
             their_saturation = left[position] / their_share
             if our_saturation > 1 and our_saturation * self._options.saturation_multiplier >= their_saturation:
                 return QueueStep(
@@ -295,12 +306,12 @@ class ReclaimScenario:
         return None
 
 
-def _resource_mask(amounts: ResourceQuantities) -> int:
+def _nonzero_resource_bitmask(amounts: ResourceQuantities) -> int:
     """Return a bit mask of the resources with a positive amount; bit n is resource n."""
     return (amounts[0] > 0) | (amounts[1] > 0) << 1 | (amounts[2] > 0) << 2
 
 
-def _saturation_ratio(held: float, fair_share: float) -> float:
+def _compute_saturation_ratio(held: float, fair_share: float) -> float:
     if fair_share == 0:
         return inf if held > 0 else 0.0
     return 0.0 if fair_share == UNLIMITED else held / fair_share
@@ -374,12 +385,15 @@ def _check_victim_queue_quota(victim: QueueShare, wanted: ResourceQuantities) ->
 def reclaimable(
     shares: QueueShares, reclaimer: Reclaimer, victims: Iterable[Victims], options: QueueOptions
 ) -> ReclaimResult:
-    """Check whether the reclaiming job may evict exactly these victims. One failed condition rejects the scenario.
+    """Check whether the reclaiming job may evict exactly these victims.
 
-    * A strategy must allow each victim, in order, given the remaining allocation of the victim queue's branch.
-    * The reclaiming queue and its ancestors must not become more saturated (times the multiplier) than a sibling that
-      loses resources.
-    * Their non-preemptible workloads must stay within quota.
+    All of these conditions must hold:
+
+    * A reclaim strategy allows each victim, taking the earlier evictions into account.
+    * The reclaiming queue and each ancestor stay within their fair share, or stay less saturated than every sibling
+      queue that loses resources.
+      Saturation is allocation divided by fair share. On the reclaiming side, it is scaled by the saturation multiplier.
+    * The non-preemptible workloads of the reclaiming queue and its ancestors stay within quota.
     """
     _get_reclaimer_share(shares, reclaimer.queue)
     scenario = ReclaimScenario(shares, reclaimer, options)

@@ -137,7 +137,7 @@ class ReclaimDecision:
 def filter_victims(
     shares: QueueShares, reclaimer: Reclaimer, queues: Iterable[str], options: QueueOptions
 ) -> dict[str, ReclaimResult]:
-    """Return the result of the victim filter for each of these queues."""
+    """Return, for each of these queues, whether its pods are candidates for reclaim and why."""
     return {queue: keeps_victim(shares, reclaimer, queue, options) for queue in queues}
 
 
@@ -148,11 +148,12 @@ def decide_reclaim(
     options: QueueOptions,
     whole: Reclaimer | None = None,
 ) -> ReclaimDecision:
-    """Decide a reclaim. The eligibility check, the victim filter and the scenario validation must all pass.
+    """Decide whether a pending job may reclaim resources by evicting these victims.
 
-    With `forbid_take_back`, a scenario that a victim could immediately reverse is also rejected.
+    The job must be eligible to reclaim, every victim's queue must be a candidate, and the evictions must be valid as
+    a whole. With `forbid_take_back`, a reclaim that the victims could immediately reverse is also rejected.
 
-    whole: the entire job, if `reclaimer` covers only its first pods; the victim filter uses it.
+    whole: the entire job, if `reclaimer` covers only its first pods. It is used to select the candidate queues.
     """
     gate = can_reclaim(shares, reclaimer, options)
     filtered = filter_victims(shares, whole or reclaimer, (group.queue for group in victims), options)

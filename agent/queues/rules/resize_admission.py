@@ -54,14 +54,13 @@ def is_allocated(pod: Pod) -> bool:
 
 
 def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
-    """Return the amount that a resize adds to the pod, for each resource that grows.
+    """Return how much a resize increases each of the pod's resources.
 
-    Growth is the new total request minus the pod's current size (the largest of desired, allocated and actual).
-    Resources with an unchanged total request are skipped, so changing limits or moving requests between containers
-    adds nothing. A reduced infeasible request counts as growth if it still exceeds the current size.
+    The increase is the new total request minus the pod's current size, which is the largest of its desired,
+    allocated and actual resources. Lowering an infeasible request can therefore still be an increase. Resources
+    whose total request is unchanged are omitted.
 
-    pod_level: use the request of the whole pod, so that containers can grow within a pod-level request. If False,
-        only container requests count.
+    pod_level: whether to count pod-level requests, within which containers can grow. If False, only container requests count.
     """
     requests = pod_requests if pod_level else aggregate_container_requests
     before, after, occupied = requests(old, _SPEC), requests(new, _SPEC), requests(old, _EFFECTIVE)
@@ -106,7 +105,7 @@ class _LimitOrQuota(NamedTuple):
     bound: float
 
 
-def _limits_and_quotas(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_LimitOrQuota]:
+def _list_limits_and_quotas(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_LimitOrQuota]:
     """Return a queue's limits and quotas in the order in which they are checked, skipping unlimited (negative) ones."""
     kinds = [(BoundKind.LIMIT, charge.allocated, charge.reserved, queue.limit)]
     if not preemptible:
@@ -129,16 +128,18 @@ def _check_limits_and_quotas(
     preemptible: bool,
     strict: bool,
 ) -> Iterator[tuple[QueueStep, _LimitOrQuota]]:
-    """Yield every check from leaf to root, with its bound. The caller stops at the first failure.
+    """Yield each limit and quota check for a resize, from leaf queue to root, with the limit or quota that it used.
 
-    charges: the charges by queue; None uses each `Queue.status`.
-    strict: reject growth whenever a bound exists.
+    The caller stops at the first failed check.
+
+    charges: the resources charged to each queue, or None to read them from `Queue.status`.
+    strict: whether to reject all growth in a queue that has a limit or an applicable quota.
     """
     more = dict(zip((ResourceName.CPU, ResourceName.MEMORY), CPUMemory.of(delta), strict=True))
     for queue in path:
         bounds = [
             each
-            for each in _limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible)
+            for each in _list_limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible)
             if delta.get(each.resource)
         ]
         if strict:
@@ -148,10 +149,10 @@ def _check_limits_and_quotas(
         for bound in bounds:
             amount = more[bound.resource]
             holds = bound.allocated + bound.reserved + amount <= bound.bound
-            yield _build_explanation_step(_rule_for_bound(bound), queue, bound, amount, holds=holds), bound
+            yield _build_explanation_step(_rule_for_limit_or_quota(bound), queue, bound, amount, holds=holds), bound
 
 
-def _rule_for_bound(bound: _LimitOrQuota) -> QueueRule:
+def _rule_for_limit_or_quota(bound: _LimitOrQuota) -> QueueRule:
     if bound.kind is BoundKind.LIMIT:
         return QueueRule.RESERVED_LIMIT if bound.reserved else QueueRule.LIMIT
     return QueueRule.RESERVED_QUOTA if bound.reserved else QueueRule.QUOTA
@@ -175,7 +176,7 @@ def _compute_headroom(
     bounds = [
         each
         for queue in path
-        for each in _limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible)
+        for each in _list_limits_and_quotas(queue, _get_queue_charge(queue, charges), preemptible=preemptible)
     ]
     free = min(each.bound - each.allocated - each.reserved for each in bounds if each.resource is failed.resource)
     return max(0, int(free))
@@ -268,13 +269,13 @@ def decide_resize(
 ) -> ResizeAnswer:
     """Decide whether the pod's queues allow a resize from `old` to `new`.
 
-    charges: the charges by queue; None uses each `Queue.status`.
-    delta: the result of `growth`, if already computed.
-    preemptible: overrides the group's preemptibility, for a pod in a semi-preemptible group.
+    Queues are checked from the pod group's queue up to the root, or to the first missing queue. Queues without
+    `spec.resources` are skipped. Each queue is checked for strict mode, then limits, then quotas (non-preemptible
+    workloads only), with CPU before memory. A negative limit or quota means unlimited.
 
-    The check walks up from the pod group's queue. It stops at a queue that does not exist and skips queues without
-    `spec.resources`. For each queue it checks strict mode, then limits, then quotas for non-preemptible workloads, with
-    CPU before memory. A negative bound is unlimited.
+    charges: the resources charged to each queue, or None to read them from `Queue.status`.
+    delta: the increase of each resource, if the caller has already computed it with `growth`.
+    preemptible: whether the pod is preemptible, if it is in a semi-preemptible pod group. None uses the group's setting.
     """
     delta = growth(old, new, pod_level=options.pod_level) if delta is None else delta
     allocated = is_allocated(old)

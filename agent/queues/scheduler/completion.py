@@ -40,7 +40,8 @@ _BUILT_IN_CLASS = "system-cluster-critical"
 def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_18, now: float = 0.0) -> QueueObjects:
     """Return the objects with the pod groups that KAI would create and the priority classes that it installs.
 
-    Assumptions are added to `others`, and missing input to `gaps`.
+    In the result, `others` lists the assumptions that were made, and `gaps` lists the missing input.
+
     now: the Unix time at which the manifests are applied.
     """
     given = {each.name for each in objects.priority_classes}
@@ -117,7 +118,7 @@ class _PodGroupAssignment:
         self._taken |= {(pod.namespace, _pod_group_name(pod)) for pod in self._listed}
         self._pod_names = {pod.namespaced_name for pod in self._listed}
         self._serial = count(1)
-        times = (*(group.created for group in objects.pod_groups), *map(_creation_time, self._listed))
+        times = (*(group.created for group in objects.pod_groups), *map(_parse_creation_time, self._listed))
         latest = max(times, default=0) if planned or not all(map(_pod_group_name, self._listed)) else 0
         self._newest = latest + 1 if latest else 0  # manifests count as newer than every object in the cluster
         self._remarks: list[str] = []
@@ -190,7 +191,7 @@ class _PodGroupAssignment:
         return _with_group_annotation(pod, name)
 
     def _add_missing_group(self, name: str, pod: Pod) -> None:
-        """Create a referenced but missing pod group. The pod's metadata stands in for the owner's."""
+        """Create a pod group that a pod refers to but the input lacks, using the pod's metadata in place of its owner's."""
         owner = pod_as_workload(pod)
         if workload_of(name) != pod.name:  # KAI reads topology annotations from the owner only
             owner = replace(owner, annotations={})
@@ -200,7 +201,7 @@ class _PodGroupAssignment:
         self._reported.append(group)
 
     def _add_group(self, name: str, owner: Workload, pod: Pod) -> PodGroup:
-        created = _creation_time(pod)
+        created = _parse_creation_time(pod)
         unknown = 0 if pod.node_name or pod.uid else self._newest
         group = self._grouper.build_pod_group(name, owner, pod, created or unknown, created or self._now)
         self.groups.append(group)
@@ -231,7 +232,7 @@ def _skips_pod_grouper(pod: Pod) -> bool:
     return pod.annotations.get(SKIP_GROUPER_ANNOTATION) == "true"
 
 
-def _creation_time(pod: Pod) -> int:
+def _parse_creation_time(pod: Pod) -> int:
     return int(parse_rfc3339_time(pod.creation_timestamp) or 0)
 
 

@@ -113,9 +113,9 @@ class JobAnswer:
 
 
 class Cycle:
-    """The mutable state of the cluster during scheduling cycles.
+    """The mutable state of the simulated cluster during scheduling cycles.
 
-    now: the Unix time, for preemption delays.
+    now: the current Unix time, which determines whether preemption delays have passed.
     explained: the name of the job for which detailed reasons are recorded.
     """
 
@@ -192,7 +192,7 @@ class Cycle:
     def evict_stale(self, number: int, *, later: bool = False) -> Iterator[SimulatedEvent]:
         """Evict gangs that have run with too few pods for longer than the grace period.
 
-        later: act as if the grace period had already passed.
+        later: whether to treat the grace period as already expired.
         """
         for work in list(self.works.values()):
             job, held = work.job, tuple(work.held)
@@ -222,7 +222,7 @@ class Cycle:
         )
         return frozenset((name, now) for name, now, before in found if now != before)
 
-    def _ordered_jobs(self, kind: EventKind) -> Turns:
+    def _jobs_in_scheduling_order(self, kind: EventKind) -> Turns:
         """Return the jobs that an action considers, in scheduling order."""
         works = [
             work
@@ -236,7 +236,7 @@ class Cycle:
         return Turns(works, self.shares, self._total, self._options, enters=enters)
 
     def _run_allocate_action(self, number: int) -> Iterator[SimulatedEvent]:
-        turns, started = self._ordered_jobs(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
+        turns, started = self._jobs_in_scheduling_order(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
             if (refusal := self._start_without_eviction(work, started)) is not None:
@@ -293,8 +293,8 @@ class Cycle:
 
     def _run_evicting_action(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
         """Run a consolidation, reclaim or preempt action, trying each pending job once."""
-        turns = self._waiting = self._ordered_jobs(kind)
-        search = VictimSearch(self._create_session(), self._now, self._effort)
+        turns = self._waiting = self._jobs_in_scheduling_order(kind)
+        search = VictimSearch(self._create_scheduling_session(), self._now, self._effort)
         failures = Failures(by_queue=kind is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
             self._open.discard(work.job.name)
@@ -306,7 +306,7 @@ class Cycle:
                 yield event
         self._effort = search.effort
 
-    def _create_session(self) -> Session:
+    def _create_scheduling_session(self) -> Session:
         waiting: dict[str, list[Work]] = {}
         for work in self._pending.values():
             for share in ancestry(self.shares, work.job.queue):
@@ -323,11 +323,11 @@ class Cycle:
         if barred or precedent:
             found = Finding()
         elif kind is EventKind.CONSOLIDATED:
-            found = search.consolidate(work, self._eviction_order)
+            found = search.consolidate(work, self._get_eviction_order)
         elif kind is EventKind.RECLAIMED:
-            found = search.reclaim(work, reclaimer, self._eviction_order())
+            found = search.reclaim(work, reclaimer, self._get_eviction_order())
         else:
-            found = search.preempt(work, self._lower_priority_jobs(work))
+            found = search.preempt(work, self._find_lower_priority_jobs(work))
         self.shortened |= found.shortened
         if work.job.name == self._explained:
             self._record_search_reasons(work, kind, found, precedent)
@@ -335,7 +335,7 @@ class Cycle:
             if not barred and not precedent:
                 failures.add(work)
             return None
-        event = self._apply_outcome(work, found.outcome, number, kind)
+        event = self._evict_victims_and_start_job(work, found.outcome, number, kind)
         if found.proposal is None or (scenario := found.proposal.decision.scenario) is None:
             return event
         strategies = tuple(dict.fromkeys(each.strategy for each in scenario.taken))
@@ -346,13 +346,13 @@ class Cycle:
         attempts, shares, options = self.attempts.setdefault(work.job.name, Attempts()), self.shares, self._options
         if kind is EventKind.RECLAIMED:
             proposal = found.proposal or search_reclaim(
-                work, self._eviction_order(), shares, self._room, options, self._now
+                work, self._get_eviction_order(), shares, self._room, options, self._now
             )
             every = candidates(self.works.values(), shares, proposal.reclaimer, options)
             attempts.proposal = replace(proposal, candidates=every)
             why = "" if proposal.possible else why_no_reclaim(attempts.proposal)
         elif kind is EventKind.PREEMPTED:
-            why = why_no_preemption(work, self._lower_priority_jobs(work), shares, self._room, options, self._now)
+            why = why_no_preemption(work, self._find_lower_priority_jobs(work), shares, self._room, options, self._now)
         else:
             return
         if found.outcome is None:
@@ -363,13 +363,13 @@ class Cycle:
         if self._steady is None:
             return None
         steady, shares = self._steady, self.shares
-        trial = search_steady(work, self._eviction_order(), shares, self._room, self._options, self._now, steady)
+        trial = search_steady(work, self._get_eviction_order(), shares, self._room, self._options, self._now, steady)
         nodes = None if trial is None else trial.nodes()
         if trial is None or nodes is None or not trial.taken:
             return None
         self.attempts.setdefault(work.job.name, Attempts()).note = told(steady, work.job.queue)
         pods = [pod._replace(node=node) for pod, node in zip(trial.pods, nodes, strict=True)]
-        event = self._apply_outcome(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
+        event = self._evict_victims_and_start_job(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
         return replace(event, strategies=(Strategy.STEADY_FAIR_SHARE,))
 
     def _evict_for_resizes(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
@@ -378,7 +378,9 @@ class Cycle:
             if not is_met(work.job.gang, work.held) or work.job.delayed_until > self._now:
                 continue
             for pod in growing(work, self._room):
-                order = self._eviction_order() if kind is EventKind.RECLAIMED else self._lower_priority_jobs(work)
+                order = (
+                    self._get_eviction_order() if kind is EventKind.RECLAIMED else self._find_lower_priority_jobs(work)
+                )
                 pieces = make_room_for(
                     pod,
                     work,
@@ -397,17 +399,19 @@ class Cycle:
                     name, queue = work.job.name, work.job.queue
                     yield SimulatedEvent(number, kind, name, queue, victims, pods=(pod.name,), nodes=(pod.node or "",))
 
-    def _eviction_order(self) -> Turns:
+    def _get_eviction_order(self) -> Turns:
         if self._order is None:
             self._order = victim_order(self.works.values(), self.shares, self._total, self._options)
         return self._order
 
-    def _lower_priority_jobs(self, work: Work) -> Turns:
+    def _find_lower_priority_jobs(self, work: Work) -> Turns:
         """Return the preemptible jobs of lower priority in the job's own queue, in eviction order."""
         lower = (each for each in self._of_queue[work.job.queue] if each.job.priority < work.job.priority)
         return victim_order(lower, self.shares, self._total, self._options)
 
-    def _apply_outcome(self, work: Work, outcome: Outcome, number: int, kind: EventKind) -> SimulatedEvent:
+    def _evict_victims_and_start_job(
+        self, work: Work, outcome: Outcome, number: int, kind: EventKind
+    ) -> SimulatedEvent:
         """Evict or move the victims, and start the job on the freed capacity."""
         job, pieces = work.job, outcome.displaced()
         self.victims[job.name] = tuple(pieces)
@@ -444,7 +448,7 @@ class Cycle:
     def _start_pods(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
         """Start pods on the nodes where their resources are already allocated.
 
-        at_once: False if the pods must wait for terminating pods to exit.
+        at_once: whether the pods start immediately, rather than after terminating pods have exited.
         """
         names = {pod.name for pod in pods}
         # fast path for the usual case, which must not scan all pods
@@ -528,7 +532,7 @@ def _run_cycle_for_job(
                 late = ", ".join(dict.fromkeys(pod.node or "nodes" for pod in work.held if pod.name in work.promised))
                 reason = f"the job starts when the terminating pods on {late} have exited"
             return JobAnswer(
-                job, event, _with_shortened_search_note(reason, cycle), attempts.refused, attempts.proposal, victims
+                job, event, _append_truncated_search_note(reason, cycle), attempts.refused, attempts.proposal, victims
             )
         before.append(event)
     attempts = cycle.attempts.get(name, Attempts())
@@ -555,8 +559,8 @@ def _run_cycle_for_job(
         reason = lacks
     else:
         reason = f"{lacks}; {refused[EventKind.RECLAIMED]}"
-    return JobAnswer(job, None, _with_shortened_search_note(reason, cycle), refused, attempts.proposal)
+    return JobAnswer(job, None, _append_truncated_search_note(reason, cycle), refused, attempts.proposal)
 
 
-def _with_shortened_search_note(reason: str, cycle: Cycle) -> str:
+def _append_truncated_search_note(reason: str, cycle: Cycle) -> str:
     return "; ".join(filter(None, (reason, SHORTENED if cycle.shortened else "")))

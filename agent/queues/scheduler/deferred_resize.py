@@ -41,9 +41,10 @@ def make_room_for(
     *,
     reclaims: bool,
 ) -> list[VictimPiece] | None:
-    """Select victims on the pod's node, or return None if evicting them would not free enough resources.
+    """Select the pods to evict from a node so that a deferred resize fits, or return None if too little can be freed.
 
-    reclaims: True if `order` has jobs of other queues, so the reclaim rules apply; False for preemption within the queue.
+    reclaims: whether the victims come from other queues, so that the reclaim rules apply. False means preemption
+        within the pod's own queue.
     """
     node = pod.node or ""
     free, taken, queue = room.free.get(node, ZERO), list[VictimPiece](), work.job.queue

@@ -28,9 +28,10 @@ def domains(
     among: Among | None,
     beside: Collection[str],
 ) -> Iterator[Among]:
-    """Yield the candidate node sets for the pods, most preferred first.
+    """Yield the sets of nodes (topology domains) on which a gang's pods may start, most preferred first.
 
-    required, preferred: the node labels down to the required and the preferred level.
+    required: the node label keys of the topology levels, from the widest level down to the required one.
+    preferred: the node label keys of the topology levels, from the widest level down to the preferred one.
     beside: the nodes on which the gang is already running.
     """
     if WHOLE in room.free:
@@ -39,7 +40,7 @@ def domains(
     wanted = summed(pod.amounts for pod in pods)
     levels: list[list[_Domain]] = [[list(room.free if among is None else among)]]
     for label in max(required, preferred, key=len):
-        levels.append([inner for outer in levels[-1] for inner in _split_domain(room, outer, label, wanted)])
+        levels.append([inner for outer in levels[-1] for inner in _split_into_subdomains(room, outer, label, wanted)])
     ranks = {  # a gang that needs several preferred domains begins with the emptiest
         node: -(_RANKS * place // len(levels[-1])) if preferred else (among or {}).get(node, 0)
         for place, domain in enumerate(levels[-1], 1)
@@ -54,7 +55,7 @@ def domains(
                 yield nodes
 
 
-def _split_domain(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
+def _split_into_subdomains(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
     """Split a domain by the next level's label, fullest first. Nodes without the label are excluded."""
     inner: dict[str, list[str]] = {}
     for node in outer:

@@ -100,7 +100,7 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
         return waiting[:wanted] if len(waiting) >= wanted else ()
     parts = [
         (part, _pods_of_subgroup(part, held), _pods_of_subgroup(part, waiting))
-        for part in _ordered_subgroups(gang, held)
+        for part in _subgroups_in_scheduling_order(gang, held)
     ]
     missing = gang.least - sum(is_met(part, runs) for part, runs, _ in parts)
     if missing <= 0:
@@ -121,7 +121,7 @@ def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
     """Return the next pod or subgroup to evict without going below the minimum, or nothing if there is no surplus."""
     if not gang.parts:
         return (held[-1],) if len(held) > gang.least else ()
-    parts = [(part, _pods_of_subgroup(part, held)) for part in reversed(_ordered_subgroups(gang, held))]
+    parts = [(part, _pods_of_subgroup(part, held)) for part in reversed(_subgroups_in_scheduling_order(gang, held))]
     for part, pods in parts:
         if found := next_surplus(part, pods):
             return found
@@ -132,7 +132,7 @@ def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
 
 def next_elastic(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
     """Return the next preemptible pods to evict from a semi-preemptible job, or nothing if none are running."""
-    return next_surplus(_non_preemptible_gang(gang), held)
+    return next_surplus(_with_non_preemptible_minimums(gang), held)
 
 
 def core_of(gang: Gang, held: Sequence[JobPod]) -> Sequence[JobPod]:
@@ -158,11 +158,11 @@ def place(
     """
     if not (gang.topology or gang.preferred or gang.parts):
         return room.place(pods, among)
-    found = _place_recursively(gang, room, pods, held, among) if room.may_hold(pods) else None
+    found = _place_gang_recursively(gang, room, pods, held, among) if room.may_hold(pods) else None
     return None if found is None else tuple(found[pod.name] for pod in pods)
 
 
-def _place_recursively(
+def _place_gang_recursively(
     gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None
 ) -> dict[str, str] | None:
     """Place the pods of a gang recursively, and return the node by pod name, or None on failure."""
@@ -176,8 +176,10 @@ def _place_recursively(
                 return {pod.name: node for pod, node in zip(pods, placed, strict=True)}
             continue
         found: dict[str, str] = {}
-        for part in _ordered_subgroups(gang, held):
-            inside = _place_recursively(part, room, _pods_of_subgroup(part, pods), _pods_of_subgroup(part, held), nodes)
+        for part in _subgroups_in_scheduling_order(gang, held):
+            inside = _place_gang_recursively(
+                part, room, _pods_of_subgroup(part, pods), _pods_of_subgroup(part, held), nodes
+            )
             if inside is None:
                 for pod in pods:
                     if pod.name in found:
@@ -189,12 +191,12 @@ def _place_recursively(
     return None
 
 
-def _non_preemptible_gang(gang: Gang) -> Gang:
-    """Return a copy of the gang with each minimum set to the number of non-preemptible pods or subgroups."""
-    return replace(gang, least=gang.core, parts=tuple(map(_non_preemptible_gang, gang.parts)))
+def _with_non_preemptible_minimums(gang: Gang) -> Gang:
+    """Return a copy of the gang whose minimum sizes cover only its non-preemptible pods and subgroups."""
+    return replace(gang, least=gang.core, parts=tuple(map(_with_non_preemptible_minimums, gang.parts)))
 
 
-def _ordered_subgroups(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
+def _subgroups_in_scheduling_order(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
     """Return the subgroups in scheduling order: those below their minimum first, then by smallest surplus."""
 
     def subgroup_sort_key(part: Gang) -> tuple[bool, bool, float, str]:

@@ -42,10 +42,10 @@ class IgnoredConstraint:
 def ignored_constraints(
     jobs: Iterable[Job], room: Room, options: QueueOptions, displaced: Collection[str] = (), first: str = ""
 ) -> tuple[IgnoredConstraint, ...]:
-    """Return the unchecked constraints of these jobs by kind, then the ignored settings.
+    """Return the scheduling constraints of these jobs that the simulation ignores, followed by the ignored settings.
 
-    displaced: jobs whose running pods are evicted or moved, and so must be placed again.
-    first: the job to list before the others.
+    displaced: the names of the jobs whose running pods are evicted or moved, and so must be placed again.
+    first: the name of the job to list first under each constraint.
     """
     found: dict[str, list[str]] = {}
     without_nodes = WHOLE in room.free

@@ -113,9 +113,9 @@ def _eviction_unit_sizes(pods: Sequence[JobPod], core: int) -> tuple[ResourceQua
 
 
 def pieces_of(pods: Sequence[JobPod], core: int) -> list[tuple[JobPod, ...]]:
-    """Split running pods into units of eviction, in eviction order.
+    """Split a job's running pods into groups that are evicted together, in eviction order.
 
-    core: the number of leading pods that are evicted together.
+    core: the gang's minimum size. The first `core` pods form the last group, and every other pod is evicted alone.
     """
     return [*((pod,) for pod in reversed(pods[core:])), *([tuple(pods[:core])] if pods[:core] else [])]
 
@@ -178,7 +178,7 @@ def _build_job(
     succeeded: bool = False,
 ) -> Job:
     if len(members) > 1:
-        members.sort(key=_start_order_key)
+        members.sort(key=_pod_start_sort_key)
     first = members[0].charge
     gated = [each.pod for each in members if each.pod is not None and _has_scheduling_gate(each)]
     largest = options.largest_device_mib if any(_requests_gpu_memory(each) for each in members) else None
@@ -187,11 +187,11 @@ def _build_job(
     idle = f"the job's pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
     gang = _SINGLE if group is None else gang_of(group, directory.levels)
     least = gang.least if not gang.parts else sum(leaf.least for leaf in gang.leaves())
-    why = _unschedulable_reason(pods, gang, members, len(gated), gates, group, directory, options)
+    why = _find_unschedulable_reason(pods, gang, members, len(gated), gates, group, directory, options)
     pending, running, priority = (
         _sum_pending_requests(pods),
         _eviction_unit_sizes(pods, least),
-        _job_priority(members, group, directory),
+        _resolve_job_priority(members, group, directory),
     )
     if group is None:
         return Job(name, first.queue, first.preemptible, pending, running, pods, 1, priority, 0, why, idle, gang=gang)
@@ -226,7 +226,7 @@ def _has_scheduling_gate(member: Member) -> bool:
     return member.pod is not None and bool(member.pod.scheduling_gates) and member.charge.allocated == NO_AMOUNTS
 
 
-def _unschedulable_reason(
+def _find_unschedulable_reason(
     pods: Sequence[JobPod],
     gang: Gang,
     members: Sequence[Member],
@@ -305,7 +305,7 @@ def _get_fractional_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
     return asked.devices, tuple(text for key, text in sorted(pod.labels.items()) if key.startswith(_GPU_GROUP))
 
 
-def _start_order_key(member: Member) -> tuple[object, ...]:
+def _pod_start_sort_key(member: Member) -> tuple[object, ...]:
     """Return the sort key for start order: running pods, then leaders, then by task priority, age and name."""
     pod, waits = member.pod, member.charge.allocated == NO_AMOUNTS
     if pod is None:
@@ -317,7 +317,7 @@ def _start_order_key(member: Member) -> tuple[object, ...]:
     return waits, not leads, labelled, -int(text or 0) if number else 0, pod.creation_timestamp, member.charge.pod
 
 
-def _job_priority(members: Sequence[Member], group: PodGroup | None, directory: Directory) -> int:
+def _resolve_job_priority(members: Sequence[Member], group: PodGroup | None, directory: Directory) -> int:
     if group is not None:
         return priority_of(group.priority_class, directory)
     pod = members[0].pod

@@ -44,8 +44,8 @@ class PodGrouper:
     def build_pod_group(self, name: str, owner: Workload, pod: Pod, created: int, delay_start: float) -> PodGroup:
         """Return the pod group for a pod and its owner. A pod without an owner is its own owner.
 
-        created: seconds since the epoch; orders jobs of equal priority.
-        delay_start: the Unix time from which a preemption delay counts.
+        created: the pod group's creation time in Unix seconds, which orders jobs of equal priority.
+        delay_start: the Unix time at which the pod group's preemption delay starts.
         """
         topology = owner.annotations.get(_TOPOLOGY, "")
         delay = _parse_duration_annotation(_PREEMPTION_DELAY, owner, pod)
@@ -72,15 +72,15 @@ class PodGrouper:
 
     def resolve_queue_name(self, owner: Workload, pod: Pod) -> str:
         """Return the queue's name; "" if the labels name none and there is no default queue."""
-        if (queue := _owner_or_pod_label(self.part.queue_label, owner, pod)) is not None:
+        if (queue := _get_label_from_owner_or_pod(self.part.queue_label, owner, pod)) is not None:
             return queue
-        if project := _owner_or_pod_label(_PROJECT_LABEL, owner, pod):
+        if project := _get_label_from_owner_or_pod(_PROJECT_LABEL, owner, pod):
             return f"{project}-{pod.labels[self.part.label]}" if self.part.label in pod.labels else project
         return DEFAULT_QUEUE if DEFAULT_QUEUE in self.queues else ""
 
     def requested_priority_class(self, owner: Workload, pod: Pod) -> str:
         """Return the priority class requested by a label or by the pod's spec, whether or not that class exists."""
-        if (labelled := _owner_or_pod_label(PRIORITY_CLASS_LABEL, owner, pod)) is not None:
+        if (labelled := _get_label_from_owner_or_pod(PRIORITY_CLASS_LABEL, owner, pod)) is not None:
             return labelled
         return pod.priority_class_name or (self.global_default if pod.priority is None else "")
 
@@ -95,16 +95,16 @@ class PodGrouper:
             yield f"the topology placement annotations have no effect without the annotation {_TOPOLOGY}"
 
     def _resolve_priority_class(self, owner: Workload, pod: Pod) -> str:
-        candidates = self.requested_priority_class(owner, pod), self._defaults_for_kind(owner).priority_class
+        candidates = self.requested_priority_class(owner, pod), self._get_workload_kind_defaults(owner).priority_class
         fallback = _DEPLOYMENT_CLASS if owner.kind == "Deployment" else DEFAULT_CLASS
         return next((name for name in candidates if name in self.priority_classes), fallback)
 
     def _resolve_preemptibility(self, owner: Workload, pod: Pod) -> Preemptibility:
         labelled = (each.labels.get(PREEMPTIBILITY_LABEL) for each in (owner, pod))
-        candidates = *labelled, self._defaults_for_kind(owner).preemptibility.lower()
+        candidates = *labelled, self._get_workload_kind_defaults(owner).preemptibility.lower()
         return next((_PREEMPTIBILITIES[each] for each in candidates if each in _PREEMPTIBILITIES), Preemptibility.UNSET)
 
-    def _defaults_for_kind(self, owner: Workload) -> WorkloadKindDefaults:
+    def _get_workload_kind_defaults(self, owner: Workload) -> WorkloadKindDefaults:
         kind = "Job" if owner.kind == "CronJob" else owner.kind
         return self.defaults.get(f"{kind}.{owner.api_group}") or self.defaults.get(kind, WorkloadKindDefaults())
 
@@ -128,7 +128,7 @@ def spark_group_name(pod: Pod) -> str:
     return pod.labels.get("spark-app-selector", "") if "spark-app-name" in pod.labels else ""
 
 
-def _owner_or_pod_label(key: str, owner: Workload, pod: Pod) -> str | None:
+def _get_label_from_owner_or_pod(key: str, owner: Workload, pod: Pod) -> str | None:
     return owner.labels.get(key, pod.labels.get(key))
 
 

@@ -177,9 +177,11 @@ def search_reclaim(
     options: QueueOptions,
     now: float = inf,
 ) -> ReclaimProposal:
-    """Select victims in other queues for a pending job. A queue is dropped once no strategy allows its next victim.
+    """Select victims in other queues for a pending job.
 
-    order: the eviction order of all victims.
+    The search stops using a queue as soon as no reclaim strategy allows that queue's next victim.
+
+    order: the running jobs that may be evicted, in eviction order.
     """
     trial = Trial(work, shares, room, options)
     reclaimer = Reclaimer(work.job.queue, trial.request, work.preemptible)
@@ -214,9 +216,9 @@ def search_reclaim(
 
 
 class Givers:
-    """A cached check of which queues one pending job may reclaim from.
+    """A cache of the queues from which one pending job may reclaim resources.
 
-    One result is cached for each subtree that branches off the path from the root to the job's queue.
+    The check runs only for the siblings of the job's queue and of its ancestors. Descendants share their ancestor's result.
     """
 
     def __init__(self, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
@@ -231,7 +233,7 @@ class Givers:
         return bool(path) and all(self.may_give(share.queue.name) for share in reversed(path))
 
     def may_give(self, queue: str) -> bool:
-        """Return whether a queue is a candidate for reclaim. Call it for parents before children."""
+        """Return whether a queue is a candidate for reclaim. A parent queue must be checked before its children."""
         if queue in self._path:
             return queue != self._reclaimer.queue
         parent = self._shares[queue].parent
@@ -245,7 +247,7 @@ class Givers:
 def candidates(
     works: Iterable[Work], shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 ) -> dict[str, ReclaimResult]:
-    """Run the reclaim candidate check on every other queue with evictable pods, in the order of `works`."""
+    """Return whether the job may reclaim from each other queue that has evictable pods, by queue name."""
     queues = dict.fromkeys(each.job.queue for each in works if can_give(each) and each.job.queue in shares)
     return {name: keeps_victim(shares, reclaimer, name, options) for name in queues if name != reclaimer.queue}
 

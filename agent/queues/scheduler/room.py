@@ -59,9 +59,9 @@ class Room:
         tolerance: float = 0.0,
         facts: Mapping[str, NodeFacts] | None = None,
     ) -> None:
-        """Initialize from the free resources by node.
+        """Initialize the free capacity from each node's free resources.
 
-        facts: the nodes' scheduling properties. Without them, only labels are checked.
+        facts: the taints and other scheduling properties of each node. If None, only node labels are checked.
         """
         self.free = dict(free)
         # the free capacity while terminating pods are still running; None if it equals `free`
@@ -111,7 +111,7 @@ class Room:
         return WHOLE if WHOLE in self.free else node
 
     def located(self, pod: JobPod, node: str) -> JobPod:
-        """Return a placed pod with its node and its shared GPUs filled in."""
+        """Return a copy of the pod with the node and the shared GPU devices that it was placed on."""
         return pod._replace(node=self.home(node), devices=self._has_parts.get((node, pod.name), ()))
 
     def take(self, pod: JobPod, node: str) -> None:
@@ -182,7 +182,10 @@ class Room:
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Return whether a running pod uses a resource that the request `wanted` lacks on the pod's node."""
+        """Return whether evicting a running pod would free a resource that is too scarce on its node.
+
+        wanted: the resources that the pending pod requests.
+        """
         if pod.node is None or (free := self.free.get(self.home(pod.node))) is None:
             return False
         held = pod.amounts
@@ -203,14 +206,14 @@ class Room:
             return min(ranked)[1][-1] if ranked else None
         is_packed = not self.spread and not (self._parts and (pod.shares or pod.amounts.gpu))
         if not is_packed:
-            return min(self._fitting_nodes(pod), key=lambda node: self._node_sort_key(pod, node), default=None)
-        nodes = self._fitting_nodes(pod)
+            return min(self._iter_fitting_nodes(pod), key=lambda node: self._node_sort_key(pod, node), default=None)
+        nodes = self._iter_fitting_nodes(pod)
         first = next(nodes, None)
         if first is None or self.idle is None or self.idle.fits(pod, first) or self.idle.node_for(pod) is None:
             return first
         return next((node for node in nodes if self.idle.fits(pod, node)), first)
 
-    def _fitting_nodes(self, pod: JobPod) -> Iterator[str]:
+    def _iter_fitting_nodes(self, pod: JobPod) -> Iterator[str]:
         """Yield the nodes that fit a pod, in bin-packing order."""
         size, found = (pod.amounts, pod.selector, pod.shares, pod.needs), False
         grown = None if (known := self._too_large.get(size)) is None else set(self._grown[known:])
@@ -249,7 +252,7 @@ class Room:
         if not self.has_in_all(pods):
             return False
         for pod, count in Counter(pod._replace(name="", part="") for pod in pods).items():
-            for node in self._fitting_nodes(pod):
+            for node in self._iter_fitting_nodes(pod):
                 times = (free / want for want, free in zip(pod.amounts, self.free[node], strict=True) if want > 0)
                 count -= floor(min(times, default=count) + shared_gpus.NOISE)
                 if count <= 0:
@@ -299,7 +302,7 @@ class Room:
         If the cluster is treated as a single node, return the shortfall of all the pods.
         """
         if WHOLE in self.free:
-            return _resource_shortfall(summed(pod.amounts for pod in pods), self.free[WHOLE])
+            return _compute_resource_shortfall(summed(pod.amounts for pod in pods), self.free[WHOLE])
         position, tried = self.first_without_place(pods)
         return tried._find_smallest_shortfall(pods[position])
 
@@ -309,7 +312,11 @@ class Room:
         nodes: Iterable[str] = set(self._grown[seen:]) if size in self._lacked else self.free
         gaps = [
             least,
-            *(_resource_shortfall(pod.amounts, self.free[node]) for node in nodes if not self.why_not(pod, node)),
+            *(
+                _compute_resource_shortfall(pod.amounts, self.free[node])
+                for node in nodes
+                if not self.why_not(pod, node)
+            ),
         ]
         least = min(gaps, key=lambda gap: (sum(each > 0 for each in gap), gap.gpu, gap.cpu, gap.memory))
         self._lacked[size] = len(self._grown), least
@@ -321,7 +328,7 @@ def _clamp_at_zero(free: ResourceQuantities) -> ResourceQuantities:
     return ResourceQuantities(max(0.0, free[0]), max(0.0, free[1]), max(0.0, free[2]))
 
 
-def _resource_shortfall(wanted: ResourceQuantities, free: ResourceQuantities) -> ResourceQuantities:
+def _compute_resource_shortfall(wanted: ResourceQuantities, free: ResourceQuantities) -> ResourceQuantities:
     """Return the amount by which each requested resource exceeds the free amount."""
     gaps = (max(0.0, want - more) if want > 0 else 0.0 for want, more in zip(wanted, free, strict=True))
     return ResourceQuantities(*(round(gap, 9) or gap for gap in gaps))  # round away float error

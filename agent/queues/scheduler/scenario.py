@@ -84,7 +84,9 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
     players = {name: each.unplaced(before) for name, each in players.items()} | {work.job.name: work}
     for piece in victims:
         charge_shares(shares, piece.job.queue, minus(ZERO, piece.resources))
-    order = Turns((_other_pending_jobs(session, players) | players).values(), shares, session.total, session.options)
+    order = Turns(
+        (_find_other_pending_jobs(session, players) | players).values(), shares, session.total, session.options
+    )
     only_gpus = all(pod.amounts.gpu for pod in work.job.pods)
     while players and (turn := order.next()) is not None:
         if players.pop(turn.job.name, None) is not None:
@@ -127,7 +129,7 @@ def _record_placement(outcome: Outcome, job: str, pods: Sequence[JobPod], before
             outcome.placed.append(Placement(job, pod))
 
 
-def _other_pending_jobs(session: Session, players: Mapping[str, Work]) -> dict[str, Work]:
+def _find_other_pending_jobs(session: Session, players: Mapping[str, Work]) -> dict[str, Work]:
     """Return the other pending jobs in the affected queues.
 
     These jobs are used only for ordering: a queue's position depends on the size of its next job.

@@ -77,18 +77,18 @@ class Part:
         return str(self.settings.get("schedulerName", SCHEDULER_NAME))
 
     def build_queue_options(self, base: QueueOptions, given: Collection[str] = ()) -> QueueOptions:
-        """Return `base` with the shard's settings and the queues' past usage.
+        """Return the queue options `base` with the shard's settings and the queues' past usage applied.
 
-        given: names of the options that the settings do not override.
+        given: the names of the explicitly set options, which the shard's settings do not override.
         """
         return replace(
             base.with_settings(self.settings, given),
             past_usage=self.whole.usage or base.past_usage,
-            ignored_settings=tuple(key for key in self._non_default_settings() if key not in READ_SETTINGS),
+            ignored_settings=tuple(key for key in self._find_non_default_settings() if key not in READ_SETTINGS),
         )
 
-    def _non_default_settings(self) -> Iterator[str]:
-        """Yield the keys of non-default settings that shard selection and accounting both ignore."""
+    def _find_non_default_settings(self) -> Iterator[str]:
+        """Yield the names of the KAI settings that differ from their defaults and are not used for sharding or accounting."""
         for key in sorted(self.settings.keys() - _APPLIED_SETTINGS):
             if self.settings[key] != _KAI_DEFAULTS.get(key) and not (key == "usageDBConfig" and self.whole.usage):
                 yield key
@@ -132,7 +132,7 @@ class Part:
                     more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
                     yield f"no SchedulingShard selects {kind} {', '.join(lost[:3])}{more}: correct the label {self.label}"
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
-        for key in self._non_default_settings():
+        for key in self._find_non_default_settings():
             if key not in READ_SETTINGS:
                 yield f"{owner} sets {key}, which this result ignores"
             elif profile is Profile.V0_18 and key in LATER_SETTINGS:

@@ -24,9 +24,10 @@ def unshared(free: float, parts: Parts) -> float:
 
 
 def fits(gpus: float, devices: int, free: float, parts: Parts) -> bool:
-    """Return whether a node can satisfy a GPU request.
+    """Return whether a node can satisfy a request for whole or fractional GPUs.
 
-    devices: the number of GPUs that the pod requests equal fractions of; 0 for whole GPUs.
+    gpus: the total amount of GPU that the pod requests.
+    devices: the number of shared GPUs across which that amount is split equally, or 0 for whole GPUs.
     free: the node's total free GPUs, including fractions.
     """
     idle = unshared(free, parts)
@@ -37,9 +38,11 @@ def fits(gpus: float, devices: int, free: float, parts: Parts) -> bool:
 
 
 def take(gpus: float, devices: int, parts: Parts, known: Sequence[str]) -> tuple[Parts, tuple[str, ...]]:
-    """Allocate GPU fractions, and return the new usage and the chosen devices.
+    """Allocate fractions of a node's GPUs to a pod.
 
-    known: the devices already assigned to the pod, if any.
+    known: the GPU devices that are already assigned to the pod, if any.
+
+    Returns the used fraction of each shared GPU after the allocation, and the devices chosen for the pod.
     """
     part, left = gpus / devices, dict(parts)
     free = sorted((1 - used, device) for device, used in parts.items() if part <= 1 - used + NOISE)
@@ -55,7 +58,7 @@ def take(gpus: float, devices: int, parts: Parts, known: Sequence[str]) -> tuple
 
 
 def give_back(gpus: float, parts: Parts, devices: Sequence[str]) -> Parts:
-    """Release GPU fractions and return the new usage. A device with no remaining users becomes idle."""
+    """Release a pod's GPU fractions, and return the used fraction of each GPU that is still shared."""
     left = dict(parts)
     for device in devices:
         left[device] = left.get(device, 0.0) - gpus / len(devices)

@@ -43,8 +43,8 @@ def simulate(
 ) -> SimulationOutcome:
     """Run scheduling cycles until nothing changes, a state repeats or `max_rounds` is reached.
 
-    room: the nodes' free capacity; None treats the cluster as a single node.
-    now: the Unix time.
+    room: the free capacity of each node, or None to treat the cluster as a single node.
+    now: the Unix time at which the simulation starts.
     """
     jobs = tuple(jobs)
     shares = charged(tree, jobs, total, options)

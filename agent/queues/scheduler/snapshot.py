@@ -60,10 +60,10 @@ def unallocated(shares: QueueShares, total: ResourceQuantities) -> ResourceQuant
 def take_snapshot(
     objects: QueueObjects, options: QueueOptions, total: ResourceQuantities | None = None, part: Part | None = None
 ) -> Snapshot:
-    """Build a snapshot by charging every pod and computing the fair shares.
+    """Build a cluster snapshot by charging every pod to its queue and computing the fair shares.
 
-    total: the total capacity, treated as a single node; None uses the nodes.
-    part: the shard that the objects belong to; None for the whole cluster.
+    total: the cluster capacity, which is then treated as a single node. If None, the Node objects provide the capacity.
+    part: the SchedulingShard that the objects belong to, or None for the whole cluster.
     """
     part = part or Part()
     unreadable = {each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue"}
@@ -111,7 +111,7 @@ def take_snapshot(
         (*objects.problems, *refused),
         from_status,
         room,
-        (*_input_notes(objects, tree), *part.remarks(options.profile), *part.past_usage_notes(options)),
+        (*_collect_input_notes(objects, tree), *part.remarks(options.profile), *part.past_usage_notes(options)),
         frozenset(protected),
         part,
     )
@@ -124,10 +124,10 @@ def free_room(
     tolerance: float,
     facts: Mapping[str, NodeFacts] | None = None,
 ) -> Room:
-    """Return the nodes' free capacity with these jobs running.
+    """Return the free capacity of each node while these jobs are running.
 
-    nodes: the allocatable resources by node; zero for a node that is not ready.
-    facts: the nodes' scheduling properties.
+    nodes: the allocatable resources of each node; zero for a node that is not ready.
+    facts: the taints and other scheduling properties of each node.
     """
     room = Room(nodes, labels, tolerance, facts)
     for job in jobs:
@@ -148,7 +148,7 @@ def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> R
     return total
 
 
-def _input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
+def _collect_input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
     """Yield notes about missing input and about contradictory limits and quotas."""
     yield from map(str, objects.unknown_keys)
     yield from objects.others

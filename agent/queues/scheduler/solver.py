@@ -25,10 +25,10 @@ _Pass: TypeAlias = Callable[[Room, Sequence[JobPod], Iterator[VictimPiece]], Ite
 
 
 class Solver:
-    """The victim search for one job.
+    """A search for the victims whose eviction lets one pending job start.
 
-    allows: returns whether the action accepts an outcome.
-    patience: the number of scenarios to try per step; KAI uses a time limit instead.
+    allows: a function that returns whether the scheduler action accepts a simulated set of evictions.
+    patience: the maximum number of victim sets to try in each search step. KAI uses a time limit instead.
     """
 
     def __init__(
@@ -43,8 +43,8 @@ class Solver:
 
     def solve(self, work: Work) -> Outcome | None:
         """Return an outcome in which the job's next pods start, or None if no scenario was found."""
-        return self._solve_incrementally(work, _single_node_scenarios) or self._solve_incrementally(
-            work, _multi_node_scenarios
+        return self._solve_incrementally(work, _iter_single_node_victim_sets) or self._solve_incrementally(
+            work, _iter_multi_node_victim_sets
         )
 
     def _solve_incrementally(self, work: Work, scenarios: _Pass) -> Outcome | None:
@@ -94,7 +94,9 @@ def _nodes_of_pods(room: Room, pods: Sequence[JobPod]) -> list[str]:
     return list(dict.fromkeys(room.home(pod.node) for pod in pods if pod.node is not None))
 
 
-def _single_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
+def _iter_single_node_victim_sets(
+    room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]
+) -> Iterator[_Victims]:
     """Yield sets of victims that each free capacity on a single node.
 
     After each new candidate, one set is yielded for every node that the candidate's job runs on. The set contains all
@@ -124,7 +126,9 @@ def _single_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Itera
                 yield victims
 
 
-def _multi_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
+def _iter_multi_node_victim_sets(
+    room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]
+) -> Iterator[_Victims]:
     """Yield sets of victims that span several nodes.
 
     After each new candidate, the first set uses the fewest nodes that provide enough GPUs, smallest nodes first. Later
@@ -136,26 +140,26 @@ def _multi_node_scenarios(room: Room, pods: Sequence[JobPod], candidates: Iterat
     joined: _Victims = []
     on_node: dict[str, list[int]] = {}  # indexes into `joined`
 
-    def free_gpus(node: str) -> float:
+    def count_free_gpus(node: str) -> float:
         return max(0.0, room.free.get(node, ZERO).gpu)
 
     for piece in candidates:
         before, touched = lacking, _nodes_of_pods(room, piece.pods)
         for node in touched:
-            lacking += 0.0 if node in on_node else free_gpus(node)
+            lacking += 0.0 if node in on_node else count_free_gpus(node)
             on_node.setdefault(node, []).append(len(joined))
         joined.append(piece)
         _release_victim_resources(room, piece)
-        if (lacking == before and max(map(free_gpus, touched)) < smallest) or not room.may_hold(pods):
+        if (lacking == before and max(map(count_free_gpus, touched)) < smallest) or not room.may_hold(pods):
             continue
-        nodes = sorted((node for node in on_node if free_gpus(node) >= smallest), key=free_gpus)
-        fewest = sum(found < lacking for found in accumulate(map(free_gpus, nodes), initial=0.0))
+        nodes = sorted((node for node in on_node if count_free_gpus(node) >= smallest), key=count_free_gpus)
+        fewest = sum(found < lacking for found in accumulate(map(count_free_gpus, nodes), initial=0.0))
         for count in _exponential_range(fewest, len(nodes)):
             yield [joined[place] for place in sorted({place for node in nodes[:count] for place in on_node[node]})]
 
 
 def _exponential_range(first: int, last: int) -> Iterator[int]:
-    """Yield numbers from `first` to `last` in steps of 1, 2, 4, ..."""
+    """Yield numbers from `first` to `last` inclusive, doubling the step each time."""
     count, step = first, 1
     while count < last:
         yield count

@@ -24,7 +24,11 @@ from agent.queues.scheduler.turns import Turns, Work
 
 
 class SteadyShares:
-    """Each queue's steady fair share of GPUs (`due`), and the number of GPUs protected from reclaim (`keeps`)."""
+    """The steady fair shares of GPUs: the fair shares if every queue that can borrow GPUs requested all of them.
+
+    due: the steady fair share of each queue, in GPUs.
+    keeps: the number of GPUs that cannot be reclaimed from each queue.
+    """
 
     def __init__(self, tree: QueueTree, shares: QueueShares, total: ResourceQuantities, options: QueueOptions) -> None:
         asked = dict(shares)
@@ -36,17 +40,23 @@ class SteadyShares:
                     asked[above.queue.name] = replace(above, request=request)
         fair = divide_cluster(tree, asked, total, options).shares
         self.due = {name: fair[name].gpu for name in shares}
-        self.keeps = {name: _protected_gpus(share, self.due[name]) for name, share in shares.items()}
+        self.keeps = {name: _count_reclaim_protected_gpus(share, self.due[name]) for name, share in shares.items()}
 
     def may_enter(self, share: QueueShare, job: ResourceQuantities) -> bool:
-        """Return whether a job in this queue is eligible to reclaim by steady fair shares."""
+        """Return whether a job requests GPUs and its queue uses fewer GPUs than are protected from reclaim for that queue."""
         return job.gpu > 0 and share.allocated.gpu < self.keeps[share.queue.name]
 
     def is_balanced(self, level: QueueLevel, held: float, left: float, options: QueueOptions) -> bool:
-        """Return whether a reclaim passes the saturation check with steady fair shares.
+        """Return whether a GPU reclaim passes the saturation check, which keeps it fair to the victim's queue.
 
-        held: the GPUs of the reclaimer's branch after the reclaim.
-        left: the GPUs of the victim's branch after the reclaim.
+        The check passes if all GPUs of the reclaiming queue are protected from reclaim. Otherwise that queue must
+        end up less saturated than the victim's queue, even after the saturation multiplier is applied. Saturation is
+        a queue's allocated GPUs divided by its steady fair share (its share if every borrowing queue requested all
+        GPUs).
+
+        level: the two queues to compare, one containing the reclaiming job and one containing the victim.
+        held: the number of GPUs allocated to the reclaiming queue after the reclaim.
+        left: the number of GPUs allocated to the victim's queue after the reclaim.
         """
         ours, theirs = level.reclaimer_side.queue.name, level.victim_side.queue.name
         if held <= self.keeps[ours]:
@@ -55,14 +65,17 @@ class SteadyShares:
         return due > 0 and (others <= 0 or held / due * options.saturation_multiplier < left / others)
 
 
-def _protected_gpus(share: QueueShare, due: float) -> float:
+def _count_reclaim_protected_gpus(share: QueueShare, due: float) -> float:
     quota, limit = share.queue.deserved.gpu, share.queue.limit.gpu
     kept = inf if quota == UNLIMITED else max(quota, due)
     return kept if limit == UNLIMITED else min(kept, limit)
 
 
 class _RemainingGPUs:
-    """The queues' remaining GPU allocations during a search. No queue may drop below its protected amount."""
+    """The number of GPUs that each queue has left during a victim search.
+
+    No eviction may take a queue below the number of GPUs that are protected from reclaim.
+    """
 
     def __init__(self, steady: SteadyShares, shares: QueueShares, reclaimer: str, request: ResourceQuantities) -> None:
         self.left = {name: share.allocated.gpu for name, share in shares.items()}
@@ -70,9 +83,10 @@ class _RemainingGPUs:
         self._reclaimer, self._path = reclaimer, {share.queue.name for share in ancestry(shares, reclaimer)}
 
     def can_reclaim_from(self, queue: str) -> bool:
-        """Return whether GPUs may be reclaimed from a queue. Call it for parents before children.
+        """Return whether GPUs may be reclaimed from a queue. A parent queue must be checked before its children.
 
-        The queue must be above its protected GPU count, and the reclaiming branch below its own protected count.
+        The queue must use more GPUs than it has protected from reclaim, and the competing queue that contains the
+        reclaiming job must use fewer.
         """
         if queue in self._path:
             return queue != self._reclaimer
@@ -81,7 +95,10 @@ class _RemainingGPUs:
         return enters and self.left[queue] > self._steady.keeps[queue]
 
     def try_evict(self, piece: VictimPiece) -> bool:
-        """Evict a victim and return True, unless one of its queues would drop below its protected amount."""
+        """Subtract a victim's GPUs from its queues, and return whether the eviction is allowed.
+
+        If a queue would lose GPUs that are protected from reclaim, nothing is subtracted.
+        """
         sides = [
             each.queue.name for each in ancestry(self._shares, piece.job.queue) if each.queue.name not in self._path
         ]
@@ -96,9 +113,10 @@ class _RemainingGPUs:
 def search_steady(
     work: Work, order: Turns, shares: QueueShares, room: Room, options: QueueOptions, now: float, steady: SteadyShares
 ) -> Trial | None:
-    """Select victims from queues above their protected amount. Return None if the job still does not fit.
+    """Select victims for a GPU job from queues that use more GPUs than are protected from reclaim.
 
-    A job whose next unit of eviction exceeds its queue's surplus is skipped in favour of smaller ones.
+    A victim is skipped if evicting it would take protected GPUs from its queue. Returns None if no allowed set of
+    victims makes the job fit.
     """
     trial, queue = Trial(work, shares, room, options), work.job.queue
     if not steady.may_enter(shares[queue], trial.request):
@@ -132,5 +150,5 @@ def search_steady(
 
 
 def told(steady: SteadyShares, queue: str) -> str:
-    """Return the note that explains a reclaim by steady fair shares."""
+    """Return a note with a queue's steady fair share: its GPU share if every borrowing queue requested all GPUs."""
     return f"the steady fair share of queue {queue} is {format_amount(ResourceName.GPU, steady.due[queue])}"

@@ -70,9 +70,11 @@ class Work:
         return not {pod.name for pod in pods} & {pod.name for pod in self.job.core([*self.held, *pods])}
 
     def next_piece(self, *, whole: bool = True) -> tuple[JobPod, ...]:
-        """Return the next pods to evict: one pod above the gang's minimum, or else all its pods. Empty if none are evictable.
+        """Return the job's next pods to evict, or an empty tuple if none can be evicted.
 
-        whole: False protects the pods within the minimum.
+        Pods above the gang's minimum size are evicted first. The remaining pods are then evicted together.
+
+        whole: whether the pods within the gang's minimum size may be evicted.
         """
         if self.job.semi_preemptible:
             return next_elastic(self.job.gang, self.held)
@@ -136,8 +138,8 @@ class _QueueHeapEntry:
 class Turns:
     """A priority queue of jobs in scheduling order, or in eviction order if `last_first` is set.
 
-    It uses heaps with lazy deletion: an entry is valid only while it has the newest version of its queue or job. An
-    update therefore touches only the path to the root, and a `fork` copies only the heaps that it uses.
+    Each scheduler queue has its own heaps, so an update touches only that queue and its ancestors. Outdated heap
+    entries are detected by a version number and deleted lazily.
     """
 
     def __init__(
@@ -150,9 +152,10 @@ class Turns:
         last_first: bool = False,
         enters: Callable[[QueueShare, ResourceQuantities], bool] | None = None,
     ) -> None:
-        """Build the order of these jobs.
+        """Sort these jobs into scheduling order, or into eviction order if `last_first` is set.
 
-        enters: returns whether a job may reclaim by steady fair shares, which moves its queue ahead of others.
+        enters: a function that returns whether a job may reclaim GPUs under `steadyFairShareReclaim`. The queue of
+            such a job is ordered ahead of other queues.
         """
         self._shares, self._total, self._options, self._last_first = shares, total, options, last_first
         self._enters = enters
@@ -181,8 +184,8 @@ class Turns:
     def fork(self, counts: Callable[[str], bool] | None = None, beside: str = "") -> Turns:
         """Return a copy-on-write copy of this job order, which a search can consume without changing the original.
 
-        counts: returns whether to include a queue. An excluded queue is dropped with all its descendants.
-        beside: a queue whose ancestors are reordered, because only some of their children are included.
+        counts: a function that returns whether to include a queue. Excluding a queue also excludes its descendants.
+        beside: the name of a queue whose ancestors must be sorted again, because some of their children are excluded.
         """
         fork = Turns((), self._shares, self._total, self._options, last_first=self._last_first)
         fork._base, fork._counts = self, counts or self._counts
@@ -205,21 +208,21 @@ class Turns:
         return comes_first(left, right, self._options)
 
     def next(self, useful: Callable[[Work], bool] | None = None) -> Work | None:
-        """Remove and return the next job, or None at the end. Call `done` before calling this again.
+        """Remove and return the next job, or None if no jobs remain. Call `done` before calling this method again.
 
-        useful: jobs for which it returns False are skipped.
+        useful: a filter function. Jobs for which it returns False are skipped.
         """
         while True:
             parent, self._path = "", []
-            while (turns := self._child_queue_heap(parent)) and self._has_valid_entry(turns):
+            while (turns := self._get_child_queue_heap(parent)) and self._has_valid_entry(turns):
                 parent = heappop(turns).name
                 self._path.insert(0, parent)
             if not self._path:
                 return None
-            jobs = self._job_heap(parent)
+            jobs = self._get_job_heap(parent)
             while jobs and useful is not None and not useful(jobs[0].work):
                 heappop(jobs)
-                jobs = self._job_heap(parent)
+                jobs = self._get_job_heap(parent)
             if jobs:
                 work = heappop(jobs).work
                 self._increment_entry_version("job", work.job.name)  # invalidates the job's older entries
@@ -227,9 +230,9 @@ class Turns:
             self.done()
 
     def done(self, again: Work | None = None, taken: ResourceQuantities | None = None) -> None:
-        """Finish the current job and reorder its queues.
+        """Finish processing the job that `next` returned, and reorder its queues.
 
-        again: the job to requeue.
+        again: the job to put back into the order, or None to drop it.
         taken: the resources evicted from the job, if it was a victim.
         """
         if taken is not None:
@@ -239,9 +242,9 @@ class Turns:
         self._reinsert_queues(self._path)
 
     def changed(self, work: Work, *, belongs: bool) -> None:
-        """Update the order after a job and its queues' shares have changed.
+        """Update the job order after a job and its queues' shares have changed.
 
-        belongs: False removes the job from this order.
+        belongs: whether the job stays in the order. If False, the job is removed.
         """
         if work.job.queue in self._shares:
             self._increment_entry_version("job", work.job.name)
@@ -251,7 +254,7 @@ class Turns:
 
     def _push_job(self, work: Work) -> None:
         version = self._get_entry_version("job", work.job.name)
-        jobs = self._job_heap(work.job.queue)
+        jobs = self._get_job_heap(work.job.queue)
         heappush(jobs, _JobHeapEntry(work, version, last_first=self._last_first))
 
     def _reinsert_queues(self, path: Sequence[str]) -> None:
@@ -259,9 +262,9 @@ class Turns:
         for name in path:
             version = self._increment_entry_version("queue", name)
             self._outdated += 1
-            if self._job_heap(name) or self._has_valid_entry(self._child_queue_heap(name)):
+            if self._get_job_heap(name) or self._has_valid_entry(self._get_child_queue_heap(name)):
                 turn = _QueueHeapEntry(name, self._queue_sort_key(name), version, self)
-                heappush(self._child_queue_heap(self._shares[name].parent), turn)
+                heappush(self._get_child_queue_heap(self._shares[name].parent), turn)
 
     def _get_entry_version(self, kind: str, name: str) -> int:
         found = self._versions.get((kind, name))
@@ -273,19 +276,19 @@ class Turns:
         version = self._versions[kind, name] = self._get_entry_version(kind, name) + 1
         return version
 
-    def _job_heap(self, queue: str) -> list[_JobHeapEntry]:
+    def _get_job_heap(self, queue: str) -> list[_JobHeapEntry]:
         """Return the job heap of a queue, after dropping outdated entries from its top."""
         jobs = self._jobs.get(queue)
         if jobs is None:
-            jobs = self._jobs[queue] = [] if self._base is None else list(self._base._job_heap(queue))
+            jobs = self._jobs[queue] = [] if self._base is None else list(self._base._get_job_heap(queue))
         while jobs and jobs[0].version != self._get_entry_version("job", jobs[0].work.job.name):
             heappop(jobs)
         return jobs
 
-    def _child_queue_heap(self, parent: str) -> list[_QueueHeapEntry]:
+    def _get_child_queue_heap(self, parent: str) -> list[_QueueHeapEntry]:
         turns = self._queues.get(parent)
         if turns is None:
-            turns = self._queues[parent] = [] if self._base is None else list(self._base._child_queue_heap(parent))
+            turns = self._queues[parent] = [] if self._base is None else list(self._base._get_child_queue_heap(parent))
         return turns
 
     def _has_valid_entry(self, turns: list[_QueueHeapEntry]) -> bool:
@@ -299,14 +302,14 @@ class Turns:
 
     def _queue_sort_key(self, name: str) -> Standing:
         share, leaf = self._shares[name], name
-        while not self._job_heap(leaf):
-            if not self._has_valid_entry(below := self._child_queue_heap(leaf)):
+        while not self._get_job_heap(leaf):
+            if not self._has_valid_entry(below := self._get_child_queue_heap(leaf)):
                 return standing(Contender(share), self._total, self._options)
             leaf = below[0].name
         if self._last_first:  # rank a queue as if its next victim were already evicted
-            victims = self._taken.get(leaf, ZERO), self._job_heap(leaf)[0].work.allocated()
+            victims = self._taken.get(leaf, ZERO), self._get_job_heap(leaf)[0].work.allocated()
             return standing(Contender(share, ZERO, victims), self._total, self._options)
-        job = summed(pod.amounts for pod in self._job_heap(leaf)[0].work.next_pods())
+        job = summed(pod.amounts for pod in self._get_job_heap(leaf)[0].work.next_pods())
         found = standing(Contender(share, job), self._total, self._options)
         if self._enters is None or not job.gpu:
             return found

@@ -41,10 +41,10 @@ class Finding(NamedTuple):
 
 
 class VictimSearch:
-    """The victim searches of one scheduler action.
+    """The victim searches of one scheduler action: consolidation, reclaim or preemption.
 
-    now: the Unix time.
-    effort: the remaining budget for full searches.
+    now: the current Unix time.
+    effort: the remaining work budget, counted in simulated victims. When it runs out, searches stop early.
     """
 
     def __init__(self, session: Session, now: float, effort: int) -> None:
@@ -87,7 +87,7 @@ class VictimSearch:
             lost = outcome.evicted() if options.consolidating_reclaim else outcome.victims
             part = Reclaimer(reclaimer.queue, summed(pod.amounts for pod in outcome.started), reclaimer.preemptible)
             return decide_reclaim(
-                shares, part, grouped(_group_evictions(outcome.victims, lost)), options, whole=reclaimer
+                shares, part, grouped(_group_into_eviction_units(outcome.victims, lost)), options, whole=reclaimer
             )
 
         def is_outcome_allowed(outcome: Outcome) -> bool:
@@ -130,11 +130,11 @@ class VictimSearch:
         allows: Callable[[Outcome], bool],
     ) -> Finding:
         pods = work.next_pods()
-        if not self._capacity_without_victims.may_hold(pods):
+        if not self._capacity_if_all_evicted.may_hold(pods):
             return Finding()
         if self.effort > 0:
             solver = Solver(
-                self._session, self._ordered_candidates(order.fork(), pods_to_evict), allows, _MAX_SCENARIOS
+                self._session, self._iter_victims_in_kai_order(order.fork(), pods_to_evict), allows, _MAX_SCENARIOS
             )
             outcome = solver.solve(work)
             shortened = solver.gave_up or self.effort <= 0
@@ -142,11 +142,11 @@ class VictimSearch:
             if outcome is not None or not shortened:
                 return Finding(outcome, solver.ahead, shortened)
         solver = Solver(
-            self._session, self._candidates_by_node(order, pods_to_evict, pods), allows, _MAX_SCENARIOS_SHORTENED
+            self._session, self._iter_victims_node_by_node(order, pods_to_evict, pods), allows, _MAX_SCENARIOS_SHORTENED
         )
         return Finding(solver.solve(work), solver.ahead, shortened=solver.effort > 0 or order.next() is not None)
 
-    def _ordered_candidates(
+    def _iter_victims_in_kai_order(
         self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]]
     ) -> Iterator[VictimPiece]:
         """Yield the candidate victims in the order that KAI uses."""
@@ -157,7 +157,7 @@ class VictimSearch:
             if pods:
                 yield VictimPiece.of(victim.job, pods)
 
-    def _candidates_by_node(
+    def _iter_victims_node_by_node(
         self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
     ) -> Iterator[VictimPiece]:
         """Yield each candidate victim, followed by the other candidates on its nodes.
@@ -172,7 +172,7 @@ class VictimSearch:
             return [
                 node
                 for node in nodes
-                if has_room or any(self._capacity_without_victims.fits(pod, node) for pod in sizes)
+                if has_room or any(self._capacity_if_all_evicted.fits(pod, node) for pod in sizes)
             ]
 
         while left and (
@@ -204,12 +204,12 @@ class VictimSearch:
         return found
 
     @cached_property
-    def _capacity_without_victims(self) -> Room:
-        """The free capacity with all preemptible pods removed, which is the upper bound for every scenario."""
+    def _capacity_if_all_evicted(self) -> Room:
+        """The nodes' free capacity if all preemptible pods were evicted. No choice of victims can free more."""
         return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
 
 
-def _group_evictions(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
+def _group_into_eviction_units(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
     """Group evicted pods into reclaim units: one per surplus pod, then one for the job's minimum gang."""
     names = {pod.name for piece in lost for pod in piece.pods}
     of_job: dict[str, list[VictimPiece]] = {}
@@ -245,7 +245,8 @@ class Failures:
         """Return the name of a similar failed job that justifies skipping this job, or "" if there is none."""
         failed = self._smallest.get(self._scheduling_signature(work))
         if failed is None or any(
-            ours != theirs and _is_within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)
+            ours != theirs and _is_within_bounds(ours, theirs)
+            for ours, theirs in _zip_pending_pod_requests(work, failed)
         ):
             return ""
         return failed.job.name
@@ -253,7 +254,7 @@ class Failures:
     def add(self, work: Work) -> None:
         """Record that the action found no victims for a job."""
         failed = self._smallest.setdefault(self._scheduling_signature(work), work)
-        if all(_is_within_bounds(ours, theirs) for ours, theirs in _paired_pod_sizes(work, failed)):
+        if all(_is_within_bounds(ours, theirs) for ours, theirs in _zip_pending_pod_requests(work, failed)):
             self._smallest[self._scheduling_signature(work)] = work
 
     def _scheduling_signature(self, work: Work) -> object:
@@ -263,7 +264,7 @@ class Failures:
         return job.queue if self._by_queue else "", job.priority, levels, frozenset(pods.items())
 
 
-def _paired_pod_sizes(work: Work, other: Work) -> Iterator[tuple[Sequence[float], Sequence[float]]]:
+def _zip_pending_pod_requests(work: Work, other: Work) -> Iterator[tuple[Sequence[float], Sequence[float]]]:
     return zip(sorted(pod.amounts for pod in work.waiting), sorted(pod.amounts for pod in other.waiting), strict=False)
 
 

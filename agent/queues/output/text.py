@@ -94,19 +94,19 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
         share, divided = shares[queue.name], f"in {queue.parent}" if queue.parent else "in the cluster"
         for position, (resource, steps) in enumerate(zip(RESOURCES, fair.phases(tree, queue.name), strict=True)):
 
-            def format_resource_amount(number: float, of: ResourceName = resource) -> str:
+            def format_in_unit(number: float, of: ResourceName = resource) -> str:
                 return format_amount(of, number)
 
             given = [dict(step.amounts) for step in steps]
-            quota, over_quota, left_over = (format_resource_amount(each["given"]) for each in given)
-            fair_share, of = (format_resource_amount(given[0][key]) for key in ("fair share", "of"))
+            quota, over_quota, left_over = (format_in_unit(each["given"]) for each in given)
+            fair_share, of = (format_in_unit(given[0][key]) for key in ("fair share", "of"))
             usage = "".join(f", {label} {value:g}" for label, value in steps[1].values)
             reduced = steps[0].rule is QueueRule.DESERVED_BY_PRIORITY
             yield (
                 f"queue {queue.name}, {resource}: fair share {fair_share} of {of} {divided}"
                 f" = quota {quota} + over-quota {over_quota} + rounding remainder {left_over}"
-                f" (requested {format_resource_amount(share.request[position])}, quota {format_resource_amount(queue.deserved[position])},"
-                f" limit {format_resource_amount(queue.limit[position])},"
+                f" (requested {format_in_unit(share.request[position])}, quota {format_in_unit(queue.deserved[position])},"
+                f" limit {format_in_unit(queue.limit[position])},"
                 f" over-quota weight {queue.over_quota_weight[position]:g}{usage})"
                 + ("; quotas exceed the capacity and are assigned by priority" if reduced else "")
             )

@@ -181,9 +181,9 @@ class QueueGRPCServer:
         self._threads = ThreadPoolExecutor(_THREADS, "queries")
 
     @property
-    def is_lost(self) -> bool:
+    def is_socket_missing(self) -> bool:
         """Whether the unix socket file was removed. Calling `stop` and `start` recreates it."""
-        return self._file is not None and self._file.is_lost
+        return self._file is not None and self._file.is_socket_missing
 
     def start(self) -> None:
         """Start the server. Raises SocketInUseError, SocketPathError, HTTPAddressError or CertificateError."""

@@ -130,18 +130,18 @@ class QueueGauges:
             for name in view.shares
             if name in changed
         ]
-        for build_gauge in self._gauges:
-            others = [build_gauge.format_queue_samples(labels, row) for labels, row in rows]
-            if any(others) or not build_gauge.text:
-                build_gauge.rebuild_text()
+        for gauge in self._gauges:
+            others = [gauge.format_queue_samples(labels, row) for labels, row in rows]
+            if any(others) or not gauge.text:
+                gauge.rebuild_text()
         self._shares, self._reserved, self._stale = view.shares, view.reserved, view.stale
-        return [build_gauge.text for build_gauge in self._gauges]
+        return [gauge.text for gauge in self._gauges]
 
     def _clear_cache(self) -> None:
         """Clear the cache after the set or the order of queues has changed."""
         self._shares, self._labels = {}, {}
-        for build_gauge in self._gauges:
-            build_gauge.cells, build_gauge.text = {}, b""
+        for gauge in self._gauges:
+            gauge.cells, gauge.text = {}, b""
 
     def _cached_labels(self, queue: Queue) -> _QueueLabels:
         display_name, labels = self._labels.get(queue.name, (None, None))

@@ -76,9 +76,9 @@ class ControlServer:
         self._thread: threading.Thread | None = None
 
     @property
-    def is_lost(self) -> bool:
+    def is_socket_missing(self) -> bool:
         """Whether the socket file was removed. `stop` followed by `start` recreates it."""
-        return self._file.is_lost
+        return self._file.is_socket_missing
 
     def start(self) -> None:
         """Start listening.

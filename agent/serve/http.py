@@ -384,9 +384,9 @@ class HTTPServer:
         self._listener: Listener | None = None
 
     @property
-    def is_lost(self) -> bool:
+    def is_socket_missing(self) -> bool:
         """Whether the unix socket file was removed. `stop` followed by `start` recreates it."""
-        return self._file is not None and self._file.is_lost
+        return self._file is not None and self._file.is_socket_missing
 
     def start(self) -> None:
         """Start serving. Raises HTTPAddressError, SocketInUseError or SocketPathError."""

@@ -305,9 +305,9 @@ class NodeService:
         return self._watchers
 
     @property
-    def is_lost(self) -> bool:
+    def is_socket_missing(self) -> bool:
         """Whether the socket file was removed. `stop` followed by `start` recreates it."""
-        return self._file.is_lost
+        return self._file.is_socket_missing
 
     def start(self) -> None:
         """Start serving. Raises SocketInUseError or SocketPathError."""

@@ -139,9 +139,9 @@ class PodResourcesServer:
         self._servers = [_EndpointServer(endpoint, lambda: self._responses) for endpoint in endpoints]
 
     @property
-    def is_lost(self) -> bool:
+    def is_socket_missing(self) -> bool:
         """Whether any socket file was removed. `stop` followed by `start` recreates it."""
-        return any(serving.is_lost for serving in self._servers)
+        return any(serving.is_socket_missing for serving in self._servers)
 
     def start(self, answers: Answers | None = None) -> None:
         """Start serving `answers`, or the previous responses if it is None.
@@ -189,8 +189,8 @@ class _EndpointServer:
         )
 
     @property
-    def is_lost(self) -> bool:
-        return self._file.is_lost
+    def is_socket_missing(self) -> bool:
+        return self._file.is_socket_missing
 
     async def start(self, budget: ConnectionBudget) -> None:
         path = self._file.prepare_bind_path()

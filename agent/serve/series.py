@@ -161,8 +161,8 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_container_starts_total",
-        "Container starts seen through NRI, by outcome. Outcome held counts each rejected CreateContainer call. "
-        "Outcomes unknown (no source listed the pod), late and failed mean that the container started unpinned.",
+        "Container starts seen through NRI, by outcome. `held`: the CreateContainer call was rejected (counted per call). "
+        "`unknown` (no source listed the pod), `late` and `failed`: the container started unpinned.",
         {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
     MetricDefinition(

@@ -119,7 +119,7 @@ class SocketFile:
             raise _to_socket_path_error(self.access.path, error) from error
 
     @property
-    def is_lost(self) -> bool:
+    def is_socket_missing(self) -> bool:
         """Whether another program has removed the socket file, so that new clients cannot connect."""
         return self._identity is not None and not os.path.lexists(self.access.path)
 
@@ -146,7 +146,7 @@ class LocalServer(Protocol):
     """A server on a unix socket. It can be started again after `stop`."""
 
     @property
-    def is_lost(self) -> bool: ...
+    def is_socket_missing(self) -> bool: ...
 
     def start(self) -> None: ...
 
@@ -164,7 +164,7 @@ class SocketRecreator:
         """Restart each server whose socket file is missing; return the errors, or an empty string."""
         problems: list[str] = []
         for server in self._servers:
-            if not server.is_lost and server not in self._stopped:
+            if not server.is_socket_missing and server not in self._stopped:
                 continue
             self._stopped.add(server)
             server.stop()

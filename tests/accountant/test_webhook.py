@@ -275,8 +275,8 @@ def test_recorded_upsizes_of_kai_pods_are_checked_against_queue_limit(start: Sta
         request[name]["spec"]["schedulerName"] = "kai-scheduler"
         request[name]["metadata"]["annotations"] = {"pod-group-name": "pg"}
         cpu.append(request[name]["spec"]["containers"][0]["resources"]["requests"]["cpu"])
-    fail_with_enospc = decode_objects([queue("team-a", cpu_limit=0), pod_group("pg", "team-a", "team-a"), node("n1")])
-    found = service(objects=fail_with_enospc)
+    objects = decode_objects([queue("team-a", cpu_limit=0), pod_group("pg", "team-a", "team-a"), node("n1")])
+    found = service(objects=objects)
     found.apply_node_report(report(1, {}))
     grows = decode_quantity(cpu[1]) > decode_quantity(cpu[0])
     response = start(found, fail_open=False).ask(json.dumps(document).encode())

@@ -17,7 +17,7 @@ HEADINGS = {
     "kubernetes.md": (
         *INSTALLATION,
         "4. Run a pinned pod",
-        "5. Test the release",
+        "5. Run the Helm test",
         "Change a setting",
         "Deploy without Helm",
     ),

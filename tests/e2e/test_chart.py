@@ -85,7 +85,7 @@ def wait_for_reports(cluster):
 
 
 def test_helm_test_passes_only_if_its_pod_is_pinned(cluster, guide):
-    guide.follow("5. Test the release")
+    guide.follow("5. Run the Helm test")
     assert "Succeeded" in guide.output("helm test")
     cluster.upgrade({"config": {"cpuManagerPolicy": "none"}})
     cluster.wait_for_agent()

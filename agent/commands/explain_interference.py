@@ -27,8 +27,8 @@ from agent.node.machine.activity import (
 )
 from agent.policy.cgroups.causes import (
     ActivitySnapshot,
+    ActivitySnapshotPair,
     DiagnosedWorkload,
-    MachineSamples,
     find_busy_threads,
     find_interference_sources,
 )
@@ -109,7 +109,7 @@ def _find_interference_causes(
         pid: read_process_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in find_busy_threads(before, after)}
     }
     containers = dict(_list_container_pids(hierarchy, site["containers"]))
-    scene = MachineSamples(before, after, containers, cgroups, hierarchy.version, site["isolated"])
+    scene = ActivitySnapshotPair(before, after, containers, cgroups, hierarchy.version, site["isolated"])
     found = {}
     for name, subject in subjects.items():
         memory = read_memory_by_node(hierarchy, subject.group)

@@ -23,7 +23,7 @@ from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.quantity import Quantity, QuantityError
 from agent.node import host_services, services
 from agent.node.cgroups.systemd import SystemdBus
-from agent.policy.pods.host_workloads import CONTAINER, UNIT_ANNOTATION, pod_name, pod_uid, systemd_service_of
+from agent.policy.pods.host_workloads import CONTAINER, UNIT_ANNOTATION, pod_name, pod_uid, systemd_service_for_pod
 from agent.serve.control_client import AgentNotRunningError, ControlClient, PinRejectedError
 
 MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
@@ -191,7 +191,7 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
     Raises BadInputError if the manifest belongs to another workload.
     """
     pods = decode_manifests(path.read_bytes(), str(path)).pods if path.exists() else ()
-    if pods and (owner := systemd_service_of(pods[0].pod)) != service:
+    if pods and (owner := systemd_service_for_pod(pods[0].pod)) != service:
         hint = "pass --container for a container and omit it for a service; if both have the same name, rename the container"
         raise BadInputError(f"{path} belongs to {owner or 'a container'}", hint=hint)
     return pods[0].pod if pods else None

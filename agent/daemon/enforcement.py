@@ -26,7 +26,7 @@ from agent.policy.cgroups.late import has_inherited_cpuset
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
-from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation, adjust_settings_for_task_locations
+from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation, adjust_settings_for_task_locations
 from agent.policy.cgroups.verification import ContainerVerdict, mark_unenforced_on_released_node, verify_container
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -94,7 +94,7 @@ class _CachedApplyResult:
 
     target: EnforcementTarget
     seen: CgroupSnapshot
-    tasks: Mapping[ContainerCgroup, ContainerTasks]
+    tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
     settings: Mapping[CgroupKey, Settings]
     verdicts: Mapping[ContainerCgroup, ContainerVerdict]
 
@@ -120,7 +120,7 @@ class Enforcement:
     verdicts: Mapping[ContainerCgroup, ContainerVerdict] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
     # the cgroups and tasks as the last `apply` found them, before its writes
-    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTasks]] = field(
+    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]] = field(
         default_factory=lambda: (CgroupSnapshot(), {})
     )
     _steady: _CachedApplyResult | None = None
@@ -196,7 +196,7 @@ class Enforcement:
         return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
 
     def _write_and_verify(
-        self, target: EnforcementTarget, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTasks]
+        self, target: EnforcementTarget, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
     ) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
@@ -223,7 +223,7 @@ class Enforcement:
 
     def _read_cgroups_and_tasks(
         self, target: EnforcementTarget
-    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTasks]]:
+    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
         """Read all cgroups, and find the containers' tasks. Raises CgroupError."""
         pods = target.state.pods
         if self.kubelet is not None:
@@ -234,7 +234,7 @@ class Enforcement:
 
     def _locate_tasks(
         self, seen: CgroupSnapshot, pods: Mapping[str, PodRecord], running: Collection[ContainerCgroup]
-    ) -> Mapping[ContainerCgroup, ContainerTasks]:
+    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
         found = self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
         return found if self.slices is None else {**found, **self.slices.locate_workload_tasks(pods)}
 
@@ -242,7 +242,7 @@ class Enforcement:
         self,
         target: EnforcementTarget,
         seen: CgroupSnapshot,
-        tasks: Mapping[ContainerCgroup, ContainerTasks],
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
         written: Collection[CgroupKey],
         faults: Mapping[CgroupKey, AgentError],
     ) -> Mapping[ContainerCgroup, ContainerVerdict]:
@@ -271,7 +271,7 @@ class Enforcement:
         self,
         target: EnforcementTarget,
         groups: Mapping[CgroupKey, Observed],
-        tasks: Mapping[ContainerCgroup, ContainerTasks],
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
     ) -> None:
         intents, reserved = self._get_cached_intents(target), target.state.policy.reserved_cpus
         for key, found in tasks.items():

@@ -26,7 +26,7 @@ from agent.daemon.starts import (
 from agent.daemon.state import Snapshot
 from agent.formats.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
 from agent.log import log_event
-from agent.model.derived import without
+from agent.model.derived import without_key
 from agent.model.pod import QOSClass
 from agent.node.nri import NRIClient
 from agent.node.state.mode import Mode
@@ -170,7 +170,7 @@ class StartGate:
                 self.starting -= {container.id}
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
                 if container is not None:
-                    self.instances = without(self.instances, container.id)
+                    self.instances = without_key(self.instances, container.id)
                 if event.event is Event.REMOVE_POD_SANDBOX:
                     self.created, self._held = self.created - {event.pod_uid}, self._held - {event.pod_uid}
                 if holds(self._snapshot().state.grants, event.pod_uid):

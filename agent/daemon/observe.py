@@ -22,7 +22,7 @@ from agent.node.cgroups.kubepods import Instances
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.devices import is_awaiting
@@ -105,14 +105,14 @@ class PodSources:
                     if each.terminal:
                         ended[each.pod.uid] = each
                 elif not (
-                    name == "apiserver" and kubelet_is_reachable and is_static(each.pod)
+                    name == "apiserver" and kubelet_is_reachable and is_static_pod(each.pod)
                 ):  # a mirror pod may be outdated
                     wanted[each.pod.uid] = each
             instances.update(view.instances)
             ended.update(dict.fromkeys(view.deleted))
         # A polled source lags behind a watch, which may already show the replacement pod. Static pods are skipped
         # because they reuse their UID.
-        ended = {uid: last for uid, last in ended.items() if uid in wanted and not is_static(wanted[uid].pod)}
+        ended = {uid: last for uid, last in ended.items() if uid in wanted and not is_static_pod(wanted[uid].pod)}
         for uid, last in ended.items():
             if last is None:
                 del wanted[uid]

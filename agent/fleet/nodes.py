@@ -88,7 +88,7 @@ class FleetNode:
         return f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)
 
 
-def object_name(document: JSONObject) -> str:
+def decode_object_name(document: JSONObject) -> str:
     """Return an object's name. Raises FieldError."""
     return Field(document)["metadata"]["name"].text()
 

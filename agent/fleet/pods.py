@@ -32,7 +32,7 @@ class FleetPod:
     pinning: PodPinning
 
 
-def describe_pod(document: JSONObject, node_of: Callable[[str], FleetNode]) -> FleetPod:
+def decode_fleet_pod(document: JSONObject, node_of: Callable[[str], FleetNode]) -> FleetPod:
     """Return the pinning status of a Pod object. Raises FieldError if it has no name."""
     root = Field(document)
     metadata, node = root["metadata"], root.get("spec").get("nodeName").text()

@@ -33,7 +33,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 
 # Kubernetes limits the total size of an object's annotations to 256 KiB.
 _MAX_PROBLEMS = 10
@@ -97,7 +97,7 @@ class StatusBuilder:
             context=(managers, node.not_enforced_reason),
         )
         known = {uid: each for uid, each in pinnings.items() if each is not None}
-        static = {uid: each for uid, each in known.items() if is_static(state.pods[uid].pod)}
+        static = {uid: each for uid, each in known.items() if is_static_pod(state.pods[uid].pod)}
         texts = self._texts.update(lambda uid: None if uid in static else encode_pod_status(uid, known[uid]), known)
         status = AgentStatus(
             version=__version__,

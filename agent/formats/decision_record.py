@@ -28,7 +28,7 @@ from agent.model.state import Grants, State
 from agent.policy.admission.node_fit import HELD_BY, NodeCapacity
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
-from agent.policy.pods.charge import pod_at_charged_size
+from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind
@@ -67,7 +67,9 @@ def find_pods_with_changed_records(one: State, other: State) -> set[str]:
 
     def get_recorded_fields(state: State, uid: str) -> object:
         record = state.pods.get(uid)
-        return record and pod_at_charged_size(record).as_asked, [held.get(uid) for held in state.grants.allocation_maps]
+        return record and pod_with_admission_requests(record).as_asked, [
+            held.get(uid) for held in state.grants.allocation_maps
+        ]
 
     pairs = zip((one.pods, *one.grants.allocation_maps), (other.pods, *other.grants.allocation_maps), strict=True)
     changed = {uid for pair in pairs for uid in find_changed_keys(*pair)}
@@ -92,7 +94,7 @@ class SnapshotEncoder:
     def encode(self, record: Mapping[str, Any], before: State) -> str:
         """Encode a record, replacing its `follows` reference with the full state `before`."""
         pods = self._pods.update(
-            lambda uid: compact(_encode_recorded_pod(pod_at_charged_size(before.pods[uid]))), before.pods
+            lambda uid: compact(_encode_recorded_pod(pod_with_admission_requests(before.pods[uid]))), before.pods
         )
         state = {
             "grants": encode_object(self._grants.encode(before.grants)),
@@ -202,7 +204,7 @@ def _encode_capacity(node: NodeCapacity) -> dict[str, Any]:
 def _encode_state(state: State) -> dict[str, Any]:
     return {
         "grants": encode_grants(state.grants),
-        "pods": [_encode_recorded_pod(pod_at_charged_size(record)) for record in state.pods.values()],
+        "pods": [_encode_recorded_pod(pod_with_admission_requests(record)) for record in state.pods.values()],
     }
 
 

@@ -13,7 +13,7 @@ from agent.formats.pod_templates import PodTemplate
 from agent.formats.safe_text import visible
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import node_ids, union_of
-from agent.model.derived import without
+from agent.model.derived import without_key
 from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
@@ -27,7 +27,7 @@ from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import SharingCause, SharingReason, find_sharing_reasons
+from agent.policy.admission.sharing import SharedPoolCause, SharingReason, find_sharing_reasons
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
@@ -39,7 +39,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.edits import describe_misspelled_fields
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.reconcile.preview import ResizeOutcome, hint_for_infeasible_resize, is_resize, preview_resize
+from agent.policy.reconcile.preview import ResizeOutcome, hint_for_infeasible_resize, is_in_place_resize, preview_resize
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 from agent.policy.topologymanager.options import TopologyScope
@@ -154,7 +154,7 @@ def _assume_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
 def _explain_manifest(node: _NodeSnapshot, wanted: DesiredPod) -> Explanation:
     """Explain a Pod from a file, which may be an edit of a running pod."""
     here = _find_running_pod(node.state, wanted.pod)
-    if here is None or not is_resize(here, wanted):
+    if here is None or not is_in_place_resize(here, wanted):
         return _explain_new_pod(
             _assume_unlimited_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here
         )
@@ -199,7 +199,7 @@ def _explain_new_pod(
     notes = [] if template is None else [*_describe_workload(template)]
     if replaced is not None:
         uid = replaced.pod.uid
-        state = replace(state, grants=remove(managers, state.grants, uid), pods=without(state.pods, uid))
+        state = replace(state, grants=remove(managers, state.grants, uid), pods=without_key(state.pods, uid))
         pod = replace(pod, uid=uid)
         notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
     if not pod.uid or template is not None:
@@ -417,7 +417,7 @@ def _render_shared_pool_reasons(shared: Mapping[str, SharingReason]) -> Iterator
     """Yield the reasons why containers have no exclusive CPUs, grouping the containers that have the same reason."""
     containers: dict[tuple[str, str], list[str]] = {}
     for name, reason in shared.items():
-        if reason.cause is not SharingCause.NO_ROOM:  # shown as `unplaced`
+        if reason.cause is not SharedPoolCause.NO_ROOM:  # shown as `unplaced`
             containers.setdefault((reason.message, reason.advice), []).append(name)
     for (message, advice), names in containers.items():
         yield f"  no exclusive CPUs for {', '.join(names)}: {message}"

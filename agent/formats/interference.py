@@ -16,14 +16,14 @@ MEASURES = InterferenceMeasures._fields
 def encode_measurement(container: str, reading: InterferenceReading) -> dict[str, Any]:
     """Encode a container's CPU interference measurement as JSON.
 
-    Each share is a fraction from 0 to 1, or null if unknown. `exceeded_measure` names the share that exceeds its threshold.
+    Each share is a fraction from 0 to 1, or null if unknown. `measure_over_threshold` names the share that exceeds its threshold.
     """
     shares = {name: None if share is None else round(share, 4) for name, share in reading.shares._asdict().items()}
     return {
         "container": container,
         "cpus": str(reading.cpus),
         "level": str(reading.level),
-        "excess": reading.exceeded_measure,
+        "excess": reading.measure_over_threshold,
         **shares,
         "windowSeconds": round(reading.seconds, 1),
         "reason": reading.reason,

@@ -197,7 +197,7 @@ def unknown_method(call: Call) -> bytes:
     return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNIMPLEMENTED, message=text)))
 
 
-def rejection(call: Call, error: CreationRejectedError) -> bytes:
+def encode_creation_rejection(call: Call, error: CreationRejectedError) -> bytes:
     """Return the response that fails a CreateContainer call."""
     return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNKNOWN, message=str(error))))
 

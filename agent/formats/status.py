@@ -13,7 +13,7 @@ from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.sharing import (
-    SharingCause,
+    SharedPoolCause,
     SharingReason,
     appears_to_request_exclusive_cpus,
     find_sharing_reasons,
@@ -34,7 +34,7 @@ from agent.policy.resize.state import conditions
 _NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _UNVERIFIED = NodeVerification()
 _UNMEASURED = NodeInterference()
-_SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
+_SHOWN_ELSEWHERE = (SharedPoolCause.CPU_POLICY, SharedPoolCause.ALL_RESERVED, SharedPoolCause.NO_ROOM)
 
 
 def encode_status(
@@ -174,7 +174,7 @@ def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, Sha
     pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
     if record.phase is PodPhase.TERMINAL or (reason := main_sharing_reason(pod, reasons)) is None:
         return fields
-    if earlier := [each for each in reasons.values() if each.cause is SharingCause.ADMITTED_EARLIER]:
+    if earlier := [each for each in reasons.values() if each.cause is SharedPoolCause.ADMITTED_EARLIER]:
         return {**fields, "notPinned": str(earlier[0])}
     resources = [*(each.resources for each in pod.containers), *([pod.resources] if pod.resources else [])]
     if reason.cause in _SHOWN_ELSEWHERE or not any(map(appears_to_request_exclusive_cpus, resources)):

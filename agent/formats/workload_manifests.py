@@ -87,7 +87,7 @@ def decode_workload(document: Mapping[str, object]) -> Workload:
     root = Field(document)
     kind, metadata, owner = root.get("kind").text(), root.get("metadata"), get_template_owner(root)
     annotations = owner.get("metadata").get("annotations")
-    if (least := annotations.get(MIN_MEMBER_ANNOTATION)).present and min_member(least.text(_MAX_TEXT)) is None:
+    if (least := annotations.get(MIN_MEMBER_ANNOTATION)).present and parse_min_member(least.text(_MAX_TEXT)) is None:
         raise least.error("must be an integer of 0 or more", hint='write the minimum number of pods, such as "2"')
     name, (count, idle) = decode_workload_name(root), decode_replica_count(root)
     return Workload(
@@ -104,7 +104,7 @@ def decode_workload(document: Mapping[str, object]) -> Workload:
     )
 
 
-def min_member(text: str) -> int | None:
+def parse_min_member(text: str) -> int | None:
     """Parse the gang size in MIN_MEMBER_ANNOTATION. Return None if it is invalid."""
     return int(text) if _MIN_MEMBER.fullmatch(text) else None
 

@@ -18,7 +18,7 @@ from agent.cli import run_command
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, read_manifest_files
 from agent.errors import AgentError
 from agent.fleet.fit import evaluate_workload_fit
-from agent.fleet.nodes import Fleet, decode_published_topology, index_agent_pods_by_node, object_name
+from agent.fleet.nodes import Fleet, decode_object_name, decode_published_topology, index_agent_pods_by_node
 from agent.fleet.output import (
     NODE_COLUMNS_WIDE,
     POD_COLUMNS_WIDE,
@@ -27,7 +27,7 @@ from agent.fleet.output import (
     build_pod_output,
     format_fit_summary,
 )
-from agent.fleet.pods import describe_pod
+from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.status import PodState
 from agent.fleet.workloads import WorkloadError, decode_workloads
 from agent.formats.queue_objects import decode_node
@@ -86,7 +86,7 @@ class Session:
         node: read only this node's data; "" for all nodes.
         """
         objects = self.kubectl.list(TOPOLOGIES, fields=node and f"metadata.name={node}")
-        published = {object_name(each): decode_published_topology(each) for each in objects}
+        published = {decode_object_name(each): decode_published_topology(each) for each in objects}
         now = time.time()
         try:
             pods = index_agent_pods_by_node(
@@ -202,7 +202,7 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
     printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, "node", "nodes", "no")
     only = names[0] if len(names) == 1 else ""
     found = [
-        object_name(each)
+        decode_object_name(each)
         for each in session.kubectl.list(NODES, labels=selector, fields=only and f"metadata.name={only}")
     ]
     _raise_if_not_found(names, found, "nodes")
@@ -256,7 +256,7 @@ def pods(
     fields = ",".join(filter(None, [field_selector, f"metadata.name={names[0]}" if len(names) == 1 else ""]))
     node_of = cache(session.fetch_fleet().get_node)
     found = [
-        describe_pod(each, node_of)
+        decode_fleet_pod(each, node_of)
         for each in session.kubectl.list(PODS, namespace=namespace, labels=selector, fields=fields)
     ]
     _raise_if_not_found(names, (each.name for each in found), "pods", f" in namespace {namespace}")

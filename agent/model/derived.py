@@ -17,7 +17,7 @@ V = TypeVar("V")
 _ABSENT = object()
 
 
-def without(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
+def without_key(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
     """Return a copy of the mapping without `key`, or the original mapping if `key` is absent."""
     if key not in entries:
         return entries

@@ -11,7 +11,7 @@ from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities
 from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, ResizeState
-from agent.policy.admission.sharing import SharingCause, find_sharing_reasons
+from agent.policy.admission.sharing import SharedPoolCause, find_sharing_reasons
 from agent.policy.cpumanager.assignment import PickOptions, _select_cpus_across_numa_nodes, _select_packed_cpus
 from agent.policy.managers import Managers
 from agent.policy.pods.requests import SizingOptions
@@ -219,4 +219,4 @@ def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str
     if record.unplaced is not None or record.degraded is not None or record.phase is PodPhase.TERMINAL:
         return ""
     reasons = find_sharing_reasons(record.pod, managers, (record, grants)).values()
-    return next((str(each) for each in reasons if each.cause is SharingCause.ADMITTED_EARLIER), "")
+    return next((str(each) for each in reasons if each.cause is SharedPoolCause.ADMITTED_EARLIER), "")

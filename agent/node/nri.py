@@ -173,7 +173,7 @@ class _Session:
         try:
             return nri.answer(call, self._handle_event(event))
         except nri.CreationRejectedError as error:
-            return nri.rejection(call, error)
+            return nri.encode_creation_rejection(call, error)
 
     def _handle_event(self, event: ContainerEvent) -> Message | None:
         """Pass an event to the subscriber and return the response.

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
 
 from agent.model.cpuset import CPUSet, bits, union
-from agent.model.derived import without
+from agent.model.derived import without_key
 from agent.model.pod import ContainerKind, Pod, most_at_once
 from agent.model.quantity import ZERO
 from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodRecord, nodes_of
@@ -41,7 +41,7 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
         return grants
     cpu, memory = grants.cpu, grants.memory
     held = cpu.held_by(uid)
-    others = CPUState(cpu.default, without(cpu.entries, uid), without(cpu.pod_entries, uid))
+    others = CPUState(cpu.default, without_key(cpu.entries, uid), without_key(cpu.pod_entries, uid))
     if managers.cpu is not None:
         # an imported kubelet checkpoint can assign one CPU to two pods
         returned = (held & managers.cpu.managed) - others.held
@@ -55,7 +55,7 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
             machine = memory_static.release(machine, blocks)
     return Grants(
         replace(others, default=cpu.default | returned),
-        MemoryState(machine, without(memory.entries, uid), without(memory.pod_entries, uid)),
+        MemoryState(machine, without_key(memory.entries, uid), without_key(memory.pod_entries, uid)),
     )
 
 

@@ -62,10 +62,10 @@ class AffinitySetting:
     exempt: bool = False  # a cgroup of pods: it is never restricted, only restored
 
     def __str__(self) -> str:
-        return describe_setting(self.key) + (f" ({', '.join(self.handlers)})" if self.handlers else "")
+        return affinity_setting_name(self.key) + (f" ({', '.join(self.handlers)})" if self.handlers else "")
 
 
-def describe_setting(key: Key) -> str:
+def affinity_setting_name(key: Key) -> str:
     """Return the name of a setting for use in messages."""
     part, name = key
     if part is IsolationTarget.SERVICES:
@@ -84,7 +84,7 @@ class SavedAffinity:
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreRecord:
+class OriginalHostAffinities:
     """The saved original settings that are needed to restore the host. They are valid for one boot."""
 
     saved: Mapping[Key, SavedAffinity] = field(default_factory=dict)
@@ -107,8 +107,11 @@ class AffinityWrite:
 
 
 def plan_affinity_writes(
-    record: RestoreRecord, settings: Sequence[AffinitySetting], goal: DesiredIsolation, unknown: Collection[Key] = ()
-) -> tuple[RestoreRecord, tuple[AffinityWrite, ...]]:
+    record: OriginalHostAffinities,
+    settings: Sequence[AffinitySetting],
+    goal: DesiredIsolation,
+    unknown: Collection[Key] = (),
+) -> tuple[OriginalHostAffinities, tuple[AffinityWrite, ...]]:
     """Plan the affinity writes that keep host activity off the exclusive CPUs.
 
     Returns the original affinities and the writes. Save the original affinities before writing: they can restore the host
@@ -134,10 +137,10 @@ def plan_affinity_writes(
         if part is IsolationTarget.INTERRUPTS:
             irqs[name] = setting.handlers or record.irqs.get(name, ())
     has_interrupts = any(part is IsolationTarget.INTERRUPTS for part, _ in saved)
-    return RestoreRecord(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
+    return OriginalHostAffinities(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
 
 
-def _original_affinity(record: RestoreRecord, setting: AffinitySetting) -> CPUSet:
+def _original_affinity(record: OriginalHostAffinities, setting: AffinitySetting) -> CPUSet:
     """Return the value that the setting would have without pinfold."""
     if setting.key[0] is IsolationTarget.INTERRUPTS and _is_new_irq(record, setting):
         # The kernel initialized it from pinfold's default, limited to its device's NUMA node (kernel/irq/manage.c).
@@ -151,7 +154,7 @@ def _original_affinity(record: RestoreRecord, setting: AffinitySetting) -> CPUSe
     return entry.original if entry is not None and setting.cpus in entry.written else setting.cpus
 
 
-def _is_new_irq(record: RestoreRecord, setting: AffinitySetting) -> bool:
+def _is_new_irq(record: OriginalHostAffinities, setting: AffinitySetting) -> bool:
     """Return whether this IRQ number is new, or has been reused by another device.
 
     An IRQ has no handler while its device is closed, and a shared IRQ gains and loses handlers.

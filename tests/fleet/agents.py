@@ -53,8 +53,8 @@ class Worker:
     def run(self, *pods: Pod) -> None:
         """Bind more pods to the node."""
         self.pods |= {pod.name: pod for pod in pods}
-        node_view = Observation([DesiredPod(pod, source="apiserver") for pod in self.pods.values()])
-        state = decide(self.managers, self._capacity, self.state, node_view, {}).state
+        observation = Observation([DesiredPod(pod, source="apiserver") for pod in self.pods.values()])
+        state = decide(self.managers, self._capacity, self.state, observation, {}).state
         self.state = replace(state, generation=self.state.generation + 1)
         self.show()
 

@@ -9,7 +9,7 @@ import pytest
 
 from agent.fleet.nodes import FleetNode
 from agent.fleet.output import build_pod_output
-from agent.fleet.pods import describe_pod
+from agent.fleet.pods import decode_fleet_pod
 from agent.formats.heartbeat import Heartbeat
 from agent.formats.node_pods import MIRROR
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
@@ -23,7 +23,7 @@ RELEASED = {"paused": True, "released": True, "pinning": Pinning.OFF}
 
 
 def row(document: dict[str, Any], node: FleetNode) -> dict[str, str]:
-    return dict(build_pod_output(describe_pod(document, lambda _: node), with_namespace=False).cells)
+    return dict(build_pod_output(decode_fleet_pod(document, lambda _: node), with_namespace=False).cells)
 
 
 def pod_table_row(worker: Worker, name: str) -> dict[str, str]:

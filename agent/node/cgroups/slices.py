@@ -23,15 +23,15 @@ from agent.node.cgroups.systemd import SystemdBus, wait_for_unit
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Observed
-from agent.policy.cgroups.systemd_units import Property, cleared_cpuset_properties, properties_of
-from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation
+from agent.policy.cgroups.systemd_units import Property, cpuset_reset_properties, properties_of
+from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 from agent.policy.cgroups.verification import describe_service_outside_slice, describe_unit_restrictions
 from agent.policy.pods.host_workloads import (
     CONTAINER,
     is_host_workload,
-    systemd_service_of,
+    systemd_service_for_pod,
     uid_of_workload_slice,
-    workload_slice,
+    workload_slice_path,
 )
 
 PERSISTENT_PROPERTIES = Path("/etc/systemd/system.control")
@@ -71,7 +71,7 @@ class WorkloadSlices:
 
     def slice_path(self, uid: str) -> PurePosixPath:
         """Return a pod's slice."""
-        return workload_slice(self._root, uid)
+        return workload_slice_path(self._root, uid)
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         """Return the slices that have a cgroup, including those of pods that are missing from the state."""
@@ -95,7 +95,7 @@ class WorkloadSlices:
             key, group = ContainerCgroup(uid, CONTAINER), self.slice_path(uid)
             settings = intents.of(key).settings
             # A cpuset from an earlier policy would otherwise persist forever.
-            unset = cleared_cpuset_properties(settings, keep_cpus=bool(intents.exclusive))
+            unset = cpuset_reset_properties(settings, keep_cpus=bool(intents.exclusive))
             is_new = not self._hierarchy.exists(group)
             try:
                 # An existing cgroup does not mean that the slice is active: setting a property also creates the cgroup.
@@ -122,18 +122,20 @@ class WorkloadSlices:
                 faults[ContainerCgroup(uid, CONTAINER)] = error
         return faults
 
-    def locate_workload_tasks(self, records: Mapping[str, PodRecord]) -> Mapping[ContainerCgroup, ContainerTasks]:
+    def locate_workload_tasks(
+        self, records: Mapping[str, PodRecord]
+    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
         """Return the tasks of the running workloads, whether or not they are in their slices."""
-        found: dict[ContainerCgroup, ContainerTasks] = {}
+        found: dict[ContainerCgroup, ContainerTaskLocation] = {}
         for uid in filter(is_host_workload, records):
             key, record = ContainerCgroup(uid, CONTAINER), records[uid]
-            service = "" if record.phase is PodPhase.TERMINATING else systemd_service_of(record.pod)
+            service = "" if record.phase is PodPhase.TERMINATING else systemd_service_for_pod(record.pod)
             try:
                 with suppress(CgroupGoneError):
                     if tasks := self._locate_tasks(self.slice_path(uid), service):
                         found[key] = tasks
             except CgroupError as error:
-                found[key] = ContainerTasks(TaskLocation.UNREADABLE, error=str(error))
+                found[key] = ContainerTaskLocation(TaskLocation.UNREADABLE, error=str(error))
         return found
 
     def _remove_if_unused(self, group: PurePosixPath) -> None:
@@ -148,7 +150,7 @@ class WorkloadSlices:
         elif self._hierarchy.exists(group):
             self._hierarchy.remove(group)
 
-    def _locate_tasks(self, group: PurePosixPath, service: str) -> ContainerTasks | None:
+    def _locate_tasks(self, group: PurePosixPath, service: str) -> ContainerTaskLocation | None:
         members = [name for name in self._list_child_cgroups(group) if self._list_pids(group / name)]
         # systemd prefixes "_" to a unit name that could collide with a cgroup file name
         if (
@@ -160,18 +162,18 @@ class WorkloadSlices:
         if not members:
             return None
         if (own := self._read_settings(group)) is None:
-            return ContainerTasks(TaskLocation.OWN)  # verification reports that the slice has no cpuset
+            return ContainerTaskLocation(TaskLocation.OWN)  # verification reports that the slice has no cpuset
         for name in members:
             member = group / name
             affinity = _read_combined_affinity(self._list_pids(member), own.effective)
             if problem := describe_unit_restrictions(name, own, self._read_settings(member), affinity):
-                return ContainerTasks(TaskLocation.OWN, problem=problem)
-        return ContainerTasks(TaskLocation.OWN)
+                return ContainerTaskLocation(TaskLocation.OWN, problem=problem)
+        return ContainerTaskLocation(TaskLocation.OWN)
 
-    def _find_tasks_outside_slice(self, group: PurePosixPath, service: str) -> ContainerTasks | None:
+    def _find_tasks_outside_slice(self, group: PurePosixPath, service: str) -> ContainerTaskLocation | None:
         """Return the tasks of a service that is running outside its slice; None if the service is not running."""
         if self._bus is None:
-            return ContainerTasks(
+            return ContainerTaskLocation(
                 TaskLocation.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried"
             )
         path = self._bus.get_unit_property(service, "Service", "ControlGroup").lstrip("/")
@@ -179,14 +181,14 @@ class WorkloadSlices:
             return None
         has_tasks, is_inside = bool(self._list_pids(PurePosixPath(path))), PurePosixPath(path).parent == group
         if has_tasks and is_inside:
-            return ContainerTasks(TaskLocation.OWN)  # the service has just started
+            return ContainerTaskLocation(TaskLocation.OWN)  # the service has just started
         if not has_tasks and not self._bus.get_unit_property(service, "Service", "MainPID"):
             return None
         configured, kill_mode = (
             self._bus.get_unit_property(service, "Service", name) for name in ("Slice", "KillMode")
         )
         problem = describe_service_outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
-        return ContainerTasks(TaskLocation.ELSEWHERE, path, problem=problem)
+        return ContainerTaskLocation(TaskLocation.ELSEWHERE, path, problem=problem)
 
     def _pod_uids_of_slices(self, units: Iterable[str]) -> Iterator[str]:
         return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.slice_path(uid).name == unit)

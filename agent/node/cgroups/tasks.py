@@ -14,9 +14,9 @@ from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import walk_cgroups_outside_kubepods
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
-from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation
+from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 
-_OWN, _NOWHERE = ContainerTasks(TaskLocation.OWN), ContainerTasks(TaskLocation.NOWHERE)
+_OWN, _NOWHERE = ContainerTaskLocation(TaskLocation.OWN), ContainerTaskLocation(TaskLocation.NOWHERE)
 _LONG_ID = re.compile(r"([0-9a-f]{12})[0-9a-f]{52}")
 _MONITOR = "conmon-"  # the cgroup name of CRI-O's monitor also contains the container ID
 
@@ -33,13 +33,13 @@ class TaskFinder:
 
     def locate(
         self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
-    ) -> Mapping[ContainerCgroup, ContainerTasks]:
+    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
         """Return the location of the tasks of each container that has tasks or is listed in `running`.
 
         groups: the cgroups that pinfold writes.
         running: the containers that are running according to the pod status.
         """
-        found: dict[ContainerCgroup, ContainerTasks] = {}
+        found: dict[ContainerCgroup, ContainerTaskLocation] = {}
         for key, group in groups.items():
             if not isinstance(key, ContainerCgroup):
                 continue
@@ -49,7 +49,7 @@ class TaskFinder:
                     if tasks := self._find_tasks_in_cgroup(key, group, groups):
                         found[container] = tasks
                 except CgroupError as error:
-                    found[container] = ContainerTasks(TaskLocation.UNREADABLE, error=str(error))
+                    found[container] = ContainerTaskLocation(TaskLocation.UNREADABLE, error=str(error))
         missing = [key for key in running if key not in found]
         if ids := {key.instance for key in missing if key not in groups} - {""}:
             self._search_outside_kubepods(ids)
@@ -58,12 +58,12 @@ class TaskFinder:
             try:
                 found[key] = self._find_tasks_outside_cgroup(key, groups.get(PodCgroup(key.pod)), known)
             except CgroupError as error:
-                found[key] = ContainerTasks(TaskLocation.UNREADABLE, error=str(error))
+                found[key] = ContainerTaskLocation(TaskLocation.UNREADABLE, error=str(error))
         return found
 
     def _find_tasks_in_cgroup(
         self, key: ContainerCgroup, group: PurePosixPath, groups: Mapping[CgroupKey, PurePosixPath]
-    ) -> ContainerTasks | None:
+    ) -> ContainerTaskLocation | None:
         with suppress(CgroupGoneError):
             if self._hierarchy.has_own_tasks(group):
                 return _OWN
@@ -72,7 +72,7 @@ class TaskFinder:
             children = self._hierarchy.children(group)
             if key.inner or len(children) != 1 or replace(key, inner=True) in groups:
                 return _OWN
-            return ContainerTasks(
+            return ContainerTaskLocation(
                 TaskLocation.SUBGROUP, str(group / children[0]), self._read_settings(group / children[0])
             )
         return None
@@ -86,16 +86,16 @@ class TaskFinder:
 
     def _find_tasks_outside_cgroup(
         self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]
-    ) -> ContainerTasks:
+    ) -> ContainerTaskLocation:
         with suppress(CgroupGoneError):
             if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.list_pids(group):
-                return ContainerTasks(TaskLocation.ELSEWHERE, str(group), self._read_settings(group))
+                return ContainerTaskLocation(TaskLocation.ELSEWHERE, str(group), self._read_settings(group))
         with suppress(CgroupGoneError):
             if pod is not None:
                 return self._find_sandbox_tasks(pod, known)
         return _NOWHERE
 
-    def _find_sandbox_tasks(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> ContainerTasks:
+    def _find_sandbox_tasks(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> ContainerTaskLocation:
         """Return the pod's sandbox tasks (tasks outside any container cgroup), with the union of their effective CPUs."""
         children = (pod / name for name in self._hierarchy.children(pod) if _MONITOR not in name)
         holders = [pod] if self._hierarchy.has_own_tasks(pod) else []
@@ -112,7 +112,7 @@ class TaskFinder:
         merged = (
             replace(seen[0], effective=union(each.effective for each in seen)) if len(seen) == len(holders) else None
         )
-        return ContainerTasks(
+        return ContainerTaskLocation(
             TaskLocation.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged
         )
 

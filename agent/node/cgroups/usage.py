@@ -12,7 +12,7 @@ from pathlib import PurePosixPath
 
 from agent.node.cgroups.files import KernelCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.policy.cgroups.interference import CgroupTimes
+from agent.policy.cgroups.interference import CgroupCPUCounters
 
 _FILES = KernelCgroupFiles()
 _NANOSECONDS = re.compile(r"\A(\d{1,20})\Z")
@@ -24,7 +24,7 @@ _ANONYMOUS = re.compile(r"^(?:anon|hierarchical_anon=\d+)((?: N\d{1,4}=\d{1,20})
 
 def read_cpu_counters(
     hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[PurePosixPath] = ()
-) -> CgroupTimes | None:
+) -> CgroupCPUCounters | None:
     """Return the CPU counters of a cgroup; None if it does not exist.
 
     limited: other cgroups whose throttled periods are added.
@@ -39,14 +39,16 @@ def read_cpu_counters(
         usage = _extract_int(_NANOSECONDS, _read(accounts, "cpuacct.usage"))
         # the cgroup's tasks have not joined cpuacct
         if usage is None or not (usage or _read(accounts, "cgroup.procs")):
-            return CgroupTimes(inode)
-        return CgroupTimes(inode, usage / 1e9)
+            return CgroupCPUCounters(inode)
+        return CgroupCPUCounters(inode, usage / 1e9)
     stat = _read(directory, "cpu.stat")
     usage, full = _extract_int(_USAGE, stat), _extract_int(_FULL, _read(directory, "cpu.pressure"))
     stats = [stat, *(_read(hierarchy.directory("cpu", each), "cpu.stat") for each in limited)]
     # without the cpu controller the line is missing, and nothing is throttled
     throttled = sum([_extract_int(_THROTTLED, each) or 0 for each in stats]) if all(stats) else None
-    return CgroupTimes(inode, None if usage is None else usage / 1e6, None if full is None else full / 1e6, throttled)
+    return CgroupCPUCounters(
+        inode, None if usage is None else usage / 1e6, None if full is None else full / 1e6, throttled
+    )
 
 
 def read_memory_by_node(hierarchy: Hierarchy, group: PurePosixPath) -> Mapping[int, int] | None:

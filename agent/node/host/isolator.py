@@ -19,8 +19,8 @@ from agent.policy.host_isolation import (
     DesiredIsolation,
     IsolationTarget,
     Key,
-    RestoreRecord,
-    describe_setting,
+    OriginalHostAffinities,
+    affinity_setting_name,
     plan_affinity_writes,
 )
 
@@ -55,7 +55,7 @@ class Isolator:
         self.settings = settings
         self.file = file
         self.irqbalance = IrqbalanceClient(settings.host_path("run") / "irqbalance", settings.root / "proc")
-        self._record: RestoreRecord | None = None  # the saved record; None until it is loaded
+        self._record: OriginalHostAffinities | None = None  # the saved record; None until it is loaded
         self._damage: DamagedHostRecordError | None = None
         self._unmovable: set[tuple[Key, tuple[str, ...]]] = set()
         self._sent: dict[int, CPUSet] = {}  # the banned CPUs last sent, by irqbalance's PID
@@ -119,20 +119,20 @@ class Isolator:
             if error := self._save_record(replace(record, bans={k: v for k, v in record.bans.items() if k != pid})):
                 raise error
 
-    def _load_record(self) -> RestoreRecord:
+    def _load_record(self) -> OriginalHostAffinities:
         if self._record is None:
             try:
                 self._record = self.file.load()
             except DamagedHostRecordError as error:
-                self._record, self._damage = RestoreRecord(), error
+                self._record, self._damage = OriginalHostAffinities(), error
         return self._record
 
-    def _save_record(self, record: RestoreRecord) -> HostRecordError | None:
+    def _save_record(self, record: OriginalHostAffinities) -> HostRecordError | None:
         """Save the record unless the file is already up to date. Return the error, if any.
 
         The file may be out of date because it was deleted or was written before the last boot.
         """
-        if record != self._record or self.file.exists() != (record != RestoreRecord()):
+        if record != self._record or self.file.exists() != (record != OriginalHostAffinities()):
             try:
                 self.file.save(record)
             except HostRecordError as error:
@@ -141,7 +141,7 @@ class Isolator:
         return None
 
     def _read_settings(
-        self, record: RestoreRecord, goal: DesiredIsolation
+        self, record: OriginalHostAffinities, goal: DesiredIsolation
     ) -> tuple[dict[IsolationTarget, HostPartResult], dict[Key, AffinitySetting], list[Key]]:
         """Read the host's current CPU settings.
 
@@ -165,7 +165,7 @@ class Isolator:
                 if may_be_restricted := not isinstance(error, NoCpusetError):
                     unknown.append(key)
                 if part in goal.parts or (may_be_restricted and key in record.saved):
-                    parts[part].failed[describe_setting(key)] = error
+                    parts[part].failed[affinity_setting_name(key)] = error
             for each in reading.settings:
                 if not self._is_unmovable_irq(each):
                     settings[each.key] = each

@@ -9,7 +9,7 @@ from typing import Any
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
-from agent.policy.host_isolation import IsolationTarget, Key, RestoreRecord, SavedAffinity
+from agent.policy.host_isolation import IsolationTarget, Key, OriginalHostAffinities, SavedAffinity
 
 NAME = "host_isolation"
 _SCHEMA = 1
@@ -39,15 +39,15 @@ class HostRecordFile:
     def exists(self) -> bool:
         return self._files.exists(self.path)
 
-    def load(self) -> RestoreRecord:
+    def load(self) -> OriginalHostAffinities:
         """Return the record; an empty one if the file is missing or from another boot. Raises HostRecordError."""
         try:
             found = json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES))
             is_current, schema = found["bootId"] == self._boot_id, found["schema"]
             if not is_current or schema == _SCHEMA:
-                return _decode_record(found) if is_current else RestoreRecord()
+                return _decode_record(found) if is_current else OriginalHostAffinities()
         except FileNotFoundError:
-            return RestoreRecord()
+            return OriginalHostAffinities()
         except OSError as error:
             raise HostRecordError(f"{self.path}: {error.strerror}") from error
         except (AgentError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
@@ -55,10 +55,10 @@ class HostRecordFile:
         hint = "use the pinfold version that wrote this file, or reboot"
         raise HostRecordError(f"{self.path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
 
-    def save(self, record: RestoreRecord) -> None:
+    def save(self, record: OriginalHostAffinities) -> None:
         """Save the record durably. Raises HostRecordError; the file then has the old or the new record."""
         try:
-            if record != RestoreRecord():
+            if record != OriginalHostAffinities():
                 replace_file(self._files, self.path, json.dumps(self._encode(record)).encode())
             elif self.exists():
                 self._files.unlink(self.path)
@@ -66,7 +66,7 @@ class HostRecordFile:
         except OSError as error:
             raise HostRecordError(f"{self.path}: {error.strerror}") from error
 
-    def _encode(self, record: RestoreRecord) -> dict[str, Any]:
+    def _encode(self, record: OriginalHostAffinities) -> dict[str, Any]:
         saved = [
             {"part": part, "name": name, "original": str(each.original), "written": sorted(map(str, each.written))}
             for (part, name), each in record.saved.items()
@@ -75,8 +75,8 @@ class HostRecordFile:
         return {"schema": _SCHEMA, "bootId": self._boot_id, "saved": saved, "irqs": record.irqs, "bans": bans}
 
 
-def _decode_record(found: Any) -> RestoreRecord:
-    return RestoreRecord(
+def _decode_record(found: Any) -> OriginalHostAffinities:
+    return OriginalHostAffinities(
         {
             _decode_key(each): SavedAffinity(
                 CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"]))

@@ -70,7 +70,7 @@ def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) 
     """
     findings = [*_lint_invalid_fields(pod, gates), *_lint_implausible_amounts(pod)]
     if gates.pod_level_resources and pod.resources is not None:
-        findings += _lint_pod_level(pod, gates, scope)
+        findings += _lint_pod_level_resources(pod, gates, scope)
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
         findings += [*_lint_fractional_cpu_requests(pod), *_lint_unequal_requests_and_limits(pod)]
     else:
@@ -143,7 +143,7 @@ def _lint_unequal_requests_and_limits(pod: Pod) -> Iterator[LintFinding]:
 
 def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
     """Yield the reasons why a pod is not Guaranteed, if a container appears intended for exclusive CPUs."""
-    wanting = [container for container in pod.containers if _wants_exclusive(container)]
+    wanting = [container for container in pod.containers if _appears_to_request_exclusive_cpus(container)]
     if not wanting:
         yield from _lint_requests_without_limits(pod)
         return
@@ -197,7 +197,7 @@ def _describe_container(container: Container) -> str:
     return f"{kind[container.kind]} {container.name}"
 
 
-def _wants_exclusive(container: Container) -> bool:
+def _appears_to_request_exclusive_cpus(container: Container) -> bool:
     """Return whether a container appears intended for exclusive CPUs: its integer CPU request equals its limit."""
     return exclusive_cpus(container) > 0 and container.resources.requests[CPU] == container.resources.limits.get(CPU)
 
@@ -212,7 +212,7 @@ def _build_disabled_gate_finding() -> LintFinding:
     )
 
 
-def _lint_pod_level(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) -> list[LintFinding]:
+def _lint_pod_level_resources(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) -> list[LintFinding]:
     """Return the findings for a pod that sets `.spec.resources`. Assumes that PodLevelResources is enabled."""
     if pod.resources is None:
         return []
@@ -271,7 +271,7 @@ def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSCl
             "also set cpu and memory in spec.resources",
         )
         return
-    wanting = ", ".join(each.name for each in pod.containers if _wants_exclusive(each))
+    wanting = ", ".join(each.name for each in pod.containers if _appears_to_request_exclusive_cpus(each))
     if not wanting:
         return
     for name in (CPU, MEMORY):
@@ -313,7 +313,7 @@ def _lint_container_eligibility(pod: Pod) -> Iterator[LintFinding]:
                     f"{request} is not a whole number: {container.name} gets pinned memory, but no exclusive CPUs",
                     f"request {in_words(CPU, request.value())} for an exclusive allocation",
                 )
-        elif _wants_exclusive(container):
+        elif _appears_to_request_exclusive_cpus(container):
             yield LintFinding(
                 "memory-not-equal",
                 LintSeverity.WARNING,

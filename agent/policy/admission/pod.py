@@ -39,7 +39,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
 from agent.policy.memorymanager.placement import allocate_memory
-from agent.policy.pods.charge import pod_at_charged_size
+from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.validation import InvalidPodError, require_valid
 from agent.policy.refusal import AllocationError, Refusal
 from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints, device_hints
@@ -87,7 +87,7 @@ def admit_pod(
         return verdict
     try:
         if node is not None:
-            check_node_fit(node, map(pod_at_charged_size, state.pods.values()), pod, amounts)
+            check_node_fit(node, map(pod_with_admission_requests, state.pods.values()), pod, amounts)
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
     except OutOfResource as refusal:
@@ -95,7 +95,7 @@ def admit_pod(
         return replace(
             refused,
             message=refused.message
-            + describe_resize_reservations(refusal.resource, state.pods.values(), pod_at_charged_size),
+            + describe_resize_reservations(refusal.resource, state.pods.values(), pod_with_admission_requests),
         )
     except Refusal as refusal:
         return AdmissionResult.refused(state.grants, verdict.claims, refusal)

@@ -41,7 +41,7 @@ _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
 
 
-class SharingCause(StrEnum):
+class SharedPoolCause(StrEnum):
     """The cause of a container running in a shared pool. The values are part of `explain -o json`."""
 
     CPU_POLICY = "cpu-policy"
@@ -67,7 +67,7 @@ class SuggestedChange:
 class SharingReason:
     """The reason why a container runs in a shared pool, with a suggested fix."""
 
-    cause: SharingCause
+    cause: SharedPoolCause
     message: str
     advice: str = ""  # a description of `changes`; "" if nothing can be changed
     changes: tuple[SuggestedChange, ...] = ()
@@ -148,21 +148,23 @@ def _node_config_reason(managers: Managers) -> SharingReason | None:
     config, cpus = managers.config, managers.machine.topology.all
     reserve = SuggestedChange("reservedSystemCPUs", str(min(cpus)))
     if managers.cpu is not None:
-        return _build_reason_with_config_fix(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
+        return _build_reason_with_config_fix(
+            SharedPoolCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else [])
+        )
     missing = [] if config.reserved_cpus or config.reserved_cpu_millis else [reserve]
     return _build_reason_with_config_fix(
-        SharingCause.CPU_POLICY, message, SuggestedChange("cpuManagerPolicy", "static"), *missing
+        SharedPoolCause.CPU_POLICY, message, SuggestedChange("cpuManagerPolicy", "static"), *missing
     )
 
 
 def _disabled_gates_reason(*names: str) -> SharingReason:
     message = f"the pod has pod-level resources, and the feature gate {names[0]} is off"
     return _build_reason_with_config_fix(
-        SharingCause.FEATURE_GATE, message, *(SuggestedChange(f"featureGates.{name}", "true") for name in names)
+        SharedPoolCause.FEATURE_GATE, message, *(SuggestedChange(f"featureGates.{name}", "true") for name in names)
     )
 
 
-def _build_reason_with_config_fix(cause: SharingCause, message: str, *changes: SuggestedChange) -> SharingReason:
+def _build_reason_with_config_fix(cause: SharedPoolCause, message: str, *changes: SuggestedChange) -> SharingReason:
     settings = " and ".join(map(_format_setting_as_yaml, changes))
     return SharingReason(cause, message, f"set {settings} in the node's configuration" if changes else "", changes)
 
@@ -179,7 +181,7 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
 
     A correctly configured container inherits the reason of the first misconfigured container.
     """
-    cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
+    cause, head = SharedPoolCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
         return _assign_reason_to_all_containers(
             pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE)
@@ -226,7 +228,7 @@ def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[st
         reason = (
             _fractional_cpu_reason(holder)
             if is_equal
-            else _unequal_request_and_limit_reason(SharingCause.CONTAINER_RESOURCES, unequal, holder)
+            else _unequal_request_and_limit_reason(SharedPoolCause.CONTAINER_RESOURCES, unequal, holder)
         )
         advice = f"{reason.advice}, and leave room for the other containers in spec.resources"
         yield container.name, replace(reason, advice=advice)
@@ -241,7 +243,7 @@ def _container_scope_reason(managers: Managers) -> SharingReason:
     if not managers.aligned:
         changes.append(SuggestedChange("topologyManagerPolicy", "best-effort"))
     return _build_reason_with_config_fix(
-        SharingCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
+        SharedPoolCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
     )
 
 
@@ -249,14 +251,16 @@ def _fractional_cpu_reason(holder: _SpecResourcesField) -> SharingReason:
     name, path, resources = holder.name, holder.path, holder.resources
     whole = str(max(_cpu_request(resources).value(), 1))
     return SharingReason(
-        SharingCause.FRACTIONAL_CPU,
+        SharedPoolCause.FRACTIONAL_CPU,
         f"{name} requests {_cpu_request(resources)} cpu, which is not a whole number",
         f"set its cpu request and limit to {whole}",
         tuple(SuggestedChange(f"{path}.{listed}[{CPU}]", whole) for listed in ("requests", "limits")),
     )
 
 
-def _unequal_request_and_limit_reason(cause: SharingCause, message: str, holder: _SpecResourcesField) -> SharingReason:
+def _unequal_request_and_limit_reason(
+    cause: SharedPoolCause, message: str, holder: _SpecResourcesField
+) -> SharingReason:
     """Explain that a container runs in a shared pool because requests and limits differ.
 
     message: the template of the explanation, with the placeholders `{name}` and `{facts}`.
@@ -320,7 +324,7 @@ def _reasons_for_running_pod(
         if reason is not None and not lacks_pool:
             yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if reason.changes else reason
         elif mark is not None:
-            yield name, SharingReason(SharingCause.NO_ROOM, mark.message)
+            yield name, SharingReason(SharedPoolCause.NO_ROOM, mark.message)
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
             message = "the pod was admitted under an earlier configuration of the node"
-            yield name, SharingReason(SharingCause.ADMITTED_EARLIER, message, _RECREATE)
+            yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, message, _RECREATE)

@@ -29,7 +29,7 @@ _MOVABLE = {
 }
 
 
-class CauseKind(StrEnum):
+class InterferenceCauseKind(StrEnum):
     """The kind of an interference source."""
 
     UNIT = "unit"
@@ -84,7 +84,7 @@ class ActivitySnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class MachineSamples:
+class ActivitySnapshotPair:
     """Two snapshots of the machine, with the containers and cgroups of the processes that ran between them."""
 
     before: ActivitySnapshot
@@ -118,7 +118,7 @@ class InterferenceCause:
     name: the name of the interfering unit, container, thread, IRQ, CPU or NUMA nodes, if known.
     """
 
-    kind: CauseKind
+    kind: InterferenceCauseKind
     name: str
     message: str
     remedy: str
@@ -135,7 +135,7 @@ def find_busy_threads(
             yield thread, (earlier.cpu, thread.cpu) if earlier and earlier.is_runnable else (thread.cpu,), used
 
 
-def find_interference_sources(scene: MachineSamples, victim: DiagnosedWorkload) -> tuple[InterferenceCause, ...]:
+def find_interference_sources(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> tuple[InterferenceCause, ...]:
     """Return the sources of interference on a container's or pod's exclusive CPUs, starting with those that take CPU time."""
     return (
         *_find_competing_tasks(scene, victim),
@@ -148,11 +148,11 @@ def find_interference_sources(scene: MachineSamples, victim: DiagnosedWorkload) 
 
 
 def _rank_other_cpu_consumers(
-    scene: MachineSamples, cpus: CPUSet, own: Collection[int]
-) -> list[tuple[CauseKind, str, float, CPUSet, str]]:
+    scene: ActivitySnapshotPair, cpus: CPUSet, own: Collection[int]
+) -> list[tuple[InterferenceCauseKind, str, float, CPUSet, str]]:
     """Return the other consumers of these CPUs, busiest first, as (kind, name, CPU usage, CPUs, busiest thread)."""
-    shares: dict[tuple[CauseKind, str], dict[ThreadSnapshot, float]] = {}
-    places: dict[tuple[CauseKind, str], CPUSet] = {}
+    shares: dict[tuple[InterferenceCauseKind, str], dict[ThreadSnapshot, float]] = {}
+    places: dict[tuple[InterferenceCauseKind, str], CPUSet] = {}
     for thread, seen_on, used in find_busy_threads(scene.before, scene.after):
         if thread.pid not in own and (hits := [cpu for cpu in seen_on if cpu in cpus]):
             key = _identify_thread_owner(scene, thread)
@@ -166,19 +166,19 @@ def _rank_other_cpu_consumers(
     return sorted(found, key=lambda each: -each[2])
 
 
-def _identify_thread_owner(scene: MachineSamples, thread: ThreadSnapshot) -> tuple[CauseKind, str]:
+def _identify_thread_owner(scene: ActivitySnapshotPair, thread: ThreadSnapshot) -> tuple[InterferenceCauseKind, str]:
     if thread.is_kernel:
-        return CauseKind.KERNEL_THREAD, thread.name
+        return InterferenceCauseKind.KERNEL_THREAD, thread.name
     if thread.pid in scene.containers:
-        return CauseKind.CONTAINER, scene.containers[thread.pid]
+        return InterferenceCauseKind.CONTAINER, scene.containers[thread.pid]
     parts = scene.cgroups.get(thread.pid, "").split("/")
     unit = next((each for each in reversed(parts) if each.endswith((".service", ".scope"))), None)
     if any(each.startswith("kubepods") for each in parts):  # a pause container, or a container that no pod source lists
-        return CauseKind.CONTAINER, unit or parts[-1]
-    return (CauseKind.UNIT, unit) if unit else (CauseKind.PROCESS, thread.name)
+        return InterferenceCauseKind.CONTAINER, unit or parts[-1]
+    return (InterferenceCauseKind.UNIT, unit) if unit else (InterferenceCauseKind.PROCESS, thread.name)
 
 
-def _find_competing_tasks(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+def _find_competing_tasks(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     users = _rank_other_cpu_consumers(scene, victim.cpus, victim.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
@@ -190,26 +190,26 @@ def _find_competing_tasks(scene: MachineSamples, victim: DiagnosedWorkload) -> I
             f"interrupt handlers, or tasks that exited, moved or are not visible, used {unnamed:.0%} of the CPU time"
         )
         yield InterferenceCause(
-            CauseKind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`"
+            InterferenceCauseKind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`"
         )
 
 
-def _host_isolation_remedy(scene: MachineSamples, part: IsolationTarget, what: str) -> str:
+def _host_isolation_remedy(scene: ActivitySnapshotPair, part: IsolationTarget, what: str) -> str:
     if part in scene.isolated:
         return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that were not moved"
     return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
 
 
-def _remedy_for_competing_task(scene: MachineSamples, kind: CauseKind, name: str) -> str:
-    if kind is CauseKind.CONTAINER:
+def _remedy_for_competing_task(scene: ActivitySnapshotPair, kind: InterferenceCauseKind, name: str) -> str:
+    if kind is InterferenceCauseKind.CONTAINER:
         return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
-    if kind is CauseKind.KERNEL_THREAD:
+    if kind is InterferenceCauseKind.KERNEL_THREAD:
         if name.startswith("kworker/u"):
             return _host_isolation_remedy(scene, IsolationTarget.WORKQUEUES, "unbound workqueues")
         if name.startswith(("ksoftirqd/", "irq/")):
             return _host_isolation_remedy(scene, IsolationTarget.INTERRUPTS, "movable interrupts")
         return "pinfold does not move kernel threads; see the boot options nohz_full and rcu_nocbs"
-    if kind is CauseKind.PROCESS:
+    if kind is InterferenceCauseKind.PROCESS:
         return "the process is not in a systemd unit; restrict it to the reserved CPUs with taskset"
     if scene.cgroup_version == 1:
         return (
@@ -218,7 +218,7 @@ def _remedy_for_competing_task(scene: MachineSamples, kind: CauseKind, name: str
     return _host_isolation_remedy(scene, IsolationTarget.SERVICES, "host services")
 
 
-def _find_frequent_interrupts(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+def _find_frequent_interrupts(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     fired: dict[int, dict[int, int]] = {}
     for number, now in scene.after.interrupts.items():
         if (earlier := scene.before.interrupts.get(number)) is not None:
@@ -237,10 +237,10 @@ def _find_frequent_interrupts(scene: MachineSamples, victim: DiagnosedWorkload) 
                 remedy = "the kernel routes this IRQ to the CPUs that submit the I/O; submit the I/O from other CPUs"
             what = f"IRQ {number} ({irq.devices or 'no device'})"
             message = f"{what} fired {rate:.0f} times a second on {format_cpus(CPUSet.of(fired[number]))}; {movable}"
-            yield InterferenceCause(CauseKind.INTERRUPT, what, message, remedy)
+            yield InterferenceCause(InterferenceCauseKind.INTERRUPT, what, message, remedy)
 
 
-def _busy_and_steal_fractions(scene: MachineSamples, cpu: int) -> tuple[float, float]:
+def _busy_and_steal_fractions(scene: ActivitySnapshotPair, cpu: int) -> tuple[float, float]:
     """Return a CPU's busy and steal time fractions between the snapshots; zeros if the CPU is not listed."""
     before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
     if before is None or after is None:
@@ -249,14 +249,16 @@ def _busy_and_steal_fractions(scene: MachineSamples, cpu: int) -> tuple[float, f
     return min(1 - (after.idle - before.idle) / scene.elapsed_seconds - steal, 1.0), steal
 
 
-def _detect_cpu_steal(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+def _detect_cpu_steal(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     share = sum(_busy_and_steal_fractions(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
     if share >= _MIN_CPU_SHARE:
         remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
-        yield InterferenceCause(CauseKind.STEAL, "", f"the hypervisor took {share:.0%} of the CPU time", remedy)
+        yield InterferenceCause(
+            InterferenceCauseKind.STEAL, "", f"the hypervisor took {share:.0%} of the CPU time", remedy
+        )
 
 
-def _find_busy_smt_siblings(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+def _find_busy_smt_siblings(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
     remedy = "request whole cores, and set full-pcpus-only in cpuManagerPolicyOptions"
     for cpu in victim.siblings:
         if (share := _busy_and_steal_fractions(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
@@ -267,7 +269,7 @@ def _find_busy_smt_siblings(scene: MachineSamples, victim: DiagnosedWorkload) ->
             ]
             who = f", mostly with {users[0][0]} {users[0][1]}" if users else ""
             message = f"CPU {cpu}, an SMT sibling of an exclusive CPU, was {share:.0%} busy{who}"
-            yield InterferenceCause(CauseKind.SIBLING, str(cpu), message, remedy)
+            yield InterferenceCause(InterferenceCauseKind.SIBLING, str(cpu), message, remedy)
 
 
 def _detect_remote_numa_memory(victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
@@ -280,10 +282,12 @@ def _detect_remote_numa_memory(victim: DiagnosedWorkload) -> Iterator[Interferen
             f"but its CPUs are on node {CPUSet.of(victim.nodes)}"
         )
         remedy = "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod"
-        yield InterferenceCause(CauseKind.REMOTE_MEMORY, nodes, message, remedy)
+        yield InterferenceCause(InterferenceCauseKind.REMOTE_MEMORY, nodes, message, remedy)
 
 
-def _detect_thread_oversubscription(scene: MachineSamples, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+def _detect_thread_oversubscription(
+    scene: ActivitySnapshotPair, victim: DiagnosedWorkload
+) -> Iterator[InterferenceCause]:
     earlier = scene.before.threads
     busy = sum(
         thread.pid in victim.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable
@@ -294,5 +298,8 @@ def _detect_thread_oversubscription(scene: MachineSamples, victim: DiagnosedWork
             f"{busy} of the workload's own threads compete for {format_count(count, 'CPU')}; this is not interference"
         )
         yield InterferenceCause(
-            CauseKind.OWN_THREADS, "", message, f"request more CPUs, or limit the number of busy threads to {count}"
+            InterferenceCauseKind.OWN_THREADS,
+            "",
+            message,
+            f"request more CPUs, or limit the number of busy threads to {count}",
         )

@@ -151,7 +151,7 @@ def _desired_pod_settings(uid: str, cpu: CPUState, pod: Pod | None, rules: Cgrou
         return Intent(Settings(cpus=cpus or None), own)
     if is_partitioned(pod):
         cpus |= rules.reserved
-    bounds = _pod_bounds(pod)
+    bounds = _compute_pod_request_and_limits(pod)
     lifted = _is_pod_quota_disabled(cpu, pod, rules)
     if uid not in rules.owned:
         quota = _pod_cfs_quota(bounds, lifted=lifted) if own or uid in rules.unpinned else None
@@ -177,7 +177,7 @@ def _is_pod_quota_disabled(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> boo
     return pod.uid in cpu.pod_entries or any(has_slice(cpu, pod, container) for container in pod.containers)
 
 
-def _pod_cfs_quota(bounds: _PodBounds, *, lifted: bool) -> int:
+def _pod_cfs_quota(bounds: _PodRequestAndLimits, *, lifted: bool) -> int:
     return NO_LIMIT if lifted or bounds.cpu_limit_millis is None else quota_of(bounds.cpu_limit_millis)
 
 
@@ -230,7 +230,7 @@ def _adjusted_container_quota(cpu: CPUState, pod: Pod, container: Container, rul
         return _quota_set_by_kubelet(pod, container)
     if not _is_pod_quota_disabled(cpu, pod, rules):
         return None
-    total = _pod_bounds(pod).cpu_limit_millis
+    total = _compute_pod_request_and_limits(pod).cpu_limit_millis
     if total is None:
         return _quota_from_cpu_limit(container)
     rest = total - 1000 * len(_exclusive_cpus_of_concurrent_containers(cpu, pod, container))
@@ -316,7 +316,7 @@ _SPEC = SizingOptions()  # a pod's record holds its allocated resources as the s
 
 
 @dataclass(frozen=True, slots=True)
-class _PodBounds:
+class _PodRequestAndLimits:
     """The total requests and limits for a pod's cgroup (kubelet cm/helpers_linux.go, ResourceConfigForPod).
 
     A pod is limited by its pod-level limit or, if every container has a limit, by the peak sum of those limits.
@@ -327,11 +327,11 @@ class _PodBounds:
     memory_limit_bytes: int | None
 
 
-def _pod_bounds(pod: Pod) -> _PodBounds:
+def _compute_pod_request_and_limits(pod: Pod) -> _PodRequestAndLimits:
     """Return the total requests and limits of a pod, including its overhead."""
     request = pod_requests(pod, _SPEC).get("cpu")
     limits = pod_limits(pod, _SPEC)
-    return _PodBounds(
+    return _PodRequestAndLimits(
         cpu_request_millis=request.milli_value() if request else 0,
         cpu_limit_millis=limits["cpu"].milli_value() if _has_pod_wide_limit(pod, "cpu") else None,
         memory_limit_bytes=limits["memory"].value() if _has_pod_wide_limit(pod, "memory") else None,

@@ -21,7 +21,7 @@ from agent.model.state import CPUState, State
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Observed
-from agent.policy.cgroups.tasks import ContainerTasks
+from agent.policy.cgroups.tasks import ContainerTaskLocation
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 
 WINDOW_SECONDS = 60.0
@@ -70,7 +70,7 @@ class CPUTimes(NamedTuple):
     steal: float | None
 
 
-class CgroupTimes(NamedTuple):
+class CgroupCPUCounters(NamedTuple):
     """The CPU counters of a cgroup, including its descendants."""
 
     inode: int  # changes when the cgroup is recreated under the same name
@@ -83,7 +83,7 @@ class CounterSample(NamedTuple):
     """One sample of a container's or pod's CPU counters. `cpus` is the sum over its exclusive CPUs."""
 
     seconds: float  # monotonic
-    cgroup: CgroupTimes
+    cgroup: CgroupCPUCounters
     cpus: CPUTimes | None
 
 
@@ -107,7 +107,7 @@ class InterferenceReading:
     reason: str = ""
 
     @property
-    def exceeded_measure(self) -> str:
+    def measure_over_threshold(self) -> str:
         """The name of the first interference measure (lost, others, steal) that reaches its threshold; "" if none does."""
         lost = max(min(_LOST_SHARE, _LOST_CPUS / max(len(self.cpus), 1)), _MIN_LOST_SHARE)
         rows = zip(InterferenceMeasures._fields, self.shares, (lost, _OTHERS_SHARE, _STEAL_SHARE), strict=True)
@@ -120,7 +120,7 @@ class InterferenceReading:
         QUIET can be reported even if only the CPU time of other tasks (`others`) was measured, because a workload can lose
         CPU time only to other tasks.
         """
-        if self.exceeded_measure:
+        if self.measure_over_threshold:
             return InterferenceLevel.DISTURBED
         return InterferenceLevel.UNKNOWN if self.shares.others is None else InterferenceLevel.QUIET
 
@@ -220,7 +220,7 @@ def find_measurement_targets(
     online: CPUSet,
     paths: Mapping[CgroupKey, PurePosixPath],
     observed: Mapping[CgroupKey, Observed],
-    tasks: Mapping[ContainerCgroup, ContainerTasks],
+    tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
     verdicts: Mapping[ContainerCgroup, ContainerVerdict],
 ) -> Mapping[Owner, MeasurementTarget | str]:
     """Return the CPUs and cgroup to measure for each running container or pod with exclusive CPUs.

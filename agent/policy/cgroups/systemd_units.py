@@ -55,7 +55,7 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
     return tuple(found)
 
 
-def cleared_cpuset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
+def cpuset_reset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
     """Return the systemd properties that reset AllowedCPUs and AllowedMemoryNodes if `settings` does not set them.
 
     keep_cpus: whether to leave AllowedCPUs unchanged in any case.

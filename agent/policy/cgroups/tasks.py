@@ -30,7 +30,7 @@ class TaskLocation(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class ContainerTasks:
+class ContainerTaskLocation:
     """The cgroup in which a container's tasks were found.
 
     path, seen: that cgroup's path and settings. Set only if pinfold does not manage the cgroup.
@@ -49,13 +49,13 @@ class ContainerTasks:
 
 
 def adjust_settings_for_task_locations(
-    intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, ContainerTasks]
+    intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
 ) -> Intents:
     """Adjust the desired cgroup settings for sandboxed pods and cpuset partitions, so that they are safe to write.
 
     tasks: the task location of every running container.
     """
-    by_pod: dict[str, list[ContainerTasks]] = {}
+    by_pod: dict[str, list[ContainerTaskLocation]] = {}
     for key, found in tasks.items():
         by_pod.setdefault(key.pod, []).append(found)
     changes: dict[CgroupKey, Intent] = {}
@@ -71,7 +71,7 @@ def adjust_settings_for_task_locations(
     return intents.with_overrides(changes)
 
 
-def _can_remove_quota(tasks: Collection[ContainerTasks], own: CPUSet) -> bool:
+def _can_remove_quota(tasks: Collection[ContainerTaskLocation], own: CPUSet) -> bool:
     """Return whether a pod's CFS quota can be removed safely.
 
     A sandboxed pod needs the quota, which is its only limit on the host. If any container's tasks are in that

@@ -17,7 +17,7 @@ from agent.model.state import State
 from agent.policy.cgroups.intents import Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
-from agent.policy.cgroups.tasks import ContainerTasks, TaskLocation
+from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 
 
 class EnforcementStatus(StrEnum):
@@ -101,7 +101,7 @@ class NodeVerification:
 
 def verify_container(
     key: ContainerCgroup,
-    tasks: ContainerTasks,
+    tasks: ContainerTaskLocation,
     intents: Intents,
     observed: Mapping[CgroupKey, Observed],
     errors: Mapping[CgroupKey, str],
@@ -131,7 +131,7 @@ def verify_container(
 
 def _verify_managed_cgroup(
     key: ContainerCgroup,
-    tasks: ContainerTasks,
+    tasks: ContainerTaskLocation,
     intents: Intents,
     observed: Mapping[CgroupKey, Observed],
     errors: Mapping[CgroupKey, str],
@@ -207,7 +207,7 @@ def describe_service_outside_slice(service: str, path: str, configured: str, wan
     return f"{service} still runs in /{path}; run `systemctl restart {shlex.quote(service)}`{leftovers}"
 
 
-def _verify_unmanaged_cgroup(tasks: ContainerTasks, wanted: Intent, *, has_pod: bool) -> ContainerVerdict:
+def _verify_unmanaged_cgroup(tasks: ContainerTaskLocation, wanted: Intent, *, has_pod: bool) -> ContainerVerdict:
     match tasks.place:
         case TaskLocation.ELSEWHERE:
             found = (

@@ -11,14 +11,16 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 _WITHOUT_OVERHEAD = SizingOptions(exclude_overhead=True)
 
 
-def pod_at_charged_size(record: PodRecord) -> Pod:
+def pod_with_admission_requests(record: PodRecord) -> Pod:
     """Return the pod with the requests that count when new pods are admitted. A deferred resize counts at its desired size."""
     return (
-        pod_at_effective_size(record) if record.resize.state is ResizeState.DEFERRED else pod_at_occupied_size(record)
+        pod_with_effective_resources(record)
+        if record.resize.state is ResizeState.DEFERRED
+        else pod_with_resources_in_use(record)
     )
 
 
-def pod_at_effective_size(record: PodRecord) -> Pod:
+def pod_with_effective_resources(record: PodRecord) -> Pod:
     """Return the pod with its effective resources, as schedulers count them: max(desired, allocated, actual).
 
     The desired resources are ignored if the resize is infeasible.
@@ -28,7 +30,7 @@ def pod_at_effective_size(record: PodRecord) -> Pod:
     return held if resize.desired is None or resize.state is ResizeState.INFEASIBLE else largest(held, resize.desired)
 
 
-def pod_at_occupied_size(record: PodRecord) -> Pod:
+def pod_with_resources_in_use(record: PodRecord) -> Pod:
     """Return the pod with the resources that it currently occupies: its allocation, plus memory not yet released.
 
     Other pods' resizes are checked against this size. Desired sizes are ignored, so that two deferred resizes cannot

@@ -46,12 +46,12 @@ def pod_uid(name: str) -> str:
     return f"pin.{name}"
 
 
-def systemd_service_of(pod: Pod) -> str:
+def systemd_service_for_pod(pod: Pod) -> str:
     """Return the service that should run in the pod's slice; "" for containers."""
     return pod.annotations.get(UNIT_ANNOTATION, "")
 
 
-def workload_slice(root: PurePosixPath, uid: str) -> PurePosixPath:
+def workload_slice_path(root: PurePosixPath, uid: str) -> PurePosixPath:
     """Return the path of the pod's slice below `root`. '-' in the UID becomes '_', because systemd nests slices at '-'."""
     return root / f"{root.stem}-{uid.replace('-', '_')}.slice"
 

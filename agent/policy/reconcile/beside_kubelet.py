@@ -34,7 +34,7 @@ _STATIC_POD_ANNOTATIONS = (
 _CONFIG_SOURCE = "kubernetes.io/config.source"  # "api" if the kubelet has the pod from the API server
 
 
-def is_static(pod: Pod) -> bool:
+def is_static_pod(pod: Pod) -> bool:
     """Return whether this is a static pod, which the kubelet reads from a file or a URL and not from the API server."""
     return (
         any(name in pod.annotations for name in _STATIC_POD_ANNOTATIONS)
@@ -42,7 +42,7 @@ def is_static(pod: Pod) -> bool:
     )
 
 
-def is_critical(pod: Pod) -> bool:
+def is_critical_pod(pod: Pod) -> bool:
     """Return whether the pod has a system-critical priority."""
     return (pod.priority or 0) >= CRITICAL_PRIORITY or pod.priority_class_name in _CRITICAL_CLASSES
 

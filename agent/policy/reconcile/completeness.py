@@ -14,7 +14,7 @@ from math import inf
 
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, State
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.desired import without_record
 from agent.policy.reconcile.observation import DesiredPod
 
@@ -66,7 +66,7 @@ class UnconfirmedPods:
             pod = record.pod if record is not None else Pod(uid, uid)
             if record is not None and record.phase is PodPhase.TERMINATING:
                 return True
-            if from_api and (not is_static(pod) or len(heard) == 1):
+            if from_api and (not is_static_pod(pod) or len(heard) == 1):
                 return True
             return _is_deletion_confirmed_by_list(of_kubelet, pod, state, settled=settled)
 
@@ -76,8 +76,8 @@ class UnconfirmedPods:
 
 def _is_deletion_confirmed_by_list(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
     """Return whether the kubelet's pod list is complete enough to prove that `pod` no longer exists."""
-    from_api = [each for each in listed if not is_static(each)]
-    if is_static(pod):  # the kubelet reads static pods before it contacts the API server
+    from_api = [each for each in listed if not is_static_pod(each)]
+    if is_static_pod(pod):  # the kubelet reads static pods before it contacts the API server
         replaced = any(each.namespaced_name == pod.namespaced_name for each in listed)
         return bool(from_api) or replaced or (settled and bool(listed))
     created = pod.creation_timestamp

@@ -17,7 +17,7 @@ from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.devices import misaligned
-from agent.policy.reconcile.observation import Decision, DecisionKind, Observation, Plan, Refused, Scope
+from agent.policy.reconcile.observation import Decision, DecisionKind, Observation, Plan, ReconciliationScope, Refused
 from agent.policy.reconcile.steps import Reconciliation, admit_new, follow_known, place, release_unknown, try_resizes
 from agent.policy.resize.state import Actuation, in_progress, settled
 
@@ -40,7 +40,7 @@ def decide(
     """
     scope = seen.scope
     if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):
-        scope = Scope.for_all_pods(managers, state, seen.wanted)
+        scope = ReconciliationScope.for_all_pods(managers, state, seen.wanted)
     run = Reconciliation(managers, node, state, seen, state, amounts or PodAmounts(), uids=scope.uids)
     waiting = {key: each.pod for key, each in refused.items() if each.pod.uid not in state.pods}
     known = with_uids(state, scope.wanted)  # new pods do not need a UID yet

@@ -16,7 +16,7 @@ from agent.policy.admission.pod import INVALID_POD
 from agent.policy.reconcile.beside_kubelet import (
     CRITICAL_PRIORITY as CRITICAL_PRIORITY,  # re-exported for compatibility
 )
-from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, is_critical, is_static
+from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, is_critical_pod, is_static_pod
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import DesiredPod, Observation
 
@@ -47,11 +47,11 @@ def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
     """
     if mark.reason in _EXEMPT_REASONS:
         return _EXEMPT_REASONS[mark.reason]
-    if is_static(pod):
+    if is_static_pod(pod):
         return _EXEMPT_OWNERS["Node"]
     if controller in _EXEMPT_OWNERS:
         return _EXEMPT_OWNERS[controller]
-    if is_critical(pod):
+    if is_critical_pod(pod):
         return "the pod has a system-critical priority"
     return ""
 

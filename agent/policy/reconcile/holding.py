@@ -8,7 +8,7 @@ from __future__ import annotations
 from agent.model.pod import QOSClass
 from agent.model.state import Grants, PodPhase, PodRecord
 from agent.policy.managers import Managers
-from agent.policy.reconcile.beside_kubelet import is_critical, is_static
+from agent.policy.reconcile.beside_kubelet import is_critical_pod, is_static_pod
 from agent.policy.reconcile.devices import asks_for_a_place
 from agent.policy.reconcile.observation import DesiredPod
 
@@ -53,7 +53,7 @@ def container_start_delay_reason(
     if (chosen if chosen in (SHARE, WAIT) else default) != WAIT or not asks_for_a_place(managers, pod):
         return ""
     has_run = is_restart or (record is not None and record.phase is PodPhase.RUNNING) or bool(listed and listed.running)
-    if has_run or is_static(pod) or is_critical(pod) or _OWN_LABEL in pod.labels.items():
+    if has_run or is_static_pod(pod) or is_critical_pod(pod) or _OWN_LABEL in pod.labels.items():
         return ""
     why = (
         record.unplaced.message

@@ -107,7 +107,7 @@ class DesiredPod:
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class ReconciliationScope:
     """The subset of pods that a reconciliation must process. Unchanged pods with nothing pending are excluded."""
 
     # managers, state, listed: the inputs from which this scope was computed
@@ -118,7 +118,7 @@ class Scope:
     uids: Sequence[str]  # a subsequence of `state.pods`
 
     @classmethod
-    def for_all_pods(cls, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> Scope:
+    def for_all_pods(cls, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> ReconciliationScope:
         """Return the scope that includes every pod."""
         return cls(managers, state, listed, listed, list(state.pods))
 
@@ -146,7 +146,7 @@ class Observation:
     devices: NodeDevices = NO_DEVICES  # the devices that a kubelet has allocated to pods
     # "namespace/name" -> why the pod's queue rejects a resource increase
     over_queue: Mapping[str, str] = field(default_factory=dict)
-    scope: Scope | None = field(default=None, compare=False, repr=False)  # None: process every pod
+    scope: ReconciliationScope | None = field(default=None, compare=False, repr=False)  # None: process every pod
 
 
 @dataclass(frozen=True, slots=True)

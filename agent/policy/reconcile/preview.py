@@ -9,11 +9,11 @@ from agent.model.pod import Pod
 from agent.model.state import Grants, PodRecord, Resize, ResizeState, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
-from agent.policy.pods.charge import pod_at_occupied_size
+from agent.policy.pods.charge import pod_with_resources_in_use
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE, admitted_by_kubelet
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import goes_on
-from agent.policy.reconcile.observation import DesiredPod, Observation, Scope
+from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.resize.decide import decide_resize
 from agent.policy.resize.state import answered, edited
 
@@ -40,7 +40,7 @@ class ResizePreview:
     hint: str = ""
 
 
-def is_resize(record: PodRecord, wanted: DesiredPod) -> bool:
+def is_in_place_resize(record: PodRecord, wanted: DesiredPod) -> bool:
     """Return whether an edited manifest resizes the running pod in place, rather than replacing it."""
     if admitted_by_kubelet(record.source):  # there is no manifest to compare with
         return _container_names_and_kinds(record.pod) == _container_names_and_kinds(wanted.pod)
@@ -61,13 +61,13 @@ def preview_resize(
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)
         verdict = decide_resize(
-            kubelet, node, Grants(), map(pod_at_occupied_size, state.pods.values()), record, desired
+            kubelet, node, Grants(), map(pod_with_resources_in_use, state.pods.values()), record, desired
         )
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
             return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
     wanted = [DesiredPod(desired, record.source, record.fingerprint)]
-    seen = Observation(wanted, paused=is_paused, scope=Scope(managers, state, wanted, wanted, [uid]))
+    seen = Observation(wanted, paused=is_paused, scope=ReconciliationScope(managers, state, wanted, wanted, [uid]))
     after = decide(managers, node, state, seen, {}, retry=True).state
     resized = after.pods[uid]
     if resized.resize.desired is not None:

@@ -1,7 +1,7 @@
 """Finds the pods that a reconciliation can skip.
 
 A pod is steady, and can be skipped, if its record matches its source and nothing is pending for it.
-Skipping is only an optimization: `decide` returns the same plan with and without a `Scope`.
+Skipping is only an optimization: `decide` returns the same plan with and without a `ReconciliationScope`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.managers import Managers
 from agent.policy.reconcile.desired import goes_on, with_uids
-from agent.policy.reconcile.observation import DesiredPod, Observation, Scope
+from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.reconcile.steps import Reconciliation, follow_known
 
 _ANY_NODE = NodeCapacity({}, {})  # a placeholder: `follow_known` admits no pods, so node capacity is unused
@@ -26,7 +26,9 @@ class UnchangedPodTracker:
     def __init__(self) -> None:
         self._names: IncrementalCache[str, str] = IncrementalCache()  # UID -> "namespace/name" of a steady pod, else ""
 
-    def select_pods_to_reconcile(self, managers: Managers, state: State, wanted: Sequence[DesiredPod]) -> Scope:
+    def select_pods_to_reconcile(
+        self, managers: Managers, state: State, wanted: Sequence[DesiredPod]
+    ) -> ReconciliationScope:
         """Return the pods that the next reconciliation must process: those that have changed or are waiting for something."""
         listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in wanted}
 
@@ -48,8 +50,10 @@ class UnchangedPodTracker:
             or len(taken) + len(uids) < len(names)
             or any(pod.namespaced_name in taken for pod in others)
         ):
-            return Scope.for_all_pods(managers, state, wanted)  # pods that share a UID or a name affect each other
-        return Scope(managers, state, wanted, rest, uids)
+            return ReconciliationScope.for_all_pods(
+                managers, state, wanted
+            )  # pods that share a UID or a name affect each other
+        return ReconciliationScope(managers, state, wanted, rest, uids)
 
 
 def _manifest_uid_or_name(uids: Mapping[str, str], wanted: DesiredPod) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from agent.model.derived import without
+from agent.model.derived import without_key
 from agent.model.pod import Pod
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
@@ -20,7 +20,7 @@ from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
-from agent.policy.pods.charge import pod_at_occupied_size
+from agent.policy.pods.charge import pod_with_resources_in_use
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
@@ -242,8 +242,8 @@ def _terminate_pod(run: Reconciliation, record: PodRecord, *, listed: bool) -> N
     key = record.pod.namespaced_name
     run.state = replace(
         run.state,
-        pods=without(run.state.pods, uid),
-        manifest_uids=without(run.state.manifest_uids, key),
+        pods=without_key(run.state.pods, uid),
+        manifest_uids=without_key(run.state.manifest_uids, key),
     )
     run.say(DecisionKind.RELEASED, record.pod)
 
@@ -314,13 +314,13 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, old: Pod) -> N
 def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     desired, resize = record.resize.desired, record.resize
     assert desired is not None
-    running = map(pod_at_occupied_size, run.state.pods.values())
+    running = map(pod_with_resources_in_use, run.state.pods.values())
     free = run.free_for(record)
     verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
     if verdict.reason == "OutOfmemory":
         others = (each for each in run.state.pods.values() if each is not record)
         verdict = replace(
-            verdict, message=verdict.message + describe_resize_reservations("memory", others, pod_at_occupied_size)
+            verdict, message=verdict.message + describe_resize_reservations("memory", others, pod_with_resources_in_use)
         )
     if (why := run.seen.over_queue.get(desired.namespaced_name)) is not None:
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)

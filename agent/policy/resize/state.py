@@ -22,7 +22,7 @@ from agent.model.pod import (
 )
 from agent.model.quantity import Quantity
 from agent.model.state import PodRecord, Resize, ResizeState, State
-from agent.policy.pods.charge import largest, pod_at_effective_size
+from agent.policy.pods.charge import largest, pod_with_effective_resources
 from agent.policy.pods.requests import (
     RESIZE_PENDING,
     SizingOptions,
@@ -83,7 +83,7 @@ def _build_container_status(container: Container, actual_resources: ResourceRequ
 
 def effective_requests(record: PodRecord) -> Mapping[str, Quantity]:
     """Return a pod's effective requests: max(desired, allocated, actual), without the desired ones if Infeasible."""
-    return pod_requests(pod_at_effective_size(record), SizingOptions())
+    return pod_requests(pod_with_effective_resources(record), SizingOptions())
 
 
 def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity]]:

@@ -26,7 +26,7 @@ from agent.queues.accounting.sources import Accounting, Taken
 from agent.queues.rules.charge import (
     ChargeOptions,
     PodCharge,
-    node_capacity,
+    compute_max_node_charge,
     with_core,
 )
 from agent.queues.rules.options import Profile, QueueOptions
@@ -175,7 +175,7 @@ class Accountant:
         old = {node.name: node for node in before}
         for node in self.known.objects.nodes:
             if old.pop(node.name, None) is not node:
-                self.accounting.set_capacity(node.name, node_capacity(node.allocatable), now)
+                self.accounting.set_capacity(node.name, compute_max_node_charge(node.allocatable), now)
         for name in old:
             self.accounting.set_capacity(name, None, now)
 

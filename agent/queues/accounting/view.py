@@ -142,7 +142,7 @@ class AccountantView:
                 *taken.objects.others,
                 *tree_remarks(self.tree),
                 *self.part.remarks(taken.options.profile),
-                *self.part.past_usage_notes(taken.options),
+                *self.part.find_past_usage_problems(taken.options),
             ),
             part=self.part,
         )

@@ -339,7 +339,7 @@ def quantities_of(resources: ResourceList) -> ResourceQuantities:
     return QueueAmounts.of(resources).quantities()._replace(gpu=resource_gpus(resources))
 
 
-def node_capacity(allocatable: ResourceList) -> QueueAmounts | None:
+def compute_max_node_charge(allocatable: ResourceList) -> QueueAmounts | None:
     """Return the maximum total charge of a node's pods, or None if the Node object lists no CPU or memory."""
     if CPU not in allocatable or MEMORY not in allocatable:
         return None

@@ -14,7 +14,7 @@ from agent.formats.fields import FieldError
 from agent.formats.kai_settings import DEFAULTS_CONFIG_MAP, WorkloadKindDefaults, decode_workload_defaults
 from agent.formats.queue_objects import QueueObjects, parse_rfc3339_time
 from agent.formats.safe_text import visible
-from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, SKIP_GROUPER_ANNOTATION, Workload, min_member
+from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, SKIP_GROUPER_ANNOTATION, Workload, parse_min_member
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass
 from agent.queues.rules.options import Profile
@@ -196,7 +196,7 @@ class _PodGroupAssignment:
         if workload_of(name) != pod.name:  # KAI reads topology annotations from the owner only
             owner = replace(owner, annotations={})
         group = self._add_group(name, owner, pod)
-        if (least := min_member(pod.annotations.get(MIN_MEMBER_ANNOTATION, ""))) is not None:
+        if (least := parse_min_member(pod.annotations.get(MIN_MEMBER_ANNOTATION, ""))) is not None:
             group = self.groups[-1] = replace(group, min_member=least)
         self._reported.append(group)
 

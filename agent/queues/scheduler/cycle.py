@@ -28,7 +28,7 @@ from agent.queues.rules.reclaim_decision import TakeBack
 from agent.queues.rules.tree import QueueTree, ancestry
 from agent.queues.scheduler.deferred_resize import growing, make_room_for
 from agent.queues.scheduler.gang import is_met, place
-from agent.queues.scheduler.ignored import IgnoredConstraint, ignored_constraints
+from agent.queues.scheduler.ignored import IgnoredConstraint, find_ignored_constraints
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.reasons import (
     SHORTENED,
@@ -499,7 +499,7 @@ def ask(
     cycle = Cycle(tree, jobs, shares, total, room, options, now, name)
     answer = _run_cycle_for_job(name, cycle, tree, shares, total, options, now)
     displaced = {piece.job.name for pieces in cycle.victims.values() for piece in pieces}
-    return replace(answer, ignored=ignored_constraints(jobs, room, options, displaced, name))
+    return replace(answer, ignored=find_ignored_constraints(jobs, room, options, displaced, name))
 
 
 def _run_cycle_for_job(

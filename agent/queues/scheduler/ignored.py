@@ -39,7 +39,7 @@ class IgnoredConstraint:
         return f"{self.constraint} of {', '.join(self.jobs[:3])}{more}: {effect}"
 
 
-def ignored_constraints(
+def find_ignored_constraints(
     jobs: Iterable[Job], room: Room, options: QueueOptions, displaced: Collection[str] = (), first: str = ""
 ) -> tuple[IgnoredConstraint, ...]:
     """Return the scheduling constraints of these jobs that the simulation ignores, followed by the ignored settings.

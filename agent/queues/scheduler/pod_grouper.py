@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from agent.formats.go_durations import duration
 from agent.formats.kai_settings import WorkloadKindDefaults
-from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, Workload, min_member
+from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, Workload, parse_min_member
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Preemptibility
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
@@ -114,7 +114,7 @@ class PodGrouper:
         return owner.kind in ("Job", "Deployment") and not self.uses_one_group_per_pod(owner)
 
     def _resolve_min_member(self, owner: Workload) -> int:
-        least = min_member(owner.annotations.get(MIN_MEMBER_ANNOTATION, ""))
+        least = parse_min_member(owner.annotations.get(MIN_MEMBER_ANNOTATION, ""))
         return least if least is not None and self._supports_min_member(owner) else 1
 
 

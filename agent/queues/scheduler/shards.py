@@ -93,7 +93,7 @@ class Part:
             if self.settings[key] != _KAI_DEFAULTS.get(key) and not (key == "usageDBConfig" and self.whole.usage):
                 yield key
 
-    def past_usage_notes(self, options: QueueOptions) -> Iterator[str]:
+    def find_past_usage_problems(self, options: QueueOptions) -> Iterator[str]:
         """Yield notes if `kValue` is set without past usage, or if past usage is given for a queue that does not exist."""
         if options.k_value_given and options.k_value and not options.past_usage:
             yield (

@@ -11,7 +11,7 @@ from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.quantities import plus, summed
 from agent.queues.rules.tree import QueueTree
 from agent.queues.scheduler.cycle import Attempts, Cycle, SimulatedEvent
-from agent.queues.scheduler.ignored import IgnoredConstraint, ignored_constraints
+from agent.queues.scheduler.ignored import IgnoredConstraint, find_ignored_constraints
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.reasons import hindrance
 from agent.queues.scheduler.room import Room
@@ -72,7 +72,7 @@ def simulate(
         if job.waiting and job.queue
         for refused in [cycle.attempts.get(job.name, Attempts()).refused]
     }
-    ignored = ignored_constraints(jobs, free, options, {name for event in events for name in event.victims})
+    ignored = find_ignored_constraints(jobs, free, options, {name for event in events for name in event.victims})
     return SimulationOutcome(
         tuple(events), found, charged(tree, found, total, options), looped, number, reasons, cycle.shortened, ignored
     )

@@ -111,7 +111,7 @@ def take_snapshot(
         (*objects.problems, *refused),
         from_status,
         room,
-        (*_collect_input_notes(objects, tree), *part.remarks(options.profile), *part.past_usage_notes(options)),
+        (*_collect_input_notes(objects, tree), *part.remarks(options.profile), *part.find_past_usage_problems(options)),
         frozenset(protected),
         part,
     )

@@ -21,7 +21,7 @@ from agent.model.state import Epoch, Grants, PodProblem, PodRecord, State
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import SharingCause, SuggestedChange, find_sharing_reasons, main_sharing_reason
+from agent.policy.admission.sharing import SharedPoolCause, SuggestedChange, find_sharing_reasons, main_sharing_reason
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers, start
 from tests.nodes import PODS_ON, admitted, machine, named, node
@@ -165,7 +165,7 @@ def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: 
     for name in (each.name for each in pod.containers if each.kind is not ContainerKind.INIT):
         assert (name in reasons) == (has[name] is not Isolation.CONTAINER)
         gains = order.index(would_get[name]) > order.index(has[name])
-        assert gains == (name in reasons and reasons[name].cause is SharingCause.ADMITTED_EARLIER)
+        assert gains == (name in reasons and reasons[name].cause is SharedPoolCause.ADMITTED_EARLIER)
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_reason_for_shared_cpus_names_responsible_field_or_setting(managers: Man
 def test_advises_recreating_pod_after_topology_scope_changes() -> None:
     pod = named("a", app(), resources=FOUR)
     reason = find_sharing_reasons(pod, POD_SCOPE, (PodRecord(pod), admitted(STATIC, pod)))["app"]
-    assert (reason.cause, reason.advice) == (SharingCause.ADMITTED_EARLIER, "recreate the pod")
+    assert (reason.cause, reason.advice) == (SharedPoolCause.ADMITTED_EARLIER, "recreate the pod")
 
 
 def test_unplaced_pod_reports_its_rejection_reason() -> None:

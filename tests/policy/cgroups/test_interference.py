@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet
 from agent.policy.cgroups.interference import (
-    CgroupTimes,
+    CgroupCPUCounters,
     CounterSample,
     CPUTimes,
     InterferenceMeasures,
@@ -27,7 +27,7 @@ START = MeasurementHistory(MeasurementTarget(CPUSet.parse("2"), PurePosixPath("d
 def busy_cpu(*usages: float) -> MeasurementHistory:
     """Sample a never-idle CPU every ten seconds, with these cumulative usage values for its owner."""
     samples = (
-        CounterSample(10.0 * turn, CgroupTimes(1, usage), CPUTimes(0.0, 0.0)) for turn, usage in enumerate(usages)
+        CounterSample(10.0 * turn, CgroupCPUCounters(1, usage), CPUTimes(0.0, 0.0)) for turn, usage in enumerate(usages)
     )
     return reduce(add_sample, samples, START)
 
@@ -58,7 +58,7 @@ def test_usage_lag_correction_hides_at_most_one_second_of_interference():
 )
 def test_interference_level_follows_thresholds(cpus, shares, level, excess):
     reading = InterferenceReading(CPUSet.parse(cpus), shares)
-    assert (reading.level, reading.exceeded_measure) == (level, excess)
+    assert (reading.level, reading.measure_over_threshold) == (level, excess)
 
 
 _SECONDS = st.integers(0, 5000).map(lambda each: each / 100)
@@ -70,7 +70,7 @@ _KNOWN = st.none() | _SECONDS
         st.builds(
             CounterSample,
             _SECONDS,
-            st.builds(CgroupTimes, st.just(1), _KNOWN, _KNOWN, st.none() | st.integers(0, 1)),
+            st.builds(CgroupCPUCounters, st.just(1), _KNOWN, _KNOWN, st.none() | st.integers(0, 1)),
             st.none() | st.builds(CPUTimes, _SECONDS, _KNOWN),
         )
     )

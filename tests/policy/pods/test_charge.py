@@ -10,7 +10,7 @@ from agent.formats.decision_record import decision_record, topology_record
 from agent.formats.explanation import explain
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, Resize, ResizeState
-from agent.policy.pods.charge import pod_at_charged_size
+from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.resize.state import effective_requests
 from tests.nodes import named, node
@@ -94,13 +94,13 @@ def test_resizing_pod_is_charged_largest_request_of_each_container() -> None:
         ResizeState.DEFERRED, desired=two("cpu=1 memory=1Gi", "cpu=5"), actual=two("cpu=1 memory=9Gi", "cpu=1")
     )
     record = PodRecord(two("cpu=3 memory=2Gi", "cpu=1"), resize=resize)
-    assert spelt(pod_requests(pod_at_charged_size(record), SizingOptions())) == "cpu=8 memory=9Gi"
+    assert spelt(pod_requests(pod_with_admission_requests(record), SizingOptions())) == "cpu=8 memory=9Gi"
 
 
 def test_added_pod_level_requests_do_not_hide_container_requests() -> None:
     desired = replace(pod("p", "cpu=1 memory=1Gi"), resources=sized("cpu=12 memory=2Gi"))
     record = PodRecord(pod("p", "cpu=1 memory=28Gi"), resize=Resize(ResizeState.DEFERRED, desired=desired))
-    assert spelt(pod_requests(pod_at_charged_size(record), SizingOptions())) == "cpu=12 memory=28Gi"
+    assert spelt(pod_requests(pod_with_admission_requests(record), SizingOptions())) == "cpu=12 memory=28Gi"
     assert spelt(effective_requests(record)) == "cpu=12 memory=28Gi"
 
 

@@ -15,7 +15,7 @@ from agent.policy.pods.host_workloads import (
     pod_name,
     pod_uid,
     uid_of_workload_slice,
-    workload_slice,
+    workload_slice_path,
 )
 
 ROOT = PurePosixPath("pinfold.slice")
@@ -24,7 +24,7 @@ ROOT = PurePosixPath("pinfold.slice")
 @given(st.text(max_size=300) | st.text("ab-_@.\\", max_size=80))
 def test_workload_name_round_trips_through_systemd_slice_name(name: str) -> None:
     uid = pod_uid(pod_name(name))
-    group = workload_slice(ROOT, uid)
+    group = workload_slice_path(ROOT, uid)
     assert (unit_of(group), group.name.count("-")) == (group.name, 1)
     assert uid_of_workload_slice(group.name) == uid
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import textwrap
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -376,7 +375,8 @@ def roll_back() -> Any:
     before, (commands,) = running(), guide_blocks("roll back")
     ran = run_block(commands)
     assert ran["code"] == 0, ran
-    edit_kubelet_config(yaml.safe_load(textwrap.dedent(ran["said"].rpartition("then start the kubelet:\n")[2])))
+    (settings,) = re.findall(r"then start the kubelet:\n((?: .*\n)+)", ran["said"])
+    edit_kubelet_config(yaml.safe_load(settings))
     run("systemctl", "start", "kubelet")
     create_pod("native", native=guaranteed("2"))
     now = running_when(

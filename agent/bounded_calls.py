@@ -1,7 +1,9 @@
 """Runs calls that may hang, such as a write to an unresponsive disk, in other threads and with a timeout.
 
-A timeout does not cancel the call, so the call may still take effect. Only one call per name runs at a time.
-After a write times out, either keep the `BackgroundCall` and collect its result, or read back and retry in the `ended` callback.
+Each call has a name, and only one call with a given name runs at a time.
+
+A timeout does not cancel the call, so the call may still take effect. After a write times out, the caller has two options:
+collect the result later from the `BackgroundCall`, or check the value and retry in the `ended` callback.
 """
 
 from __future__ import annotations

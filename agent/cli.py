@@ -18,7 +18,7 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "run": ("agent.commands.run", "Run the agent in the foreground."),
     "demo": ("agent.commands.demo", "Run a short demo of CPU pinning; no root required."),
     "status": ("agent.commands.status", "Show the CPUs and memory allocated to each pod."),
-    "explain": ("agent.commands.explain", "Show where a pod would be placed, or why it is rejected."),
+    "explain": ("agent.commands.explain", "Show what a pod would be allocated, or why it is rejected."),
     "pin": ("agent.commands.pin:pin", "Pin a systemd service or a container to exclusive CPUs."),
     "unpin": ("agent.commands.pin:unpin", "Undo `pinfold pin`."),
     "exec": ("agent.commands.exec", "Run a command on the CPUs and memory of a container."),

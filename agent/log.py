@@ -159,7 +159,7 @@ class NonBlockingHandler(logging.Handler):
             self._mark_line_done()
 
     def _write_line(self, line: bytes) -> bytes:
-        """Write a line and return the part that could not be written."""
+        """Write a log line and return any remainder that could not be written."""
         while line:
             try:
                 line = line[os.write(self._descriptor, line) :]

@@ -1,4 +1,4 @@
-"""Detects whether this process runs in a pod of pinfold's Helm chart, where hints must not refer to systemd."""
+"""Detects whether this process runs in a pod of pinfold's Helm chart. In such a pod, hints must not refer to systemd."""
 
 from __future__ import annotations
 
@@ -17,7 +17,5 @@ def hint_for_deployment(*, on_host: str, in_pod: str) -> str:
     return on_host if own_pod_name() is None else in_pod
 
 
-MIGRATE = (
-    "set the chart's migration.enabled, then change the kubelet's policies and restart it; see `pinfold docs migration`"
-)
+MIGRATE = "set migration.enabled in the chart, change the kubelet's policies, and restart the kubelet; see `pinfold docs migration`"
 SEE_AGENT_LOG = "the kubelet restarts the agent; `kubectl logs --previous` for this pod shows why it stopped"

@@ -11,7 +11,9 @@ NOTE = "commit.txt"  # written by hatch_build.py into wheels and sdists
 
 
 def build_commit(package: Path = Path(__file__).parent) -> str:
-    """Return the abbreviated commit, with `-dirty` if files were modified; "unknown" outside builds and checkouts.
+    """Return the abbreviated commit hash, with `-dirty` appended if files were modified.
+
+    Returns "unknown" if the package is neither a build nor a Git checkout.
 
     package: the directory of the installed package.
     """

@@ -50,7 +50,7 @@ _UNAVAILABLE = (StandbyError, NotInSyncError, BusyError)
 class QueueAPI:
     """The HTTP routes of one accountant.
 
-    Reads use one thread and reports use two, because more threads would compete with admission reviews for the GIL.
+    Queries run in one thread and node reports in two. More threads would compete with admission reviews for the GIL.
 
     forward: sends a standby's request to the Lease holder; None if forwarding is disabled.
     """
@@ -145,7 +145,8 @@ class QueueAPI:
     def _apply_report(self, request: Request) -> Response:
         """Decode and apply a node report.
 
-        A standby forwards the report, or rejects it so that the node reconnects and may reach the Lease holder.
+        A standby forwards the report to the leader. If forwarding is disabled, the standby rejects the report, so that
+        the node reconnects and may reach the leader directly.
         """
         if self._forward is None:
             self._queries.require_leader()

@@ -21,7 +21,7 @@ _MAX_BYTES = 256 * 1024 * 1024
 class QueueServerError(AgentError):
     """The accountant is unreachable or returned an unexpected response."""
 
-    hint = "check that `pinfold queues serve` is running at that address; see its log, and queues.api or queues.socket"
+    hint = "check that `pinfold queues serve` is running at that address, as set by queues.api or queues.socket; see its log"
 
 
 class QueueRequestError(AgentError):

@@ -17,7 +17,7 @@ from agent.kube.objects import decode_json, get_metadata_string
 def list_cluster_objects(kubeconfig: Path) -> QueueObjects:
     """List every kind of object that queue accounting needs.
 
-    Queue owners often lack permission to list some kinds; those kinds are reported in the result.
+    Queue owners often lack permission to list some kinds. The result contains a note for each forbidden kind.
     Raises AccessError if the Queues cannot be listed.
     """
     access = read_kubeconfig(kubeconfig)
@@ -32,7 +32,7 @@ def _list_objects_of_kind(access: ConnectionSettings, kind: WatchedKind) -> Queu
             return QueueObjects()
         if error.status != HTTPStatus.FORBIDDEN or kind.name == "Queue":
             raise
-        text = f"{kind.name}: omitted from the result, because this account is not allowed to list this kind"
+        text = f"{kind.name}: omitted from the result, because this account is not allowed to list objects of this kind"
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))
 
 

@@ -1,8 +1,8 @@
 """The accountant's read-only gRPC API, `pinfold.queues.v1.Queues`, with health checking and reflection.
 
-The JSON form of each request and response is the JSON of the HTTP API, so the two APIs cannot diverge.
-`message_from_json` builds the same messages as `google.protobuf.json_format.ParseDict`, seven times faster for the queue
-list: it caches the field conversions of each type and lets the constructor validate the values.
+Each gRPC message is converted to or from the JSON of the HTTP API, so the two APIs cannot diverge.
+`message_from_json` replaces `google.protobuf.json_format.ParseDict` and is seven times faster for the queue list. It
+caches the field conversions of each message type and lets the constructor validate the values.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def _json_to_constructor_kwargs(document: Mapping[str, Any], descriptor: Descrip
 
 @cache
 def _fields_by_json_name(descriptor: Descriptor) -> Mapping[str, tuple[str, _Convert | None]]:
-    """Map each JSON name to the field name and the conversion to apply before calling the constructor."""
+    """Map each JSON field name of a message type to its protobuf field name and its value converter."""
     return {field.json_name: (field.name, _build_field_converter(field)) for field in descriptor.fields}
 
 
@@ -133,7 +133,7 @@ def _build_field_converter(field: FieldDescriptor) -> _Convert | None:
 
 
 def _has_only_scalars(descriptor: Descriptor) -> bool:
-    """Return whether a message has only scalar fields and none needs renaming for JSON."""
+    """Return whether all fields of a message are scalars that have the same name in JSON and protobuf."""
     own = not descriptor.full_name.startswith(_WELL_KNOWN)
     return own and all(each.message_type is None and each.json_name == each.name for each in descriptor.fields)
 
@@ -149,7 +149,7 @@ class QueueGRPCServer:
     """The gRPC server, which listens on a unix socket, a TCP port or both between `start` and `stop`.
 
     access: the path and permissions of the unix socket, or None for no socket.
-    port: the TCP port. 0 disables TCP if there is a socket; otherwise a free port is chosen and stored in `port`.
+    port: the TCP port. With a unix socket, 0 disables TCP. Without one, 0 selects a free port, which is stored in `port`.
     tls: required for a non-loopback address, together with a client CA or `authorizer`.
     authorizer: checks the callers of the TCP port.
     forward: forwards a standby's requests to the leader's HTTP API.
@@ -216,7 +216,9 @@ class QueueGRPCServer:
             try:
                 server.add_insecure_port(f"unix:{quote(str(path))}")
             except RuntimeError as error:
-                raise SocketPathError(self._file.access.path, f"cannot listen: {error}", "see the log above") from error
+                raise SocketPathError(
+                    self._file.access.path, f"cannot listen: {error}", "see the log above for the cause"
+                ) from error
         if self._file is None or self.port:
             self._listen_on_tcp(server)
         self._server = server
@@ -229,7 +231,8 @@ class QueueGRPCServer:
             self._tls is None or not (self._tls.requests_client_certificates or self._authorizer)
         ):
             raise HTTPAddressError(
-                f"queues.grpc: {self.address} is not a loopback address", hint="set certificate, key and clientCA"
+                f"queues.grpc: {self.address} is not a loopback address, so TLS with client authentication is required",
+                hint="set certificate, key and clientCA",
             )
         target = f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
         try:

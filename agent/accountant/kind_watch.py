@@ -134,9 +134,10 @@ class KindWatch:
         return max(self.last_event, _parse_resource_version(self._source.resource_version))
 
     def cached_objects(self) -> QueueObjects:
-        """Return the cached objects. For pods, return only the decoding errors; `pop_pod_changes` returns the pods themselves.
+        """Return the cached objects.
 
-        The same instance is returned until the cache changes.
+        A pod watch returns only its decoding errors; use `pop_pod_changes` to get the pods. The same instance is returned
+        until the cache changes.
         """
         with self._lock:
             if (changes := self._changes) == self._joined[0]:

@@ -1,7 +1,7 @@
 """Leader election among accountant replicas, using a Lease. The rules are in `agent.queues.accounting.election`.
 
-Whether this process holds the Lease depends only on the clock, so leadership expires even while the thread is
-blocked on the API server.
+The leader checks its last renewal time against the local clock. Its leadership therefore expires on time even if the
+election thread is blocked on the API server.
 """
 
 from __future__ import annotations
@@ -236,7 +236,7 @@ class LeaseCandidate:
         return decode_lease(server.send(method, path, body, "application/json", limit=MAX_BYTES))[0]
 
     def _log_leadership_loss(self) -> None:
-        """Log the loss of leadership once."""
+        """Log that this replica has lost the Lease, once per loss."""
         if self._held and not self._standing.holds(self._clock()):
             self._held = False
             log_event(log, logging.WARNING, "lease lost", reason=self.standby_reason())

@@ -1,8 +1,9 @@
 """The accountant's metrics: KAI-Scheduler's queue metrics, the `pinfold_queue_*` gauges, and request counters.
 
-CPU is in cores, memory is in bytes, and -1 means unlimited. A thousand queues produce 31,000 samples, and building an
-object per sample costs ten times as much as formatting it. So samples are formatted directly, and only the lines of
-changed queues are formatted again.
+CPU is in cores, memory is in bytes, and -1 means unlimited.
+
+A thousand queues produce 31,000 samples. For speed, samples are written directly as text, which is ten times cheaper
+than building an object for each. A queue's text is cached until the queue changes.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class _QueueValues(NamedTuple):
 
 
 class _QueueLabels(NamedTuple):
-    """The formatted labels of one queue: one set for KAI's metrics, and one per resource for pinfold's."""
+    """The formatted metric labels of one queue: one set for KAI's metrics, and one set per resource for pinfold's metrics."""
 
     kai: str
     ours: tuple[str, ...]
@@ -120,7 +121,7 @@ class QueueGauges:
         self._labels: dict[str, tuple[str, _QueueLabels]] = {}  # by queue name: the display name and its labels
 
     def render_gauges(self, view: AccountantView) -> list[bytes]:
-        """Return the formatted gauge families of a view. Only queues that changed since the last call are formatted."""
+        """Return the gauge families for an accountant snapshot as text. The text of unchanged queues is reused."""
         if list(self._shares) != list(view.shares):
             self._clear_cache()
         changed = {name for name, share in view.shares.items() if self._shares.get(name) is not share}
@@ -219,7 +220,7 @@ def _build_pinfold_gauges() -> Iterator[_GaugeFamily]:
     yield build_gauge("limit", "Limit of the queue (-1 if unlimited)", lambda row: row.share.queue.limit)
     yield build_gauge("fair_share", "Fair share of the queue", lambda row: row.share.fair_share)
     yield build_gauge(
-        "reserved", "Resources reserved for admitted resizes that are not reported yet", lambda row: row.reserved
+        "reserved", "Resources reserved for admitted resizes that no node has reported yet", lambda row: row.reserved
     )
     yield build_gauge(
         "stale",
@@ -324,7 +325,7 @@ def _format_status_gauges(view: AccountantView) -> Iterator[str]:
         "refused_objects", "Objects that were ignored because they are invalid.", len(taken.problems)
     )
     unknown = sum(totals.pods for totals in view.unknown.values())
-    yield _format_unlabeled_gauge("uncharged_pods", "Pods that name no queue, or a queue that does not exist.", unknown)
+    yield _format_unlabeled_gauge("uncharged_pods", "Pods whose queue is not specified or does not exist.", unknown)
 
 
 def _format_unlabeled_gauge(name: str, text: str, value: float) -> str:

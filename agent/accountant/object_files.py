@@ -153,10 +153,10 @@ _CONTENT = re.compile(r"[^ \t\r\n\x1e]")  # \x1e separates JSON texts (RFC 7464)
 
 
 class LineIndex:
-    """An index of the lines on which named objects and their keys appear in a text.
+    """An index of the line numbers of objects and their keys in a manifest, for use in error messages.
 
-    It is a name search for error messages only, accurate for kubectl output and typical handwritten manifests. The
-    text is scanned once, regardless of the number of invalid objects.
+    Objects are found by a text search for their names, which is accurate for kubectl output and typical handwritten
+    manifests. The text is scanned once, regardless of the number of invalid objects.
     """
 
     def __init__(self, text: str, names: Container[str]) -> None:
@@ -231,8 +231,8 @@ class ObjectFiles:
     def has_changed(self) -> bool:
         """Return whether the files changed since the last `read`.
 
-        A file that is written in place may be incomplete, so it counts as changed only once two consecutive polls find
-        the same signature. A file that was renamed into place counts immediately.
+        A file that is written in place may be incomplete, so a change is reported only after two consecutive polls get the
+        same `stat` result. A file that was replaced by a rename is reported immediately.
         """
         try:
             found = self._stat_files()
@@ -255,13 +255,16 @@ class ObjectFiles:
     def read(self) -> list[object]:
         """Return the documents of all files.
 
-        Raises ObjectFileError if a file is unreadable or has become empty; no file is then marked as read. An empty file
-        may mean that its writer has just truncated it or run out of disk space.
+        Raises ObjectFileError if a file is unreadable or has become empty. In that case, no file is marked as read. A file
+        can be empty because its writer has just truncated it or has run out of disk space.
         """
         return [document for _, documents in self.decode_each_file(list) for document in documents]
 
     def decode_each_file(self, take: Callable[[Iterable[object]], _Taken]) -> Sequence[tuple[Path, _Taken]]:
-        """Read all files, and return a (path, `take(objects)`) pair for each. Raises the same errors as `read`."""
+        """Read all files, and return a list of (path, result), where the result is `take` applied to the file's objects.
+
+        Raises the same errors as `read`.
+        """
         self._failed = True
         signatures = self._stat_files()
         found: list[tuple[Path, _Taken]] = []

@@ -67,7 +67,7 @@ class ClusterObjectCache:
         return {watch.kind.name: watch.problem for watch in self._all_watches if watch.problem}
 
     def seconds_since_sync(self) -> float:
-        """Return the seconds since the stalest required watch was last in sync with the API server."""
+        """Return the longest time, in seconds, that any required watch has been out of sync with the API server."""
         return max(watch.seconds_since_sync() for watch in self._all_watches if not watch.kind.optional)
 
     def has_synced(self) -> bool:
@@ -136,7 +136,7 @@ class ClusterObjectCache:
 
 
 def _configured_label_keys(objects: QueueObjects) -> set[str]:
-    """Return the label keys that KAI's settings refer to."""
+    """Return the queue and node pool label keys that are set in KAI's configuration."""
     settings = (objects.settings, *(shard.settings for shard in objects.shards))
     return {str(each[key]) for each in settings for key in ("queueLabelKey", "nodePoolLabelKey") if key in each}
 
@@ -172,9 +172,9 @@ class QueueObjectPoller:
             health_checks.register_probe("apiserver", lambda: _check_api_server(cluster, service))
 
     def poll(self) -> None:
-        """Apply changes from the files and the cluster.
+        """Apply object changes from the files and the cluster.
 
-        Does nothing until the first successful read of the files, because the queues defined there would be missing.
+        Nothing is applied until the files have been read successfully once. Otherwise, their queues would be missing.
         """
         with self._polling:
             silent = None if self._cluster is None else self._cluster.seconds_since_sync()
@@ -186,7 +186,7 @@ class QueueObjectPoller:
                 self._service.record_objects_synced(silent)
 
     def poll_pods(self) -> None:
-        """Apply pod changes immediately. Changes to other objects are more expensive and wait for `poll`."""
+        """Apply pod changes immediately. Changes to other objects cost more to apply, and are deferred until the next `poll`."""
         with self._polling:
             if self._cluster is not None and self._applied is not None and self._cluster.has_synced():
                 version = self._cluster.pods_resource_version()

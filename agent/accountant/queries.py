@@ -87,7 +87,7 @@ class QueryResult:
 def _build_shard_result(
     view: AccountantView, encoded: Callable[[], dict[str, Any]], lines: Callable[[], Iterable[str]] | None = None
 ) -> QueryResult:
-    """Build a query result that includes the shard that it applies to."""
+    """Build a query result and add the details of the scheduling shard that was queried."""
     shard_lines = None if lines is None else lambda: (*part_lines(view.part), *lines())
     return QueryResult(lambda: {**encode_part(view.part), **encoded()}, shard_lines)
 
@@ -125,7 +125,7 @@ class QueueQueries:
         return _build_shard_result(view, lambda: encode_view(view), lambda: accountant_lines(view))
 
     def get_queue(self, name: str, shard: str = "") -> QueryResult:
-        """Return one queue with its path to the root. Raises UnknownNameError if it does not exist."""
+        """Return the status of one queue and its ancestors. Raises UnknownNameError if the queue does not exist."""
         view = self.get_shard_view(shard or self._shard_of_queue(name))
         if name not in view.tree.queues:
             raise UnknownNameError(
@@ -153,7 +153,7 @@ class QueueQueries:
         return QueryResult(lambda: encode_reservations(view))
 
     def list_nodes(self) -> QueryResult:
-        """Return the nodes that are accounted for. This works before the objects are loaded."""
+        """Return the nodes that the accountant tracks. This query works even before the queue objects are loaded."""
         self.require_leader()
         view = self._service.get_shard_view()
         return QueryResult(lambda: encode_nodes(view))

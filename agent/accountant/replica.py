@@ -1,11 +1,11 @@
-"""The leadership state of one accountant replica, and the ledger handover between leaders.
+"""The leadership state of one accountant replica, and the handover of the reservation ledger between leaders.
 
 A new leader must count the resizes that the previous leader admitted:
 
-* After a crash, the Lease expires only after the API server has had time to store those resizes.
-* After a clean release, the new leader fetches the ledger and catches up with the previous leader's pod events.
-  If that fails, the new leader waits as long as after a crash.
-* If forwarding is disabled, the previous leader delays releasing the Lease instead.
+* If the previous leader crashed, its Lease lasts long enough for the API server to store those resizes.
+* If it released the Lease, the new leader fetches its ledger and waits to receive the same pod events.
+  If the fetch fails, the new leader waits as long as it would after a crash.
+* If forwarding is disabled, no ledger is fetched. Instead, the previous leader waits before it releases the Lease.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Replica:
             self._lease.poll_now()
 
     def stop(self) -> None:
-        """Release the Lease. Stop the servers first."""
+        """Release the Lease. The caller must stop the servers first."""
         if self._lease is not None:
             if self._lease.leadership_term():
                 time.sleep(self._linger_seconds)
@@ -85,7 +85,7 @@ class Replica:
     def standby_reason(self) -> str:
         """Return why this replica is a standby, or "" if it is the leader.
 
-        Call it again after a decision, because leadership can expire in the meantime.
+        Call this again after deciding a resize, because leadership can expire during the decision.
         """
         if self._lease is None:
             return ""
@@ -94,7 +94,7 @@ class Replica:
         if why := self._lease.standby_reason():
             return why
         return (
-            "the new lease holder is waiting for resizes that the previous holder admitted"
+            "the new lease holder is waiting for resizes that the previous holder admitted to appear in the API server"
             if self._is_catching_up()
             else ""
         )
@@ -121,7 +121,10 @@ class Replica:
         return LedgerHandover(reservations, self._forwarding.intake.last_pod_event_version())
 
     def _is_eligible_to_lead(self) -> bool:
-        """Return whether this replica may lead. With forwarding, a leader that cannot check resizes steps down."""
+        """Return whether this replica may be the leader.
+
+        If forwarding is enabled, a replica is not eligible while it is shutting down or cannot check resizes.
+        """
         return self._forwarding is None or (not self._draining and self._service.can_lead())
 
     def _is_catching_up(self) -> bool:

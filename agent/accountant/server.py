@@ -88,7 +88,10 @@ def options_from_config(section: QueuesSection) -> AccountantOptions:
 
 
 def configured_total_capacity(section: QueuesSection) -> ResourceQuantities | None:
-    """Return the configured total capacity, or None to sum the nodes. Raises ConfigError if it is invalid."""
+    """Return the configured cluster capacity, or None if it is unset and the sum of the nodes' capacities applies.
+
+    Raises ConfigError if the value is invalid.
+    """
     try:
         return parse_total(section.total) if section.total else None
     except (ValueError, QuantityError) as error:
@@ -300,7 +303,7 @@ class QueueServer:
         self._servers.append(server)
 
     def apply_local_report(self, report: NodeReport) -> None:
-        """Apply a full report from the agent that hosts this accountant. That node is never marked stale."""
+        """Apply a full node report from the agent that embeds this accountant. That agent's node is never marked stale."""
         self._local_node = report.node
         self.service.apply_node_report(report)
 
@@ -345,7 +348,10 @@ class QueueServer:
             self._worker.record_crash(error, TICK_SECONDS)
 
     def _update_node_check(self) -> None:
-        """Update the `nodes` health check. Missing nodes do not affect readiness, because the webhook handles that case."""
+        """Update the `nodes` health check with the node counts.
+
+        The check always passes, because the webhook itself handles missing node reports.
+        """
         counted, stale, missing = self.service.node_counts()
         self.health_checks.set(
             "nodes", HealthCheckResult(True, f"{counted} counted, {stale} of them stale, {missing} missing")

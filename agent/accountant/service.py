@@ -1,7 +1,8 @@
 """The thread-safe wrapper of the accountant, which adds locking, a clock and persistence.
 
-The lock is held briefly, except for the initial list and a change of KAI's settings, which recompute the charges
-of all pods. Decoding, comparing, disk writes, fair shares and page rendering happen outside the lock.
+The lock is normally held only briefly. Decoding, comparing, disk writes, fair share calculation and page rendering happen
+outside it. It is held longer for the initial list and after a change of KAI's settings, because both recompute the
+quota usage of every pod.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class ReviewResult:
 class AccountantService:
     """The accountant state that all server threads share.
 
-    clock: returns Unix seconds, because reservations outlive a restart.
+    clock: returns Unix seconds, so that the timestamps of saved reservations remain valid after a restart.
     store: persists reservations and node reports; None disables persistence.
     total: the total cluster capacity, overriding the sum of the nodes.
     """
@@ -115,12 +116,12 @@ class AccountantService:
             self._accountant.resume(report, now)
 
     def rebuild_ledger_as_leader(self) -> bool:
-        """Rebuild the ledger after this replica becomes the leader.
+        """Rebuild the reservation ledger after this replica becomes the leader.
 
-        Pod requests that exceed the reported allocations are reserved again.
+        If a pod requests more than its node reports as allocated, quota is reserved for the difference.
 
-        Returns False if the initial pod list is incomplete. Upsize checks then resume once the list completes or all
-        earlier reservations expire.
+        Returns False if the initial pod list is incomplete. In that case, upsize checks are suspended until the list is
+        complete or all earlier reservations have expired.
         """
         with self._lock:
             done = self._accountant.rebuild_ledger(self._clock())
@@ -140,7 +141,7 @@ class AccountantService:
             return None if lost else self._accountant.ledger.reservations
 
     def can_lead(self) -> bool:
-        """Return whether the objects are current and reservations can be stored. Never blocks."""
+        """Return whether this replica can lead: its objects are up to date and it can store reservations. Never blocks."""
         in_sync = self._accountant.objects_seen is not None and not self._accountant.is_outdated(self._clock())
         return in_sync and not self.storage_error
 
@@ -190,9 +191,9 @@ class AccountantService:
         return self._accountant.heartbeat_seconds()
 
     def record_heartbeat(self, report: NodeReport) -> bool:
-        """Handle a repeated report from a live node as a heartbeat, without blocking.
+        """Record a node report as a heartbeat if it repeats the node's last report. Never blocks.
 
-        Returns False if this fast path does not apply; call `apply_node_report` in that case.
+        Returns False if the report is new, the node is stale or the lock is busy. Call `apply_node_report` in that case.
         """
         if not self._lock.acquire(blocking=False):
             return False
@@ -219,7 +220,10 @@ class AccountantService:
         return known
 
     def _save_node_report(self, node: str) -> bool:
-        """Save the node's current report, or remove it. Return whether that succeeded; `run_periodic_tasks` retries if not."""
+        """Save the node's current report, or delete the saved file if the node has no report.
+
+        Returns whether the write succeeded. `run_periodic_tasks` retries failed writes.
+        """
         with self._save_lock:  # serialized, or an older report could overwrite a newer one
             with self._lock:
                 whole = self._accountant.report_of(node)
@@ -232,13 +236,13 @@ class AccountantService:
             return not self._report_problem
 
     def node_counts(self) -> tuple[int, int, int]:
-        """Return the numbers of counted, stale and missing nodes."""
+        """Return the number of nodes that are included in accounting, that are stale, and that have not reported."""
         with self._lock:
             accounting = self._accountant.accounting
             return len(accounting.nodes()), len(accounting.stale()), len(self._accountant.missing_nodes())
 
     def run_periodic_tasks(self) -> int:
-        """Run periodic expiry and persistence, and return the number of tracked pods. Call it every few seconds."""
+        """Expire outdated entries, save unsaved changes, and return the number of tracked pods. Call this every few seconds."""
         with self._lock:
             gone = self._accountant.tick(self._clock())
             self._mark_changed()
@@ -257,12 +261,13 @@ class AccountantService:
     def begin_resize_review(
         self, old: Pod, new: Pod, *, reserve: bool = True
     ) -> tuple[ReviewResult, Future[None] | None]:
-        """Decide a resize, and return the result with a future for the ledger write, if any.
+        """Admit or reject a resize. Return the result, and a future for the ledger write if one is needed.
 
-        The additional quota is reserved in memory immediately and written after `start_ledger_write`.
-        Wait for the future before responding.
-        If the future raises StoreError, the reservation is rolled back and the resize must be rejected. Batched resizes
-        share one future.
+        The additional quota is reserved in memory immediately, and is written to disk after `start_ledger_write`. Resizes
+        that are written together share one future.
+
+        Wait for the future before responding. If it raises StoreError, the reservation is rolled back, and the caller must
+        reject the resize.
         """
         with self._lock:
             accountant = self._accountant
@@ -292,7 +297,7 @@ class AccountantService:
     ) -> None:
         """Roll back a reservation if its ledger write failed.
 
-        A late rollback is safe, because an extra reservation can only cause rejections.
+        Until the rollback, the extra reservation may cause other resizes to be rejected, but never to exceed the quota.
         """
         if done.exception() is None:
             return
@@ -303,7 +308,7 @@ class AccountantService:
                 self._mark_changed()
 
     def review_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> ReviewResult:
-        """Decide a resize and wait until its reservation is on disk. Raises StoreError if the write fails."""
+        """Admit or reject a resize, and wait until any reservation is on disk. Raises StoreError if the write fails."""
         verdict, done = self.begin_resize_review(old, new, reserve=reserve)
         if done is not None:
             self.start_ledger_write()
@@ -311,7 +316,7 @@ class AccountantService:
         return verdict
 
     def find_upsize_rejections(self, resizes: Iterable[tuple[Pod, Pod]]) -> Mapping[str, str]:
-        """Check upsizes of the agent's manifest pods, and return the rejection messages by "namespace/name"."""
+        """Check upsizes of pods from the manifest directory, and return the rejection messages by "namespace/name"."""
         with self._lock:
             return refuse_growth(self._accountant, resizes, self._clock())
 
@@ -333,7 +338,7 @@ class AccountantService:
         return view
 
     def list_shard_views(self) -> tuple[AccountantView, ...]:
-        """Return the view of the whole cluster, followed by one per shard if there are several."""
+        """Return a snapshot of the whole cluster. If the cluster has several shards, also return a snapshot of each shard."""
         first = self.get_shard_view()
         if first.part.shard is None or (not first.part.others and len(first.shares) == len(first.part.whole.queues)):
             return (first,)
@@ -375,6 +380,10 @@ def monotonic_unix_clock(
     wall: Callable[[], float] = time.time,
     elapsed: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
 ) -> Callable[[], float]:
-    """Return a monotonic, suspend-aware clock in Unix seconds, starting at `wall` and advancing with `elapsed`."""
+    """Return a clock of Unix seconds that never goes backward and keeps counting during a suspend.
+
+    wall: provides the initial time.
+    elapsed: measures the time that has passed since then.
+    """
     began = wall() - elapsed()
     return lambda: began + elapsed()

@@ -1,9 +1,12 @@
 """The accountant's state directory, which stores the reservations and the last report of every node.
 
-`ledger.jsonl` is a journal with one line for each reservation made or released, synced before the resize is
-admitted. A single thread writes it and batches the entries queued during the previous write, so a hundred
-concurrent resizes cost a handful of fsyncs. `nodes/` has one file per node, replaced without fsync because a lost
-file only costs its node one full report. The directory is locked by one process at a time.
+`ledger.jsonl` is a journal with one line for each reservation that is made or released. A reservation is synced to disk
+before its resize is admitted. A single thread writes the entries in batches, so a hundred concurrent resizes need
+only a few fsyncs.
+
+`nodes/` has one file per node. These files are replaced without fsync: if one is lost, the node resends a full report.
+
+Only one process at a time can lock the directory.
 """
 
 from __future__ import annotations
@@ -89,9 +92,7 @@ class AccountantStore:
             if lock >= 0:
                 os.close(lock)
             if isinstance(error, BlockingIOError):
-                hint = (
-                    "with the reservation ledger, run only one accountant; without it, use one directory per accountant"
-                )
+                hint = "run only one accountant if the reservation ledger is enabled; otherwise, use a separate directory for each"
                 raise StoreError(self.directory, "the directory is in use by another accountant", hint) from error
             raise StoreError(self.directory, error) from error
         if self._lock >= 0:
@@ -128,7 +129,7 @@ class AccountantStore:
             if kept is JournalStatus.NEWER:
                 aside = self._journal.rename(self._backup_path(kept))
                 facts = {"schema": content.newer_schema, "supported": SCHEMA, "kept_as": aside}
-                hint = "its reservations are unknown, so upsizes are not checked until they have expired; see failOpen"
+                hint = "upsizes cannot be checked until the reservations in this ledger have expired; see failOpen"
                 log_event(
                     log, logging.ERROR, "ledger written by a newer version", file=self._journal, **facts, hint=hint
                 )
@@ -165,7 +166,7 @@ class AccountantStore:
 
     @property
     def saved_reservations(self) -> Mapping[str, Reservation]:
-        """The reservations that are on disk."""
+        """The reservations that have been written to disk."""
         return self._written
 
     def save_reservations(self, changed: Mapping[str, Reservation | None]) -> None:
@@ -300,10 +301,10 @@ class _WriteBatch:
 
 
 class LedgerJournal:
-    """The single writer of a store's journal, active between `start` and `stop`.
+    """The only writer of the reservation journal, active between `start` and `stop`.
 
-    A write error is logged once, and again on recovery. The writer retries automatically, because after a failover no
-    review would trigger another write.
+    A write error and the recovery from it are each logged once. The writer retries failed writes automatically: after a
+    failover, this replica receives no admission reviews that would trigger another write.
     """
 
     def __init__(self, store: AccountantStore) -> None:

@@ -186,7 +186,10 @@ class _LedgerWriteWaiter:
         self._waiting: asyncio.Future[None] | None = None
 
     async def wait(self, done: Future[None]) -> None:
-        """Wait for a write and raise its error, if any. The write starts after the loop's ready callbacks have run."""
+        """Wait for a ledger write and raise its error, if any.
+
+        The write starts after the event loop has run its ready callbacks, so that concurrent reviews share one write.
+        """
         if self._waiting is None or self._done is not done:
             self._done, self._waiting = done, asyncio.wrap_future(done)
             asyncio.get_running_loop().call_soon(self._begin)
@@ -202,7 +205,7 @@ def _build_admission_response(verdict: ReviewResult) -> AdmissionAnswer:
 
 
 class ReviewForwarder:
-    """A forwarder of reviews from a standby to the leader, with dedicated threads so that queries cannot delay it."""
+    """Forwards admission reviews from a standby to the leader. It has dedicated threads, so queries cannot delay a review."""
 
     def __init__(self, forward: Forward) -> None:
         self._forward = forward

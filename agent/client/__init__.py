@@ -62,7 +62,7 @@ class Connection:
 
 @dataclass(frozen=True, slots=True)
 class NodeNow:
-    """A snapshot of the node's allocations at one position of the watch stream."""
+    """A snapshot of the node's allocations, with its position in the watch stream."""
 
     position: v1.Position
     node: v1.NodeState

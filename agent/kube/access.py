@@ -83,7 +83,7 @@ class ConnectionSettings:
 
     @property
     def tls_server_names(self) -> tuple[str, ...]:
-        """The host names to verify against the server's certificate; any one may match."""
+        """The accepted host names. The server's certificate must match at least one of them."""
         if self.tls_server_name:
             return (self.tls_server_name,)
         return tuple(filter(None, (urlsplit(self.url).hostname, self.other_name)))
@@ -108,8 +108,8 @@ def is_loopback(host: str) -> bool:
 def create_tls_client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLContext:
     """Return a TLS client context that accepts the same certificates as Go programs, on every Python version.
 
-    Without a CA, the system CAs are used. Every certificate in the CA file is a trust anchor, even an intermediate one. Key
-    identifiers may be missing, as in EKS certificates, although Python 3.13 and later require them by default.
+    If no CA is given, the system CAs are used. Every certificate in the CA file is a trust anchor, even an intermediate one.
+    Certificates without key identifiers, such as those of EKS, are accepted. Python 3.13 and later reject them by default.
     """
     context = ssl.create_default_context(cafile=None if ca_data else ca_file, cadata=ca_data or None)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

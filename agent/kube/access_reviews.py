@@ -112,7 +112,10 @@ class AccessReviewClient:
 
     async def _post(self, path: str, body: bytes) -> bytes:
         if not self._pending.acquire(blocking=False):
-            raise AccessError(f"{path}: {_MAX_PENDING} reviews are waiting for the API server", hint="try again")
+            raise AccessError(
+                f"{path}: too many pending requests: {_MAX_PENDING} reviews are waiting for the API server",
+                hint="try again",
+            )
         try:
             response = await asyncio.get_running_loop().run_in_executor(self._threads, self._send, path, body)
         except AgentError as error:

@@ -1,9 +1,11 @@
-"""Pushes occupancy reports to a queue accountant, as deltas from the last acknowledged report or in full after a gap.
+"""Sends the node's occupancy reports to a queue accountant.
 
-The client stores only two reports, the newest and the last acknowledged one, however long the accountant is unreachable.
-The accountant counts a report once, even if it is resent after a failure. The last report is repeated every `beat_seconds`
-as a heartbeat, so that the accountant can distinguish an idle node from an unreachable one. The accountant of a large
-cluster requests a longer interval.
+A report is sent as a delta from the last acknowledged report, or in full if the accountant does not have that report.
+Even during a long outage, the client stores only the newest report and the last acknowledged one. The accountant counts
+a report once, even if it is resent after a failure.
+
+The last report is repeated every `beat_seconds` as a heartbeat, so that the accountant can distinguish an idle node from
+an unreachable one. In a large cluster, the accountant requests a longer interval.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ CLEANUP = "app.kubernetes.io/name=pinfold-cleanup"
 
 
 def list_daemonsets(server: HTTPClient, selector: str) -> list[Object]:
-    """Return the matching DaemonSets of all namespaces, except those that are being deleted. Raises AccessError."""
+    """Return the DaemonSets in all namespaces that match a label selector and are not being deleted. Raises AccessError."""
     found = list_items(server, "/apis/apps/v1/daemonsets", {"labelSelector": selector})
     return [each for each in found if not each["metadata"].get("deletionTimestamp")]
 

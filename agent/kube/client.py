@@ -233,7 +233,7 @@ class HTTPClient:
         return connection.getresponse()
 
     def _connect(self, timeout: float) -> HTTPConnection:
-        """Open a connection, accepting a certificate for any of the server's names."""
+        """Open a connection. The server's certificate may match any of the accepted host names."""
         failure: ssl.SSLCertVerificationError | None = None
         for name in self._names:
             self._open = connection = self._new_connection(name, timeout)

@@ -41,7 +41,10 @@ _NO_CREDENTIALS = _PluginCredentials()
 
 
 class Credentials:
-    """The credentials of one `ConnectionSettings`. Used by one thread; any thread may call `kill_exec_plugin`."""
+    """The source of the credentials for one server connection.
+
+    Only one thread may use it, but any thread may call `kill_exec_plugin`.
+    """
 
     def __init__(self, access: ConnectionSettings) -> None:
         self._access = access
@@ -193,7 +196,7 @@ def _parse_exec_credential(output: str, plugin: ExecPlugin, where: str) -> _Plug
             f"{where}: returned apiVersion {str(credential.get('apiVersion'))[:80]}, expected {plugin.api_version}"
         )
     if not issued.token and not (issued.certificate and issued.key):
-        raise AccessError(f"{where}: returned neither a token nor a certificate with its key")
+        raise AccessError(f"{where}: returned neither a token nor a client certificate and key")
     return issued
 
 
@@ -216,7 +219,9 @@ def _read_pem(path: Path | None) -> str:
     try:
         return "" if path is None else path.read_text(encoding="ascii")
     except (OSError, UnicodeDecodeError) as error:
-        raise AccessError(f"{path}: cannot be read", hint="check client-certificate and client-key") from error
+        raise AccessError(
+            f"{path}: cannot be read", hint="check the paths of the client certificate and its key"
+        ) from error
 
 
 def _load_pem(context: ssl.SSLContext, certificate: str, key: str) -> None:

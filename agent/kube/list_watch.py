@@ -1,8 +1,10 @@
-"""Lists the objects at an API server path once, then follows them with watches.
+"""Lists the objects at an API server path once, then watches them for changes.
 
-The rules are the reflector's (client-go tools/cache/reflector.go): a closed watch is resumed at the last resourceVersion,
-which bookmarks keep current. 410 Gone is not an error, but the API server's normal way to request a relist. Events arrive
-in resourceVersion order, so an event that is not newer than the known version is a duplicate.
+The rules are those of the client-go reflector (tools/cache/reflector.go):
+
+* A closed watch is resumed at the last resourceVersion. Bookmark events keep that version up to date.
+* 410 Gone is not an error. It is the API server's normal way to request a relist.
+* Events arrive in resourceVersion order, so an event that is not newer than the last version is a duplicate.
 """
 
 from __future__ import annotations
@@ -60,10 +62,10 @@ class _ResourceExpiredError(Exception):
 
 
 class ListWatch:
-    """Follows the objects at one API path with list and watch.
+    """Lists and watches the objects at one API path.
 
     items: extracts the objects from a page of the list.
-    replace: called with an iterator over all listed objects. Pages are decoded lazily, so only what it retains uses memory.
+    replace: called with an iterator over all listed objects. Pages are decoded one at a time to save memory.
     change: called with the type (ADDED, MODIFIED or DELETED) and the object of each event.
     heard: called after each response or event from the server has been processed.
     selection: additional query parameters, such as a field selector.
@@ -100,7 +102,7 @@ class ListWatch:
 
     @property
     def resource_version(self) -> str:
-        """The last processed resourceVersion; empty if a list is needed."""
+        """The last processed resourceVersion; empty if the objects must be listed first."""
         return self._version
 
     def seconds_since_contact(self) -> float:

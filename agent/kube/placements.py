@@ -1,4 +1,4 @@
-"""Writes pod annotations: the exclusive resources per NUMA node, the reason why a pod is not pinned, or its status.
+"""Writes pod annotations: a pod's exclusive resources per NUMA node, the reason why it is not pinned, and its status.
 
 Each merge patch includes the pod's UID, so it never affects a new pod with the same name. If another program writes the
 same annotation, pinfold reports the conflict and keeps that program's value, unless `force` is set.
@@ -139,7 +139,8 @@ class PodAnnotationWriter:
     def _record_writer_conflict(self, uid: str, what: str, managers: str) -> None:
         """Record that another program changed the annotation.
 
-        The first change is reverted. After a second change within ten minutes, pinfold stops reverting.
+        pinfold reverts the first change. If the annotation is changed again within ten minutes, pinfold reports a conflict
+        and keeps the other program's value, unless `force` is set.
         """
         now = self._clock()
         again = now - self._changed.get(uid, -inf) < _FOREIGN_WINDOW_SECONDS
@@ -199,7 +200,7 @@ def _status_annotations_by_uid(report: Occupancy) -> Mapping[str, str | None]:
 
 
 def _pod_may_still_exist(report: Occupancy, namespace: str, name: str) -> bool:
-    """Return whether the Pod object may still exist in the API server, as it does after termination until it is deleted."""
+    """Return whether the Pod object may still exist in the API server. A terminated pod exists until it is deleted."""
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 

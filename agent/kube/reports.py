@@ -1,8 +1,8 @@
 """Writes the newest occupancy report to Kubernetes from a background thread.
 
-The parts of a report, the NodeResourceTopology object and the pod annotations, are written independently, so an error in
-one does not delay the others. Each part reads the current objects at startup and periodically; in between, it tracks what
-it has written and sends only changes.
+The NodeResourceTopology object and the pod annotations have independent writers, so an error in one does not delay the
+others. Each writer reads the current objects at startup and periodically. Between reads, it tracks what it has written
+and sends only changes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Writes the node's NodeResourceTopology object, and reverts manual edits and deletions.
 
 Writes use server-side apply, so the API server detects conflicts with other field managers. If another exporter owns the
-object, pinfold reports the conflict. It takes over only after the object is deleted or stays unchanged for ten minutes.
+object, pinfold reports the conflict. pinfold takes ownership only after the object is deleted or has been unchanged for
+ten minutes.
 """
 
 from __future__ import annotations

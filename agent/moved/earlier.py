@@ -180,7 +180,7 @@ def jobs_of(
 
 
 def jobs_from(members: Mapping[str, list[PodCharge]], min_members: Mapping[str, int]) -> list[Job]:
-    """Build jobs from pod charges.
+    """Build jobs from the quota usage records of their pods.
 
     members: the pods of each job, sorted by name.
     min_members: the minimum size of each job; 1 by default.
@@ -212,10 +212,7 @@ def propose(
 
 
 def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str:
-    """Return why a running pod has no exclusive CPUs.
-
-    The result is "" unless recreating the pod would allocate exclusive CPUs to it.
-    """
+    """Return why a running pod has no exclusive CPUs, if recreating the pod would fix that. Otherwise, return ""."""
     if record.unplaced is not None or record.degraded is not None or record.phase is PodPhase.TERMINAL:
         return ""
     reasons = find_sharing_reasons(record.pod, managers, (record, grants)).values()

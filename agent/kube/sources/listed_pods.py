@@ -1,4 +1,4 @@
-"""Stores the pods that a source lists for one node, by UID, and reports invalid objects in the source's view.
+"""A cache of the pods that a pod source reports for one node, with an error message for each invalid object.
 
 If an update of a pod cannot be decoded, its last valid version is kept: invalid data does not mean that the pod terminated.
 """
@@ -34,7 +34,7 @@ class _PodEntry:
 
 
 class _PodIndex:
-    """The index of pods behind a source's view, updated one pod at a time.
+    """The pod index from which a `SourceView` is built. It is updated one pod at a time.
 
     Pods are keyed by the UID of their API object. A static pod is therefore keyed by the UID of its mirror pod.
     """
@@ -76,7 +76,7 @@ def _sort_key(key: str, found: NodePod) -> tuple[str, str, str]:
 
 @dataclass(slots=True)
 class PodCache:
-    """The pods that one pod source currently lists, by UID."""
+    """The pods that one pod source currently reports, by UID."""
 
     source: str  # the source's name, stored in the pod records
     node: str = ""  # pods bound to other nodes are ignored; empty if the source lists only this node's pods
@@ -95,7 +95,7 @@ class PodCache:
         self._store_or_remove_entry(uid, _decode_pod_entry(obj, before, self.node))
 
     def __contains__(self, uid: str) -> bool:
-        """Return whether a pod with this UID is listed."""
+        """Return whether the cache contains a pod with this UID."""
         return uid in self._entries
 
     def record_decode_error(self, error: AgentError) -> None:
@@ -111,10 +111,10 @@ class PodCache:
         self._deleted = (*self._deleted[1 - MAX_DELETED :], uid)
 
     def replace(self, objects: Sequence[object], unreadable: Sequence[AgentError] = ()) -> None:
-        """Replace all stored pods with a new list.
+        """Replace all cached pods with a new list.
 
-        If the list has an unreadable object or one without a UID, stored pods that are missing from the list are kept,
-        because that object could be any of them.
+        If the list contains an object that is unreadable or has no UID, that object could be any cached pod. In that case,
+        pods that are missing from the list stay in the cache.
 
         Raises AccessError if there are too many pods.
         """
@@ -133,7 +133,7 @@ class PodCache:
             self.record_decode_error(error)
 
     def build_source_view(self, heard: float) -> SourceView:
-        """Return the current view, with pods in creation order, the order in which a restarted kubelet admits them."""
+        """Return a snapshot of the pods, sorted by creation time. A restarted kubelet admits pods in the same order."""
         instances, running = self._index.containers_and_running_pods()
         return SourceView(
             wanted=tuple(self._index.wanted),
@@ -146,7 +146,7 @@ class PodCache:
         )
 
     def _store_or_remove_entry(self, uid: str, entry: _PodEntry | None) -> None:
-        """Store a pod's entry, or remove it if `entry` is None. An unchanged pod keeps its object identity in the view."""
+        """Store a pod's entry, or remove it if `entry` is None. If the pod is unchanged, the existing object is reused."""
         self._digests.pop(uid, None)
         before, now = self._entries.pop(uid, _PodEntry()), entry or _PodEntry()
         if before.pod != now.pod:

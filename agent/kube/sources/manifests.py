@@ -1,8 +1,8 @@
 """The `manifests` pod source: a directory of static pod files. Only changed files are re-read.
 
-An invalid file is reported and skipped without affecting the others. A file that becomes unreadable keeps its last pods;
-only removing the file terminates them. A partially written file may be valid but incomplete, so a pod counts as removed or
-replaced only after two reads agree.
+An invalid file is reported and skipped without affecting the others. If a file becomes unreadable, its pods are kept
+until the file is removed. A partially written file may be valid but incomplete, so a pod counts as removed or replaced
+only after two reads give the same result.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class ManifestDirectory:
     _others: dict[str, tuple[_Signature, bool]] = field(default_factory=dict)
 
     def list_pods(self) -> ManifestListing:
-        """Return the directory's pods in file name order. A bad file is reported as a problem and never raises."""
+        """Return the directory's pods in file name order. An invalid file is reported as a problem and raises no exception."""
         passed_over, ignored = self._skipped, self._ignored
         try:
             found = self._scan_directory()

@@ -2,12 +2,14 @@
 
 The server on that socket determines which pods run on the node, so the socket must be owned by root or the agent's user.
 
-One WatchPods stream provides everything. It starts with all pods, which replace the known ones only once
-INITIAL_SYNC_COMPLETE arrives. After that, each change is sent immediately. When a stream closes for any reason, a new one
-starts with a full list.
+Pods are read from one WatchPods stream. The stream starts with a list of all pods, which replaces the cached pods when
+INITIAL_SYNC_COMPLETE arrives. After that, each change is sent immediately. If the stream closes for any reason, a new
+stream starts with a full list.
 
-In the initial list a pod's spec has the desired resources, but in later events the allocated ones. A pod with a pending
-resize is therefore fetched with GetPod. Source: pkg/kubelet/apis/pods/server.go and status/status_manager.go of 1.36.
+A pod's spec contains the desired resources in the initial list, but the allocated resources in later events. To get the
+desired resources of a pod with a pending resize, the agent calls GetPod.
+
+Source: pkg/kubelet/apis/pods/server.go and status/status_manager.go of 1.36.
 """
 
 from __future__ import annotations
@@ -294,7 +296,7 @@ class PodsAPISource:
         return obj
 
     def _fetch_pod(self, uid: str, stream: _PodsStream) -> None:
-        """Fetch a pod with GetPod and store it; do nothing if the kubelet does not have it."""
+        """Fetch a pod with GetPod and store it. Do nothing if the kubelet does not know the pod."""
         try:
             response = stream.fetch_pod(uid, self._access.timeout_seconds)
             self._pods.put(decode_pod_message(response.pod))

@@ -1,6 +1,7 @@
-"""The base of remote pod sources: a worker thread, and the view of the pods that the reconcile loop reads.
+"""The code shared by remote pod sources: a worker thread that publishes snapshots of the pods for the reconcile loop.
 
-The thread never blocks the loop. While a source is unreachable, its last view is kept, so an outage terminates no pod.
+The thread never blocks the loop. While a source is unreachable, its last snapshot is kept, so an outage does not cause
+any pod to be treated as terminated.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _log = logging.getLogger("pinfold")
 
 @dataclass(frozen=True, slots=True)
 class SourceView:
-    """A snapshot of the pods that a source lists for this node."""
+    """A snapshot of the pods that a pod source reports for this node."""
 
     wanted: tuple[DesiredPod, ...] = ()
     synced: bool = False  # the source has been read at least once
@@ -41,7 +42,7 @@ class SourceView:
 
 
 class PodSourceRunner:
-    """Runs a pod source's `work` repeatedly in a thread, and stores the view that it publishes.
+    """Runs a pod source's `work` repeatedly in a thread, and stores the snapshot of the pods that it publishes.
 
     An AgentError from `work` means that the source is unreachable. Any other exception is logged as a bug.
 
@@ -67,11 +68,11 @@ class PodSourceRunner:
         self._follower = RetryLoop(f"source-{name}", work, self._record_failure, wake, rng, eager=local)
 
     def view(self) -> SourceView:
-        """Return the latest view without blocking."""
+        """Return the latest snapshot of the pods without blocking."""
         return replace(self._view, heard=time.monotonic()) if self._is_watching else self._view
 
     def publish(self, view: SourceView) -> None:
-        """Store a new view of the pods, and wake the reconcile loop if the change can affect allocations."""
+        """Store a new snapshot of the pods, and wake the reconcile loop if the change can affect allocations."""
         before, self._view = self._view, view
         if _needs_reconcile(before, view):
             self._changed()
@@ -95,7 +96,7 @@ class PodSourceRunner:
             self.publish(replace(self._view, heard=time.monotonic()))
 
     def start(self, changed: Callable[[], None]) -> None:
-        """Start the worker thread. `changed` is called, from any thread, whenever the view changes."""
+        """Start the worker thread. `changed` is called, from any thread, whenever the snapshot of the pods changes."""
         self._changed = changed
         self._follower.worker.start()
 
@@ -122,7 +123,7 @@ def _needs_reconcile(before: SourceView, now: SourceView) -> bool:
 
 
 def _without_metadata(wanted: DesiredPod) -> DesiredPod:
-    """Return the pod without its labels and annotations, which do not trigger admission, resize or eviction."""
+    """Return the pod without its labels and annotations. Changes to them do not trigger admission, resize or eviction."""
 
     def strip_metadata(pod: Pod) -> Pod:
         return replace(pod, labels={}, annotations={}, generation=0)

@@ -35,7 +35,10 @@ class User:
 
     @property
     def without_token_extras(self) -> User:
-        """A copy of the user without token-specific `extra` fields, so that all pods of a ServiceAccount share one review."""
+        """The user without the `extra` fields that vary per token.
+
+        All pods of a ServiceAccount can then share one SubjectAccessReview.
+        """
         return replace(self, extra=tuple(each for each in self.extra if not each[0].startswith(_TOKEN_EXTRAS_PREFIX)))
 
 
@@ -55,7 +58,7 @@ class RBACAction:
 def encode_token_review(token: str, audience: str) -> bytes:
     """Encode a TokenReview request.
 
-    audience: the expected audience; empty for the API server's own.
+    audience: the expected audience; if empty, the API server uses its own audience.
     """
     spec = {"token": token, **({"audiences": [audience]} if audience else {})}
     return json.dumps({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": spec}).encode()
@@ -107,7 +110,7 @@ def decode_access_review(data: bytes) -> bool:
 
 
 def parse_token_expiry(token: str) -> float:
-    """Return the Unix time at which a JWT expires; infinity for other tokens. The signature is not checked."""
+    """Return the Unix time at which a JWT expires, or infinity for any other token. The signature is not checked."""
     try:
         return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
     except (ValueError, LookupError, TypeError, OverflowError, RecursionError):

@@ -54,7 +54,7 @@ class AdmissionRequest:
 
     @property
     def is_pod_resize(self) -> bool:
-        """Whether the request is an in-place pod resize, the only kind that the webhook checks."""
+        """Whether the request is an in-place pod resize. The webhook checks no other requests."""
         return (self.operation, self.resource, self.sub_resource) == ("UPDATE", "pods", "resize")
 
 

@@ -20,8 +20,8 @@ ISOLATED = CPUOwner("free isolated CPUs, available only for exclusive allocation
 def pod_colours(state: State) -> Mapping[str, str]:
     """Return the CSS class (`owner-N`) of each pod with exclusive CPUs, keyed by pod UID.
 
-    There are 32 distinct styles. A pod's hue is derived from its UID, and changes only if another pod already uses that hue.
-    When all hues are in use, they are reused with the next border style.
+    There are 32 classes, each a combination of a hue and a border style. The pod's UID selects the hue. If another pod
+    has that hue, the next free one is used. Once all hues are taken, they are reused with the next border style.
     """
     colours: dict[str, str] = {}
     free: list[int] = []

@@ -53,7 +53,10 @@ _EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING}
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Return whether all of these decisions can be replayed. If so, the next record can omit the full state."""
+    """Return whether all of these decisions can be replayed.
+
+    If they can, the next record refers to their record instead of including the node's full state.
+    """
     return all(
         each.event in _REPLAYABLE_KINDS
         and each.reason != DEVICES_AWAITED
@@ -85,14 +88,14 @@ def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> b
 
 
 class SnapshotEncoder:
-    """An encoder for records that include a full state. It caches the JSON text of unchanged pods."""
+    """An encoder for decision records that include the node's full state. It caches the JSON text of unchanged pods."""
 
     def __init__(self) -> None:
         self._grants = GrantsEncoder()
         self._pods: IncrementalCache[str, str] = IncrementalCache()
 
     def encode(self, record: Mapping[str, Any], before: State) -> str:
-        """Encode a record, replacing its `follows` reference with the full state `before`."""
+        """Encode a decision record with the node's full state, `before`, in place of the reference to the previous record."""
         pods = self._pods.update(
             lambda uid: compact(_encode_recorded_pod(pod_with_admission_requests(before.pods[uid]))), before.pods
         )

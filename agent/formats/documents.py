@@ -82,7 +82,10 @@ class Lines:
     members: dict[str, Lines] = field(default_factory=dict)
 
     def find(self, path: str) -> int:
-        """Return the line of a field such as "spec.containers[0].name", or of its nearest ancestor if it is absent."""
+        """Return the line number of a field such as "spec.containers[0].name".
+
+        If the field is absent, return the line number of its nearest ancestor.
+        """
         found = self
         for bracketed, name in re.findall(r"\[([^\]]*)\]|([^.\[]+)", path):
             if (bracketed or name) not in found.members:
@@ -130,7 +133,7 @@ def decode_text(data: bytes | bytearray, max_bytes: int = MAX_BYTES) -> str:
 def _guess_encoding(data: bytes | bytearray) -> str:
     """Guess the encoding of a file without a byte order mark.
 
-    The first characters are ASCII, so in UTF-16 each has a NUL byte next to it.
+    YAML and JSON start with ASCII characters, which UTF-16 encodes with one NUL byte each.
     """
     match [each == 0 for each in data[:4]]:
         case [False, True, False, True]:
@@ -336,7 +339,10 @@ class _InvisibleCharacterCheck:
                 self._raise_if_invisible(number, line[0])
 
     def check_event(self, event: yaml.Event, *, is_key: bool) -> None:
-        """Check a YAML scalar for invisible characters. Only an unquoted scalar can contain a line's indentation."""
+        """Raise InvisibleCharacterError if a YAML scalar has an invisible character in a key or in indentation.
+
+        Indentation is checked only for unquoted scalars, because no other scalar can contain it.
+        """
         if not isinstance(event, yaml.ScalarEvent) or event.start_mark is None or event.end_mark is None:
             return
         start, end = event.start_mark.line, event.end_mark.line
@@ -531,7 +537,7 @@ def _resolve_scalar_event(event: yaml.ScalarEvent, line: int) -> Value:
 
 
 def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document:
-    """Parse one JSON object or list. `lines` has only the first line number.
+    """Parse one JSON object or list. Only the line number of the document's first line is recorded.
 
     Raises DocumentError, with a line number, if the text is invalid, too large or nested too deeply.
     """

@@ -106,10 +106,11 @@ def explain_each(
     *,
     is_paused: bool = False,
 ) -> Iterator[Explanation]:
-    """Simulate admitting the pods in order, and explain each result. Admitted pods use up resources.
+    """Simulate admitting the pods in order, and explain each result.
 
-    The manifest of a running pod is checked as the agent would apply it: as a resize or as a replacement. For a
-    workload, one pod is checked. Helm hooks and idle workloads use up no resources.
+    Each admitted pod reduces the resources available to later pods, unless it is a Helm hook or belongs to a workload
+    that currently creates no pods. For each workload, one replica is checked. If a manifest names a running pod, it is
+    checked as a resize or a replacement of that pod.
     """
     for each in pods:
         node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused)
@@ -143,7 +144,7 @@ def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
 
 
 def _assume_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
-    """Return a node snapshot that treats unknown extended resources as unlimited. Only the kubelet can check them."""
+    """Return the node snapshot with unlimited capacity for unknown extended resources, which only the kubelet can check."""
     allocatable = node.capacity.allocatable
     requests = pod_requests(pod, SizingOptions())
     devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
@@ -152,7 +153,7 @@ def _assume_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
 
 
 def _explain_manifest(node: _NodeSnapshot, wanted: DesiredPod) -> Explanation:
-    """Explain a Pod from a file, which may be an edit of a running pod."""
+    """Explain the admission of a Pod manifest. If the manifest names a running pod, it is treated as an update."""
     here = _find_running_pod(node.state, wanted.pod)
     if here is None or not is_in_place_resize(here, wanted):
         return _explain_new_pod(
@@ -217,7 +218,7 @@ def _explain_new_pod(
         and not admitted_by_kubelet(replaced.source)
         and (mistakes := describe_misspelled_fields(wanted))
     ):
-        rule = "a manifest with a misspelt field does not replace a running pod"
+        rule = "the running pod is not replaced if its new manifest has a misspelt field"
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
     notes += _format_lint_findings(wanted.findings)
@@ -260,7 +261,7 @@ def _explain_admitted_pod(
     devices: NodeDevices,
     enforcement: Iterable[str],
 ) -> Explanation:
-    """Explain a pod that is already admitted. For an unplaced pod, explain why its CPUs or memory do not fit."""
+    """Explain the allocation of an admitted pod. If the pod runs without its allocation (unplaced), explain why."""
     pod, mark = record.pod, record.unplaced
     rule = "already admitted; its allocation is unchanged"
     if managers.cpu is None:
@@ -302,7 +303,10 @@ def _analyze_admission(
     owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
 
     def try_admission(grants: Grants, changed: Pod) -> AdmissionResult:
-        """Dry-run admission against `grants`. Pods whose allocations were removed from `grants` are treated as deleted."""
+        """Run admission as a dry run against the allocations in `grants`.
+
+        A pod is treated as deleted if it has an allocation on the node but none in `grants`.
+        """
         here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
         here_now = replace(state, grants=grants, pods=here)
         found = admit_pod(managers, capacity, here_now, changed, hugepages, devices, amounts)
@@ -329,7 +333,8 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | 
         loose = [name for name, cpus in asked.cpus.items() if asked.pod_level and not manager.allows(cpus)]
         if loose:
             notes.append(
-                f"{', '.join(loose)} shares a core within the pod: full-pcpus-only applies to the pod as a whole"
+                f"{', '.join(loose)} shares a core with the rest of the pod: "
+                "full-pcpus-only applies to the whole pod, not to each container"
             )
     return notes
 

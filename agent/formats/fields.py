@@ -59,7 +59,7 @@ class Field:
         return self.value is not None
 
     def get(self, key: str) -> Field:
-        """Return the member `key` of an object. All members of an absent object are absent."""
+        """Return the member `key` of this object. If the object is absent, the returned field is absent too."""
         value = self._as_mapping().get(key)
         return Field(value, f"{self.path}.{key}" if self.path else key)
 
@@ -94,7 +94,7 @@ class Field:
             yield key, Field(value, f"{self.path}[{key[:80]}]")
 
     def elements(self, limit: int | None = None) -> Iterator[Field]:
-        """Yield the elements of a list. An absent list has none.
+        """Yield the elements of a list, or nothing if the list is absent.
 
         Raises FieldError if there are more than `limit` elements.
         """
@@ -129,7 +129,7 @@ class Field:
         return self.value
 
     def count(self, low: int = 0) -> int:
-        """Return the value as a required integer of at least `low`, with no upper limit."""
+        """Return the value as an integer. Raises FieldError if it is absent, not an integer, or less than `low`."""
         if isinstance(self.value, bool) or not isinstance(self.value, int) or self.value < low:
             raise self.error(f"must be an integer of {low} or more")
         return self.value

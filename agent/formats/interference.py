@@ -36,7 +36,10 @@ def format_percent(share: float | None) -> str:
 
 
 def summarize_measurement(reading: Mapping[str, Any]) -> str:
-    """Summarize an interference measurement: "quiet", "unknown", or the value above its threshold, such as "lost 17%"."""
+    """Return a short label for a CPU interference measurement.
+
+    The label is "quiet", "unknown", or the metric that exceeds its threshold, such as "lost 17%".
+    """
     excess = reading["excess"]
     return f"{excess} {format_percent(reading[excess])}" if excess else str(reading["level"])
 
@@ -48,7 +51,7 @@ def describe_measured_container(reading: Mapping[str, Any]) -> str:
 
 
 def describe_measurement(reading: Mapping[str, Any]) -> str:
-    """Describe all values of an interference measurement, including the reason if some are unknown."""
+    """Describe all metrics of a CPU interference measurement. If some are unknown, include the reason."""
     if all(reading[name] is None for name in MEASURES):
         return f"{InterferenceLevel.UNKNOWN}: {reading['reason']}"
     shares = ", ".join(f"{name} {format_percent(reading[name])}" for name in MEASURES)

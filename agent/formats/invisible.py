@@ -23,7 +23,7 @@ _REST_OF_STRING = re.compile(rf'({_INVISIBLE_CLASS})(?:[^"\\\n]|\\.)*+"?(\s*:)?'
 
 
 def find_invisible_character(text: str) -> str:
-    """Return the first invisible character of a text; "" if it has none."""
+    """Return the first invisible character in the text, or "" if there is none."""
     return "" if text.isascii() else _get_matched_character(_INVISIBLE.search(text))
 
 

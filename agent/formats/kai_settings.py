@@ -188,12 +188,15 @@ def _is_disabled(entry: Field) -> bool:
 
 
 def _find_spread_strategy_resources(spec: Field) -> tuple[str, ...]:
-    """Return the resources whose placement strategy is `spread` rather than bin packing."""
+    """Return the resources for which KAI-Scheduler spreads pods across nodes instead of bin packing them."""
     return tuple(name for name in ("cpu", "gpu") if spec.get("placementStrategy").get(name).text(_MAX_TEXT) == "spread")
 
 
 def _list_enabled_actions(spec: Field) -> Sequence[str]:
-    """Return the enabled actions in execution order. The `spread` strategy disables consolidation by default."""
+    """Return the enabled KAI-Scheduler actions in execution order.
+
+    With the `spread` placement strategy, the consolidation action is disabled by default.
+    """
     priorities = {name: 100 * (len(ACTIONS) - number) for number, name in enumerate(ACTIONS)}
     off = {"consolidation"} if _find_spread_strategy_resources(spec) else set[str]()
     for name, entry in spec.get("actions").entries(_MAX_ENTRIES):

@@ -31,8 +31,9 @@ _ITEM_END = re.compile(r"\n(?=[^ \n])")
 
 
 def read_kubectl_list(text: str, first_line: int = 1) -> Iterator[Value]:
-    """Yield each item of a List, then the enclosing List. Items without a `kind` stay in the List instead.
+    """Yield each item of a Kubernetes List, and then the List itself.
 
+    An item without a `kind` is not yielded separately. It remains in the List's `items`.
     Raises DocumentError, possibly after some items have been yielded.
     """
     start = at = text.index("\nitems:\n") + len("\nitems:\n")
@@ -71,7 +72,7 @@ def _parse_list_item(lines: list[str], first_line: int) -> Value:
 
 
 def _parse_mapping(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
-    """Parse the mapping that starts at line `at`. Return it with the index of the next line."""
+    """Parse the YAML mapping that starts at line `at`. Return the mapping and the index of the line after it."""
     found: dict[str, Value] = {}
     prefix, count = " " * indent, len(lines)
     while at < count:

@@ -37,7 +37,10 @@ class LeaseError(BadInputError):
 
 
 def decode_lease(data: bytes) -> tuple[LeaseRecord, dict[str, object]]:
-    """Return the Lease's record, and the whole object to pass to `encode_lease`. Raises LeaseError if it is invalid."""
+    """Decode a Lease. Return its leader election fields, and the whole object for a later `encode_lease` call.
+
+    Raises LeaseError if the Lease is invalid.
+    """
     try:
         document = json.loads(data)
         root = Field(document)
@@ -62,9 +65,9 @@ def decode_lease(data: bytes) -> tuple[LeaseRecord, dict[str, object]]:
 
 
 def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[str, object] | None = None) -> bytes:
-    """Encode a new Lease, or an update of `before`.
+    """Encode a new Lease, or an update of the existing Lease `before`.
 
-    If the record has a resourceVersion, the API server rejects the update after a concurrent write.
+    If `record` has a resourceVersion, the API server rejects the update when another client has changed the Lease.
     """
     found = before or {"apiVersion": API, "kind": "Lease"}
     metadata, spec = found.get("metadata"), found.get("spec")

@@ -208,7 +208,10 @@ def describe_wrong_kind(value: Mapping[str, Value], kinds: tuple[str, ...]) -> s
 
 
 def decode_manifest_pod(found: PodManifest, source: str, gates: FeatureGates) -> DesiredPod:
-    """Return the pod with its defaults, fingerprint and unknown fields. Raises ManifestError."""
+    """Decode a pod manifest and apply defaults. The result includes the manifest's fingerprint and unknown fields.
+
+    Raises ManifestError if the manifest is invalid.
+    """
     _reject_misspelt_resource_fields(found, source)
     try:
         pod = decode_pod(found.value)

@@ -84,7 +84,7 @@ def pod_message(
     misaligned: PodProblem | None = None,
     verdicts: Mapping[str, ContainerVerdict] | None = None,
 ) -> v1.Pod:
-    """Return the Pod message for one pod. It depends only on the pod's own grants and the other arguments."""
+    """Return the gRPC Pod message for one pod. The allocations of other pods do not affect the result."""
     pod, affinities = record.pod, record.affinities
     containers = [
         v1.Container(

@@ -88,7 +88,10 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
 
 
 def _find_restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
-    """Return the sidecars, and the app containers whose restart policy (KEP-5307, or else the pod's) is Always."""
+    """Return the names of the sidecars, and of the app containers whose restart policy is Always.
+
+    A container's own restart policy (KEP-5307) overrides the pod's policy.
+    """
     spec = obj.get("spec")
     listed = spec.get("containers") if isinstance(spec, dict) else None
     own = {
@@ -141,10 +144,10 @@ def container_id(text: str) -> str:
 
 
 def _pod_with_allocated_resources(pod: Pod) -> Pod:
-    """Return the pod with the allocated resources (KEP-1287) and the QoS class from its status.
+    """Return the pod with its resources set to the allocated ones (KEP-1287), and its status reduced to the QoS class.
 
-    While a resize is pending, the allocated request differs from the spec, and the actual limit is used as the
-    allocated limit. Otherwise the resources come from the spec.
+    Normally the allocated resources equal the spec. During a pending resize, they are inferred from the allocated
+    requests and the actual limits in the pod's status.
     """
     statuses = _index_container_statuses(pod)
     containers = tuple(
@@ -180,7 +183,10 @@ def _container_with_allocated_resources(pod: Pod, container: Container, status: 
 
 
 def _is_completed_init_container(container: Container, status: ContainerStatus) -> bool:
-    """Return whether this is a completed init container. The kubelet stops updating a removed container's status."""
+    """Return whether this is a completed init container.
+
+    The resources in its status may be stale, because the kubelet stops updating the status of a removed container.
+    """
     return container.kind is ContainerKind.INIT and status.state is ContainerState.TERMINATED
 
 
@@ -204,9 +210,10 @@ def _subtract_pod_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
 def _infer_allocated_resources(
     pod: Pod, spec: ResourceRequirements, allocated: ResourceList, reported: ResourceList | None, overhead: ResourceList
 ) -> ResourceRequirements:
-    """Return the allocated resources of a container or pod. A status has no allocated limits, so these are inferred.
+    """Return the allocated requests and limits of a container or pod.
 
-    reported: the actual limits; None if the status has none.
+    The pod status reports only the allocated requests, so the limits are inferred.
+    reported: the actual limits, or None if the status has none.
     overhead: the pod overhead that the actual limits may include.
     """
     pending = _find_active_condition(pod, RESIZE_PENDING) is not None
@@ -264,7 +271,10 @@ def _collect_all_resources(pod: Pod) -> object:
 
 
 def _pod_with_actual_resources(pod: Pod, allocated: Pod) -> Pod:
-    """Return the pod with the actual resources that the runtime reports, or the allocated ones if it reports none."""
+    """Return the pod with its actual resources, as the runtime reports them.
+
+    If the runtime reports none, the allocated resources are used instead.
+    """
     statuses = _index_container_statuses(pod)
     containers = tuple(_container_with_actual_resources(each, statuses.get(each.name)) for each in allocated.containers)
     own, reported = allocated.resources, pod.status.resources
@@ -300,7 +310,7 @@ def _normalize_reported_amounts(
 ) -> dict[str, Quantity]:
     """Return the resource amounts from a pod's status, minus the pod overhead.
 
-    Rounding differences from the expected amounts are ignored.
+    If a reported amount differs from the expected one only by rounding, the expected amount is returned.
     """
     found = dict(expected)
     for name, amount in expected.items():

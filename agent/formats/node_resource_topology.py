@@ -45,20 +45,20 @@ class SparseNUMAIdsError(AgentError):
     """The machine's NUMA IDs would crash schedulers that read its NodeResourceTopology object."""
 
     hint = (
-        "without the object, schedulers skip NUMA filtering for this node; "
+        "without a NodeResourceTopology object, schedulers skip NUMA filtering for this node; "
         "set reports.kubernetes.sparseNUMAIds to publish it anyway"
     )
 
 
 class ManyNUMANodesError(SparseNUMAIdsError):
-    """The machine has so many NUMA nodes that a scheduler would stall trying every combination."""
+    """The machine has so many NUMA nodes that a scheduler would stall while trying every combination of them."""
 
 
 def check_schedulers(report: Occupancy) -> None:
-    """Raise SparseNUMAIdsError if the object would crash or stall a scheduler's NodeResourceTopologyMatch plugin.
+    """Raise SparseNUMAIdsError if this node's NUMA layout would crash or stall the NodeResourceTopologyMatch plugin.
 
-    With scoringStrategy LeastNUMANodes, the plugin tries all 2^n sets of NUMA nodes for a pod that does not fit
-    (least_numa.go). With the single-numa-node policy, it filters the node out before scoring.
+    With scoringStrategy LeastNUMANodes, this scheduler plugin tries all 2^n sets of NUMA nodes for a pod that does not
+    fit (least_numa.go). Nodes with the single-numa-node policy cannot stall it, because they are filtered out first.
     """
     check_numa_ids(zone.node for zone in report.zones)
     if len(report.zones) > _MAX_SCORED_NUMA_NODES and report.policies.topology != "single-numa-node":
@@ -151,10 +151,10 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
 
 
 def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
-    """Return whether the last pod that the scheduler counts has just left the node.
+    """Return whether the node had pods in the previous report and has none now, as the scheduler counts them.
 
-    The scheduler's cache skips the fingerprint check for an empty node (overreserve.go). The node then appears full until
-    an attribute changes.
+    The scheduler's cache does not resync an empty node by its pod fingerprint (overreserve.go). The scheduler then
+    treats the node as full until an attribute of its NodeResourceTopology object changes.
     """
     if any(_find_pods_counted_by_scheduler(after, running_pods_only)):
         return False
@@ -182,8 +182,9 @@ def _encode_fingerprint_attributes(
 
 
 def _find_pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
-    """Return the pods that a scheduler counts: bound and not Pending, including completed ones.
+    """Return the pods that a scheduler includes in the node's pod fingerprint.
 
+    These are the pods that are bound to the node and not Pending. Completed pods are included.
     Source: podprovider.go, IsPodRelevantDedicated.
     """
     if report.bound is None:

@@ -52,7 +52,7 @@ class CreationRejectedError(AgentError):
 
 
 class MuxConnection(enum.IntEnum):
-    """The two logical connections on an NRI socket, named after the caller."""
+    """The two logical connections on an NRI socket. Each is named after the side that makes the calls."""
 
     RUNTIME_CALLS = 1
     PLUGIN_CALLS = 2
@@ -198,7 +198,7 @@ def unknown_method(call: Call) -> bytes:
 
 
 def encode_creation_rejection(call: Call, error: CreationRejectedError) -> bytes:
-    """Return the response that fails a CreateContainer call."""
+    """Return an error response that makes the runtime's CreateContainer call fail."""
     return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNKNOWN, message=str(error))))
 
 
@@ -243,7 +243,10 @@ class Runtime:
 
     @property
     def wants_cpusets_at_creation(self) -> bool:
-        """Whether cpusets must be set at creation: CRI-O's high-performance hooks read the spec, not the cgroup."""
+        """Whether the runtime needs a container's cpuset when the container is created.
+
+        This is true for CRI-O, whose high-performance hooks read the cpuset from the container spec and not from the cgroup.
+        """
         return self.name.lower().startswith("cri-o")
 
     @property
@@ -310,7 +313,7 @@ def subscription(events: Iterable[Event]) -> nri.ConfigureResponse:
     """
     mask = sum(1 << (event - 1) for event in set(events))
     if not mask:
-        raise ValueError("an empty subscription would subscribe to all events")
+        raise ValueError("at least one event is required: the runtime treats an empty event mask as all events")
     return nri.ConfigureResponse(events=mask)
 
 
@@ -426,7 +429,7 @@ def created(settings: Settings) -> nri.CreateContainerResponse:
 
 
 def updated(container_id: str, settings: Settings) -> nri.UpdateContainerResponse:
-    """Return the response that preserves these CPUs and memory nodes during an update of the container's resources."""
+    """Return the UpdateContainer response that keeps the container on these CPUs and memory nodes."""
     response = nri.UpdateContainerResponse()
     if settings:
         update = response.update.add(container_id=container_id)
@@ -443,7 +446,7 @@ def _encode_linux_resources(settings: Settings) -> nri.LinuxResources:
 
 
 def _parse_protobuf(message: AnyMessage, data: bytes) -> AnyMessage:
-    """Parse a protobuf message. Raises NRIError, whose text never includes the received data."""
+    """Parse a protobuf message. Raises NRIError if it is invalid. The error message never includes the received data."""
     try:
         message.ParseFromString(data)
     except DecodeError as error:

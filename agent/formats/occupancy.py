@@ -58,7 +58,10 @@ def encode_occupancy(report: Occupancy) -> str:
 
 
 def encode_changes(base: Occupancy, report: Occupancy) -> str:
-    """Encode the changes since `base`, an earlier report of the same node. The result applies only to that report."""
+    """Encode a delta report: the changes since `base`, an earlier report of the same node.
+
+    The delta can be applied only to `base`.
+    """
     uids = [uid for uid in find_changed_keys(base.pods, report.pods) if base.pods.get(uid) != report.pods.get(uid)]
     changed = {uid: encode_pod(report.pods[uid]) for uid in uids if uid in report.pods}
     gone = [uid for uid in uids if uid not in report.pods]

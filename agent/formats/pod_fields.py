@@ -46,7 +46,8 @@ _TYPO_CHARACTERS = 3
 def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
     """Return a finding for each unknown field in the pod, its metadata, its spec and its containers.
 
-    A misspelt or misplaced field is an error. Any other may belong to a newer Kubernetes version and is a warning.
+    A misspelt or misplaced field is an error. Other unknown fields are warnings, because they may belong to a newer
+    Kubernetes version.
     """
     spec = manifest.get("spec")
     found = [
@@ -80,7 +81,7 @@ def _find_unknown_resource_fields(holder: object, path: str) -> Iterator[LintFin
 
 def _check_resource_claims(spec: object) -> Iterator[LintFinding]:
     if isinstance(spec, Mapping) and spec.get("resourceClaims"):
-        message = "resource claims (DRA) are ignored, so this result includes neither their devices nor their CPUs"
+        message = "resource claims (DRA) are ignored, so the result omits the devices and CPUs that they request"
         advice = "request CPUs with resources.limits.cpu; pinfold cannot run alongside dra-driver-cpu"
         yield LintFinding("resource-claims", LintSeverity.NOTE, "spec.resourceClaims", message, advice)
 

@@ -39,7 +39,7 @@ def decode_pod_message(data: bytes) -> JSONObject:
 
 
 def _message_to_dict(message: Message) -> dict[str, object]:
-    """Convert a protobuf message to a dict of its set fields. Zero values are omitted, which decodes the same way."""
+    """Convert a protobuf message to a dict. Fields with zero values are omitted, because absent fields decode as zero."""
     return {field.name: _to_json_value(value) for field, value in message.ListFields()}
 
 

@@ -60,7 +60,7 @@ class PodTemplate:
     has_claim_templates: bool = False
 
     def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
-        """Return the lint findings with the template's path in its workload prepended to their field paths."""
+        """Return the lint findings with each field path made relative to the workload instead of its pod template."""
         return [replace(each, path=self.manifest.prefix + each.path) for each in findings]
 
 
@@ -109,7 +109,7 @@ def decode_templates(
 
 
 def describe_skipped_objects(skipped: Sequence[SkippedObject]) -> str:
-    """Return one line that counts the skipped objects by kind, and names those that contain pod templates."""
+    """Return a one-line summary of the skipped objects: the count per kind, and the names of those with pod templates."""
     counts = Counter(each.kind for each in skipped)
     line = f"skipped {', '.join(f'{count} {kind}' for kind, count in sorted(counts.items()))}"
     if unread := [f"{each.kind} {each.name}" for each in skipped if each.has_pods]:
@@ -184,7 +184,7 @@ class _TemplateReader:
             yield from self._find_templates(item, lines.get_nested("items", str(index)))
 
     def _decode_template_if_supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
-        """Return the object's pod template, or None for a custom resource without a valid one at `spec.template`."""
+        """Return the object's pod template. Return None for a custom resource whose `spec.template` is missing or invalid."""
         is_custom = "." in str(value.get("apiVersion")) or value.get("kind") not in ("Pod", "PodTemplate", *_BUILT_IN)
         if is_custom and not has_pod_spec(value.get("spec")):
             return None
@@ -256,7 +256,7 @@ def _as_dict(field: Field) -> dict[str, Any]:
 
 
 def decode_workload_name(root: Field) -> str:
-    """Return an object's name, or the prefix of its generated name. Raises FieldError."""
+    """Return an object's `metadata.name`, or else its `generateName` prefix. Raises FieldError if neither is set."""
     metadata = root.get("metadata")
     name = metadata.get("name").text(MAX_TEXT) or metadata.get("generateName").text(MAX_TEXT).rstrip("-.")
     if not name:
@@ -270,7 +270,10 @@ def get_template_owner(root: Field) -> Field:
 
 
 def decode_replica_count(root: Field) -> tuple[int, str]:
-    """Return a workload's replica count, and the reason if it is idle (creates no pods now). Raises FieldError."""
+    """Return a workload's replica count and, if it currently creates no pods, the reason.
+
+    Raises FieldError if a field is invalid.
+    """
     kind, spec = root.get("kind").value, get_template_owner(root).get("spec")
     is_job = kind in ("Job", "CronJob")
     wanted = spec.get("parallelism" if is_job else "replicas")

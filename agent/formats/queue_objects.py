@@ -177,7 +177,7 @@ class _ObjectCollector:
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_get_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
             self._notes.append(
-                f"{item['kind']} {visible(_get_display_name(item))} is not applied to the pods in the input"
+                f"{item['kind']} {visible(_get_display_name(item))} is ignored, so it does not affect the simulated pods"
             )
         elif has_unknown_pods(item):
             kind, name = visible(str(item.get("kind"))), visible(_get_display_name(item))
@@ -269,9 +269,9 @@ def _decode_workload_with_pods(document: Mapping[str, object], reader: QueuePods
 
 
 def _extract_workload_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
-    """Return a ConfigMap's `data.types`, the pod grouper's defaults per workload kind, keyed by "namespace/name".
+    """Return `{"namespace/name": data.types}` for a ConfigMap, or an empty dict if it has no `data.types`.
 
-    The text is parsed later, and only if KAI's Config names this ConfigMap.
+    That field has the pod grouper's defaults per workload kind. It is parsed only if KAI's Config names this ConfigMap.
     """
     data, metadata = config_map.get("data"), config_map.get("metadata")
     if not (isinstance(data, Mapping) and isinstance(metadata, Mapping) and isinstance(data.get("types"), str)):
@@ -571,7 +571,10 @@ def _decode_subgroup(field: Field) -> Subgroup:
 
 
 def _find_last_failed_node_pool(root: Field) -> str:
-    """Return the node pool in which a pod group last failed to schedule, or "" if it does not set `schedulingBackoff`."""
+    """Return the node pool in which a pod group last failed to schedule.
+
+    Return "" if the pod group has no such failure, or if its `schedulingBackoff` is not 1.
+    """
     if root.get("spec").get("schedulingBackoff").integer() != 1:
         return ""
     failures = root.get("status").get("schedulingConditions").elements(_MAX_SUBGROUPS)
@@ -672,7 +675,7 @@ def _get_display_name(document: object) -> str:
 
 
 def _decode_amounts(resources: Field, kind: str) -> ResourceQuantities:
-    """Decode the quota or the limit of CPU, memory and GPU, in the scheduler's units."""
+    """Decode a Queue's quotas or limits for CPU, memory and GPU, and convert them to KAI-Scheduler's units."""
     cpu, memory, gpu = (_decode_number(resources.get(resource).get(kind)) for resource in RESOURCES)
     return ResourceQuantities(cpu, max(UNLIMITED, memory * MEGABYTE), gpu)
 

@@ -1,4 +1,4 @@
-"""Decodes the pod fields that queues use from a kubectl export of a whole cluster.
+"""Decodes the pods in a kubectl export of a whole cluster, reading only the fields that queues need.
 
 Tens of thousands of pods come from a few templates, so the fields that they share are decoded only once.
 """
@@ -35,7 +35,7 @@ class QueuePods:
         self._interned_maps: dict[tuple[tuple[str, str], ...], Mapping[str, str]] = {}
 
     def read(self, document: Mapping[str, object]) -> Pod:
-        """Decode the fields of a pod that queues use, with API server defaults applied. Raises PodError."""
+        """Decode the pod fields that queues need, and apply the API server's defaults. Raises PodError if the pod is invalid."""
         try:
             found = self._decode_with_cache(document)
         except (TypeError, ValueError, AttributeError, PodError):
@@ -95,7 +95,7 @@ class QueuePods:
         )
 
     def _intern_string_map(self, texts: Mapping[str, str]) -> Mapping[str, str]:
-        """Return a shared copy of these labels or annotations.
+        """Return a cached copy of these labels or annotations, so that pods with equal ones share one dict.
 
         Raises TypeError if a key or value is not a string, and ValueError if a value is too long.
         """
@@ -128,7 +128,10 @@ def _extract_template_fields(
 
 
 def _with_tolerations_and_affinity(pod: Pod, document: Mapping[str, object]) -> Pod:
-    """Return the pod with its tolerations and node affinity. Invalid ones are ignored: the API server rejects them."""
+    """Return the pod with its tolerations and node affinity added.
+
+    Invalid entries are ignored, because the API server would reject them.
+    """
     spec = Field(document).get("spec")
     try:
         tolerations = tuple(

@@ -51,7 +51,7 @@ class Redaction:
         return self._known.setdefault(text, f"{kind}-{digest}")
 
     def uid(self, text: str) -> str:
-        """Return a UUID unchanged, and a pseudonym for any other UID, which a user may have chosen."""
+        """Return a pseudonym for a UID, because a user may have chosen it. A UID in UUID format is returned unchanged."""
         return text if not text or _UUID.fullmatch(text) else self.name(text, "uid")
 
     def full_name(self, text: str) -> str:
@@ -205,7 +205,10 @@ class Redaction:
         return changed
 
     def status(self, status: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Redact the output of `pinfold status -o json`. The `problems` list contains file names, so only its length is kept."""
+        """Redact the output of `pinfold status -o json`.
+
+        Each entry of `problems` is replaced by a placeholder, because it may contain file names.
+        """
         pods = [self._redact_pod_status_entry(pod) for pod in status["pods"]]
         refused = [{**self._redact_pod_name_and_uid(each), **self._redact_messages(each)} for each in status["refused"]]
         numa = [
@@ -270,7 +273,10 @@ class Redaction:
 
 
 def _redact_cgroup_paths(entry: Mapping[str, Any]) -> dict[str, str]:
-    """Redact the enforcement reasons of an entry. They contain cgroup paths, which may include container names."""
+    """Redact the fields of a status entry that explain why an allocation is not applied or not verified.
+
+    These fields contain cgroup paths, which may include container names.
+    """
     return {key: REDACTED for key in ("notApplied", "unverified", "enforcementReason") if entry.get(key)}
 
 

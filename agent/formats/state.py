@@ -88,14 +88,14 @@ class NewerStateError(AgentError):
 
 
 class GrantsEncoder:
-    """An encoder for grants that caches the JSON text of each unchanged pod."""
+    """An encoder for the node's CPU and memory allocations. It caches the JSON text of each unchanged pod."""
 
     def __init__(self) -> None:
         self._cpus: IncrementalCache[str, str] = IncrementalCache()
         self._memory: IncrementalCache[str, str] = IncrementalCache()
 
     def encode(self, grants: Grants) -> dict[str, JSONText]:
-        """Return the fields of `encode_grants` as pre-encoded JSON text."""
+        """Return the state file's `cpu` and `memory` fields, each already encoded as JSON text."""
         cpu, memory = grants.cpu, grants.memory
         entries = {
             "cpu": self._cpus.update(lambda uid: encode_member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
@@ -137,7 +137,7 @@ class StateEncoder:
         return b"".join((header.encode("ascii"), b"\n", *payload, b"\n"))
 
     def _encode_without_pods(self, state: State) -> str:
-        """Encode the payload without `pods`."""
+        """Encode all fields of the state file's payload except `pods`."""
         uids = self._uids.update(lambda name: encode_member(name, state.manifest_uids[name]), state.manifest_uids)
         head = {
             "schema": SCHEMA,
@@ -177,7 +177,7 @@ def decode(data: bytes) -> State:
 def _verify_and_parse_file(data: bytes) -> tuple[int, Any]:
     """Verify a state file's checksum, and return its schema version and parsed payload.
 
-    If a file with a newer schema is damaged, the payload is empty.
+    If the file has a newer schema and fails verification, return an empty payload instead of raising an error.
     """
     if len(data) > MAX_BYTES:
         raise DamagedStateError(f"larger than {MAX_BYTES >> 20} MiB")
@@ -229,7 +229,7 @@ _MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _migrate_to_schema_2, 
 def _decode_known_fields(payload: object) -> State | None:
     """Decode a state file from a newer pinfold version, on a best-effort basis.
 
-    Unknown fields in the state, its policy and its pods are ignored. Return None if anything else is unknown.
+    Unknown fields are ignored at the top level, in `policy` and in `pods`. Return None if decoding still fails.
     """
     try:
         return _decode_state(payload, strict=False)

@@ -185,7 +185,7 @@ def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, Sha
 def _add_enforcement_results(
     pod: Mapping[str, Any], record: PodRecord, verification: NodeVerification
 ) -> dict[str, Any]:
-    """Return a pod's status entry with the results of checking that its allocation is applied.
+    """Return a pod's status entry plus fields that report whether its allocation is applied to its cgroups.
 
     The pod-level fields also cover ephemeral containers, which are not listed individually.
     """
@@ -211,7 +211,7 @@ def _add_enforcement_results(
 
 
 def _clear_pinning_fields(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
-    """Return a pod's status entry without CPU or memory pinning, for a node on which all pods have been unpinned."""
+    """Return a pod's status entry with its CPU and memory pinning cleared. Used when all pods on the node are unpinned."""
     anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online), "memory": []}
     return {
         **pod,

@@ -279,7 +279,10 @@ def _render_topology(content: PageContent) -> str:
 
 
 def _add_interference_to_cpu_owners(content: PageContent) -> Mapping[int, CPUOwner]:
-    """Return the CPU owners with interference readings added. A container's reading overrides its pod's."""
+    """Return each CPU's owner, annotated with the interference measured on that CPU.
+
+    A container-level measurement overrides a pod-level one.
+    """
     owners = dict(content.owners)
     for reading in content.status.get("interference", ()):
         for cpu in CPUSet.parse(reading["cpus"]):
@@ -412,7 +415,7 @@ def _render_pod_table(content: PageContent) -> str:
 
 
 def _render_search_attributes(pod: Mapping[str, Any], *words: str) -> str:
-    """Return the HTML attributes that the search script filters by: the pod's name and its keywords."""
+    """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
     containers = [container["name"] for container in pod.get("containers", ())]
     marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
     marks += ["disturbed"] if has_interference(pod) else []

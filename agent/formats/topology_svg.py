@@ -79,7 +79,7 @@ class CPUOwner:
 
     @property
     def classes(self) -> str:
-        """The CSS classes of this owner's squares and swatches."""
+        """The CSS classes for this owner's CPU squares and legend swatch."""
         return f"{self.css_class} pooled" if self.pooled else self.css_class
 
 
@@ -203,7 +203,7 @@ def _format_block_tooltip(block: Block) -> str:
             block.name,
             f"CPUs {block.cpus}",
             *block.facts,
-            *([] if block.whole else ["partial: the remaining CPUs are shown elsewhere in the diagram"]),
+            *([] if block.whole else ["partial: the other CPUs of this group are shown elsewhere in the diagram"]),
         ]
     )
 
@@ -381,6 +381,9 @@ def _layout_cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore,
 
 
 def _choose_cores_per_row(count: int, ideal: float) -> int:
-    """Return the number of cores per row that leaves the fewest empty grid cells, between `ideal` and 1.7 * `ideal`."""
+    """Choose the number of cores per row that leaves the fewest grid cells empty.
+
+    The result is between `ideal` and 1.7 times `ideal`.
+    """
     least = max(1, round(ideal))
     return min(range(least, max(least + 1, ceil(ideal * 1.7) + 1)), key=lambda per_row: (-count % per_row, per_row))

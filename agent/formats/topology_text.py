@@ -82,7 +82,7 @@ def _should_show_caches(topology: Topology) -> bool:
 
 
 def _is_distinct_topology_level(groups: Sequence[CPUSet], topology: Topology) -> bool:
-    """Return whether these CPU groups form a topology level that is distinct from sockets and cores."""
+    """Return whether these CPU groups differ from both the machine's sockets and its cores."""
     return tuple(groups) not in (tuple(package.cpus for package in topology.packages), topology.cores)
 
 
@@ -100,7 +100,10 @@ def _build_block_tree(cpus: CPUSet, layers: Sequence[_Layer], cores: Sequence[CP
 
 
 def _group_cpus_by_socket(topology: Topology) -> list[_CPUGroup]:
-    """Return the sockets, named by kernel ID if the IDs are unique (as in the policies), otherwise by lowest CPU."""
+    """Return one CPU group per socket.
+
+    A socket is numbered by its kernel ID, as in the policies. If those IDs are not unique, its lowest CPU ID is used.
+    """
     ids = [package.id for package in topology.packages]
     unique = len(set(ids)) == len(ids) and all(package_id is not None and package_id >= 0 for package_id in ids)
     return [_CPUGroup(f"socket {row.id if unique else row.key}", (), row.cpus) for row in topology.packages]
@@ -222,7 +225,7 @@ def _build_tree_rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]
 
 
 def _render_cores(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
-    """Yield the SMT sibling lists, or the core count and a CPU list if every core has one CPU."""
+    """Yield lines that list the SMT siblings of each core. Without SMT, yield the core count and a CPU list instead."""
     if all(len(core) == 1 for core in cores):
         first = f"{indent}{format_count(len(cores), 'core')}  "
         words = str(CPUSet.of(min(core) for core in cores)).replace(",", ", ")

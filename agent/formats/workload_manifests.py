@@ -38,7 +38,7 @@ _POD_SUFFIX = re.compile(r"[0-9]+|(?:[0-9a-z]+-)?[bcdfghjklmnpqrstvwxz2456789]{5
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A workload, with the fields that KAI's pod grouper reads. For a CronJob, this is the Job of its next run."""
+    """A workload, reduced to the fields that KAI's pod grouper reads. A CronJob is represented by its next Job."""
 
     kind: str
     api_group: str  # "" is the core group
@@ -53,7 +53,10 @@ class Workload:
     truncated: bool = False  # it has more than MAX_PODS pods
 
     def is_likely_owner_of(self, pod: Pod) -> bool:
-        """Return whether a pod appears to belong to this workload. Names are compared, because an export may lack UIDs."""
+        """Return whether a pod appears to belong to this workload.
+
+        Pods are matched by name, because exported objects may have no UIDs.
+        """
         if self.generated or pod.namespace != self.namespace or not pod.name.startswith(f"{self.name}-"):
             return False
         suffix = pod.name.removeprefix(f"{self.name}-")

@@ -72,9 +72,9 @@ class CPUTopology:
 
     @cached_property
     def without_uncore(self) -> frozenset[int]:
-        """The placeholder masks in `uncore_masks`, which group the CPUs that have no uncore cache.
+        """The masks in `uncore_masks` that group CPUs without an uncore cache.
 
-        The result is empty unless at least one CPU has an uncore cache.
+        The set is empty if no CPU on the machine has an uncore cache.
         """
         return frozenset(mask for uncore, mask in self.uncore_masks.items() if uncore < 0)
 
@@ -99,19 +99,25 @@ class CPUTopology:
 
     @cached_property
     def inner_of(self) -> Mapping[int, tuple[int, ...]]:
-        """A map from each outer-level CPU mask to its inner-level masks: NUMA node to sockets, or socket to NUMA nodes."""
+        """The CPU masks of the sockets in each NUMA node, keyed by the NUMA node's CPU mask.
+
+        If sockets are the outer level (see `numa_is_outer`), this maps each socket to its NUMA nodes instead.
+        """
         inner = self.socket_masks if self.numa_is_outer else self.numa_masks
         return {outer: _find_overlapping_masks(outer, inner) for outer in self.outer_masks}
 
     @cached_property
     def cores_of(self) -> Mapping[int, tuple[int, ...]]:
-        """For each NUMA node, socket or uncore cache mask, the masks of its cores, sorted by core ID."""
+        """The CPU masks of the cores in each NUMA node, socket and uncore cache, sorted by core ID.
+
+        The key is the CPU mask of that NUMA node, socket or cache.
+        """
         elements = {*self.numa_masks.values(), *self.socket_masks.values(), *self.uncore_masks.values()}
         return {element: _find_overlapping_masks(element, self.core_masks) for element in elements}
 
     @cached_property
     def uncores_of(self) -> Mapping[int, tuple[int, ...]]:
-        """For each NUMA node mask, the masks of the uncore caches that overlap it, sorted by ID."""
+        """The CPU masks of the uncore caches that overlap each NUMA node, sorted by ID and keyed by the node's CPU mask."""
         return {numa: _find_overlapping_masks(numa, self.uncore_masks) for numa in self.numa_masks.values()}
 
     @property

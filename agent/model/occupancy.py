@@ -157,7 +157,10 @@ class StatusAnnotations:
 
 @dataclass(frozen=True, slots=True)
 class Occupancy:
-    """A node occupancy report. (epoch, generation) increases whenever the content changes."""
+    """A node occupancy report: the resources that the node's pods use.
+
+    The pair (epoch, generation) is the report's version, which increases whenever the content changes.
+    """
 
     node: str
     boot_id: str

@@ -57,7 +57,10 @@ class StatusList(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ResourceRequirements:
-    """core/v1 ResourceRequirements, without defaults. `agent.formats.manifests` defaults requests to limits."""
+    """A container's or pod's requests and limits (core/v1 ResourceRequirements).
+
+    No defaults are applied here. `agent.formats.manifests` sets missing requests to the limits.
+    """
 
     requests: ResourceList = field(default_factory=dict)
     limits: ResourceList = field(default_factory=dict)
@@ -90,7 +93,7 @@ class ContainerStatus:
 
 @dataclass(frozen=True, slots=True)
 class PodCondition:
-    """The fields of a core/v1 PodCondition that resize uses."""
+    """The fields of a core/v1 PodCondition that are needed for in-place resize."""
 
     type: str
     status: str = ""
@@ -143,7 +146,7 @@ class Taint:
 
 @dataclass(frozen=True, slots=True)
 class Toleration:
-    """A pod's toleration of taints. An empty key or effect matches all."""
+    """A pod's toleration. An empty key matches every taint key, and an empty effect matches every effect."""
 
     key: str = ""
     operator: str = ""  # empty means Equal
@@ -203,7 +206,10 @@ class Pod:
 
     @property
     def as_asked(self) -> Pod:
-        """A copy of the pod reduced to its allocation inputs: no labels, timestamps or node name, and minimal status."""
+        """A copy of the pod with only the fields that affect its allocation.
+
+        Labels, timestamps, the node name and most of the status are removed.
+        """
         return replace(
             self,
             labels={},

@@ -70,7 +70,7 @@ class PassedDevices:
     allocatable_nodes: DeviceNodes = field(default_factory=dict)  # the NUMA nodes of all devices on the node
 
     def of(self, uid: str, namespace: str, name: str) -> Mapping[str, Passed]:
-        """Return a pod's devices by container. The result is empty if the response predates the pod."""
+        """Return a pod's devices by container. The result is empty if the pod was unknown when the devices were fetched."""
         return self.pods.get((namespace, name), {}) if uid in self.uids else {}
 
 

@@ -154,7 +154,10 @@ def _parse_quantity(text: str) -> Quantity:
 
 
 def _apply_suffix(text: str, mantissa: int, places: int, suffix: str) -> tuple[Fraction, QuantityFormat]:
-    """Return `mantissa` / 10^`places` scaled by the suffix, rounded and capped as in Go, and the suffix's format."""
+    """Return the value and format of a quantity, given its digits and its suffix.
+
+    The number before the suffix is `mantissa` / 10^`places`. The value is rounded and capped as in Go.
+    """
     if suffix in _BINARY:
         number = min(_round_up_to_nano(mantissa << _BINARY[suffix], -places), Fraction(MAX_BINARY))
         return number, QuantityFormat.BINARY_SI
@@ -167,9 +170,9 @@ def _apply_suffix(text: str, mantissa: int, places: int, suffix: str) -> tuple[F
 
 
 def _round_up_to_nano(mantissa: int, exponent: int) -> Fraction:
-    """Return the non-negative `mantissa` times 10^`exponent`, rounded up to nano precision.
+    """Return `mantissa` * 10^`exponent`, rounded up to nine decimal places. `mantissa` must not be negative.
 
-    The exponent may be arbitrarily negative, because no power of that size is computed.
+    A very large negative exponent is safe, because that power of ten is never computed.
     """
     if not mantissa:
         return Fraction(0)

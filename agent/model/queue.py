@@ -137,7 +137,10 @@ class Subgroup:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A KAI Topology: its levels from widest to narrowest, each a node label and an alias ("" if none)."""
+    """A KAI-Scheduler Topology object.
+
+    levels: (node label, alias) pairs from the widest level to the narrowest. The alias is "" if unset.
+    """
 
     name: str
     levels: tuple[tuple[str, str], ...] = ()

@@ -22,7 +22,8 @@ from agent.model.pod import Pod
 class CPUState:
     """The CPU manager's state: the shared pool and the exclusive allocations.
 
-    For a container in a pod shared pool, `entries` has that pool, as in the kubelet's checkpoint (KEP-5526).
+    If a container runs in a pod shared pool, its value in `entries` is that pool's CPUs. The kubelet's checkpoint does
+    the same (KEP-5526).
     """
 
     default: CPUSet = field(default_factory=CPUSet)  # the shared pool (`defaultCpuSet`)
@@ -172,7 +173,7 @@ class ResizeState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Shortfall:
-    """The amount of a resource that is missing for a resize."""
+    """The additional amount of a resource that must become free before a resize can proceed."""
 
     resource: str
     amount: int  # millicores for cpu, otherwise bytes
@@ -226,7 +227,10 @@ def _update_original_memory(first: Blocks, now: Blocks) -> Blocks:
 
 @dataclass(frozen=True, slots=True)
 class FirstGrant:
-    """A pod's allocation at its first admission (the "original" sets of KEP-5554). A resize never releases it."""
+    """The CPUs and memory that a pod was allocated when it was first admitted (the "original" sets of KEP-5554).
+
+    A resize never releases them.
+    """
 
     # cpus, memory: by container
     cpus: Mapping[str, CPUSet] = field(default_factory=dict)
@@ -246,9 +250,9 @@ class FirstGrant:
         )
 
     def within(self, grants: Grants, uid: str) -> FirstGrant:
-        """Return the pod's original allocation, adjusted for CPUs or memory that the pod no longer has.
+        """Return the pod's original allocation, updated to exclude CPUs and memory that the pod no longer has.
 
-        An original CPU set or memory allocation that is partly lost is replaced by the current one from `grants`.
+        If the pod has lost part of an original CPU set or memory allocation, the current one in `grants` replaces it.
         """
         now = FirstGrant.of(grants, uid)
         return FirstGrant(

@@ -92,7 +92,10 @@ class HugePages:
 
 
 class NodeKind(StrEnum):
-    """The resources that a NUMA node has. FALLBACK represents the whole machine if sysfs has no node directories."""
+    """The kind of a NUMA node: whether it has CPUs, memory, both or neither.
+
+    FALLBACK is a single node that represents the whole machine if sysfs lists no NUMA nodes.
+    """
 
     CPU_AND_MEMORY = "cpu+memory"
     CPU_ONLY = "cpu-only"
@@ -152,13 +155,17 @@ class Topology:
 
     @property
     def threads_per_core(self) -> tuple[int, ...]:
-        """The distinct counts of online CPUs per core, ascending. Hybrid and partly offline machines have several."""
+        """The distinct numbers of online CPUs per core, in ascending order.
+
+        There can be several on a hybrid CPU, or if some CPUs are offline.
+        """
         return tuple(sorted({len(core) for core in self.cores}))
 
 
 def is_container_share(total_bytes: int, on_nodes: int) -> bool:
-    """Return whether MemTotal is a system container's limit rather than the machine's memory.
+    """Return whether MemTotal reports a system container's memory limit rather than the machine's memory.
 
-    Old kernels report up to 10% less than the NUMA nodes' total, so only a larger difference counts.
+    This is assumed if MemTotal is more than 10% below the sum of the NUMA nodes' memory. Old kernels can report a
+    smaller difference even outside a container.
     """
     return 10 * total_bytes < 9 * on_nodes

@@ -62,19 +62,26 @@ _NESTED_EXACT_KEY_MAPS = frozenset({"cpu_entries", "memory_entries", "entries", 
 
 
 def _find_cpu_selection_violation(record_input: JSONObject, output: JSONObject) -> str | None:
-    """Return a message if a CPU selection has the wrong size or uses unavailable CPUs. An error result is safe."""
+    """Return an error message if a CPU selection has the wrong size or uses unavailable CPUs.
+
+    Return None if the selection is valid, or if it failed with an error.
+    """
     if output.get("error") is not None:
         return None
     cpus = CPUSet.parse(output["cpus"])
     if len(cpus) != record_input["n"] or not cpus <= CPUSet.parse(record_input["available"]):
-        return f"unsafe: selected CPUs {cpus}, expected {record_input['n']} of the available CPUs {record_input['available']}"
+        return (
+            f"safety check failed: selected CPUs {cpus}, "
+            f"expected {record_input['n']} of the available CPUs {record_input['available']}"
+        )
     return None
 
 
 def _find_scenario_violation(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
-    """Return the first safety violation in an admission scenario, or None.
+    """Return the first safety violation in a replayed `admission` record, or None.
 
-    After each op, no CPU may have two owners, terminated pods must have no allocation, and running pods must keep theirs.
+    After each operation, no CPU may have two owners, terminated pods must have no allocation, and the CPUs of running
+    pods must be unchanged.
     """
     running: set[str] = set()
     held: dict[str, CPUSet] = {}
@@ -99,13 +106,16 @@ def _find_scenario_violation(record_input: JSONObject, outcomes: Sequence[JSONOb
         if not state:
             if down:
                 continue
-            return f"ops[{index}]: unsafe: the outcome has no state"
+            return f"ops[{index}]: safety check failed: the result has no `state` field"
         owned = _collect_cpus_by_pod(state)
         if found := _find_state_violation(state, owned, running):
-            return f"ops[{index}]: unsafe: {found}"
+            return f"ops[{index}]: safety check failed: {found}"
         for uid in (running & set(held)) - {fresh}:
             if owned.get(uid, CPUSet()) != held[uid]:
-                return f"ops[{index}]: unsafe: the CPUs of {uid} changed from {held[uid]} to {owned.get(uid, CPUSet())}"
+                return (
+                    f"ops[{index}]: safety check failed: "
+                    f"the CPUs of pod {uid} changed from {held[uid]} to {owned.get(uid, CPUSet())}"
+                )
         held = {uid: owned.get(uid, CPUSet()) for uid in running}
     return None
 
@@ -175,12 +185,15 @@ class Tally:
 
 
 def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18") -> str | None:
-    """Compare one result with its record and update the tally. Return a description of an unexpected difference, or None."""
+    """Compare a replayed result with the recorded one, and count the outcome in `tally`.
+
+    Return a description of the difference. Return None if the results match or the difference is a known one.
+    """
     try:
         difference = _find_difference(record, line, profile)
         known = difference is not None and _is_known_difference(record, line)
     except (AgentError, *BAD_RECORD) as error:  # a malformed `want`
-        difference, known = f"invalid `want` in the record: {type(error).__name__}: {error}", False
+        difference, known = f"the record's `want` field is invalid: {type(error).__name__}: {error}", False
     if difference is None:
         tally.ok += 1
     elif known:
@@ -204,7 +217,7 @@ def _find_difference(record: object, line: JSONObject, profile: str) -> str | No
     if not isinstance(record, Mapping) or "output" not in line:
         return str(line.get("error"))
     if "want" not in record:
-        return "the record has no `want` to compare with"
+        return "the record has no expected result (`want` field)"
     want, output, kind = record["want"], line["output"], record.get("kind")
     if profile == "main" and isinstance(want, Mapping):
         want = {**want, **(record.get("want_later") or {})}
@@ -216,14 +229,14 @@ def _find_difference(record: object, line: JSONObject, profile: str) -> str | No
         return (
             None
             if any(error_text.startswith(text) for text in errors)
-            else f"error {error_text!r}, expected one of {errors}"
+            else f"got error {error_text!r}, expected one of {errors}"
         )
     if kind == "admission":
         return _compare_admission_result(record, output)
     if kind == "startup" and "error" not in want and output.get("error"):
-        return f"error {output['error']!r}, expected a successful start"
+        return f"startup failed with error {output['error']!r}, but was expected to succeed"
     if kind == "take_cpus" and "error" in want and output.get("cpus"):
-        return f"cpus {output['cpus']}, expected error {want['error']!r}"
+        return f"got CPUs {output['cpus']}, expected error {want['error']!r}"
     return compare(output, _without_informational_fields(kind, want))
 
 
@@ -245,7 +258,7 @@ def _find_safety_violation(record: JSONObject, output: JSONObject) -> str | None
         case "admission":
             ops = output.get("ops") or []
             if len(ops) != len(record["input"]["ops"]):
-                return f"got {len(ops)} outcomes for {len(record['input']['ops'])} operations"
+                return f"got {len(ops)} results for {len(record['input']['ops'])} operations"
             return _find_scenario_violation(record["input"], ops)
     return None
 
@@ -258,7 +271,7 @@ def _compare_admission_result(record: JSONObject, output: JSONObject) -> str | N
     """
     want, ops = record["want"], output.get("ops") or []
     if len(ops) != len(record["input"]["ops"]):
-        return output.get("error") or f"got {len(ops)} outcomes for {len(record['input']['ops'])} operations"
+        return output.get("error") or f"got {len(ops)} results for {len(record['input']['ops'])} operations"
     if difference := compare(output.get("init"), want["init"], "init"):
         return difference
     for index in range(record.get("parity_until", len(ops))):
@@ -274,7 +287,7 @@ def _compare_admission_result(record: JSONObject, output: JSONObject) -> str | N
 
 
 def _strip_message_details(outcome: Any) -> Any:
-    """Remove pinfold's details from an outcome's message, so that decision logs of other versions still match."""
+    """Remove the details that pinfold appends to a result's message, because they vary between pinfold versions."""
     if isinstance(outcome, Mapping) and isinstance(outcome.get("message"), str):
         return {**outcome, "message": _APPENDED_DETAILS.sub("", outcome["message"])}
     return outcome

@@ -43,7 +43,10 @@ def start_or_error(machine: Machine, config: ManagerConfig) -> tuple[Managers | 
 
 
 def cpu_facts(managers: Managers) -> dict[str, Any]:
-    """Encode the reserved and allocatable CPUs for a record. The reserved ones are omitted with CPU policy none."""
+    """Encode the node's reserved and allocatable CPUs for a record.
+
+    If the CPU manager policy is none, the reserved CPUs are omitted.
+    """
     if managers.cpu is None:
         return {"allocatable_cpus": ""}
     return {
@@ -54,7 +57,7 @@ def cpu_facts(managers: Managers) -> dict[str, Any]:
 
 
 def encode_grants(grants: Grants) -> dict[str, Any]:
-    """Encode the grants as the `state` of a record."""
+    """Encode the node's CPU and memory allocations as the `state` field of a record."""
     return {
         "shared_cpus": str(grants.cpu.default),
         "cpu_entries": {uid: {c: str(s) for c, s in entry.items()} for uid, entry in grants.cpu.entries.items()},

@@ -65,7 +65,7 @@ def _decode_queue_shares(records: Iterable[JSONObject]) -> dict[str, QueueShare]
 
 
 def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay a `fair_share` record. As upstream, queues outside the tree are omitted from the result."""
+    """Replay a `fair_share` record. As in KAI-Scheduler, queues that are not in the queue hierarchy get no result."""
     shares = _decode_queue_shares(record_input["queues"])
     tree, _ = build(share.queue for share in shares.values())
     options = QueueOptions(k_value=record_input.get("kValue", 1.0), profile=Profile.parse(context.profile))
@@ -74,7 +74,10 @@ def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
 
 
 def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay a `queue_order` record. Return the comparison result, the deciding rule, and the result with swapped queues."""
+    """Replay a `queue_order` record, which compares two queues.
+
+    Return which queue comes first, the rule that decided the order, and the result with the two queues swapped.
+    """
     left, right = (_decode_queue_to_compare(record_input[side]) for side in ("left", "right"))
     total = _decode_quantities(record_input["total"])
     off = QueueOptions(profile=Profile.parse(context.profile))
@@ -102,7 +105,7 @@ def _compare_queues_both_ways(
 
 
 def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay a `reclaimable` record with `queuePriorityInQuotaReclaim` disabled and enabled."""
+    """Replay a `reclaimable` record twice: with `queuePriorityInQuotaReclaim` disabled, and with it enabled."""
     shares = _decode_queue_shares(record_input["queues"])
     wanted = record_input["reclaimer"]
     reclaimer = Reclaimer(wanted["queue"], _decode_quantities(wanted["resources"]), wanted["preemptible"])

@@ -83,7 +83,10 @@ def handler(kind: str) -> Handler | None:
 
 
 def answer(record: object, context: Context) -> dict[str, Any]:
-    """Replay one decoded record. Return `{"kind", "id", "output"}`, with `"error"` instead if the record is invalid."""
+    """Replay one decoded record, and return `{"kind", "id", "output"}`.
+
+    If the record is invalid, the result has "error" in place of "output".
+    """
     if not isinstance(record, Mapping):
         return {"kind": None, "id": None, "error": f"a record must be a JSON object, not {type(record).__name__}"}
     kind, ident = record.get("kind"), record.get("id")

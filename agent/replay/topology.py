@@ -9,7 +9,10 @@ from agent.replay.runner import Context, JSONObject, decode_machine
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Return the discovered topology. The runner registers the machine for later records."""
+    """Replay a `topology` record, and return the CPU topology as the kubelet would discover it.
+
+    The runner saves the machine for later records.
+    """
     topology = decode_machine(record_input).topology
     return {
         "num_cpus": topology.num_cpus,

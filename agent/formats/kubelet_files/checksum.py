@@ -99,7 +99,7 @@ def read_data(kind: GoStruct, text: str, empty: GoFields) -> GoFields:
 
 
 def data_matches(fields: Mapping[str, Any]) -> bool | None:
-    """Return whether `dataChecksum` matches `data`, or None if there is no such checksum."""
+    """Return whether a checkpoint's `dataChecksum` matches its `data` field, or None if it has no `dataChecksum`."""
     stored: int = fields["dataChecksum"]
     return string_checksum(fields["data"]) == stored if stored else None
 
@@ -110,6 +110,6 @@ def seal(form: Form, content: GoFields) -> GoFields:
 
 
 def with_data(kind: GoStruct, inline: GoFields) -> GoFields:
-    """Return the checkpoint fields with `data` and `dataChecksum` added, which newer kubelets read."""
+    """Return the checkpoint fields plus `data` and `dataChecksum`, the two fields that newer kubelets read."""
     data = encode(kind, inline)
     return {**inline, "data": data, "dataChecksum": string_checksum(data)}

@@ -43,9 +43,9 @@ ContainerKey = tuple[str, str]  # pod UID, container name
 
 
 class CPUVersion(StrEnum):
-    """A CPU checkpoint version that can be written.
+    """A version of `cpu_manager_state` that pinfold can write.
 
-    V4_INTERIM is the pre-release V4 of 1.37, with the V3 fields and checksum 0.
+    V4_INTERIM is the V4 format of Kubernetes 1.37 pre-releases. It has the V3 fields and a checksum of 0.
     """
 
     V1 = "v1"
@@ -133,7 +133,10 @@ def _select_inline_fields(fields: Mapping[str, Any]) -> GoFields:
 
 
 def _inline_fields_differ_from_data(newest: Mapping[str, Any], fields: Mapping[str, Any]) -> bool:
-    """Return whether the top-level fields of a V4 checkpoint differ from their copy in `data`, ignoring pod-level entries."""
+    """Return whether the top-level fields of a V4 checkpoint differ from their copies in its `data` field.
+
+    Pod-level entries are not compared.
+    """
     return any((newest[name] or None) != (fields[name] or None) for name in ("policyName", "defaultCpuSet", "entries"))
 
 

@@ -65,7 +65,7 @@ class GoPointer:
 
 @dataclass(frozen=True, slots=True)
 class GoCPUSet:
-    """The Go type k8s.io/utils/cpuset.CPUSet: a string in JSON, and a set of ints in a dump."""
+    """The Go type k8s.io/utils/cpuset.CPUSet. It is a string in JSON, but is checksummed as a set of ints."""
 
     name: str = "cpuset.CPUSet"
 
@@ -82,7 +82,7 @@ class GoField:
 
 @dataclass(frozen=True, slots=True)
 class GoStruct:
-    """A Go struct type. `fields` is in declaration order, which JSON and the dump also use."""
+    """A Go struct type. `fields` is in declaration order, the order in which they are encoded and checksummed."""
 
     name: str
     fields: tuple[GoField, ...]
@@ -159,7 +159,7 @@ def fnv1a(text: str) -> int:
 
 
 def string_checksum(text: str) -> int:
-    """Return the kubelet's checksum of a Go string, whose dump is `(string)` followed by the text."""
+    """Return the kubelet's checksum of a Go string: the hash of `(string)` followed by the text."""
     return fnv1a(f"(string){text}")
 
 
@@ -172,7 +172,7 @@ def dump(kind: GoStruct, value: GoFields) -> str:
 
 
 def checksum(type_name: str, dumped: str) -> int:
-    """Return the kubelet's checksum of a pointer to the struct `type_name`, given its dump."""
+    """Return the kubelet's checksum of a Go struct pointer, given the struct's type name and its spew dump."""
     return fnv1a(f"(*{type_name}){dumped}")
 
 

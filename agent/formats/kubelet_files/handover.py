@@ -129,8 +129,8 @@ def export(state: State, forms: Forms) -> Export:
 def add_isolated_cpus_to_shared_pool(state: State) -> State:
     """Return the state with the unallocated `isolcpus=` CPUs added to the shared pool.
 
-    The kubelet requires these CPUs in its checkpoint. They are identified as the CPUs outside both the shared pool
-    and all pod allocations.
+    The kubelet requires these CPUs in its checkpoint. A CPU counts as isolated if it is neither in the shared pool
+    nor allocated to a pod.
     """
     cpu, policy = state.grants.cpu, state.policy
     if policy.cpu_policy != "static":
@@ -142,7 +142,10 @@ def add_isolated_cpus_to_shared_pool(state: State) -> State:
 
 
 def _drop_pod_level_cpus(cpu: CPUState) -> CPUState:
-    """Move unused pod-level CPUs to the shared pool, so that the checkpoint accounts for every CPU."""
+    """Return the CPU state without pod-level allocations.
+
+    Pod-level CPUs that no container uses move to the shared pool, so that the checkpoint still lists every CPU.
+    """
     kept = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
     return CPUState(cpu.default | (union(cpu.pod_entries.values()) - kept), cpu.entries)
 
@@ -192,8 +195,8 @@ def _describe_export_losses(state: State, forms: Forms) -> Iterator[str]:
 def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
     """Yield the running pods that a kubelet with `full-pcpus-only` terminates at startup with SMTAlignmentError.
 
-    The kubelet (observed with 1.34) admits each pod as if it were new. The request must be a whole number of cores.
-    The same number of CPUs must also be free, not counting the pod's current CPUs.
+    At startup, the kubelet (observed with 1.34) admits each running pod as if it were new. A container passes only if
+    it requests a whole number of cores, and that many CPUs are free in addition to those that it already has.
     """
     if not parse_bool(state.policy.cpu_options.get(FULL_PCPUS_ONLY, "false")):
         return
@@ -320,7 +323,7 @@ def _collect_file_warnings(readings: Mapping[str, Reading]) -> Iterator[str]:
         if reading.verdict is ChecksumResult.UNVERIFIED:
             yield f"{name}: imported without a checksum"
         if reading.inline_differs:
-            yield f"{name}: the fields for older kubelets differ from `data`; using `data`"
+            yield f"{name}: the legacy top-level fields differ from the `data` field; using `data`"
 
 
 def _find_checkpoint_mismatches(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator[str]:
@@ -383,7 +386,7 @@ def record_pods(
 
 
 def _with_allocated_resources(pod: Pod, allocation: PodAllocation | None) -> Pod:
-    """Return the pod with its allocated resources instead of its desired ones."""
+    """Return the pod with the requests and limits of its spec replaced by those that the kubelet allocated."""
     if allocation is None:
         return pod
     containers = tuple(

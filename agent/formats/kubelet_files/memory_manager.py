@@ -42,7 +42,10 @@ from agent.model.state import Blocks, MemoryBlock, MemoryState, MemoryTable, NUM
 
 
 class MemoryVersion(StrEnum):
-    """A memory checkpoint version that can be written. V3_INTERIM is the pre-release V3 of 1.37, with checksum 0."""
+    """A version of `memory_manager_state` that pinfold can write.
+
+    V3_INTERIM is the V3 format of Kubernetes 1.37 pre-releases. It has a checksum of 0.
+    """
 
     V1 = "v1"
     V2 = "v2"
@@ -137,7 +140,7 @@ def read_memory_checkpoint(data: bytes) -> Reading:
 def memory_state(reading: Reading) -> MemoryState:
     """Convert a memory checkpoint to a MemoryState.
 
-    Raises CheckpointError if there is no content, a table is null, or a NUMA node ID is out of range.
+    Raises CheckpointError if the checkpoint has no content, a `memoryMap` entry is null, or a NUMA node ID is out of range.
     """
     fields = reading.content()
     return MemoryState(

@@ -45,7 +45,7 @@ class CheckpointView:
 
     @property
     def usable(self) -> bool:
-        """Whether the file can be used: its checksum result is either valid or unverified."""
+        """Whether the file can be used, which means that its checksum matches or that it has no checksum."""
         return self.verdict in (ChecksumResult.VALID, ChecksumResult.UNVERIFIED)
 
     def as_json(self) -> dict[str, Any]:
@@ -61,7 +61,7 @@ class CheckpointView:
 
 
 def guess_manager(name: str, data: bytes) -> str:
-    """Return the manager that wrote a file, based on the file's name or else its content. The default is "cpu"."""
+    """Return which manager wrote a state file, judging by its name and then by its content. The default is "cpu"."""
     for begin, manager in _MANAGER_BY_PREFIX.items():
         if name.startswith(begin):
             return manager
@@ -77,7 +77,7 @@ def view(manager: str, data: bytes) -> CheckpointView:
     if manager == "pinfold":
         return _parse_pinfold_state(data)
     reading = _KUBELET_READERS[manager](data)
-    note = "the fields for older kubelets differ from data" if reading.inline_differs else ""
+    note = "the legacy top-level fields differ from the `data` field" if reading.inline_differs else ""
     return CheckpointView(manager, reading.version, reading.verdict, reading.why, note, reading.fields)
 
 

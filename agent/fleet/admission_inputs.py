@@ -1,6 +1,7 @@
-"""The annotation that contains the inputs of pod admission, so that `fit` decides exactly as the agent would.
+"""The annotation in which an agent publishes the inputs of pod admission.
 
-It describes free resources rather than individual pods, so its size depends only on the machine.
+`kubectl pinfold fit` uses these inputs to make the same decision as the agent. The annotation describes free
+resources rather than individual pods, so its size depends only on the machine.
 """
 
 from __future__ import annotations

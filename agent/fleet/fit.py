@@ -44,7 +44,7 @@ class FitVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeFit:
-    """Whether one pod fits on one node, and where it would be placed."""
+    """The result of checking one pod against one node: whether it fits, and which CPUs and NUMA nodes it would get."""
 
     node: str
     fits: FitVerdict
@@ -57,7 +57,7 @@ class NodeFit:
 
 @dataclass(frozen=True, slots=True)
 class WorkloadFit:
-    """The fit results of one workload on all nodes."""
+    """The result of checking whether one workload fits on each node of the cluster."""
 
     workload: Workload
     nodes: tuple[NodeFit, ...]  # sorted so that nodes that fit come first
@@ -83,7 +83,7 @@ def evaluate_workload_fit(workload: Workload, nodes: Sequence[tuple[ClusterNode,
 
 
 def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
-    """Simulate adding replicas to a node and yield each result, until a replica does not fit."""
+    """Simulate admitting replicas to a node one at a time, and yield each result. Stop at the first that does not fit."""
     if excluded := _find_ineligibility_reason(workload.template, node):
         yield NodeFit(node.name, FitVerdict.NO, excluded, eligible=False)
         return
@@ -138,7 +138,7 @@ def _find_ineligibility_reason(pod: Pod, node: ClusterNode) -> str:
 
 
 def _check_agent_availability(agent: FleetNode) -> NodeFit | None:
-    """Return the fit result for a node whose agent is unhealthy or not enforcing, or None if the agent can pin pods."""
+    """Return a No or Unknown result if the node's agent is unhealthy or not enforcing. Return None if it can pin pods."""
     status = agent.published.status
     if agent.health in (AgentHealth.NO_AGENT, AgentHealth.DOWN, AgentHealth.NOT_READY):
         return NodeFit(agent.name, FitVerdict.NO, f"{agent.health}: {agent.reason}")
@@ -150,7 +150,10 @@ def _check_agent_availability(agent: FleetNode) -> NodeFit | None:
 
 
 def _get_admission_inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str, ...]]:
-    """Return a node's admission inputs and, if they are only estimated, the reasons. Raises BadInputError."""
+    """Return a node's admission inputs, and the reasons why they are only an estimate (empty if they are exact).
+
+    Raises BadInputError if the published data is invalid.
+    """
     published = agent.published
     if published.admission:
         try:
@@ -158,7 +161,7 @@ def _get_admission_inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str,
         except BadInputError as error:
             raise BadInputError(f"annotation {ADMISSION}: {error}") from error
     assert published.policies is not None
-    why = f"the agent publishes only totals by NUMA node; {ENABLE_STATUS}"
+    why = f"the agent publishes only resource totals per NUMA node; {ENABLE_STATUS}"
     return estimate_admission_inputs(published.policies, published.zones), (why,)
 
 
@@ -183,7 +186,7 @@ def _list_fit_caveats(workload: Workload, pod: Pod, agent: FleetNode) -> Iterato
     if workload.unevaluated:
         yield f"scheduling constraints not evaluated: {', '.join(workload.unevaluated)}"
     if devices := sorted(name for name, amount in pod_requests(pod, SizingOptions()).items() if "/" in name and amount):
-        yield f"the NUMA nodes of {', '.join(devices)} are known only once the kubelet assigns them"
+        yield f"the NUMA nodes of {', '.join(devices)} are unknown until the kubelet assigns these devices"
     if agent.health is AgentHealth.DEGRADED:
         yield f"the agent is {agent.health}: {agent.reason}"
 

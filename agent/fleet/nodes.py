@@ -52,7 +52,7 @@ class PublishedTopology:
 
 @dataclass(frozen=True, slots=True)
 class AgentPod:
-    """The pod of an agent."""
+    """The name, node and readiness of a pod that runs the pinfold agent."""
 
     name: str  # NAMESPACE/NAME
     node: str
@@ -62,7 +62,7 @@ class AgentPod:
 
 @dataclass(frozen=True, slots=True)
 class FleetNode:
-    """One node and its agent."""
+    """A node, with the health, published data and pod of its agent."""
 
     name: str
     health: AgentHealth
@@ -82,7 +82,7 @@ class FleetNode:
 
     @property
     def health_summary(self) -> str:
-        """The health and any non-default mode of the agent, such as "Ready" or "Ready,Paused"."""
+        """The agent's health, followed by its mode unless that is Enforcing. Examples: "Ready" and "Ready,Paused"."""
         status = self.published.status
         unusual = self.has_current_data and status is not None and status.mode is not AgentMode.ENFORCING
         return f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)
@@ -94,7 +94,10 @@ def decode_object_name(document: JSONObject) -> str:
 
 
 def decode_published_topology(document: JSONObject) -> PublishedTopology:
-    """Decode a NodeResourceTopology object. Errors are returned in `error`, so that they affect only that node."""
+    """Decode a NodeResourceTopology object.
+
+    A decoding error is returned in the `error` field instead of being raised, so that it affects only this node.
+    """
     root, place = Field(document), ""
     try:
         attributes = {each["name"].text(): each.get("value").text() for each in root.get("attributes").elements()}
@@ -189,7 +192,7 @@ class Fleet:
         if status is None or heartbeat is None:
             return self._infer_health_without_status(node, has_object=has_object)
         if status.in_pod and pod is None and self.pods is not None:
-            return AgentHealth.DOWN, f"no pod with the label {self.selector} is on the node"
+            return AgentHealth.DOWN, f"the node has no pod with the label {self.selector}"
         age = self.now_seconds - heartbeat.unix_seconds
         if age > heartbeat.max_age_seconds:
             return (
@@ -222,5 +225,8 @@ class Fleet:
                 f"no NodeResourceTopology object; {ENABLE_STATUS}, or see the log of pod {node.pod.name}",
             )
         if self.pods is None:
-            return AgentHealth.UNKNOWN, "no NodeResourceTopology object, and the agents' pods cannot be listed"
+            return (
+                AgentHealth.UNKNOWN,
+                "the node has no NodeResourceTopology object, and the agent pods cannot be listed",
+            )
         return AgentHealth.NO_AGENT, "no agent pod and no NodeResourceTopology object"

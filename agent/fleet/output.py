@@ -23,7 +23,7 @@ _PROBLEM_STATES = (PodState.NOT_APPLIED, PodState.UNPLACED, PodState.NOT_PINNED,
 
 @dataclass(frozen=True, slots=True)
 class OutputItem:
-    """One item of a command's output, as a name, an object and a table row."""
+    """One item of a command's output, in three forms: a name for `-o name`, a JSON object and a table row."""
 
     name: str  # KIND/NAME for `-o name`; "" omits the result from that format
     value: Mapping[str, Any]
@@ -129,7 +129,7 @@ def _format_resource_amount(resource: str, amount: int) -> str:
 
 
 def build_pod_output(pod: FleetPod, *, with_namespace: bool) -> OutputItem:
-    """Return the output for a pod."""
+    """Return a pod's output item for `kubectl pinfold pods`."""
     pinning = pod.pinning
     absent = UNKNOWN if pinning.state is PodState.UNKNOWN else NONE
     cells = {
@@ -156,7 +156,7 @@ def _format_container_cpus(container: ContainerPinning) -> str:
 
 
 def build_fit_output(workload: str, fit: NodeFit, *, with_workload: bool) -> OutputItem:
-    """Return the output for one workload on one node. `-o name` lists only the nodes that fit."""
+    """Return the output item that shows whether a workload fits on one node. `-o name` lists only nodes where it fits."""
     estimate = [f"estimate: {'; '.join(fit.estimate)}"] if fit.estimate else []
     cells = {
         **({"WORKLOAD": workload} if with_workload else {}),

@@ -1,4 +1,7 @@
-"""Determines whether a pod is pinned, based on its status annotation. Annotations from a stale agent are not trusted."""
+"""Determines from a pod's status annotation whether the pod is pinned.
+
+The annotation is not trusted if the agent's data is stale.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +97,7 @@ def _format_last_reported_status(root: Field, reported: PodPinning | None) -> st
 
 
 def _pod_resources_cache_key(root: Field) -> str:
-    """Return a cache key made of the pod's resources and QoS class, which determine whether it uses the shared pool."""
+    """Return the pod's resources and QoS class as a cache key. These fields decide whether the pod uses the shared pool."""
     spec = root["spec"]
     containers = {
         listed: [
@@ -114,7 +117,7 @@ def _pod_resources_cache_key(root: Field) -> str:
 
 @lru_cache(maxsize=4096)
 def _why_pod_uses_shared_pool(sizes: str) -> str:
-    """Return why a pod would use the shared pool on any node; "" if some node could pin it."""
+    """Return why a pod would use the shared pool regardless of its node. Return "" if some node could pin the pod."""
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # a Guaranteed pod's memory may be pinned
         return ""

@@ -21,7 +21,7 @@ _E = TypeVar("_E", bound=StrEnum)
 
 
 class PodState(StrEnum):
-    """Whether a pod is pinned. Only PINNED and DEGRADED are confirmed by the kernel."""
+    """The pinning status of a pod. Only PINNED and DEGRADED mean that the agent has verified the pod's cgroups."""
 
     PINNED = "Pinned"
     DEGRADED = "Degraded"  # pinned, but to fewer resources than it requests
@@ -36,7 +36,7 @@ class PodState(StrEnum):
 
 
 class AgentMode(StrEnum):
-    """Whether an agent pins new pods."""
+    """The mode of an agent, which determines whether it pins new pods."""
 
     ENFORCING = "Enforcing"
     PAUSED = "Paused"
@@ -103,7 +103,10 @@ def encode_pinning(pinning: PodPinning) -> dict[str, Any]:
 
 
 def encode_pod_status(uid: str, pinning: PodPinning) -> str:
-    """Encode a pod's status annotation. The pod UID is included, so that a copy on another pod is ignored."""
+    """Encode a pod's status annotation.
+
+    The value includes the pod UID, so that readers ignore the annotation if it is copied to another pod.
+    """
     return compact({"schema": SCHEMA, "uid": uid, **encode_pinning(pinning)})
 
 
@@ -176,4 +179,4 @@ def _decode_enum(kind: type[_E], value: Field) -> _E:
     try:
         return kind(value.text())
     except ValueError as error:
-        raise value.error(f"{value.text()[:80]!r} is not known; upgrade the plugin") from error
+        raise value.error(f"{value.text()[:80]!r} is not a known value; upgrade the plugin") from error

@@ -39,7 +39,7 @@ class Workload:
     unevaluated: tuple[str, ...] = ()  # constraints that are not evaluated, which make the result an estimate
 
     def build_pod(self, gates: FeatureGates) -> Pod:
-        """Return one replica, with the API server's defaults for these feature gates applied."""
+        """Return a pod built from the template, with the defaults that the API server applies under these feature gates."""
         return apply_defaults(self.template, gates=gates)
 
 

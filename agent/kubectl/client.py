@@ -165,7 +165,7 @@ def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
 def _forward_stderr(descriptor: int, *, show_log: bool) -> str:
     """Forward kubectl's standard error as it arrives, including prompts without a newline.
 
-    kubectl's final error message is held back and returned to the caller.
+    kubectl's final error message is returned to the caller instead of being forwarded.
     """
     message, decoder = "", codecs.getincrementaldecoder("utf-8")("replace")
     while data := os.read(descriptor, 1 << 16):

@@ -98,7 +98,7 @@ def _build_list_object(results: Sequence[OutputItem]) -> Mapping[str, Any]:
 
 
 def _evaluate_jsonpaths(results: Sequence[OutputItem], paths: Sequence[str]) -> list[list[str]]:
-    """Evaluate JSONPath expressions on each result. As in kubectl, their braces and the leading dot are optional."""
+    """Evaluate JSONPath expressions on each result. As in kubectl, an expression may omit its braces and leading dot."""
     cells = '{"\\t"}'.join("{." + path.removeprefix("{").removesuffix("}").removeprefix(".") + "}" for path in paths)
     text = _render_with_kubectl(_build_list_object(results), f'jsonpath={{range .items[*]}}{cells}{{"\\n"}}{{end}}')
     rows = [["" if cell in ("null", "<nil>") else cell for cell in line.split("\t")] for line in text.split("\n")[:-1]]

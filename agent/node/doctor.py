@@ -114,7 +114,7 @@ def check_cgroup_hierarchy(mount: Path, parent: PurePosixPath) -> Iterator[Check
             "cgroup",
             Severity.WARNING,
             text,
-            "limits are not enforced without these controllers; enable them, at boot if necessary",
+            "limits are not enforced without these controllers; enable them, on the kernel command line if necessary",
         )
     where = parent if hierarchy.exists(parent) else PurePosixPath()
     for directory in hierarchy.directories(where):
@@ -149,7 +149,7 @@ def check_unit_enabled(root: Path) -> Iterator[CheckResult]:
     if not masked and any(os.path.lexists(directory / _UNIT) for directory in wanted):
         yield CheckResult("unit", Severity.OK, f"{_UNIT} is enabled")
     else:
-        text = f"{_UNIT} is not enabled: after a reboot nothing is pinned"
+        text = f"{_UNIT} is not enabled, so the agent will not start after a reboot"
         yield CheckResult("unit", Severity.WARNING, text, "systemctl enable --now pinfold")
 
 
@@ -199,7 +199,7 @@ def check_container_enforcement(status: Mapping[str, Any]) -> Iterator[CheckResu
     status: the status of the running agent.
     """
     if "enforcement" not in status:
-        text = "not checked: the running agent is an earlier version"
+        text = "cannot check the containers: the running agent is an earlier version"
         yield CheckResult("containers", Severity.WARNING, text, "restart the agent")
         return
     found = [CheckResult("containers", Severity.WARNING, status["notEnforced"])] if status["notEnforced"] else []

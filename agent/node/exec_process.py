@@ -165,9 +165,9 @@ def _exec_command(command: Sequence[str], mask: set[int | signal.Signals]) -> No
 
 
 def _supervise_command(caller: int, pid: int) -> int:
-    """Forward signals to the command until it exits or the caller dies, and return its wait status.
+    """Forward signals to the command until it exits or the caller dies, and return the command's wait status.
 
-    If the command was terminated, its descendants are terminated too. If it exited normally, they keep running.
+    If the command was terminated by a signal, its descendants are terminated too. After a normal exit, they keep running.
     """
     is_terminated = False
     while os.getppid() == caller:
@@ -204,7 +204,7 @@ def _signal_descendants(number: int) -> None:
 
 
 def _has_children() -> bool:
-    """Reap the children that have exited, and return whether any are left."""
+    """Reap the child processes that have exited, and return whether any child is still running."""
     try:
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass

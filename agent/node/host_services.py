@@ -1,11 +1,11 @@
 """Generates and installs the systemd drop-ins that keep host services off exclusive CPUs.
 
-On cgroup v2, they set `AllowedCPUs=` on the units that contain all non-container processes
-(systemd.resource-control(5)). kubepods and pinfold's own cgroups are siblings of these units, not children.
+On cgroup v2, the drop-ins set `AllowedCPUs=` on the units that contain all non-container processes
+(systemd.resource-control(5)). kubepods and pinfold's own cgroups are outside these units.
 
-On cgroup v1, systemd has no such property, so services inherit an affinity from PID 1 (`CPUAffinity=`,
-systemd-system.conf(5)). Since Linux 6.2, a cpuset can only narrow an inherited affinity. Container runtimes are
-therefore reset to all CPUs; otherwise their containers would stay on the reserved ones.
+On cgroup v1, systemd has no such property, so services inherit a CPU affinity from PID 1 (`CPUAffinity=`,
+systemd-system.conf(5)). Containers would inherit that affinity too, and since Linux 6.2 a cpuset cannot widen it.
+The drop-ins therefore reset the affinity of container runtimes to all CPUs.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def drop_ins(cpus: CPUSet, version: int) -> Mapping[PurePosixPath, str]:
     version: the version of the cgroup hierarchy that has the cpuset controller.
     """
     if not cpus:
-        raise ValueError("no CPUs for host services")
+        raise ValueError("host services need at least one CPU")
     if version == 2:
         return {
             _unit_drop_in_path(unit): _format_drop_in(part, "AllowedCPUs", str(cpus))
@@ -106,10 +106,10 @@ class FileChange:
 def plan_drop_in_changes(
     directory: Path, wanted: Mapping[PurePosixPath, str], every_path: Iterable[PurePosixPath], mark: str
 ) -> tuple[FileChange, ...]:
-    """Return the changes that install the `wanted` files and remove the other files of `every_path`.
+    """Return the changes that install the `wanted` drop-ins and remove every other file in `every_path`.
 
     directory: /etc/systemd.
-    mark: the first line of files that pinfold may replace or remove.
+    mark: the header line that identifies pinfold's files. Only files that start with it are replaced or removed.
 
     Raises DropInError.
     """

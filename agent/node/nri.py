@@ -50,9 +50,9 @@ class Subscriber(Protocol):
         """Handle the initial list of existing containers, which precedes all events."""
 
     def handle_event(self, event: ContainerEvent) -> Settings | None:
-        """Handle one event while the runtime waits. Return the settings for a creation or an update, if any.
+        """Handle one event while the runtime waits.
 
-        Raises CreationRejectedError.
+        For a container creation or update, return the settings to apply, if any. Raises CreationRejectedError.
         """
 
     def on_disconnected(self, error: NRIError) -> None:
@@ -147,7 +147,7 @@ class _Session:
         self.listed = False
 
     def build_response(self, message: nri.WireMessage) -> bytes:
-        """Return the response to a message; b"" if it needs none. Raises NRIError."""
+        """Return the response to a message, or b"" if no response is needed. Raises NRIError."""
         if message.connection is MuxConnection.PLUGIN_CALLS and message.kind is MessageKind.ANSWER:
             nri.check_answer(message)  # the response to the registration, the plugin's only request
             return b""

@@ -45,7 +45,7 @@ PINNING_PROGRAMS = {
     "cri-resmgr": ("allocates the same CPUs to containers", _RUN_ONLY_ONE_HINT),
 }
 _SECOND_AGENT = (
-    "is a second pinfold, and both write the cgroups of this node",
+    "is a second pinfold agent that also writes this node's cgroups",
     "stop one of the two agents; for example, do not run both the systemd service and the DaemonSet",
 )
 

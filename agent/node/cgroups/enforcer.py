@@ -61,7 +61,7 @@ class ApplyResult:
 
 
 class Enforcer(Protocol):
-    """An enforcement backend (`enforcement.backend`). Errors of individual cgroups are returned, not raised."""
+    """An enforcement backend (`enforcement.backend`). An error that affects a single cgroup is returned, not raised."""
 
     @property
     def name(self) -> str: ...
@@ -85,7 +85,7 @@ class Enforcer(Protocol):
         """Return the memory usage of these cgroups in bytes, omitting those that were removed or do not report it."""
 
     def mark_converged(self, settings: Mapping[CgroupKey, Settings]) -> None:
-        """Mark these cgroups as converged, so that any later change counts as drift."""
+        """Record that these cgroups have their desired settings, so that any later change counts as drift."""
 
 
 class NoOpEnforcer:

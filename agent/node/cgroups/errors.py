@@ -15,7 +15,7 @@ from agent.errors import AgentError
 
 
 class CgroupAction(StrEnum):
-    """The cgroup operation that was attempted, as worded in error messages."""
+    """A cgroup operation. Each value is the wording used for that operation in error messages."""
 
     READ = "read"
     CPUS = "set the CPUs of"
@@ -30,7 +30,7 @@ class CgroupAction(StrEnum):
 
 
 class CgroupError(AgentError):
-    """The kernel rejected a cgroup operation, or accepted it without effect.
+    """The kernel rejected a cgroup operation, or accepted a write that did not take effect.
 
     path: the affected file or directory.
     errno: the kernel's error number; 0 if a write was accepted but is not in effect.
@@ -57,7 +57,7 @@ class OutsideParentError(CgroupError):
 
 
 class CgroupBusyError(CgroupError):
-    """The operation is blocked by the cgroup's tasks, by a child cgroup, or by a child's larger cpuset."""
+    """A cgroup operation failed because the cgroup has tasks, a child cgroup, or a child with a larger cpuset."""
 
 
 class EmptyCpusetError(CgroupError):
@@ -105,15 +105,15 @@ class NotEffectiveError(CgroupError):
 
 
 class PartitionError(NotEffectiveError):
-    """A cpuset partition created by another program overrides the cpuset."""
+    """A cgroup's cpuset is not in effect, because another program has created a cpuset partition that overrides it."""
 
-    hint = "recreate the pod, or remove the partition; CRI-O creates one for the annotation cpu-load-balancing.crio.io"
+    hint = "recreate the pod, or remove the cpuset partition; CRI-O creates partitions for pods annotated with cpu-load-balancing.crio.io"
 
 
 class RuntimeCallError(CgroupError):
     """The container runtime is unreachable, or rejected a request."""
 
-    hint = "check that the container runtime is running and that enforcement.runtimeEndpoint is its socket"
+    hint = "check that the container runtime is running and that enforcement.runtimeEndpoint points to its socket"
 
 
 _Meaning = tuple[type[CgroupError], str, str | None]
@@ -179,8 +179,16 @@ _MEANINGS: dict[tuple[int, CgroupAction | None, int], _Meaning] = {
         "a cgroup with tasks must have at least one memory node",
         None,
     ),
-    (0, CgroupAction.CREATE, errno.ENOSPC): (CgroupLimitError, "the cgroup limit has been reached", None),
-    (0, CgroupAction.CREATE, errno.EAGAIN): (CgroupLimitError, "the cgroup limit has been reached", None),
+    (0, CgroupAction.CREATE, errno.ENOSPC): (
+        CgroupLimitError,
+        "the limit on the number or depth of cgroups has been reached",
+        None,
+    ),
+    (0, CgroupAction.CREATE, errno.EAGAIN): (
+        CgroupLimitError,
+        "the limit on the number or depth of cgroups has been reached",
+        None,
+    ),
     (0, CgroupAction.CPUS, errno.ERANGE): (
         OutOfRangeError,
         "a CPU does not exist on this machine",
@@ -208,7 +216,7 @@ _MEANINGS: dict[tuple[int, CgroupAction | None, int], _Meaning] = {
     ),
     (1, CgroupAction.QUOTA, errno.EINVAL): (
         InvalidSettingError,
-        "the quota is below 1000 µs or exceeds the parent cgroup's",
+        "the quota is below 1000 µs or exceeds the parent cgroup's quota",
         "raise or remove the parent's cpu.cfs_quota_us first",
     ),
     (2, CgroupAction.QUOTA, errno.EINVAL): (

@@ -1,8 +1,8 @@
 """The cgroups of `pinfold exec`: <parent>/<pod UID>/<container>.
 
-The allocation is applied before any process joins. If systemd manages the cgroups, each pod is a slice in
-<parent>.slice and each container is a scope. A pod never moves between the two layouts, so both are searched
-regardless of the current configuration.
+The allocation is applied before any process joins a cgroup. If systemd manages the cgroups, each pod is a slice in
+<parent>.slice and each container is a scope. Otherwise they are plain cgroups. An existing pod keeps its layout when
+the configuration changes, so lookups check both layouts.
 
 A container of a manifest pod counts as running while its cgroup has tasks, even if the agent is down. Names are
 validated before they are used in a path.
@@ -52,15 +52,15 @@ class ExecUnits:
     def ensure_slice_and_scope(
         self, group: PurePosixPath, pod: Settings, container: Settings, process: Process | None
     ) -> None:
-        """Ensure that the scope `group` and its slice exist and have these settings.
+        """Ensure that the scope `group` and its parent slice exist and have these settings.
 
-        process: the process with which to start the scope, if it is not running yet.
+        process: the scope's first process, used if the scope has to be started.
 
         Raises BadInputError if `process` is None, TaskError if the process has exited, or CgroupError.
         """
         if process is None:
             hint = "the agent and the pinfold command have different versions; install the same version of both"
-            raise BadInputError("the request has no process ID, which systemd requires", hint=hint)
+            raise BadInputError("the request has no process ID, but systemd needs one to start a scope", hint=hint)
         process.ensure_running()
         inside = group.parent
         if not self._hierarchy.exists(inside):
@@ -135,7 +135,10 @@ class ExecCgroups:
                     writer.write(parent, wanted)
 
     def check_parent_cpuset(self, cpus: CPUSet) -> CgroupError | None:
-        """Return an error if the parent cgroup lacks some of these CPUs; None if it has them all or does not exist."""
+        """Return an error if the parent cgroup's cpuset lacks any of these CPUs.
+
+        Return None if the cpuset has all of them, or if the parent cgroup does not exist.
+        """
         parent = self._parent if self._units is None or self._slice is None else self._slice
         try:
             has, _ = self._hierarchy.read_effective_cpuset(parent)
@@ -221,7 +224,7 @@ class ExecCgroups:
         return tuple(key.container for key in keys if self.list_pids(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:
-        """Remove a cgroup and its children if they have no tasks. Return whether the cgroup is gone."""
+        """Remove a cgroup and its children if they have no tasks. Return True if the cgroup no longer exists."""
         group = self.container_cgroup_path(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup_path(key.pod)
         try:
             if self._units is None or not self._is_systemd_unit(group):
@@ -256,7 +259,7 @@ class ExecCgroups:
         return self._slice is not None and group.is_relative_to(self._slice)
 
     def _find_container_cgroups(self, uid: str, pod: PurePosixPath) -> dict[CgroupKey, PurePosixPath]:
-        """Return the pod cgroup `pod` and the container cgroups in it."""
+        """Return the paths of a pod's cgroup and of its container cgroups."""
         found: dict[CgroupKey, PurePosixPath] = {PodCgroup(uid): pod}
         for name in self._list_child_cgroups(pod):
             with contextlib.suppress(CgroupNameError):

@@ -104,7 +104,7 @@ class TimeLimitedCgroupFiles:
             self._calls.wait(call)
 
     def _is_value_effective(self, path: str, text: str) -> bool:
-        """Return whether the file's configured and effective values both equal `text`. Raises OSError."""
+        """Return whether both the cgroup file and its `.effective` file, if any, contain `text`. Raises OSError."""
         if self.read(path) != text:
             return False
         try:

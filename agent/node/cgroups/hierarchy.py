@@ -19,14 +19,17 @@ from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 
 class Hierarchy(Protocol):
-    """Typed reads and writes of cgroups. Methods raise CgroupError, or CgroupGoneError if the cgroup does not exist."""
+    """An interface for reading and writing cgroups.
+
+    Methods raise CgroupGoneError if the cgroup does not exist, and CgroupError for other failures.
+    """
 
     @property
     def version(self) -> int: ...
 
     @property
     def controllers(self) -> frozenset[str]:
-        """The available controllers among cpuset, cpu, memory and (on v1) cpuacct."""
+        """The available controllers, out of cpuset, cpu, memory and (on cgroup v1) cpuacct."""
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
         """Return the cgroup's directories: one on cgroup v2, and one per controller on v1."""
@@ -40,7 +43,7 @@ class Hierarchy(Protocol):
         """Return the sorted names of the direct child cgroups."""
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
-        """Read the cgroup's current CPUs, and the other settings that `only` selects."""
+        """Read the cgroup's current CPUs, plus any other settings that are set in `only`."""
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         """Return the cgroup's memory usage in bytes, including page cache; None without the memory controller."""
@@ -67,7 +70,7 @@ class Hierarchy(Protocol):
         """Return whether the cgroup itself has a task. cgroup v1 shows only tasks in the caller's PID namespace."""
 
     def partition_cpus(self) -> CPUSet:
-        """Return the CPUs in cpuset partitions, which tasks outside the partitions cannot use."""
+        """Return the CPUs that belong to cpuset partitions. Tasks outside the partitions cannot use these CPUs."""
 
     def remove(self, group: PurePosixPath) -> None:
         """Remove the cgroup and its descendants, if it exists. Raises CgroupBusyError if they have tasks."""

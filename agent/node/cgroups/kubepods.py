@@ -89,10 +89,11 @@ class KubepodsScan:
         self._listed: dict[PurePosixPath, tuple[list[str], _Children]] = {}
 
     def find_all_cgroups(self, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return every QoS and pod cgroup, and the container cgroups whose ID is in `ids` (ID -> container).
+        """Return every QoS and pod cgroup, plus the container cgroups whose ID is in `ids` (ID -> container).
 
-        Both instances of a restarting container are returned, each with its ID as `instance`. Unknown IDs are skipped: the
-        pause container, and containers that the runtime does not list yet.
+        A restarting container has an old and a new cgroup. Both are returned, and `instance` is set to the container ID.
+        Cgroups with an unknown ID are skipped. They belong to pause containers, or to containers that the runtime does
+        not report yet.
         """
         found: dict[CgroupKey, PurePosixPath] = {}
         by_pod: dict[str, set[str]] = {}
@@ -122,8 +123,8 @@ class KubepodsScan:
     ) -> Mapping[CgroupKey, PurePosixPath]:
         """Return a pod's container cgroups, using the previous scan's result if possible.
 
-        Container cgroups never move, and a deleted one is detected when it is read, so caching is safe.
-        A result is cached only after two scans agree, because crun creates its inner cgroup shortly after the scope.
+        Caching is safe because container cgroups never move, and reading a deleted cgroup reveals the deletion. A result
+        is cached only after two scans agree, because crun adds a child cgroup shortly after a container's scope appears.
         """
         settled, found = self._found_before.get(pod, (None, None))
         if found is None or settled != own or self._complete:
@@ -177,10 +178,10 @@ def _find_pod_cgroup(hierarchy: Hierarchy, top: KubepodsCgroup, uid: str) -> Pur
 
 
 def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
-    """Return whether the scope contains the inner cgroup that crun creates.
+    """Return whether a container's systemd scope contains the child cgroup that crun creates.
 
-    The inner cgroup must be the only child of a scope that has no tasks of its own. Otherwise it is assumed that the
-    workload created it.
+    A child cgroup is attributed to crun only if it is the scope's only child and the scope itself has no tasks.
+    Otherwise the workload is assumed to have created it.
     """
     with contextlib.suppress(CgroupGoneError):
         return (
@@ -266,7 +267,7 @@ class KubeletCgroups:
     def restrict_to_pod(self, uid: str) -> Iterator[None]:
         """Restrict `find` to one pod within the `with` block.
 
-        `find` then does not query the container runtime, which is blocked waiting for the agent.
+        Inside the block, `find` does not query the container runtime, because the runtime is waiting for the agent.
         """
         self._only = uid
         try:
@@ -278,7 +279,10 @@ class KubeletCgroups:
         return {**self.listed, **self._from_runtime}
 
     def _should_query_runtime(self, scan: KubepodsScan) -> bool:
-        """Return whether to query the runtime: an unknown container appeared recently, or the last response is stale."""
+        """Return whether to query the container runtime.
+
+        A query is needed if an unknown container appeared recently, or if the runtime's last response is too old.
+        """
         now = self._clock()
         unknown = scan.container_ids() - self._known_containers_by_id().keys()
         self._unknown_since = {each: self._unknown_since.get(each, now) for each in unknown}

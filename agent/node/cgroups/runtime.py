@@ -92,17 +92,26 @@ class CRIClient:
         return found
 
     def get_container_cpuset(self, container_id: str) -> CPUSet:
-        """Return the cpuset that the runtime has stored for the container; empty if none. Raises the same errors as `update`."""
+        """Return the cpuset that the runtime has stored for the container, or an empty set if it has stored none.
+
+        Raises the same errors as `update`.
+        """
         response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
         return CPUSet.parse(response.status.resources.linux.cpuset_cpus)
 
     def update(self, container_id: str, resources: cri.LinuxContainerResources) -> None:
-        """Update a container's resources. Raises CgroupGoneError if it does not exist, and RuntimeCallError otherwise."""
+        """Update a container's resources.
+
+        Raises CgroupGoneError if the container does not exist, and RuntimeCallError for any other failure.
+        """
         request = cri.UpdateContainerResourcesRequest(container_id=container_id, linux=resources)
         self._call(self._stub.UpdateContainerResources, request)
 
     def stop(self, container_id: str) -> None:
-        """Stop a container, killing it after its pod's grace period, and wait. Raises the same errors as `update`."""
+        """Stop a container and wait for it to exit. The container is killed after its pod's grace period.
+
+        Raises the same errors as `update`.
+        """
         status = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id)).status
         text = status.annotations.get(_GRACE_PERIOD, "")
         grace = int(text) if text.isascii() and text.isdecimal() else _DEFAULT_GRACE_SECONDS
@@ -161,7 +170,8 @@ class RuntimeWriter:
     def write(self, group: PurePosixPath, settings: Settings) -> None:
         """Send each setting to the runtime separately, then verify that the cgroup has it.
 
-        Raises the first CgroupError after all calls, and ValueError for an empty set, which means "no change" in the CRI.
+        Raises the first CgroupError after all settings have been attempted.
+        Raises ValueError for an empty cpuset, because the CRI would treat it as "no change".
         """
         parsed = parse_cgroup(group)
         if parsed is None:
@@ -184,7 +194,7 @@ class RuntimeWriter:
             self._verify_applied(group, settings)
 
     def _send_updates(self, group: PurePosixPath, container_id: str, settings: Settings) -> None:
-        """Send one update per setting, and raise the first error after all calls."""
+        """Send one update request per setting. If any fail, raise the first error after all have been sent."""
         failures: list[CgroupError] = []
         for resources in _build_update_messages(settings):
             try:
@@ -252,9 +262,9 @@ class RuntimeCpusetSyncer:
         self._stored = stored
 
     def replace_stored_cpuset(self, container_id: str, cpus: CPUSet) -> None:
-        """Set the cpuset that the runtime stores for a container to `cpus`. Do nothing if no cpuset is stored.
+        """Replace the cpuset that the runtime has stored for a container with `cpus`.
 
-        Raises CgroupError.
+        Do nothing if the runtime has not stored a cpuset. Raises CgroupError.
         """
         if self._client.get_container_cpuset(container_id) not in (CPUSet(), cpus):
             self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty_cpuset(cpus)))
@@ -270,7 +280,7 @@ class RuntimeCpusetSyncer:
 
 
 def _build_update_messages(settings: Settings) -> list[cri.LinuxContainerResources]:
-    """Return one CRI message per setting, because a message with several settings may be applied only in part."""
+    """Return one CRI message per setting, because the runtime may apply only part of a message with several settings."""
     calls: list[cri.LinuxContainerResources] = []
     if settings.mems is not None:
         calls.append(cri.LinuxContainerResources(cpuset_mems=_format_nonempty_cpuset(CPUSet(settings.mems))))

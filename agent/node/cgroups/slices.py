@@ -65,7 +65,7 @@ class WorkloadSlices:
         return self._bus is not None
 
     def reset_backoff(self) -> None:
-        """Cancel the backoff after a systemd timeout, which can occur during a daemon-reload."""
+        """Allow calls to systemd again after a timeout suspended them. Such a timeout can occur during a daemon-reload."""
         if self._bus is not None:
             self._bus.reset_backoff()
 
@@ -85,7 +85,7 @@ class WorkloadSlices:
         return is_host_workload(uid) and bool(self._list_pids(self.slice_path(uid)))
 
     def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
-        """Start the missing slices of these pods with their settings, and return the failures.
+        """Start a slice with the desired settings for each of these pods that lacks one. Return the errors by cgroup.
 
         A slice stays active while its service is stopped, so that its persistent properties stay in sync with the allocation.
         """
@@ -109,7 +109,10 @@ class WorkloadSlices:
         return faults
 
     def remove_unused_slices(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
-        """Remove unused slices and their persistent properties, except for the pods in `uids`. Return the failures."""
+        """Remove unused slices and their persistent properties, and return the errors by cgroup.
+
+        uids: the pods whose slices must be kept.
+        """
         faults: dict[CgroupKey, CgroupError] = {}
         saved = (each.stem for each in self._properties.glob("*.slice.d"))  # left over if the machine was rebooted
         for uid in {
@@ -125,7 +128,7 @@ class WorkloadSlices:
     def locate_workload_tasks(
         self, records: Mapping[str, PodRecord]
     ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
-        """Return the tasks of the running workloads, whether or not they are in their slices."""
+        """Return where the tasks of each running workload are, even if they run outside the workload's slice."""
         found: dict[ContainerCgroup, ContainerTaskLocation] = {}
         for uid in filter(is_host_workload, records):
             key, record = ContainerCgroup(uid, CONTAINER), records[uid]
@@ -171,7 +174,7 @@ class WorkloadSlices:
         return ContainerTaskLocation(TaskLocation.OWN)
 
     def _find_tasks_outside_slice(self, group: PurePosixPath, service: str) -> ContainerTaskLocation | None:
-        """Return the tasks of a service that is running outside its slice; None if the service is not running."""
+        """Return the task location of a service that runs outside its slice. Return None if the service is not running."""
         if self._bus is None:
             return ContainerTaskLocation(
                 TaskLocation.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried"

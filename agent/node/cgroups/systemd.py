@@ -111,18 +111,24 @@ class SystemdBus:
         return self._get_manager_property("ControlGroup").rstrip("/")
 
     def set_properties(self, unit: str, properties: Sequence[Property]) -> None:
-        """Set properties of a unit until the next boot, or persistently for a slice of `pinfold pin`. Raises SystemdError."""
+        """Set properties of a unit. Raises SystemdError.
+
+        The properties last until the next boot. For a slice of `pinfold pin`, they persist across reboots.
+        """
         body = (unit, not uid_of_workload_slice(unit), list(properties))
         self._call(unit, _MANAGER, "SetUnitProperties", "sba(sv)", body)
 
     def start_slice(self, unit: str, description: str, properties: Iterable[Property]) -> None:
-        """Request a transient slice with these properties. Its cgroup is created asynchronously. Raises SystemdError."""
+        """Ask systemd to start a transient slice with these properties.
+
+        systemd creates the slice's cgroup asynchronously. Raises SystemdError.
+        """
         self._start_transient_unit(unit, [("Description", ("s", description)), *properties])
 
     def start_scope(self, unit: str, inside: str, pid: int, description: str, properties: Iterable[Property]) -> None:
-        """Request a transient, delegated scope with these properties. systemd moves the process into it asynchronously.
+        """Ask systemd to start a transient, delegated scope with these properties.
 
-        Raises SystemdError.
+        systemd moves the process `pid` into the scope asynchronously. Raises SystemdError.
         """
         what = [
             ("Description", ("s", description)),
@@ -134,7 +140,7 @@ class SystemdBus:
         self._start_transient_unit(unit, [*what, *properties])
 
     def get_unit_property(self, unit: str, interface: str, name: str) -> Any:
-        """Return a property of a unit, which systemd loads if necessary. Raises SystemdError.
+        """Return a property of a unit. systemd loads the unit if necessary. Raises SystemdError.
 
         interface: "Unit", or the unit's type such as "Service".
         """
@@ -144,7 +150,10 @@ class SystemdBus:
         return value
 
     def start(self, unit: str) -> None:
-        """Ask systemd to start a unit. Raises SystemdError, also if a queued job such as a shutdown conflicts."""
+        """Ask systemd to start a unit.
+
+        Raises SystemdError if the request fails, for example because it conflicts with a queued job such as a shutdown.
+        """
         self._call(unit, _MANAGER, "StartUnit", "ss", (unit, "fail"))
 
     def revert_unit_files(self, unit: str) -> None:

@@ -34,7 +34,9 @@ class TaskFinder:
     def locate(
         self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
     ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
-        """Return the location of the tasks of each container that has tasks or is listed in `running`.
+        """Return where each container's tasks run.
+
+        The result includes every container that has tasks, and every container in `running`.
 
         groups: the cgroups that pinfold writes.
         running: the containers that are running according to the pod status.

@@ -1,7 +1,7 @@
 """Writes cgroup settings as systemd unit properties, so that they survive a daemon-reload.
 
-Cgroups that systemd does not manage are written directly. A direct write is also the fallback if systemd fails to apply
-a setting. A daemon-reload would revert such a setting, so the agent warns about it until systemd has stored it.
+Cgroups that systemd does not manage are written directly. If systemd fails to apply a setting, that setting is also
+written directly. A daemon-reload would revert it, so the agent warns until systemd has stored the setting.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class UnitWriter:
         return self._hierarchy.memory_usage(group)
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        """Apply the settings. Raises CgroupError if the direct write fails too, and ValueError for an empty set."""
+        """Apply the settings through systemd, and fall back to writing the cgroup directly.
+
+        Raises CgroupError if the direct write fails too, and ValueError for an empty cpuset.
+        """
         unit = unit_of(group)
         if unit is not None and settings.mems is not None:
             # the write below reports the error, unless systemd only had to enable the controller
@@ -108,7 +111,7 @@ class UnitWriter:
         self._properties = {}
 
     def list_warnings(self) -> tuple[str, ...]:
-        """Return a warning if any cgroups were written directly, because a daemon-reload would briefly revert them."""
+        """Return a warning if any cgroup settings bypassed systemd, because a daemon-reload would briefly revert them."""
         if not self._not_persisted:
             return ()
         error = next(iter(self._not_persisted.values()))
@@ -161,7 +164,7 @@ def detect_systemd(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> System
         return SystemdDetection(None, str(error), odd=True)
     if version < OLDEST_VERSION:
         return SystemdDetection(
-            None, f"systemd {version} does not support AllowedCPUs, which requires {OLDEST_VERSION}", odd=True
+            None, f"systemd {version} does not support AllowedCPUs, which requires version {OLDEST_VERSION}", odd=True
         )
     if top:
         return SystemdDetection(None, f"systemd's own cgroup is {top}, not the root of {mount}", odd=True)

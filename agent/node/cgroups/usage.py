@@ -25,9 +25,9 @@ _ANONYMOUS = re.compile(r"^(?:anon|hierarchical_anon=\d+)((?: N\d{1,4}=\d{1,20})
 def read_cpu_counters(
     hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[PurePosixPath] = ()
 ) -> CgroupCPUCounters | None:
-    """Return the CPU counters of a cgroup; None if it does not exist.
+    """Return the CPU counters of a cgroup, or None if the cgroup does not exist.
 
-    limited: other cgroups whose throttled periods are added.
+    limited: other cgroups whose throttled periods are added to this cgroup's count.
     """
     directory = hierarchy.directory("cpuset", group)
     try:

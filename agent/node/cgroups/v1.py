@@ -186,7 +186,10 @@ class CgroupV1:
             raise self._translate_eacces(group, name, wanted, error) from error
 
     def _translate_eacces(self, group: PurePosixPath, name: str, wanted: CPUSet, error: CgroupError) -> CgroupError:
-        """Return the error for EACCES, which means either "not a subset of the parent's cpuset" or "permission denied"."""
+        """Convert EACCES from a cpuset write into a specific error.
+
+        The kernel returns EACCES both for missing permissions and for a cpuset that is not a subset of the parent's cpuset.
+        """
         parent = CPUSet.parse(self._read("cpuset", group.parent, name))
         path = f"{self._directory_path('cpuset', group)}/{name}"
         if wanted <= parent:

@@ -228,7 +228,10 @@ class CgroupV2:
             raise self._to_cgroup_error(CgroupAction.READ, path, error) from error
 
     def _read_optional(self, group: PurePosixPath, name: str) -> str | None:
-        """Read a cgroup file; None if it is missing, as in the root cgroup or for a disabled controller."""
+        """Read a cgroup file, or return None if it is missing.
+
+        A file can be missing in the root cgroup, or because its controller is disabled.
+        """
         path = f"{self._directory_path(group)}/{name}"
         try:
             return self._files.read(path)

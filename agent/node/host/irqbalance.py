@@ -22,7 +22,7 @@ _RESPONSE_SECONDS = 0.1
 
 
 class IrqbalanceBusyError(HostSettingError):
-    """irqbalance does not accept requests at the moment."""
+    """irqbalance is temporarily not accepting requests."""
 
     hint = "wait for irqbalance to finish its balancing interval, 10 s by default"
 

@@ -1,6 +1,6 @@
 """Applies host isolation: reads the host's CPU settings, saves their original values, writes new ones and verifies them.
 
-Applying an empty goal restores the original values.
+Applying an empty `DesiredIsolation` restores the original values.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ IRQBALANCE, RECORD = "irqbalance", "record"  # the keys of failures that concern
 
 @dataclass(slots=True)
 class HostPartResult:
-    """The state of one part of the host (services, IRQs or workqueues) after the writes."""
+    """The isolation status of the host's services, IRQs or workqueues after their CPU settings were written."""
 
     isolated: list[AffinitySetting] = field(default_factory=list)  # the settings without exclusive CPUs
     # the settings that include exclusive CPUs, but are unmovable or belong to pods
@@ -91,7 +91,7 @@ class Isolator:
         return IsolationResult(parts, written, unsaved or self._damage)
 
     def update_irqbalance_bans(self, goal: DesiredIsolation) -> AgentError | None:
-        """Add the exclusive CPUs to irqbalance's own list of banned CPUs. Return the error, if any."""
+        """Add the exclusive CPUs to the CPUs that irqbalance's configuration already bans. Return the error, if any."""
         exclusive = goal.exclusive if IsolationTarget.INTERRUPTS in goal.parts else CPUSet()
         try:
             for pid in {*self._load_record().bans, *(self.irqbalance.list_pids() if exclusive else ())}:
@@ -128,7 +128,7 @@ class Isolator:
         return self._record
 
     def _save_record(self, record: OriginalHostAffinities) -> HostRecordError | None:
-        """Save the record unless the file is already up to date. Return the error, if any.
+        """Save the host's original CPU settings, unless the file is already up to date. Return the error, if any.
 
         The file may be out of date because it was deleted or was written before the last boot.
         """
@@ -186,7 +186,9 @@ class Isolator:
             return False
         settings[setting.key] = replace(after, exempt=setting.exempt)
         if after.cpus == setting.cpus:
-            raise HostSettingError(f"the kernel accepted {str(write.cpus)!r}, but kept {str(after.cpus)!r}")
+            raise HostSettingError(
+                f"the kernel accepted CPUs {str(write.cpus)!r}, but the setting is still {str(after.cpus)!r}"
+            )
         return True
 
     def _is_unmovable_irq(self, setting: AffinitySetting) -> bool:
@@ -200,7 +202,7 @@ class Isolator:
         elif setting.exempt or self._is_unmovable_irq(setting):
             result.exempt.append(setting)
         elif str(setting) not in result.failed:
-            hint = "add non-exclusive CPUs to the affinity, or add the listed CPUs to reservedSystemCPUs"
+            hint = "add non-exclusive CPUs to the affinity, or add the affinity's CPUs to reservedSystemCPUs"
             result.failed[str(setting)] = HostSettingError(
                 f"the CPU affinity is restricted to exclusive CPUs ({shared})", hint=hint
             )

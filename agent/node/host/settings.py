@@ -37,15 +37,15 @@ _GONE = (errno.ENOENT, errno.ENODEV)
 class HostSettingError(AgentError):
     """A CPU setting of a host cgroup, IRQ or workqueue cannot be read or written."""
 
-    hint = "fix the error; a running agent retries automatically"
+    hint = "fix the cause of this error; if the agent is running, it retries automatically"
 
 
 class UnmovableIRQError(HostSettingError):
-    """The kernel manages the affinity of this IRQ itself."""
+    """An IRQ cannot be moved, because the kernel manages its affinity."""
 
 
 class NoCpusetError(HostSettingError):
-    """A cgroup has no cpuset controller, so there is nothing to restrict or restore."""
+    """The cpuset controller is not enabled for a cgroup, so its CPUs cannot be restricted or restored."""
 
     hint = "enable the cpuset controller in the parent's cgroup.subtree_control, as Delegate= in pinfold.service does"
 
@@ -84,7 +84,7 @@ class HostSettings:
         self._irqs, self._workqueues = self.host_path(_IRQS), self.host_path(_WORKQUEUES)
 
     def host_path(self, name: str) -> Path:
-        """Return the path of a host directory: the bind mount, or the standard path as a fallback."""
+        """Return the path of a host directory: its bind mount if there is one, and otherwise its standard path."""
         mounted = self.root / HOST_MOUNTS / name
         with suppress(OSError):
             if any(mounted.iterdir()):
@@ -94,9 +94,9 @@ class HostSettings:
     def read(
         self, part: IsolationTarget, workloads: Collection[PurePosixPath], saved: Collection[str]
     ) -> HostPartSettings:
-        """Read all CPU settings of one part of the host (services, IRQs or workqueues).
+        """Read all CPU settings of the host's services, IRQs or workqueues.
 
-        saved: cgroups to include even if they now contain pods.
+        saved: the cgroups whose original settings were saved. They are read even if pods now run in them.
         """
         reading = HostPartSettings()
         try:
@@ -149,7 +149,10 @@ class HostSettings:
                 raise _to_setting_error(path, error) from error
 
     def read_raw_cpusets(self, names: Collection[str]) -> dict[str, str]:
-        """Read the unparsed `cpuset.cpus` of the named cgroups and all top-level cgroups, to detect changes cheaply."""
+        """Return the raw `cpuset.cpus` text of the named cgroups and of all top-level cgroups.
+
+        The text is not parsed, so that checking for changes is cheap.
+        """
         values = {}
         for name in {*names, *self._list_child_cgroups(PurePosixPath())}:
             with suppress(OSError):
@@ -195,9 +198,9 @@ class HostSettings:
     def _find_host_cgroups(
         self, parent: PurePosixPath, workloads: Collection[PurePosixPath]
     ) -> Iterator[tuple[str, bool]]:
-        """Yield (name, is exempt from isolation) for each topmost cgroup that contains no pods.
+        """Yield (name, exempt) for each cgroup subtree that contains no pods.
 
-        A service or scope that contains pods is yielded as exempt, because it manages its own subtree.
+        A service or scope that contains pods is also yielded. It is exempt from isolation, because it manages its own subtree.
         """
         for name in self._list_child_cgroups(parent):
             if (group := parent / name) in workloads:
@@ -250,7 +253,7 @@ class HostSettings:
 
 
 def check_service_isolation_support(cgroups: Path) -> HostSettingError | None:
-    """Return an error if services cannot be isolated under this cgroup mount, as on cgroup v1; otherwise None."""
+    """Return an error if this cgroup mount does not support isolating services, as on cgroup v1. Otherwise return None."""
     if (cgroups / "cpuset.cpus.effective").exists():
         return None
     return HostSettingError(
@@ -276,10 +279,10 @@ def _to_setting_error(path: Path, error: OSError) -> HostSettingError:
 
 
 def host_mounts_hint() -> str:
-    """Return the hint for host files that this process cannot access."""
+    """Return a hint on how to mount the host files that this process cannot access."""
     return hint_for_deployment(
         on_host="install the current pinfold.service, which mounts these files with BindPaths=, and restart the service",
-        in_pod="set the chart's config.enforcement.hostIsolation (both true and false mount these files), or reboot",
+        in_pod="set config.enforcement.hostIsolation to true or false so that the chart mounts these files, or reboot the node",
     )
 
 

@@ -40,7 +40,7 @@ WANTED = re.compile(
 
 
 class ArchiveError(BadInputError):
-    """The --sysroot is not a valid archive of a machine."""
+    """The --sysroot file is not a valid archive of a machine's topology files."""
 
     hint = "specify a directory, or a .tar, .tar.gz, .tar.bz2 or .tar.xz archive that contains sys/ and proc/"
 
@@ -107,7 +107,9 @@ def _extract_member(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path,
         file = tar.extractfile(member)
         content = file.read() if file is not None else b""
     elif member.islnk():
-        raise ArchiveError(f"{path}: member {member.name!r} is a hard link", hint="archive with tar --hard-dereference")
+        raise ArchiveError(
+            f"{path}: member {member.name!r} is a hard link", hint="recreate the archive with tar --hard-dereference"
+        )
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_bytes(content)
 

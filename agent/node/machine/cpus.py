@@ -80,7 +80,7 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
 def _check_online_list(sysfs: Sysfs, online: CPUSet, directories: CPUSet) -> None:
     name = f"{CPU_DIR}/online"
     if missing := online - directories:
-        sysfs.notes.add(f"{name} lists CPUs without a directory; treated as online", missing)
+        sysfs.notes.add(f"{name} lists CPUs that have no sysfs directory; they are treated as online", missing)
     running = CPUSet.of(cpu for cpu in directories - online if sysfs.read(f"{CPU_DIR}/cpu{cpu}/online") == "1")
     if running and name in sysfs.unterminated:
         raise SysfsError(
@@ -88,7 +88,7 @@ def _check_online_list(sysfs: Sysfs, online: CPUSet, directories: CPUSet) -> Non
             hint="capture the machine's sysfs files again",
         )
     if running:
-        sysfs.notes.add(f"{name} omits CPUs whose own online file is 1; treated as offline", running)
+        sysfs.notes.add(f"{name} omits CPUs whose cpuN/online file contains 1; they are treated as offline", running)
 
 
 def _read_per_cpu_online_files(sysfs: Sysfs, directories: CPUSet) -> CPUSet:
@@ -231,7 +231,10 @@ def _is_per_node_package_id(
 
 
 def _assign_cpus_without_package_id(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblings: Groups) -> Groups:
-    """Assign each CPU without a package ID to its siblings' package. Fall back to the machine's only package."""
+    """Assign each CPU without a package ID to the package of its sibling CPUs.
+
+    If its siblings are unknown and the machine has only one package, the CPU is assigned to that package.
+    """
     if not unnamed:
         return _sort_groups(groups)
     sysfs.notes.add("physical_package_id is missing for some CPUs; using core_siblings instead", unnamed)
@@ -253,7 +256,7 @@ def _assign_cpus_without_package_id(sysfs: Sysfs, groups: list[CPUSet], unnamed:
 def _group_by_core(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups:
     """Group the CPUs into cores by their sibling sets, falling back to the package and core IDs.
 
-    The fallback may mistake two cores for one. This is safe, because both are then allocated to the same container.
+    The fallback may treat two cores as one. This is safe, because both cores are then allocated to the same container.
     """
     cores, rest = read_sibling_groups(sysfs, stated, CORE_SETS)
     if not rest:
@@ -272,7 +275,10 @@ def _group_by_core(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Gr
 
 
 def _group_by_die(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups | None:
-    """Group the CPUs into dies by package and die ID (IDs repeat across packages), or else by the die's CPU list."""
+    """Group the CPUs into dies by package ID and die ID, falling back to each die's CPU list.
+
+    Both IDs are needed, because die IDs repeat across packages.
+    """
     ids = {cpu: facts.die_id for cpu, facts in stated.items()}
     if all(die_id is None for die_id in ids.values()):
         return None

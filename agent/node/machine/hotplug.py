@@ -83,7 +83,7 @@ class KernelEventSource:
 
 
 class HotplugWatcher:
-    """A thread that calls `changed` once for each burst of hotplug events, with a summary of them."""
+    """A thread that calls `changed` once for each burst of hotplug events, passing a summary of the events."""
 
     def __init__(self, events: HotplugEventSource, changed: Callable[[str], None]) -> None:
         self._events = events

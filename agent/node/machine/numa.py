@@ -80,7 +80,10 @@ def map_cpus_to_numa_nodes(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUS
 
 
 def read_node_states(sysfs: Sysfs) -> tuple[tuple[str, NodeMask], ...] | None:
-    """Return the node mask of each available state file (online, has_memory, ...); None without node directories."""
+    """Return the NUMA nodes that each sysfs state file (online, has_memory, ...) lists, as masks.
+
+    Return None if sysfs has no NUMA node directories.
+    """
     if not sysfs.list_numbered_entries(NODE_DIR, "node"):
         return None
     states = ((name, sysfs.read_cpu_list(f"{NODE_DIR}/{name}")) for name in _STATES)

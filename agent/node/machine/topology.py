@@ -110,7 +110,7 @@ def _build_cpu_records(
 
 
 def _warn_about_cross_socket_caches(sysfs: Sysfs, llc: tuple[Cache, ...], groups: CPUGroups) -> None:
-    """Warn about each last-level cache that spans sockets, which occurs if the device tree describes no caches."""
+    """Warn about each last-level cache that spans sockets. The kernel reports this if the device tree describes no caches."""
     package = map_to_lowest_cpu(groups.packages)
     for cache in llc:
         if len({package[cpu] for cpu in cache.cpus}) > 1:

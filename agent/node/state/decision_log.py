@@ -97,7 +97,7 @@ class DecisionLog:
         return [*lines, compact(record) if follows else self._snapshots.encode(record, before)]
 
     def _preceding_record_id(self, before: State, managers: Managers, node: NodeCapacity) -> str:
-        """Return the ID of the last logged record if it ended in the state `before`; otherwise ""."""
+        """Return the ID of the last logged record if its resulting state equals `before`. Otherwise return ""."""
         if self._last is None:
             return ""
         state, last_managers, last_node, ident = self._last
@@ -105,7 +105,7 @@ class DecisionLog:
         return ident if same and not find_pods_with_changed_records(state, before) else ""
 
     def _truncate_partial_line(self) -> None:
-        """Truncate the file after its last complete line. The next record repeats the topology and the state."""
+        """Truncate the log after its last complete line, and make the next record include the topology and the state again."""
         path = self._directory / CURRENT
         self._written, self._machine, self._last = 0, None, None
         with contextlib.suppress(FileNotFoundError), path.open("r+b") as stream:

@@ -48,10 +48,13 @@ def write_all(files: FileOps, fd: int, data: bytes) -> None:
 def replace_file(
     files: FileOps, path: Path, data: bytes, mode: int = 0o600, *, sync: bool = True, temporary: Path | None = None
 ) -> None:
-    """Replace a file atomically: write a temporary file, then rename it. Raises OSError; the old file is then unchanged.
+    """Replace a file atomically by writing a temporary file and renaming it.
 
     sync: flush the content before the rename. The rename itself is durable only after `sync_directory`.
-    temporary: overwritten if it is a regular file. By default a hidden file next to `path`, which is always recreated.
+    temporary: the path of the temporary file; an existing regular file there is overwritten. By default, a new hidden
+        file is created next to `path`.
+
+    Raises OSError on failure, leaving the old file unchanged.
     """
     new = temporary or path.with_name(f".{path.name}.new")
     if temporary is None and files.exists(new):

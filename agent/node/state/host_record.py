@@ -17,19 +17,19 @@ _MAX_BYTES = 64 << 20
 
 
 class HostRecordError(AgentError):
-    """The host isolation record cannot be read or saved."""
+    """The file that stores the host's original CPU settings cannot be read or saved."""
 
     hint = "check the state directory's permissions and free space; until this is fixed, no further host settings are restricted"
 
 
 class DamagedHostRecordError(HostRecordError):
-    """The host isolation record is corrupt, so the original settings are lost."""
+    """The file that stores the host's original CPU settings is corrupt, so these settings are lost."""
 
     hint = "reboot to restore the host's original CPU settings; pods are not affected"
 
 
 class HostRecordFile:
-    """The host isolation record in the state directory. It exists only while there are settings to restore."""
+    """The file that stores the host's original CPU settings. It exists only while there are settings to restore."""
 
     def __init__(self, directory: Path, boot_id: str, files: FileOps | None = None) -> None:
         self.path = directory / NAME
@@ -40,7 +40,10 @@ class HostRecordFile:
         return self._files.exists(self.path)
 
     def load(self) -> OriginalHostAffinities:
-        """Return the record; an empty one if the file is missing or from another boot. Raises HostRecordError."""
+        """Return the saved original settings. The result is empty if the file is missing or from another boot.
+
+        Raises HostRecordError.
+        """
         try:
             found = json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES))
             is_current, schema = found["bootId"] == self._boot_id, found["schema"]
@@ -56,7 +59,10 @@ class HostRecordFile:
         raise HostRecordError(f"{self.path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
 
     def save(self, record: OriginalHostAffinities) -> None:
-        """Save the record durably. Raises HostRecordError; the file then has the old or the new record."""
+        """Save the original settings durably.
+
+        Raises HostRecordError on failure, leaving either the old or the new content in the file.
+        """
         try:
             if record != OriginalHostAffinities():
                 replace_file(self._files, self.path, json.dumps(self._encode(record)).encode())

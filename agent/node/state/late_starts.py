@@ -1,6 +1,7 @@
-"""The file `late_starts`, which lists the containers that started unpinned since boot, and those that were restarted.
+"""The file `late_starts`, which lists the containers that have started unpinned since the last boot.
 
-The file is needed because the kernel shows only a container's current cpuset, not its cpuset at startup.
+It also lists the containers that pinfold has restarted for that reason. The file is needed because the kernel shows
+only a container's current cpuset, not its cpuset at startup.
 """
 
 from __future__ import annotations

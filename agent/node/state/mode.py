@@ -38,7 +38,7 @@ class ModeFile:
             raise ModeFileError(f"{self.path}: {error.strerror}") from error
 
     def write(self, mode: Mode) -> None:
-        """Save the mode durably. Raises OSError; the file then has the old or the new mode."""
+        """Save the mode durably. Raises OSError on failure, leaving either the old or the new mode in the file."""
         if mode is Mode.RUNNING:
             self.path.unlink(missing_ok=True)
         else:

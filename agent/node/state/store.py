@@ -149,7 +149,10 @@ class LoadedState:
 
 
 def check_directory(directory: Path) -> None:
-    """Raise StateWriteError if the path, or its nearest existing ancestor, is not a directory. Creates nothing."""
+    """Raise StateWriteError if the path is not a directory.
+
+    If the path does not exist, its nearest existing ancestor is checked instead. Nothing is created.
+    """
     there = next(each for each in (directory, *directory.parents) if os.path.lexists(each))
     if not there.is_dir():
         raise StateWriteError(
@@ -177,7 +180,7 @@ def _read_free_space(directory: Path) -> tuple[int, int]:
 
 
 def needs_saving(path: Path) -> bool:
-    """Return whether to save the state again: its file is missing, or its directory appears unwritable or full."""
+    """Return whether the state must be saved again, because its file is missing or its directory is unwritable or full."""
     try:
         return not path.exists() or not os.access(path.parent, os.W_OK) or not all(_read_free_space(path.parent))
     except OSError:
@@ -247,9 +250,10 @@ class StateStore:
         return self._directory / f"{NAME}.previous"
 
     def load(self, now: datetime) -> LoadedState:
-        """Return the newest valid state. Corrupt files are renamed, with `now` as their timestamp.
+        """Return the newest valid state. Corrupt files are renamed, with the timestamp `now` in the new name.
 
-        Raises NewerStateFileError, which later calls of `save` raise too, and StateReadError if access is denied.
+        Raises NewerStateFileError if a newer version wrote the file. Later calls of `save` then raise it too.
+        Raises StateReadError if access is denied.
         """
         aside: list[DamagedFile] = []
         for path, origin in ((self.path, StateOrigin.CURRENT), (self.previous_path, StateOrigin.PREVIOUS)):

@@ -54,7 +54,7 @@ class SupportArchive:
 
     @property
     def remaining_bytes(self) -> int:
-        """The remaining capacity in bytes."""
+        """The number of bytes that can still be added to the archive."""
         return self._left
 
     def add(self, name: str, content: bytes) -> None:

@@ -17,5 +17,7 @@ def hint_for_deployment(*, on_host: str, in_pod: str) -> str:
     return on_host if own_pod_name() is None else in_pod
 
 
-MIGRATE = "set migration.enabled in the chart, change the kubelet's policies, and restart the kubelet; see `pinfold docs migration`"
+MIGRATE = (
+    "set migration.enabled in the chart, then restart the kubelet with the new policies; see `pinfold docs migration`"
+)
 SEE_AGENT_LOG = "the kubelet restarts the agent; `kubectl logs --previous` for this pod shows why it stopped"

@@ -92,7 +92,7 @@ class AccountantStore:
             if lock >= 0:
                 os.close(lock)
             if isinstance(error, BlockingIOError):
-                hint = "run only one accountant if the reservation ledger is enabled; otherwise, use a separate directory for each"
+                hint = "run only one accountant if the reservation ledger is enabled; otherwise, give each its own directory"
                 raise StoreError(self.directory, "the directory is in use by another accountant", hint) from error
             raise StoreError(self.directory, error) from error
         if self._lock >= 0:

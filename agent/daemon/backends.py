@@ -65,7 +65,10 @@ class Backend:
     manager: SystemdDetection | None = None
 
     def open(self) -> Enforcement:
-        """Log the cgroup write method and create pinfold's parent cgroup. Raises CgroupError."""
+        """Log whether cgroups are written directly or through systemd, and create pinfold's parent cgroup.
+
+        Raises CgroupError.
+        """
         if self.manager is not None:
             _log_cgroup_write_method(self.manager)
         self.enforcement.ensure_parent_cgroup()
@@ -155,7 +158,7 @@ def _log_cgroup_write_method(manager: SystemdDetection) -> None:
 def _build_systemd_writers(
     manager: SystemdDetection, hierarchy: Hierarchy, files: TimeLimitedCgroupFiles
 ) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
-    """Return the writer for systemd-managed cgroups and the unit factory for `pinfold exec`."""
+    """Return the writer for systemd-managed cgroups, and the object that creates systemd units for `pinfold exec`."""
     if manager.bus is None:
         return None, None
     writer = UnitWriter(hierarchy, manager.bus, files.is_migrating_memory)
@@ -197,7 +200,7 @@ def _build_cri_backend(
         )
 
     def find_container_cgroups() -> Mapping[CgroupKey, PurePosixPath]:
-        """Return each container's cgroup path; for crun, the path of the inner cgroup."""
+        """Return each container's cgroup path. If crun created a nested cgroup, return the path of that cgroup."""
         found = kubelet.find()
         return {
             key: group

@@ -159,7 +159,10 @@ class ControlMethods:
             raise self.desired.build_pending_error()
 
     def _release_node(self, *, apply: bool) -> Mapping[str, Any]:
-        """Handle `pinfold release`: return the planned cgroup writes and, with `apply`, save the mode and perform the writes."""
+        """Handle `pinfold release`, and return the cgroup writes that unpin all containers.
+
+        apply: switch to released mode and perform the writes. If False, only plan them.
+        """
         pins = self.enforcement.plan_writes(replace(self.state_manager.snapshot.enforcement_target, released=True))
         changes = [encode_cgroup_write(pin, self.state_manager.state.pods) for pin in pins]
         host = self.host.plan_restore() if self.host is not None else HostRestoreResult([], {})
@@ -201,7 +204,7 @@ class ControlMethods:
     # --- explain ---
 
     def _explain_pods(self, params: Mapping[str, Any]) -> list[Explanation]:
-        """Explain the pods of a manifest, or a known pod by name."""
+        """Explain the allocation decision for each pod in a manifest, or for an admitted or rejected pod given by name."""
         state_manager = self.state_manager
         if "manifest" not in params:
             pod = self._find_admitted_or_rejected_pod(str(params.get("pod", "")))
@@ -245,7 +248,10 @@ class ControlMethods:
     # --- pin ---
 
     def _verify_host_workloads(self) -> None:
-        """Verify the `pinfold pin` workloads now, because systemd can restart a workload without notifying the agent."""
+        """Verify the cpusets of the `pinfold pin` workloads now.
+
+        systemd can restart a workload without notifying the agent, so earlier results may be stale.
+        """
         if any(map(is_host_workload, self.state_manager.state.pods)):
             self.enforcement.invalidate_cache()
             self.reconcile()

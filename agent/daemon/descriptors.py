@@ -50,7 +50,7 @@ def accountant_connection_limits(section: QueuesSection) -> list[int]:
 
 
 def reserve_descriptors(listeners: Sequence[int]) -> ConnectionBudget:
-    """Raise the soft file descriptor limit as needed, and return a connection budget that fits within it.
+    """Raise the soft limit on open files if needed, and return the factor by which connection limits must be scaled.
 
     Raises DescriptorLimitError if the limit is too low.
     """

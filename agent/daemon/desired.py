@@ -15,7 +15,7 @@ from agent.node.state.mode import Mode
 
 
 class RulesSource(Protocol):
-    """A provider of the node's rules, which are built from the configuration and the machine topology."""
+    """A provider of `NodeRules`: the agent's configuration resolved against the machine topology."""
 
     def reload(self) -> NodeRules:
         """Re-read the configuration and the topology. On error, raise AgentError and keep the previous configuration."""
@@ -27,22 +27,22 @@ class RulesSource(Protocol):
         """
 
     def has_machine_changed(self) -> bool:
-        """Check cheaply whether a hotplug event was missed."""
+        """Return whether the online CPUs or NUMA nodes have changed. This cheap check detects missed hotplug events."""
 
 
 class ChangePendingError(AgentError):
     """A change was accepted but is not applied yet."""
 
     hint = (
-        "fix the error above; the agent retries until the change is applied and is not ready meanwhile. "
-        "If the agent restarts first, check `pinfold status` and repeat the command"
+        "fix the error above; the agent keeps retrying and is not ready until the change is applied. "
+        "If the agent restarts before then, check `pinfold status` and repeat the command"
     )
 
 
 class DesiredSettings:
-    """The desired rules and mode of the agent. Used only by the reconcile loop, which applies them.
+    """The configuration (`NodeRules`) and mode that the agent should apply. Used only by the reconcile loop.
 
-    source: provides the rules; None if they never change.
+    source: provides the `NodeRules`; None if they never change.
     """
 
     def __init__(self, state_manager: StateManager, source: RulesSource | None, problems: ProblemReporter) -> None:
@@ -94,7 +94,7 @@ class DesiredSettings:
 
     @property
     def has_pending_rules(self) -> bool:
-        """Whether the rules must be rebuilt or applied after a configuration or topology change."""
+        """Whether a configuration or topology change has not been applied yet."""
         return self._machine_stale or self._rules is not self._state_manager.rules
 
     @property
@@ -105,12 +105,12 @@ class DesiredSettings:
         return " and ".join(rules + mode)
 
     def build_pending_error(self) -> ChangePendingError:
-        """Return the error for a command whose change is pending."""
+        """Return the error that tells the client that its change was accepted but is not applied yet."""
         cause = self._state_manager.write_error or "see `pinfold status`"
         return ChangePendingError(f"accepted, but not applied yet: {self.pending_description}: {cause}")
 
     def apply(self) -> None:
-        """Save and apply the desired mode and rules if they have changed. Raises StateWriteError."""
+        """Save and apply any pending change of mode, configuration or topology. Raises StateWriteError."""
         if self._machine_stale:
             self._rediscover_machine()
         if self.is_mode_pending:

@@ -1,4 +1,4 @@
-"""Applies the state to the cgroups, and creates cgroups for `pinfold exec`."""
+"""Writes the saved allocations to the cgroups, and creates cgroups for `pinfold exec`."""
 
 from __future__ import annotations
 
@@ -135,12 +135,12 @@ class Enforcement:
             self.tasks = TaskFinder(self.hierarchy)
 
     def needs_apply(self, target: EnforcementTarget) -> bool:
-        """Return whether the target has changed, or a container has started, since the last `apply`."""
+        """Return whether the desired cgroup state has changed, or a container has started, since the last `apply`."""
         started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._known_container_ids
         return started or not target.is_same_as(self._applied)
 
     def invalidate_cache(self) -> None:
-        """Invalidate the cached result, because a delayed cgroup write may have overwritten newer settings."""
+        """Make the next iteration check the cgroups again, because a delayed write may have overwritten newer settings."""
         self._applied = None
 
     def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
@@ -175,7 +175,10 @@ class Enforcement:
         self.found_unpinned[key] = False
 
     def apply(self, target: EnforcementTarget) -> EnforcementResult:
-        """Write the settings that differ from the target. Raises CgroupError if the hierarchy itself cannot be read."""
+        """Write every cgroup setting that differs from its desired value.
+
+        Raises CgroupError if the cgroup hierarchy cannot be read.
+        """
         self._applied, self.verdicts, last, self._steady = None, {}, self._steady, None
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.ensure_parent_cgroup()
@@ -246,7 +249,7 @@ class Enforcement:
         written: Collection[CgroupKey],
         faults: Mapping[CgroupKey, AgentError],
     ) -> Mapping[ContainerCgroup, ContainerVerdict]:
-        """Re-read the cgroups in `written`, and return each container's verification result."""
+        """Re-read the cgroups that were just written, and return for each container whether its allocation is enforced."""
         groups, intents = seen.groups, self._get_cached_intents(target)
         if written:
             groups = {key: each for key, each in groups.items() if key not in written}
@@ -295,7 +298,9 @@ class Enforcement:
     def prepare_exec_cgroup(
         self, target: EnforcementTarget, key: ContainerCgroup, process: Process | None = None
     ) -> tuple[Settings, tuple[Path, ...]]:
-        """Create a container's cgroup with its grant applied; return its settings and the directories to join.
+        """Create a container's cgroup for `pinfold exec`, and apply the container's allocation to it.
+
+        Return the applied settings and the cgroup directories that the process must join.
 
         process: the process that will run in the cgroup.
         Raises CgroupError, TaskError.
@@ -312,7 +317,10 @@ class Enforcement:
         return wanted, groups
 
     def _set_parent_cpu_weight(self, target: EnforcementTarget) -> None:
-        """Set the CPU weight of pinfold's parent cgroup. A failure is not fatal, because a delegated parent is read-only."""
+        """Set the CPU weight of pinfold's parent cgroup.
+
+        A failure is only a warning, because the weight of a delegated cgroup is read-only.
+        """
         self._weight_problems = ()
         if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
             try:
@@ -321,7 +329,10 @@ class Enforcement:
                 self._weight_problems = (f"cannot set the CPU weight of the pods' parent cgroup: {error}",)
 
     def running_exec_containers(self, uid: str) -> tuple[str, ...]:
-        """Return the names of a pod's containers that have tasks; empty with backend `none`."""
+        """Return the names of a pod's containers that are running under `pinfold exec` or `pinfold pin`.
+
+        The result is empty with backend `none`.
+        """
         if self.exec_cgroups is None:
             return ()
         if self.slices is not None and self.slices.is_running(uid):
@@ -334,7 +345,7 @@ class Enforcement:
     def find_running_containers(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's running containers.
 
-        An empty name represents the whole pod, and is included if the pod's cgroup under kubepods has tasks.
+        If the pod's cgroup under kubepods has tasks, the result includes an empty string, which stands for the whole pod.
         Raises CgroupError.
         """
         containers = self.running_exec_containers(uid)

@@ -66,10 +66,10 @@ class EventRecorder:
         self._events = PodEvents(state_manager.state, repeat_unplaced=True)
 
     def record_decisions(self, before: State, decisions: tuple[Decision, ...], seconds: float) -> None:
-        """Record the decisions of one commit.
+        """Record the decisions of one state change in the log, the metrics and the decision log.
 
         before: the previous state.
-        seconds: how long deciding and saving took.
+        seconds: the time taken to make and save the decisions.
         """
         if self._state_manager.state is not before:
             self._counters.observe("pinfold_decision_duration_seconds", seconds)
@@ -93,7 +93,7 @@ class EventRecorder:
             self._announce(event)
 
     def record_repair(self) -> None:
-        """Log the automatic state repairs, and fail readiness while any repair awaits confirmation."""
+        """Log the automatic state repairs, and fail the readiness check while any repair awaits confirmation."""
         log_repair_steps(self._state_manager.drain_repairs())
         waiting = describe_pending_repairs(self._state_manager.repair)
         if waiting:
@@ -102,7 +102,7 @@ class EventRecorder:
             self._problems.clear("repair")
 
     def record_drift(self, done: EnforcementResult) -> tuple[str, ...]:
-        """Log and count the cgroup drift that was reverted; return one status page line per reverted change."""
+        """Log and count each external cgroup change that was reverted, and return one line per change for the status page."""
         lines = []
         for drift in done.drift:
             self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)

@@ -1,4 +1,7 @@
-"""Evicts pods that stay unplaced beyond a timeout, one at a time, and emits an Event for each. Disabled by default."""
+"""Evicts pods whose exclusive resources cannot be allocated (unplaced pods) within a timeout.
+
+Pods are evicted one at a time, with an Event for each. Eviction is disabled by default.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ class EvictionScheduler:
         self._in_flight: tuple[Pod, str] | None = None  # the pod being evicted, and the reason
 
     def submit_result(self, result: EvictionResult) -> None:
-        """Queue the result of an eviction."""
+        """Queue the result of an eviction for the next `update` call to process."""
         self._results.put(result)
 
     def update(self, state: State, seen: Observation, *, ready: bool) -> None:

@@ -1,7 +1,7 @@
 """The start gate: an NRI plugin that makes the runtime delay a container's start until its cpuset is applied.
 
-On StartContainer, the reconcile loop writes the container's cgroup and verifies it. Shared containers are gated too, because
-their parent cgroups can include exclusive CPUs (after a boot, or in a Guaranteed pod).
+On StartContainer, the reconcile loop writes the container's cgroup and verifies it. Containers in the shared pool are delayed
+too, because they could inherit exclusive CPUs from their parent cgroups (after a boot, or in a Guaranteed pod).
 
 The plugin must respond to the runtime within a deadline. On timeout, the container starts unpinned and is pinned in the next
 iteration. A container that has to wait for free CPUs is rejected on CreateContainer instead, and the kubelet retries it.
@@ -96,9 +96,9 @@ class StartGate:
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, keyed by container ID."""
         self.starting: frozenset[str] = frozenset()
-        """IDs of the created containers that the gate can still pin before they start."""
+        """IDs of the containers that have been created but not started, and can therefore still be pinned in time."""
         self.created: frozenset[str] = frozenset()
-        """UIDs of the pods that were still unallocated at CreateContainer."""
+        """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""
         self.is_connected = False
         self.problem = "NRI: not connected yet"
         """The reason why containers may start unpinned; empty if the gate is working."""
@@ -246,7 +246,7 @@ class StartGate:
             why = (
                 "timed out waiting for the reconcile loop"
                 if outcome is StartOutcome.LATE
-                else "no pod source has listed the pod yet"
+                else "no pod source has reported the pod yet"
             )
             log_event(
                 _log,

@@ -38,13 +38,13 @@ _IRQBALANCE_SECONDS = 25.0  # longer than two irqbalance intervals
 
 
 def build_isolator(config: Config) -> Isolator:
-    """Build the isolator for this node, without reading or changing any host setting."""
+    """Build the `Isolator` that applies host isolation on this node, without reading or changing any host setting."""
     settings = HostSettings(Path(config.node.root), Path(config.enforcement.cgroupRoot))
     return Isolator(settings, HostRecordFile(Path(config.state.directory), read_boot_id(config)))
 
 
 def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
-    """Restore the host's settings while the agent is stopped, whether or not `enforcement.hostIsolation` is set."""
+    """Undo host isolation while the agent is stopped, even if `enforcement.hostIsolation` is no longer set."""
     isolator = build_isolator(config)
     if not isolator.file.exists():
         return HostRestoreResult([], {})
@@ -109,7 +109,7 @@ class HostIsolation:
         self._has_leftovers = isolator.file.exists()
 
     def update(self, snapshot: Snapshot) -> None:
-        """Update the desired host isolation from a state snapshot, without waiting for it to be applied."""
+        """Compute the desired host isolation from a state snapshot, and pass it to the worker thread without waiting."""
         parts, goal = snapshot.rules.options.host_isolation, DesiredIsolation()
         if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
             machine = snapshot.rules.managers.machine
@@ -140,11 +140,13 @@ class HostIsolation:
         self._request_isolation_pass(DesiredIsolation())
         with self._changed:
             if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
-                return {"host isolation": "timed out while restoring the host; the agent continues in the background"}
+                return {
+                    "host isolation": "timed out while restoring the host settings; the agent keeps restoring them in the background"
+                }
             return _collect_failure_messages(self._report.result, self._report.ban_error)
 
     def status(self) -> Mapping[str, Any] | None:
-        """Return the last observed status of each isolated part of the host (such as IRQs); None if isolation is disabled."""
+        """Return the isolation status of the host's services, IRQs and workqueues, or None if host isolation is disabled."""
         if not self._goal.parts:
             return None
         report, parts = self._report, dict[str, Any]()
@@ -162,7 +164,7 @@ class HostIsolation:
         return {"cpus": str(self._goal.exclusive), "parts": parts}
 
     def problems(self) -> tuple[str, ...]:
-        """Return one message for each part of the host (such as IRQs) that could not be isolated or restored."""
+        """Return a message for each host isolation failure, such as IRQs that could not be moved or restored."""
         stalled = (
             ("host isolation: a write to a host setting or to the state directory is hanging",)
             if self._is_stalled()

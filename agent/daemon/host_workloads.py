@@ -18,7 +18,7 @@ from agent.serve.control_client import PinRejectedError
 
 
 def manifest_directory(configured: Path | None) -> Path:
-    """Return the absolute path of the manifests. Raises AgentError if that source is not configured."""
+    """Return the absolute path of the manifest directory. Raises AgentError if none is configured."""
     if configured is None:
         raise AgentError(
             "the agent has no manifest directory configured", hint="set sources.manifests.path and reload the agent"
@@ -27,7 +27,10 @@ def manifest_directory(configured: Path | None) -> Path:
 
 
 def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
-    """Return the manager of the `pinfold pin` slices. Raises AgentError if this node does not support them."""
+    """Return the object that manages the systemd slices of `pinfold pin`.
+
+    Raises AgentError if this node does not support `pinfold pin`.
+    """
     if enforcement.hierarchy is None:
         why = enforcement.observe_reason or "enforcement.backend is none"
         raise AgentError(
@@ -47,7 +50,7 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
 
 
 def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]:
-    """Return the UIDs of the pods whose slice became populated for the first time. Raises CgroupError."""
+    """Return the UIDs of the `pinfold pin` pods whose first process has just started. Raises CgroupError."""
     waiting = (uid for uid in filter(is_host_workload, state.pods) if state.pods[uid].phase is PodPhase.ADMITTED)
     return [uid for uid in waiting if enforcement.running_exec_containers(uid)]
 
@@ -55,7 +58,7 @@ def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]
 def confirm_pod_pinned(
     pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]
 ) -> None:
-    """Check that the pod is admitted with the requested resources and that its slice enforces them.
+    """Check that the pod is admitted with the requested resources, and that its systemd slice enforces the allocation.
 
     problems: the agent's current problems, which may explain why the manifest has no effect.
     Raises AgentError if the check fails.
@@ -72,7 +75,7 @@ def confirm_pod_pinned(
     if record is None or not same_sizes(record.pod, pod):
         failure = f"the agent has not applied the manifest of pod {name}"
     elif key not in slices.find() or any(pin.key == key for pin in enforcement.plan_writes(target)):
-        failure = f"{slices.slice_path(pod.uid).name} does not have the allocation of pod {name}"
+        failure = f"the allocation of pod {name} is not applied to {slices.slice_path(pod.uid).name}"
     else:
         return
     raise AgentError("; ".join((failure, *problems)), hint="see `pinfold status`; a paused node makes no allocations")

@@ -18,13 +18,13 @@ class ChangedInput(enum.Enum):
     """A flag that marks one input of the reconcile loop as changed. Repeated notifications are coalesced."""
 
     PODS = enum.auto()
-    """A pod source, the runtime or the kubelet's devices changed, or a disk access that had timed out completed."""
+    """Pods, containers or devices have changed, or a timed-out disk operation has finished."""
     CONFIGURATION = enum.auto()
     """SIGHUP."""
     MACHINE = enum.auto()
     """CPUs, memory or NUMA nodes were added or removed, or the kubelet's settings have changed."""
     CGROUPS = enum.auto()
-    """A cgroup write that had timed out completed, possibly with an outdated value."""
+    """A timed-out cgroup write has finished, and may have written an outdated value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Inbox:
         self.stopping = False
 
     def notify(self, changed: ChangedInput = ChangedInput.PODS) -> None:
-        """Set a flag and wake the loop. Never blocks, so a signal handler may call it."""
+        """Mark an input as changed and wake the reconcile loop. Never blocks, so it is safe to call from a signal handler."""
         self._changed.add(changed)
         self._wake()
 
@@ -56,7 +56,7 @@ class Inbox:
         self._wake()
 
     def submit(self, request: ControlRequest | StartRequest) -> None:
-        """Queue a request; the caller waits for its `response`."""
+        """Queue a request for the reconcile loop, which later sets the request's `response` future."""
         self._queue.put(request)
 
     def submit_and_wait(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -66,7 +66,7 @@ class Inbox:
         return request.response.result()
 
     def next_request(self, timeout_seconds: float) -> ControlRequest | StartRequest | None:
-        """Return the oldest request, or None after a wakeup or the timeout."""
+        """Wait for the next queued request and return it. Return None on timeout, or if the loop is woken without a request."""
         try:
             request = self._queue.get(timeout=timeout_seconds)
         except queue.Empty:
@@ -77,7 +77,7 @@ class Inbox:
 
     @property
     def has_changes(self) -> bool:
-        """Whether any change flag is set."""
+        """Whether any input of the reconcile loop is marked as changed."""
         return bool(self._changed)
 
     def take_changes(self) -> set[ChangedInput]:

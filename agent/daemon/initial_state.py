@@ -3,7 +3,7 @@
 If a newer pinfold version wrote the state file, the agent runs in observe-only mode.
 If the file is unusable, the agent falls back to an older or empty state and starts a new epoch.
 
-Before admitting any pod, the first reconcile iteration adapts the state to the current rules. It also adopts
+Before admitting any pod, the first reconcile iteration adapts the state to the current configuration. It also adopts
 running containers that are missing from the state.
 """
 
@@ -39,7 +39,9 @@ def load_saved_state(
     observe_write: Callable[[float], None] = lambda seconds: None,
     calls: BoundedCalls | None = None,
 ) -> StateManager:
-    """Load the saved state. A fallback to an older state starts a new epoch, so that clients detect the reset.
+    """Load the saved state.
+
+    If the agent has to fall back to an older state, it starts a new epoch so that clients detect the reset.
 
     observe_write, calls: see `StateManager`.
     Raises StateReadError if permission is denied.
@@ -58,9 +60,10 @@ def load_saved_state(
 
 
 def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
-    """Return the fallback state: the previous generation if available, otherwise an empty state.
+    """Return the state to use when the current state file is missing or unusable.
 
-    The result has a new epoch, which is greater than every known epoch.
+    This is the previously saved state if available, otherwise an empty state. It gets a new epoch that is greater than
+    every known epoch.
     """
     damaged = {*path.parent.glob(f"{path.name}.damaged-*"), *(aside.kept_as for aside in loaded.set_aside)}
     epochs = [epoch for each in damaged if (epoch := _read_epoch_from_damaged_file(each)) is not None]

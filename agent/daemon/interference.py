@@ -1,6 +1,7 @@
-"""Samples the CPU counters of every running container or pod with exclusive CPUs, once per period.
+"""Periodically samples the CPU counters of every running container or pod with exclusive CPUs.
 
-The result is not part of the published view, so a sample causes no report, Event or API write, and never affects readiness.
+Samples are stored separately from the published node state. They never trigger a report, an Event or an API write, and never
+affect readiness.
 """
 
 from __future__ import annotations
@@ -60,8 +61,9 @@ class InterferenceMeter:
         self.interference = NodeInterference()
 
     def update(self, target: EnforcementTarget, *, sample: bool) -> None:
-        """Update the set of measured containers and pods. With `sample`, also read the CPU counters once per sampling
-        interval.
+        """Update the set of containers and pods whose interference is measured.
+
+        sample: also read the CPU counters, if the sampling interval has elapsed.
         """
         if self._enforcement.verdicts is not self._verdicts:
             self._verdicts = self._enforcement.verdicts
@@ -118,7 +120,7 @@ class InterferenceMeter:
     ) -> Mapping[str, Any]:
         """Return the data that `pinfold explain` needs to find the causes of interference.
 
-        The search runs in the command's process, not in the agent.
+        The command analyzes this data in its own process, not in the agent.
 
         name: the pod's "namespace/name".
         """

@@ -31,7 +31,7 @@ class PolicyConflict:
 
 @dataclass(frozen=True, slots=True)
 class LeftoverStateFile:
-    """A stale kubelet state file whose policy differs from the configured policy, which prevents the kubelet from starting."""
+    """A kubelet state file that was written under a different policy. The kubelet cannot start while this file exists."""
 
     path: Path
     written: str
@@ -43,8 +43,8 @@ class LeftoverStateFile:
         if own_pod_name() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
-            return "migrate the file's allocations with `pinfold checkpoint import --apply`, or move it away if it has none"
-        return "set the kubelet's policy to none, or hand the allocations back with `pinfold checkpoint export --apply`"
+            return "migrate the file's allocations with `pinfold checkpoint import --apply`, or move the file away if it has no allocations"
+        return "set the kubelet's policy to none, or export the allocations to the kubelet with `pinfold checkpoint export --apply`"
 
     def __str__(self) -> str:
         return f"{self.path}: written by policy {self.written}, so the kubelet will not start with policy {self.configured}"

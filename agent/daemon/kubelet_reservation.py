@@ -16,7 +16,10 @@ class KubeletReservationError(AgentError):
 
 
 def check_kubelet_reservation(config: Config, managers: Managers, kubelet: Kubelet) -> KubeletReservationError | None:
-    """Return an error if the kubelet's CPU reservation does not match; None if it does or no kubelet is used."""
+    """Return an error if the kubelet reserves fewer or different CPUs than pinfold, or if its reservation is unknown.
+
+    Return None in standalone mode, and if the CPU Manager policy is none.
+    """
     if managers.cpu is None or not config.sources.has_kubelet_source:
         return None
     settings = kubelet.settings.values if kubelet.settings is not None else None
@@ -34,7 +37,7 @@ def check_kubelet_reservation(config: Config, managers: Managers, kubelet: Kubel
         found = f"the kubelet reserves {format_count(theirs, 'CPU')}"
     return KubeletReservationError(
         f"{found}, and pinfold reserves {len(ours)} ({ours}): "
-        "if the kubelet reserves fewer, scheduled pods may get no exclusive CPUs",
-        hint=f'set reservedSystemCPUs: "{ours}" (or as many CPUs in kubeReserved) in the kubelet config, '
+        "if the kubelet reserves fewer CPUs than pinfold, scheduled pods may get no exclusive CPUs",
+        hint=f'set reservedSystemCPUs: "{ours}" (or the same number of CPUs in kubeReserved) in the kubelet config, '
         "then restart the kubelet",
     )

@@ -61,10 +61,10 @@ class UnpinnedStartTracker:
             self._late, self._saved = disable_restarts_for_all_containers(state_manager.state), LatePinnedContainers()
 
     def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, complete: bool) -> None:
-        """Report and save newly found unpinned starts, and restart those containers if configured.
+        """Report and save the containers newly found to have started unpinned, and restart them if configured.
 
-        found_unpinned: see `Enforcement`.
-        complete: whether `found_unpinned` covers every running exclusive container, because all pod sources have responded.
+        found_unpinned: for each exclusive container, whether it was unpinned when first observed.
+        complete: True if all pod sources have responded, so that `found_unpinned` covers every running exclusive container.
         """
         pods = self._state_manager.state.pods
         starting = self._gate.starting if self._gate is not None else ()
@@ -97,7 +97,7 @@ class UnpinnedStartTracker:
     def _may_restart(self, key: ContainerCgroup) -> bool:
         """Return whether the container can be restarted in order to pin it.
 
-        This requires a connected start gate, and a container that the kubelet will start again once it is stopped.
+        The NRI plugin must be connected, and the kubelet must be expected to restart the container after it is stopped.
         """
         if self._restart is None or self._gate is None or not self._gate.is_connected:
             return False
@@ -124,7 +124,7 @@ class UnpinnedStartTracker:
 
 
 def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
-    """Start a worker thread that stops containers through the runtime, and return its enqueue function."""
+    """Start a worker thread that stops containers through the runtime. Return a function that queues a container to stop."""
     from agent.node.cgroups.runtime import CRIClient
 
     client, due = CRIClient(endpoint), queue.SimpleQueue[ContainerCgroup | None]()

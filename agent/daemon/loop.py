@@ -1,4 +1,7 @@
-"""The reconcile loop: apply the desired rules and mode, observe, decide, save, enforce, verify, publish.
+"""The reconcile loop of the agent.
+
+An iteration applies configuration and mode changes, reads the pods, allocates resources, saves the state, writes and verifies
+the cgroups, and publishes the result.
 
 Every step is level-triggered: it compares desired and actual state, so a step that fails is repeated by a later iteration.
 Only the loop's thread changes anything; the package's docstring lists the other threads.
@@ -186,7 +189,7 @@ class Daemon:
                 self.run_once(left)
 
     def run_once(self, timeout_seconds: float = 0.0) -> None:
-        """Wait for a request, a notification or the next period, and handle it."""
+        """Wait for a request, a change notification or the next periodic check, then handle it."""
         self._heartbeat = time.monotonic()
         if (watchdog := self._outputs.service.watchdog_seconds) is not None:
             timeout_seconds = min(timeout_seconds, watchdog / 3)
@@ -232,7 +235,7 @@ class Daemon:
         self._publish()
 
     def _handle_start_request(self, request: StartRequest) -> None:
-        """Pin a container that is waiting to start. Run a reconcile iteration first if its pod is new or unplaced."""
+        """Pin a container that is waiting to start. If its pod has no allocation yet, run a reconcile iteration first."""
         self._starts.add(request)
         if request.pin and self._starts.respond_to_decided_starts():
             return
@@ -282,7 +285,10 @@ class Daemon:
                 self._desired.reload()
 
     def _apply_pending_changes(self) -> bool:
-        """Complete any timed-out write, then apply the desired rules and mode. Return whether pods can be admitted."""
+        """Finish any timed-out state write, then apply pending configuration and mode changes.
+
+        Return True if no change is still pending, so that pods can be admitted.
+        """
         converged = False
         with self._catch_and_report_errors():
             before = self._state_manager.state

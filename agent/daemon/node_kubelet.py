@@ -39,7 +39,10 @@ def load_with_kubelet_defaults(path: Path | None = None, flags: Mapping[str, Any
 
 
 def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:
-    """Return the loaded configuration with the kubelet's defaults, their origins and any kubelet warnings added."""
+    """Return the configuration with defaults inherited from the kubelet.
+
+    The result also records the origin of each inherited value, and any warnings about the kubelet's settings.
+    """
     config, theirs = (
         apply_kubelet_defaults(loaded.config, kubelet),
         kubelet.settings.origins if kubelet.settings else {},
@@ -53,7 +56,7 @@ def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfi
 
 
 def apply_kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:
-    """Return the configuration with unset `cpuCFSQuota`, `maxPods` and `podsPerCore` taken from the kubelet."""
+    """Return the configuration with the kubelet's values for `cpuCFSQuota`, `maxPods` and `podsPerCore`, if they are unset."""
     taken = _values_inherited_from_kubelet(config, kubelet)
     of_node = {key.removeprefix("node."): taken.pop(key) for key in list(taken) if key.startswith("node.")}
     return config.model_copy(update={**taken, "node": config.node.model_copy(update=of_node)})
@@ -71,35 +74,40 @@ def _values_inherited_from_kubelet(config: Config, kubelet: Kubelet) -> dict[str
 
 
 def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
-    """Yield warnings about kubelet settings that are unknown or that pinfold does not support."""
+    """Yield a warning if the kubelet's settings cannot be found, and one for each setting that pinfold does not support."""
     if not config.sources.has_kubelet_source or not config.enforcement.backend_traits.enforces_allocations:
         return
     if kubelet.settings is None:
-        yield f"the kubelet's settings were not found, so cpuCFSQuota and maxPods may differ: {kubelet.problem}; {SETTINGS_HINT}"
+        yield f"the kubelet's settings were not found, so pinfold may use different values for cpuCFSQuota and maxPods: {kubelet.problem}; {SETTINGS_HINT}"
         return
     node = kubelet.settings.node
     if node.get("cgroupsPerQOS") is False:
-        yield "the kubelet has cgroupsPerQOS: false, so pods have no cgroups and pinfold cannot pin them; set it to true"
+        yield "the kubelet has cgroupsPerQOS: false, so pods have no cgroups and pinfold cannot pin them; set cgroupsPerQOS: true"
     if config.cpuCFSQuota and (period := node.get("cpuCFSQuotaPeriod", "")) not in _DEFAULT_PERIODS:
         yield f"the kubelet has cpuCFSQuotaPeriod: {period}, but pinfold writes CFS quotas with a period of 100ms"
 
 
 def kubelet_cgroup_root(config: Config) -> str:
-    """Return the kubelet's `cgroupRoot` from pinfold's configuration, falling back to the kubelet's files and flags."""
+    """Return the kubelet's `cgroupRoot`.
+
+    `enforcement.kubeletCgroupRoot` takes precedence over the kubelet's config files and flags.
+    """
     if (configured := config.enforcement.kubeletCgroupRoot).strip("/"):
         return configured
     return kubelet_cgroup_root_setting(locate_kubelet(config))
 
 
 def kubelet_cgroup_root_setting(kubelet: Kubelet) -> str:
-    """Return the `cgroupRoot` in a kubelet's files and flags; "/" if they are unknown."""
+    """Return the `cgroupRoot` set in the kubelet's config files or flags, or "/" if it is unset or unknown."""
     return str(kubelet.settings.node.get("cgroupRoot") or "/") if kubelet.settings is not None else "/"
 
 
 class KubeletWatch:
-    """Rediscovers the kubelet in a worker thread, because it may start after the agent or restart with other settings.
+    """Periodically re-reads the kubelet's settings in a worker thread.
 
-    changed: called in that thread when `kubelet` has been replaced.
+    The kubelet may start after the agent, or restart with different settings.
+
+    changed: called in the worker thread when the `kubelet` attribute has been updated.
     """
 
     def __init__(self, config: Config, kubelet: Kubelet, changed: Callable[[], None]) -> None:
@@ -110,7 +118,7 @@ class KubeletWatch:
         self.worker = Worker("kubelet-settings", self._poll_kubelet_settings, self.refresh)
 
     def refresh(self) -> None:
-        """Make the worker locate the kubelet now. Any thread may call it."""
+        """Make the worker thread re-read the kubelet's settings now. Thread-safe."""
         self._due.set()
 
     def _poll_kubelet_settings(self) -> None:
@@ -122,7 +130,7 @@ class KubeletWatch:
             self.locate()
 
     def locate(self) -> None:
-        """Locate the kubelet in the calling thread. May block for seconds."""
+        """Find the kubelet and re-read its settings in the calling thread. May block for seconds."""
         found = discover_kubelet(self._config)
         # keep the previous settings while the kubelet is down or its settings cannot be read
         is_down, is_lost = (

@@ -1,4 +1,4 @@
-"""Collects the inputs of a decision: manifests, other pod sources, running containers, devices, free hugepages."""
+"""Collects the inputs of allocation decisions: pods from all sources, running containers, devices and free hugepages."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ _log = logging.getLogger("pinfold")
 class MergedPods:
     """The pods of all pod sources, merged into one list.
 
-    If several sources list a pod, the first source takes precedence. A report that the pod has terminated overrides
-    this order.
+    If several sources report the same pod, the first source takes precedence. However, the pod counts as terminated if any
+    source reports that it has terminated.
     """
 
     wanted: tuple[DesiredPod, ...] = ()
@@ -57,10 +57,10 @@ class MergedPods:
 
 
 class PodSources:
-    """Merges all pod sources other than the manifests.
+    """Merges the pods from all sources other than the manifest directory.
 
-    sources: the most authoritative first.
-    health_checks: gets one check per source.
+    sources: the pod sources, in order of precedence.
+    health_checks: the registry in which each source gets a health check.
     recovered: called when a source that was unreachable responds again.
     """
 
@@ -77,7 +77,7 @@ class PodSources:
         self._logged: dict[str, str] = {}
 
     def start(self, changed: Callable[[], None]) -> None:
-        """Start the sources; `changed` is called in any thread."""
+        """Start the pod sources. They call `changed`, from any thread, when their pods change."""
         for source in self._sources:
             source.start(changed)
 
@@ -87,12 +87,12 @@ class PodSources:
             source.stop()
 
     def refresh(self) -> None:
-        """Make the polling sources poll now."""
+        """Make every pod source that uses polling fetch its pods now."""
         for source in self._sources:
             source.refresh()
 
     def poll(self) -> MergedPods:
-        """Return the current pods. Each error is logged once."""
+        """Return the current pods of all sources, merged. Each source error is logged once."""
         views = {source.name: source.view() for source in self._sources}
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
@@ -129,7 +129,7 @@ class PodSources:
         )
 
     def find_pod(self, uid: str) -> DesiredPod | None:
-        """Look up a pod by UID in the current source views. Thread-safe."""
+        """Look up a pod by UID in the latest data from the pod sources. Thread-safe."""
         return next((each for source in self._sources for each in source.view().wanted if each.pod.uid == uid), None)
 
     def problems(self) -> tuple[str, ...]:
@@ -193,7 +193,10 @@ class DeviceWatch:
         return cached[2]
 
     def report_misaligned(self, announce: Callable[[PodEvent], None]) -> None:
-        """Log changes in device alignment since the last call, and emit Events for them. No pod is moved."""
+        """Log each pod whose devices are newly misaligned with its CPUs, and emit Events for alignment changes.
+
+        Allocations are not changed.
+        """
         before, self._reported = self._reported, self._state_manager.misaligned
         if before == self._reported:
             return
@@ -213,7 +216,7 @@ def any_pod_awaits_devices(state: State) -> bool:
 
 
 def _devices_by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
-    """Index the devices that the kubelet reported by pod UID.
+    """Return the devices that the kubelet reported, keyed by pod UID.
 
     Pods admitted after the devices were fetched are skipped, because the data may belong to an older pod with the same name.
     """
@@ -297,7 +300,10 @@ class InputCollector:
         self._idle_inputs = None
 
     def is_unchanged(self, listing: ManifestListing) -> bool:
-        """Return whether the inputs are unchanged since the last idle iteration. Runs in constant time."""
+        """Return whether the inputs are unchanged since the last iteration, and that iteration made no decision.
+
+        Runs in constant time.
+        """
         if self._idle_inputs is None or self._state_manager.needs_reconcile:
             return False
         if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
@@ -353,9 +359,9 @@ class InputCollector:
         )
 
     def _find_requested_resizes(self, state: State, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
-        """Return an (allocated, desired) pair of pods for each requested resize.
+        """Return the allocated and the desired pod spec for each requested resize.
 
-        Resizes that are deferred, or that the kubelet admits, are skipped.
+        Resizes that are already deferred are skipped, as are pods whose admission is handled by the kubelet.
         """
         records = {record.pod.namespaced_name: record for record in state.pods.values()}
         found: list[tuple[Pod, Pod]] = []
@@ -372,11 +378,11 @@ class InputCollector:
         return found
 
     def refresh_sources(self) -> None:
-        """Make the polling sources poll now."""
+        """Make every pod source that uses polling fetch its pods now."""
         self._sources.refresh()
 
     def problems(self) -> tuple[str, ...]:
-        """Return the problems with manifests and source objects, one sentence each."""
+        """Return one message for each problem with a manifest or with an object from another pod source."""
         return (*self._listing.problems, *self._listing.notes, *self._rejected_edits, *self._sources.problems())
 
     def health(self) -> Mapping[str, SourceHealth]:
@@ -389,9 +395,9 @@ class InputCollector:
     def _find_running_containers_of_terminating_pods(
         self, listed: MergedPods, state: State, wanted: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
-        """Return (pod UID, container name) for the containers of terminating pods that are running or may restart.
+        """Return the containers that are running or may restart although their pod is terminating.
 
-        An empty container name represents the whole pod.
+        Each item is a (pod UID, container name) pair. An empty container name stands for the whole pod.
         """
         self._unconfirmed = self._unconfirmed.apply_pod_list(
             self._state_manager.state, listed.wanted, listed.unreachable, listed.last_response, time.monotonic()
@@ -412,8 +418,8 @@ class InputCollector:
     ) -> Sequence[DesiredPod]:
         """Return the saved pods whose manifests may have become invalid while the agent was down.
 
-        These pods are retained, because an invalid file must not terminate them. A pod qualifies only until it is first
-        listed after startup.
+        These pods are retained, because an invalid file must not terminate them. A pod is no longer returned once a pod source
+        has reported it since startup.
         """
         if not self._unlisted:
             return ()

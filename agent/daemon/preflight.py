@@ -80,10 +80,10 @@ def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
 
 
 def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
-    """Yield warnings about settings that are probably mistakes; the agent starts with them.
+    """Yield warnings about settings that are probably mistakes but do not prevent startup.
 
-    An unknown feature gate is only a warning, because the names differ between releases. Gates in the kubelet's own file are
-    not checked.
+    An unknown feature gate is only a warning, because gate names differ between Kubernetes releases. Feature gates in the
+    kubelet's config file are not checked.
     """
     yield from loaded.warnings
     yield from _version_warnings(loaded)
@@ -121,7 +121,7 @@ def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
 def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
     version = loaded.config.kubeletVersion
     if is_version_at_least(version, NEWEST_MINOR + 1):
-        known = f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, so decisions may differ from that kubelet's"
+        known = f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, so its allocations may differ from a newer kubelet's"
         yield f"{loaded.find_key_origin('kubeletVersion')}: kubeletVersion {version}: {known}"
     for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
         for name in find_newer_policy_options(getattr(loaded.config, key), version):
@@ -129,13 +129,19 @@ def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
 
 
 def is_start_gate_enabled(config: Config) -> bool:
-    """Return whether the start gate is enabled, which requires NRI, an enforcing backend and a source of kubelet pods."""
+    """Return whether container starts are delayed until their cpusets are applied.
+
+    This requires NRI, a backend that writes cgroups, and a source of kubelet pods.
+    """
     section = config.enforcement
     return section.nri is not None and section.backend_traits.enforces_allocations and config.sources.has_kubelet_source
 
 
 def check_nri_support(config: Config) -> NRIError | None:
-    """Return the error that keeps the configured start gate from working, if any. It does not prevent startup."""
+    """Return an error if the NRI plugin is enabled but cannot use the runtime's NRI socket.
+
+    The agent starts despite this error.
+    """
     if config.enforcement.nri is None or not is_start_gate_enabled(config):
         return None
     from agent.node.nri import check_socket

@@ -20,7 +20,7 @@ _log = logging.getLogger("pinfold")
 
 
 class ProblemReporter:
-    """The current errors of the agent. Used only by the reconcile loop.
+    """Tracks and reports the agent's current errors. Used only by the reconcile loop.
 
     service: the service manager that started the agent.
     """
@@ -38,10 +38,10 @@ class ProblemReporter:
         self._logged: dict[str, str] = {}  # the last logged error of each readiness check
 
     def report(self, subject: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
-        """Fail the readiness check `subject`.
+        """Mark the readiness check `subject` as failing, and log the error once.
 
         text: replaces the error's message.
-        kind: errors of one kind are logged once, even if their message changes.
+        kind: errors of the same kind are logged only once, even if their message changes.
         """
         shown = text or str(error)
         reason = f"{shown} ({error.hint})" if error.hint else shown
@@ -68,7 +68,7 @@ class ProblemReporter:
         self._logged[subject] = problem
 
     def report_pending_changes(self, changes: str) -> None:
-        """Fail readiness while changes are pending.
+        """Report the agent as not ready while a configuration, topology or mode change is pending.
 
         changes: a description of the pending changes; empty if there are none.
         """
@@ -93,7 +93,7 @@ class ProblemReporter:
             self._service.notify_ready(self.summary())
 
     def update_status(self) -> None:
-        """Send the summary to the service manager if it has changed."""
+        """Send the agent's one-line status to the service manager if the status has changed."""
         if (status := self.summary()) != self._status:
             self._status = status
             self._service.notify_status(status)
@@ -112,7 +112,7 @@ class ProblemReporter:
         text = f"{type(error).__name__}: {error}"
         if text not in self._logged.get(subject, ""):
             _log.exception("a decision failed")
-        hint = "running pods keep their allocations; please report this with the output of `pinfold gather`"
+        hint = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
         self.report(subject, AgentError(f"internal error: {text}", hint=hint))
 
     def summary(self) -> str:

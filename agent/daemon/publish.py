@@ -35,11 +35,11 @@ _NO_DEVICES = PassedDevices()
 
 
 class Publisher:
-    """Publishes the applied state. Used only by the reconcile loop.
+    """Publishes the node's current state to the local servers and report targets. Used only by the reconcile loop.
 
     serve: receives the PodResources responses after every change.
-    upstream: the server whose devices are passed through; it is polled when the set of pods changes.
-    observes: whether the agent is observe-only because the kubelet pins on this node.
+    upstream: the PodResources server that provides the device data. It is polled when the set of pods changes.
+    observes: whether the agent is observe-only because the kubelet's own CPU or Memory Manager is enabled.
     unix_clock: seconds since 1970, for the epoch of reports.
     """
 
@@ -94,11 +94,11 @@ class Publisher:
         late_starts: Mapping[str, tuple[str, ...]] | None = None,
         verification: NodeVerification | None = None,
     ) -> None:
-        """Publish the applied state.
+        """Publish the node's current state to the local servers and report targets.
 
         problems: the problems that do not affect readiness, one sentence each.
-        pending: the desired rules or mode are not applied yet.
-        mispinned: the number of cgroups that differ from the state.
+        pending: whether a configuration, topology or mode change is not applied yet.
+        mispinned: the number of cgroups that differ from their desired settings.
         late_starts: by pod UID, the containers that started unpinned.
         """
         state_manager = self._state_manager
@@ -132,7 +132,10 @@ class Publisher:
         self._snapshots.publish(view)
 
     def _add_report_stamp(self, view: NodeView, bound: tuple[BoundPod, ...]) -> NodeView:
-        """Return the view with its report epoch and generation set. The generation increases when a report input changes."""
+        """Return the node view with the epoch and generation of its occupancy report set.
+
+        The generation increases whenever an input of the report changes.
+        """
         if self._stamped is None or not view.has_same_report_as(self._stamped[0]) or bound is not self._stamped[1]:
             self._stamped = view, bound
             self._generation += 1
@@ -185,7 +188,7 @@ class KubeletCheckpointWriter:
         self._last: tuple[State, BackgroundCall[str]] | None = None  # a write that succeeded or is in progress
 
     def write(self) -> None:
-        """Write the applied state to the kubelet-format files.
+        """Write the current allocations to checkpoint files in the kubelet's format.
 
         A write that times out continues in the background, and a later call checks its result.
         """

@@ -46,10 +46,10 @@ class ReportSink(Protocol):
     def name(self) -> str: ...
 
     def deliver(self, report: Occupancy, since: float) -> bool:
-        """Accept a report; return True if it was delivered, False if it was only queued.
+        """Deliver or queue a report. Return True if it was delivered, and False if it was only queued.
 
-        since: when its change was observed, on a monotonic clock.
-        Raises AgentError; the delivery is then retried.
+        since: the monotonic time at which the reported change was observed.
+        Raises AgentError if the delivery fails. The caller then retries.
         """
 
 
@@ -69,9 +69,9 @@ class SpoolSink:
 
 
 class DeliveryStatus:
-    """Counts the deliveries to one target and logs a persistent error once.
+    """Counts the report deliveries to one target, and logs a repeated delivery error only once.
 
-    The reconcile loop calls `record_queued`; the delivering thread calls the other methods.
+    The reconcile loop calls `record_queued`. The thread that delivers the reports calls the other methods.
     """
 
     def __init__(self, name: str, counters: Counters, clock: Callable[[], float] = time.monotonic) -> None:
@@ -94,7 +94,7 @@ class DeliveryStatus:
             log_event(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
     def record_skipped(self, error: AgentError) -> None:
-        """Record that a part of the report was skipped because another program owns it."""
+        """Record that part of a report was not written, because of a conflicting writer or an admission policy denial."""
         self._counters.add("pinfold_report_failures_total", target=self.name)
         log_event(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
@@ -153,10 +153,10 @@ class Reporter:
         self.report: Occupancy | None = None
 
     def update(self, view: NodeView, bound: tuple[BoundPod, ...], since: float) -> None:
-        """Deliver the view's report if it is new; otherwise retry failed deliveries.
+        """Deliver the node's occupancy report if it has changed. Otherwise, retry any failed deliveries.
 
         bound: the pods that an API server has bound to this node.
-        since: when the change was observed, by `clock`.
+        since: the monotonic time at which the change was observed.
         """
         if not self._targets:
             return  # a first report of 250 pods takes tens of milliseconds; the node service builds its own on demand
@@ -254,7 +254,10 @@ def build_remote_sinks(config: Config, counters: Counters, health_checks: Health
 
 
 def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent], None]:
-    """Start the Event writer and return the function that queues an Event; a no-op if Events are disabled."""
+    """Start the writer of Kubernetes Events, and return a function that queues an Event.
+
+    If Events are disabled, the returned function does nothing.
+    """
     section = config.reports.kubernetes
     if section is None or not section.events:
         return lambda event: None
@@ -278,7 +281,7 @@ def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent],
 
 
 def build_node_identity(config: Config) -> NodeIdentity:
-    """Return the node's identity in reports."""
+    """Return the node name and queue label to use in occupancy reports."""
     return NodeIdentity(node_name(config), config.reports.queueLabel)
 
 

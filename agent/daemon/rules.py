@@ -1,4 +1,4 @@
-"""Builds the node's rules from the configuration and the machine topology, at startup, on reload and after hotplug."""
+"""Builds `NodeRules` from the configuration and the machine topology, at startup, on reload and after hotplug."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ RELOADABLE_KEYS = {
 
 
 class ConfiguredRules:
-    """Builds the node's rules from the configuration and the machine topology; implements `RulesSource`.
+    """Builds `NodeRules` from the configuration and the machine topology. Implements `RulesSource`.
 
-    config: the configuration at start.
-    load: reads it again.
-    complete: fills in the defaults that come from the kubelet; `rediscover` applies their changes.
-    Raises AgentError if the configuration does not fit the machine.
+    config: the configuration at startup.
+    load: re-reads the configuration.
+    complete: adds the defaults inherited from the kubelet. `rediscover` calls it again to pick up changes.
+    Raises AgentError if the configuration is invalid for this machine.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class ConfiguredRules:
 
 
 def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
-    """Return the `loaded` configuration, keeping the `running` values of keys that require a restart."""
+    """Return the newly loaded configuration, except that keys that require a restart keep their values from `running`."""
     sections = {
         name: getattr(running, name).model_copy(update={key: getattr(getattr(loaded, name), key) for key in keys})
         for name, keys in RELOADABLE_KEYS.items()
@@ -106,13 +106,13 @@ def read_machine(config: Config) -> Machine:
 
 
 def build_local_rules(config: Config, captured: Path | None) -> NodeRules:
-    """Build the rules for this machine, or for a captured one (a directory or an archive)."""
+    """Build `NodeRules` for this machine, or for the machine snapshot in `captured` (a directory or an archive)."""
     with open_sysroot(captured if captured is not None else Path(config.node.root)) as directory:
         return build_rules(policy_machine(read_topology(directory)), config)
 
 
 def build_rules(machine: Machine, config: Config) -> NodeRules:
-    """Build the node's rules from a machine and a configuration. Raises ConfigError or StartError."""
+    """Resolve a configuration against a machine's topology. Raises ConfigError or StartError."""
     settings = manager_config(machine, config)
     managers = start(machine, settings)
     return NodeRules(
@@ -143,7 +143,7 @@ def _build_loop_options(config: Config) -> LoopOptions:
 
 
 def read_boot_id(config: Config) -> str:
-    """Return the kernel's boot ID; empty for a captured sysroot that has none."""
+    """Return the kernel's boot ID, or an empty string if it cannot be read (as in some machine snapshots)."""
     try:
         path = Path(config.node.root) / "proc/sys/kernel/random/boot_id"
         return path.read_text(encoding="ascii").strip()

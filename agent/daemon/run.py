@@ -75,7 +75,7 @@ def run(
 ) -> None:
     """Build and start the agent, serve until SIGTERM or SIGINT, and shut it down.
 
-    path, flags: where a reload reads the configuration.
+    path, flags: the configuration file and command-line flags, which are read again on reload.
     started: called once all sockets are listening.
     """
     config, inbox = loaded.config, Inbox()
@@ -193,7 +193,10 @@ def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kube
 
 
 def _build_observe_only_backend(backend: Backend, health_checks: HealthChecks) -> Enforcement:
-    """Return the observe-only backend, used if a kubelet policy conflicts or the state file has a newer version."""
+    """Return a backend that writes no cgroups.
+
+    It is used if a kubelet policy conflicts with pinfold, or if a newer pinfold version wrote the state file.
+    """
     conflicts = "; ".join(map(str, backend.conflicts))
     if conflicts:
         health_checks.set("kubelet", HealthCheckResult(True, f"observe-only mode: {conflicts}"))
@@ -204,7 +207,10 @@ def _build_observe_only_backend(backend: Backend, health_checks: HealthChecks) -
 def _build_host_isolation(
     config: Config, enforcement: Enforcement, watch: KubeletWatch, stack: ExitStack
 ) -> HostIsolation:
-    """Build host isolation, even if disabled: a reload may enable it, and earlier host changes may need to be reverted."""
+    """Build the host isolation component, even if host isolation is disabled.
+
+    A reload may enable it, and earlier changes to the host may need to be reverted.
+    """
 
     def find_workload_cgroups() -> frozenset[PurePosixPath]:
         roots = (config.enforcement.kubeletCgroupRoot, kubelet_cgroup_root_setting(watch.kubelet))
@@ -218,7 +224,7 @@ def _build_host_isolation(
 
 
 def _start_queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueServer | None:
-    """Start the in-process accountant, if enabled."""
+    """Start the accountant inside the agent's process, if `queues.enabled` is set."""
     if not config.queues.enabled:
         return None
     from agent.accountant.server import QueueServer
@@ -280,7 +286,7 @@ def _build_kubelet_files_writer(config: Config) -> KubeletFiles | None:
 
 
 def _podresources_kubelet_version(config: Config) -> Shape:
-    """Return the Kubernetes release whose PodResources responses are served; 1.37 by default."""
+    """Return the Kubernetes version whose PodResources response format the agent uses (1.37 by default)."""
     return Shape(config.podResources.shape or Shape.V1_37)
 
 

@@ -49,9 +49,11 @@ class HTTPSockets:
 
 
 class AgentServers:
-    """The servers of one agent. The loop publishes to `resources` and `views`.
+    """The local servers of one agent.
 
-    `devices` is the upstream PodResources server, if one is configured.
+    resources: the PodResources server, which the reconcile loop updates.
+    views: the node snapshots that the reconcile loop publishes for the other servers.
+    devices: the client of the upstream PodResources server, if one is configured.
     """
 
     def __init__(
@@ -148,7 +150,7 @@ class AgentServers:
         stack.callback(http.stop)
 
     def _start_public_http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
-        """Serve probes and metrics to any client."""
+        """Serve probes and metrics on the `metrics` port, without authentication."""
         from agent.serve.http import HTTPServer
         from agent.serve.routes import health_routes
 
@@ -205,7 +207,7 @@ class AgentServers:
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:
-        """Return the health of every source that the agent reads."""
+        """Return the health of every pod source and of the upstream PodResources server, by name."""
         devices = {"podresources-upstream": self.devices.health()} if self.devices is not None else {}
         return {**daemon.source_health(), **devices}
 
@@ -250,7 +252,7 @@ def _build_upstream_client(
 
 
 def _cached_topology_reader(config: Config, snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:
-    """Return a reader of the topology for the status page, cached until the machine changes."""
+    """Return a function that reads the topology for the status page. Its result is cached until the machine changes."""
     known: list[tuple[Machine, Topology]] = []
 
     def read_cached_topology() -> Topology:

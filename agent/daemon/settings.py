@@ -1,4 +1,4 @@
-"""Derives the managers' settings, capacity and allocatable from the configuration and the machine."""
+"""Derives the resource managers' settings and the node's capacity and allocatable resources from the configuration."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def compute_capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
 def compute_reserved_resources(machine: Machine, config: Config) -> dict[str, Quantity]:
     """Return the reserved amount of each resource: kubeReserved + systemReserved.
 
-    Memory also includes the hard eviction threshold. An explicit reservedSystemCPUs list replaces the CPU sum, as in the
-    kubelet. Raises ConfigError.
+    Reserved memory also includes the hard eviction threshold. As in the kubelet, reservedSystemCPUs overrides the CPU
+    amounts in kubeReserved and systemReserved. Raises ConfigError.
     """
     sums: dict[str, Fraction] = {}
     for source in (config.kubeReserved, config.systemReserved):
@@ -61,7 +61,10 @@ def compute_reserved_resources(machine: Machine, config: Config) -> dict[str, Qu
 
 
 def _eviction_threshold(machine: Machine, config: Config) -> Fraction:
-    """Return the hard eviction threshold in bytes; 0% and 100% disable it (pkg/kubelet/eviction/helpers.go)."""
+    """Return the hard eviction threshold for memory, in bytes.
+
+    As in the kubelet (pkg/kubelet/eviction/helpers.go), 0% and 100% disable the threshold.
+    """
     text = config.evictionHard.get(_MEMORY_SIGNAL, "0")
     if text in ("0%", "100%"):
         return Fraction(0)
@@ -82,7 +85,7 @@ def _eviction_threshold(machine: Machine, config: Config) -> Fraction:
 def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
     """Return the node's capacity and allocatable resources.
 
-    Allocatable is capacity minus reserved, and for memory also minus all hugepages; it is never below zero.
+    Allocatable is capacity minus reserved resources, but at least zero. Allocatable memory also excludes all hugepages.
     Source: kubelet nodestatus/setters.go, MachineInfo.
     """
     whole = compute_capacity(machine, config)

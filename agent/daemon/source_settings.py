@@ -27,16 +27,17 @@ SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # the s
 
 
 def node_name(config: Config, environment: Mapping[str, str] = os.environ) -> str:
-    """Return the name of the Node object: as configured, else $NODE_NAME, else the lowercase host name."""
+    """Return the name of the Node object: `node.name` if set, otherwise $NODE_NAME, otherwise the lowercase host name."""
     return config.node.name or environment.get("NODE_NAME", "") or os.uname().nodename.strip().lower()
 
 
 def build_pod_sources(
     config: Config, loop: EventLoop, environment: Mapping[str, str] = os.environ
 ) -> list[PodSourceRunner]:
-    """Build the sources other than manifests, the most authoritative first. Raises ConfigError, AccessConfigError.
+    """Build the pod sources other than the manifest directory, in order of precedence.
 
-    loop: must be running when the first source starts.
+    loop: the event loop, which must be running when the first source starts.
+    Raises ConfigError, AccessConfigError.
     """
     found: list[PodSourceRunner] = []
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
@@ -140,7 +141,7 @@ def _apiserver_connection_settings(
     if not host:
         raise ConfigError(
             "sources.apiserver: neither url nor KUBERNETES_SERVICE_HOST is set",
-            hint="set sources.apiserver.kubeconfig or url, or run pinfold as a pod",
+            hint="set sources.apiserver.kubeconfig or sources.apiserver.url, or run pinfold as a pod",
         )
     return build_connection_settings(section, f"https://{f'[{host}]' if ':' in host else host}:{port}", SERVICE_ACCOUNT)
 
@@ -157,7 +158,7 @@ def read_pod_namespace(account: Path = SERVICE_ACCOUNT) -> str:
 
 
 def fetch_kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ) -> bytes:
-    """Fetch /configz from the kubelet of `sources.kubelet`; empty if that fails."""
+    """Fetch /configz from the kubelet configured in `sources.kubelet`. Return empty bytes on failure."""
     section = config.sources.kubelet
     if section is None:
         return b""
@@ -175,7 +176,7 @@ def fetch_kubelet_configz(config: Config, environment: Mapping[str, str] = os.en
 def probe_sources(
     config: Config, environment: Mapping[str, str] = os.environ
 ) -> Iterator[tuple[str, AgentError | None]]:
-    """Query every source other than manifests once; yield its name and its error, if any."""
+    """Query each pod source other than the manifest directory once, and yield its name and its error (None on success)."""
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
     if pods is not None:
         from agent.kube.sources.pods_api import probe_pods_api

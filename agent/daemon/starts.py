@@ -1,4 +1,7 @@
-"""Container starts that wait until the reconcile loop has applied their cpuset. `agent.daemon.gate` submits them."""
+"""Tracks the containers that wait to start until the reconcile loop has applied their cpuset.
+
+The NRI plugin in `agent.daemon.gate` submits the start requests.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +31,19 @@ class StartOutcome(StrEnum):
     """The outcome of a container start, such as pinned, shared or late."""
 
     PINNED = "pinned"
-    """Pinned to its exclusive CPUs or NUMA nodes before its first instruction."""
+    """The container was pinned to its exclusive CPUs or NUMA nodes before it started."""
     SHARED = "shared"
-    """Started in the shared pool, as intended."""
+    """The container started in the shared pool, as intended."""
     UNPLACED = "unplaced"
-    """Started in the shared pool, because its pod could not be allocated exclusive resources."""
+    """The container started in the shared pool, because its pod could not be allocated exclusive resources."""
     UNKNOWN = "unknown"
-    """Started before any pod source listed its pod."""
+    """The container started before any pod source reported its pod."""
     LATE = "late"
-    """Started before the reconcile loop handled the request."""
+    """The container started before the reconcile loop handled its start request."""
     FAILED = "failed"
-    """Started although its cgroup could not be written."""
+    """The container started although its cgroup could not be written."""
     HELD = "held"
-    """Not started: creation is rejected until its pod can be allocated exclusive resources."""
+    """The container did not start: CreateContainer is rejected until its pod can be allocated exclusive resources."""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,22 +51,22 @@ class StartRequest:
     """A request to pin a container that is waiting to start."""
 
     container: ContainerCgroup
-    """The container's cgroup key; `instance` is the runtime's container ID."""
+    """The container to pin. Its `instance` field is the runtime's container ID."""
     pod: str
-    """namespace/name, for the log."""
+    """The pod's "namespace/name", used in log messages."""
     due: float
-    """The monotonic time at which the container starts even without a response."""
+    """The monotonic time at which the container starts even if the reconcile loop has not responded."""
     pin: bool = True
     """Whether the container's cgroup exists and must be written."""
     needs_decision: bool = True
-    """Whether to wait for the pod's allocation decision; False if the QoS class implies the shared pool."""
+    """Whether to wait for the pod's allocation decision; False if the pod's QoS class rules out exclusive resources."""
     response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
-    """Whether the loop has looked for the pod and not found it yet."""
+    """Whether the reconcile loop has seen this request but has no allocation decision for the pod yet."""
 
 
 class PendingStarts:
-    """The container starts that are waiting for a decision on their pod. Used only by the reconcile loop."""
+    """The start requests of containers whose pod has no allocation decision yet. Used only by the reconcile loop."""
 
     def __init__(
         self, state_manager: StateManager, enforcement: Enforcement, host: HostIsolation | None = None
@@ -78,7 +81,10 @@ class PendingStarts:
         self._waiting.append(request)
 
     def respond_to_decided_starts(self) -> bool:
-        """Pin and start each waiting container whose pod has an allocation decision. Return True if none is still waiting."""
+        """Pin each waiting container whose pod has an allocation decision, and let it start.
+
+        Return True if no container is still waiting.
+        """
         if self._waiting:
             now = time.monotonic()
             self._waiting = [each for each in self._waiting if not self._try_respond(each) and now < each.due]

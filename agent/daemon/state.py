@@ -1,4 +1,4 @@
-"""Owns the applied state, rules and mode. Every change is written to disk before the snapshot is replaced."""
+"""Manages the agent's current allocations, configuration and mode. A change takes effect only after it is saved to disk."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ class NodeRules:
     options: LoopOptions = field(default_factory=LoopOptions)
 
     def policy_change_since(self, state: State) -> Change:
-        """Return the change from the policy saved in `state` to the current policy. A new state has no saved policy."""
+        """Return the change from the policy saved in `state` to the current policy.
+
+        If `state` is new (generation 0), the previous policy is None.
+        """
         return self.policy_change_from(state.policy if state.generation else None)
 
     def policy_change_from(self, was: PolicyInForce | None) -> Change:
@@ -76,7 +79,7 @@ class NodeRules:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The applied state, rules and mode. Each commit replaces it atomically, so any thread may read it."""
+    """The allocation state, configuration and mode that are in effect. Immutable, so any thread may read it."""
 
     state: State
     rules: NodeRules
@@ -101,7 +104,7 @@ _OnCommit = Callable[[], tuple[Decision, ...]]
 
 @dataclass(frozen=True, slots=True)
 class _PendingWrite:
-    """A commit whose write is in progress."""
+    """A state change that is still being written to disk."""
 
     snapshot: Snapshot
     on_commit: _OnCommit
@@ -180,7 +183,7 @@ class StateManager:
 
     @property
     def file_ops(self) -> FileOps:
-        """The file operations for the state directory."""
+        """The object that performs file operations in the state directory."""
         return self._store.files
 
     @property
@@ -190,18 +193,19 @@ class StateManager:
 
     @property
     def needs_save(self) -> bool:
-        """Whether the state file may differ from the applied state."""
+        """Whether the state must be saved because the state file may be out of date."""
         return not self._stored and self.frozen is None
 
     @property
     def is_writing(self) -> bool:
-        """Whether a state write is in progress and not yet considered hung."""
+        """Whether a state write is in progress and has not yet run long enough to be reported as an error."""
         return self._write is not None and self._write.call.elapsed_seconds < _SLOW_WRITE_SECONDS
 
     def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
         """Make the allocation decisions for the observed pods, and save the result.
 
-        running: the cpusets of running containers, used to adopt those missing from the state; None after adoption.
+        running: the cpusets of the running containers. Containers that are missing from the state are adopted with these
+            cpusets. None once adoption is complete.
         """
         self._check_state_writable()
         state, repair = (self.state, self.repair) if self._is_repaired else self._apply_safe_repairs(self.rules)
@@ -243,7 +247,10 @@ class StateManager:
         self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, tuple)
 
     def apply_rules(self, rules: NodeRules) -> None:
-        """Save and apply new rules, with any automatic state repairs. Running pods keep their allocations."""
+        """Save and apply a new configuration or topology, including any automatic state repairs that it requires.
+
+        Running pods keep their allocations.
+        """
         state, repair = self._apply_safe_repairs(rules)
 
         def on_commit() -> tuple[Decision, ...]:
@@ -270,11 +277,11 @@ class StateManager:
         self._commit(replace(self.snapshot, mode=mode), self._mode_file.path, write, on_commit)
 
     def plan_repair(self) -> RepairPlan:
-        """Return the repair steps that would make the state valid under the current rules."""
+        """Return the repair steps that would make the state valid for the current configuration and topology."""
         return _plan_repair(self.rules, self.state)
 
     def apply_repair(self) -> RepairPlan:
-        """Commit all repair steps, including those that need an administrator's confirmation, and return them."""
+        """Apply and save all repair steps, including those that need an administrator's confirmation, and return them."""
         self._check_state_writable()
         repair = self.plan_repair()
 
@@ -301,8 +308,9 @@ class StateManager:
             self.saved_mode = None
 
     def complete_write(self) -> tuple[tuple[Decision, ...], float] | None:
-        """Finish a timed-out commit, if there is one, and return its decisions and its duration in seconds.
+        """Complete a state change whose write had timed out.
 
+        Return the decisions of that change and the write duration in seconds, or None if no write is pending.
         Raises StateWriteError if the write has failed or is still in progress.
         """
         write = self._write
@@ -320,7 +328,7 @@ class StateManager:
         ), write.call.elapsed_seconds
 
     def _apply_safe_repairs(self, rules: NodeRules) -> tuple[State, RepairPlan]:
-        """Return the state with the automatic repair steps applied, and the full repair plan."""
+        """Plan a state repair and apply only its automatic steps. Return the resulting state and the full plan."""
         repair = _plan_repair(rules, self.state)
         after = with_safe_steps(
             replace(self.state, boot_id=rules.boot_id), repair, rules.policy_change_since(self.state)

@@ -1,4 +1,4 @@
-"""Stores each container's verification result between enforcement passes, and logs changes."""
+"""Tracks whether each container's allocation is enforced, and logs changes of that status."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ _BACKEND_NONE = "enforcement.backend is none"
 
 
 class ContainerVerifier:
-    """Derives the verification status of containers from enforcement results. Used only by the reconcile loop."""
+    """Determines whether each container's allocation is enforced, based on the latest cgroup check.
+
+    Used only by the reconcile loop.
+    """
 
     def __init__(self, enforcement: Enforcement) -> None:
         self._enforcement = enforcement

@@ -28,7 +28,7 @@ _PER_LISTENER = 4
 class DescriptorLimitError(AgentError):
     """The file descriptor limit is too low to accept any client."""
 
-    hint = "raise LimitNOFILE in the unit, the container's nofile limit, or ulimit -n"
+    hint = "raise LimitNOFILE in the systemd unit, the container's nofile limit, or ulimit -n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +38,15 @@ class ConnectionBudget:
     share: Fraction = Fraction(1)
 
     def scale_limit(self, usual: int) -> int:
-        """Scale a listener's default connection limit, `usual`, to this budget."""
+        """Return a listener's default connection limit (`usual`) multiplied by the scale factor, but at least 1."""
         return max(1, int(usual * self.share))
 
 
 def compute_connection_budget(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
-    """Scale all connection limits by one factor to fit the descriptor limit. Raises DescriptorLimitError."""
+    """Return the factor by which all connection limits must be scaled to fit the file descriptor limit.
+
+    Raises DescriptorLimitError if the limit is too low.
+    """
     available = descriptors - count_reserved_descriptors(listeners)
     if available < 0:
         raise DescriptorLimitError(

@@ -1,7 +1,7 @@
-"""The control socket server, through which root on this machine queries and changes the agent.
+"""The control socket server, through which the local root user queries and controls the agent.
 
 Each request and each response is one line of JSON: {"method": "status", "params": {}} -> {"result": {...}}, or
-{"error": {"kind", "message", "hint", "exit_status"}}. The caller provides the handler of the methods. The client is
+{"error": {"kind", "message", "hint", "exit_status"}}. The caller provides the function that handles the requests. The client is
 `agent.serve.control_client`.
 """
 

@@ -1,7 +1,9 @@
 """The CLI's client for the control socket (`agent.serve.control`), and the messages of `pinfold exec`.
 
-exec-prepare takes an ExecRequest and returns an ExecGrant once the cgroups exist and the allocation is applied. Clients that
-systemd cannot move omit `pid` and `started`. exec-finished takes an ExecFinished after the command has exited, and returns {}.
+exec-prepare takes an ExecRequest and returns an ExecGrant once the cgroups exist and the allocation is applied. A client
+omits `pid` and `started` if systemd cannot move its process into the cgroup.
+
+exec-finished takes an ExecFinished after the command has exited, and returns {}.
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ FINISHED = "exec-finished"
 class ExecGrantError(AgentError):
     """A `pinfold exec` request or response on the control socket is invalid."""
 
-    hint = "the agent and the command have different versions; restart the agent"
+    hint = "the agent and the pinfold command have different versions; restart the agent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +127,7 @@ class ExecRequest:
     started: int = 0  # its start time in clock ticks since boot (proc(5), /proc/PID/stat); guards against PID reuse
 
     def encode(self) -> dict[str, Any]:
-        """Return the parameters of exec-prepare."""
+        """Encode this request as the parameters of the exec-prepare control method."""
         return {"pod": self.pod, "container": self.container, "pid": self.pid, "started": self.started}
 
     @classmethod
@@ -150,7 +152,7 @@ class ExecGrant:
     must_report: bool = False  # whether the pod waits for this command to exit (an init container)
 
     def encode(self) -> dict[str, Any]:
-        """Return the result of exec-prepare."""
+        """Encode this allocation as the result of the exec-prepare control method."""
         return {
             "uid": self.uid,
             "container": self.container,
@@ -183,7 +185,7 @@ class ExecGrant:
 
 @dataclass(frozen=True, slots=True)
 class ExecFinished:
-    """The exit status of a command: either an exit code or a signal, with the other set to None."""
+    """The exit status of a command. Exactly one of `exit_code` and `signal` is set."""
 
     uid: str
     container: str
@@ -191,7 +193,7 @@ class ExecFinished:
     signal: int | None = None
 
     def encode(self) -> dict[str, Any]:
-        """Return the parameters of exec-finished."""
+        """Encode this exit status as the parameters of the exec-finished control method."""
         return {"uid": self.uid, "container": self.container, "exit_code": self.exit_code, "signal": self.signal}
 
     @classmethod

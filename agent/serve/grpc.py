@@ -1,6 +1,6 @@
 """Limits that apply to all clients of a gRPC server together: connections, calls and unread response bytes.
 
-Measured: a call uses about 15 KiB from its first byte until its response is read, and a connection 17 KiB.
+In measurements, a call uses about 15 KiB of memory until its response is read, and a connection uses 17 KiB.
 docs/reference/grpc.md has the totals.
 """
 
@@ -72,7 +72,7 @@ class UnreadResponseLimiter:
         """Reserve `size` bytes for the response to `call`; return False if that would exceed the limit.
 
         The bytes are released when the response is read or the client disconnects.
-        If nothing is reserved, a response of any size is allowed.
+        If no other response is unread, the reservation succeeds regardless of its size.
         """
         if self._bytes and self._bytes + size > self._max_bytes:
             return False

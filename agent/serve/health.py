@@ -29,10 +29,12 @@ Probe = Callable[[], HealthCheckResult]
 
 
 def check_workers() -> HealthCheckResult:
-    """Return a check that fails while any worker thread has not recovered from a crash."""
+    """Return a health check result that fails if a worker thread has crashed and not recovered yet."""
     failing = "; ".join(failing_workers())
     return (
-        HealthCheckResult(False, f"{failing} (restarted automatically; please report this with the log)")
+        HealthCheckResult(
+            False, f"{failing} (the thread is restarted automatically; please report this bug with the agent's log)"
+        )
         if failing
         else HealthCheckResult(True)
     )

@@ -181,7 +181,7 @@ def _is_local_host(host: str) -> bool:
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether `address` is a loopback IP address; a host name never is."""
+    """Return whether `address` is a loopback IP address. Return False for any host name."""
     try:
         return ipaddress.ip_address(address).is_loopback
     except ValueError:
@@ -209,7 +209,10 @@ class _Connection:
             self._http.start_next_cycle()
 
     async def _serve_one_request(self) -> bool:
-        """Serve one request, and return whether to keep the connection alive. No request data is retained while idle."""
+        """Serve one request, and return whether to keep the connection alive.
+
+        An idle connection retains no data from earlier requests.
+        """
         try:
             if (head := await self._read_request_head()) is None:
                 return False

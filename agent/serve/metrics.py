@@ -4,7 +4,7 @@ The `kubelet_*` and `resource_manager_*` metrics have the kubelet's names, so th
 if the node's kubelet exports them too. The `pinfold_*` metrics are always exported.
 
 Source of the kubelet's names: cm/cpumanager/policy_static.go and pkg/kubelet/metrics/metrics.go of 1.36. The kubelet
-increments and decrements its gauges, which can drift (k/k#141261); pinfold counts the CPU sets instead.
+increments and decrements its gauges, which can drift (k/k#141261); pinfold computes them from the CPU sets.
 """
 
 from __future__ import annotations
@@ -106,7 +106,9 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     phases = Counter(record.phase for record in records)
     held = state.grants.cpu.held
     yield build_gauge_family(
-        "pinfold_build_info", "Always 1; the label is the agent's version.", [({"version": __version__}, 1)]
+        "pinfold_build_info",
+        "Always 1. The version label contains the agent's version.",
+        [({"version": __version__}, 1)],
     )
     yield build_gauge_family(
         "pinfold_ready", "1 if all readiness checks pass, otherwise 0.", [({}, int(observed.ready))]
@@ -141,7 +143,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     )
     yield build_gauge_family(
         "pinfold_mispinned_cgroups",
-        "Cgroups that differed from their allocation at the last check.",
+        "Cgroups whose settings did not match their allocation at the last check.",
         [({}, observed.mispinned)],
     )
     yield build_gauge_family(
@@ -151,7 +153,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     yield build_gauge_family(
         "pinfold_nri_enabled", "1 if enforcement.nri is configured, otherwise 0.", [({}, int(observed.nri_enabled))]
     )
-    text = "1 if the agent is connected to the runtime through NRI, so that containers wait for their cpuset."
+    text = "1 if the agent is connected to the runtime through NRI, so that containers start only after their cpuset is applied."
     yield build_gauge_family("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
     text = "Running exclusive containers that started before their cpuset was applied."
     yield build_gauge_family("pinfold_containers_started_unpinned", text, [({}, observed.started_unpinned)])
@@ -166,7 +168,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         "paused": observed.paused and not observed.released,
         "released": observed.released,
     }
-    text = "1 if the node pins no containers (no_backend, released) or no new pods (paused)."
+    text = "1 if pinning is disabled for all containers (no_backend, released) or for new pods (paused)."
     yield build_gauge_family(
         "pinfold_not_enforced", text, [({"reason": name}, int(on)) for name, on in reasons.items()]
     )
@@ -193,7 +195,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     )
     yield build_gauge_family(
         "pinfold_bubble_idle_cpus",
-        "CPUs of pod-level allocations that no container of the pod can use.",
+        "CPUs that are allocated at the pod level but that none of the pod's containers can use.",
         [({}, _count_idle_pod_level_cpus(state))],
     )
     leaked = observed.machine.topology.all - grants.cpu.default - held - state.policy.reserved_cpus
@@ -402,7 +404,7 @@ def _build_histogram_family(series: MetricDefinition, values: Mapping[LabelValue
 
 
 def build_counter_family(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
-    """Build a counter family with exactly this name; prometheus-client's own class would append `_total`."""
+    """Build a counter metric family without changing its name. prometheus-client's own class would append `_total`."""
     family = Metric(name, text, "counter")
     for labels, value in samples:
         family.add_sample(name, dict(labels), value)
@@ -457,7 +459,7 @@ def _format_sample_labels(sample: Sample) -> str:
 
 
 def format_label_set(labels: Mapping[str, str]) -> str:
-    """Format a label set as {name="value",...}; an empty set gives an empty string."""
+    """Format labels as {name="value",...}. Return an empty string if there are no labels."""
     if not labels:
         return ""
     pairs = (f'{name}="{_escape_text(value, quoted=True)}"' for name, value in labels.items())

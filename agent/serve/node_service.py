@@ -50,7 +50,7 @@ KEPT_BYTES = 256 << 10
 
 @dataclass(frozen=True, slots=True)
 class _RetainedChange:
-    """A node change event, buffered for watchers that are behind."""
+    """A node change event, buffered for watchers that have not read it yet."""
 
     number: int  # counts from 1 in this process
     position: tuple[str, int]
@@ -68,7 +68,7 @@ class _CachedPod:
 class NodeFeed:
     """A feed of node changes for watchers. Used on one event loop; call `set_view` before any other method.
 
-    Events are built lazily when a watcher reads, so several views between two reads merge into one event.
+    Events are built lazily when a watcher reads, so all changes between two reads are merged into one event.
 
     name: the node's name.
     """
@@ -86,13 +86,13 @@ class NodeFeed:
         self._number = 0
 
     def set_view(self, view: NodeView) -> None:
-        """Store a new view and wake the watchers."""
+        """Store a new snapshot of the node and wake the watchers."""
         self._unread = view
         updated, self._updated = self._updated, asyncio.Event()
         updated.set()
 
     def _build_pending_event(self) -> None:
-        """Build the change event for the newest view, if it has not been built yet."""
+        """Build the change event for the newest node snapshot, if it has not been built yet."""
         view, self._unread = self._unread, None
         if view is None:
             return
@@ -130,12 +130,12 @@ class NodeFeed:
 
     @property
     def position(self) -> tuple[str, int]:
-        """The epoch and generation of the newest view."""
+        """The epoch and generation of the newest node snapshot."""
         self._build_pending_event()
         return self._position.epoch, self._position.generation
 
     def full_state(self) -> v1.State:
-        """Return the full state of the newest view."""
+        """Return the node's current state, including all pods."""
         self._build_pending_event()
         if self._whole is None or self._whole[0] != self.sequence_number:
             pods = [cached.message for cached in self._pods.values()]
@@ -143,12 +143,15 @@ class NodeFeed:
         return self._whole[1]
 
     def state_without_pods(self) -> v1.State:
-        """Return the state of the newest view without its pods."""
+        """Return the node's current state without its pods."""
         self._build_pending_event()
         return v1.State(position=self._position, node=self._node)
 
     def find_sequence_number(self, position: tuple[str, int]) -> int | None:
-        """Return the sequence number at which a watch resumes from `position`; None if that position is not in the buffer."""
+        """Return the sequence number of the change at `position`, so that a watch can resume from there.
+
+        Return None if that change is not in the buffer.
+        """
         self._build_pending_event()
         return next((change.number for change in self._changes if change.position == position), None)
 
@@ -178,7 +181,7 @@ def _is_same_message(before: _CachedPod | None, now: _CachedPod) -> bool:
 
 
 def _build_pod_messages(view: NodeView, known: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
-    """Return the message of every pod, reusing the cached messages of unchanged pods."""
+    """Return the protobuf message of every pod, reusing the cached messages of unchanged pods."""
     pods: dict[str, _CachedPod] = {}
     state, gates = view.state, view.managers.gates
     for uid, record in state.pods.items():
@@ -228,7 +231,7 @@ class OccupancyFeed:
         return self._reports[-1]
 
     def find_report(self, position: v1.Position) -> Occupancy | None:
-        """Return the report at `position`; None if it is no longer retained."""
+        """Return the report with the given epoch and generation, or None if it is no longer retained."""
         wanted = position.epoch, position.generation
         return next((each for each in self._reports if (str(each.epoch), each.generation) == wanted), None)
 
@@ -380,7 +383,9 @@ class NodeService:
                     async with asyncio.timeout(_READ_SECONDS):
                         await context.write(event)
                 except TimeoutError:
-                    await context.abort(grpc.StatusCode.ABORTED, f"an event was not read within {_READ_SECONDS:g} s")
+                    await context.abort(
+                        grpc.StatusCode.ABORTED, f"the client did not read a watch event within {_READ_SECONDS:g} s"
+                    )
         finally:
             self._watchers -= 1
 
@@ -458,7 +463,7 @@ class NodeService:
         return await self._serialize_response(v1.ExplainResponse(explanations=messages), context)
 
     async def _serialize_response(self, message: Message, context: Context) -> bytes:
-        """Serialize a response. Aborts the call if too many unread responses are pending."""
+        """Serialize a response. Abort the call if the responses that clients have not read yet exceed the size limit."""
         response = message.SerializeToString()
         if not self._unread.try_reserve(len(response), context):
             del message, response  # otherwise the error's traceback retains both until the client disconnects
@@ -485,7 +490,7 @@ class _TooManyManifestsError(AgentError):
 
 
 def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest) -> list[Explanation]:
-    """Explain a pod by name, or the pods of a manifest.
+    """Explain the allocation decision for a pod given by name, or for each pod in a manifest.
 
     Raises LookupError if the name is unknown, or AgentError if the manifest is invalid.
     """

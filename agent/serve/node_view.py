@@ -1,4 +1,7 @@
-"""Immutable views of the node for the local servers. The loop publishes one per change; any thread reads the newest."""
+"""Immutable snapshots (views) of the node for the local servers.
+
+The reconcile loop publishes a new view after every change. Any thread may read the newest view.
+"""
 
 from __future__ import annotations
 
@@ -139,7 +142,7 @@ class NodeSnapshots:
             listener(view)
 
     def read(self) -> tuple[int, NodeView]:
-        """Return the sequence number of the newest view, and the view. Raises LookupError before the first one."""
+        """Return the newest view with its sequence number. Raises LookupError if no view has been published yet."""
         with self._lock:
             if self._view is None:
                 raise LookupError("no view has been published yet")

@@ -144,7 +144,7 @@ class PodResourcesServer:
         return any(serving.is_socket_missing for serving in self._servers)
 
     def start(self, answers: Answers | None = None) -> None:
-        """Start serving `answers`, or the previous responses if it is None.
+        """Start serving the responses in `answers`. If `answers` is None, serve the previous responses.
 
         Raises SocketInUseError or SocketPathError, in which case no socket is served.
         """
@@ -157,7 +157,7 @@ class PodResourcesServer:
             raise
 
     def publish(self, answers: Answers) -> None:
-        """Replace the responses that are served."""
+        """Replace the PodResources responses that clients receive."""
         self._responses = answers
 
     def stop(self) -> None:

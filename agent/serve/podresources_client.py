@@ -50,8 +50,9 @@ class PodResourcesResponses:
 
 
 def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> PodResourcesResponses:
-    """Call GetAllocatableResources, and either List or, if `pod` is a (namespace, name) pair, Get.
+    """Query a PodResources server for its allocatable resources and its pods.
 
+    pod: a (namespace, name) pair to fetch only that pod with Get; None to fetch all pods with List.
     Raises PodResourcesConnectError, PodResourcesCallError or PodNotFoundError.
     """
     _try_connect(path)
@@ -108,7 +109,7 @@ def explain_missing_cpus(
     if pod.cpu_ids:
         return "runs in the pod shared pool: the pod's CPUs minus its containers' exclusive CPUs"
     if not allocatable.cpu_ids:
-        return "CPU policy none: no container gets exclusive CPUs"
+        return "the CPU policy is none, so no container gets exclusive CPUs"
     return (
         "runs in the node's shared pool: exclusive CPUs require a Guaranteed pod with integer CPU requests, admitted under "
         "the static CPU policy"
@@ -124,7 +125,7 @@ def explain_missing_memory(
     if pod.memory:
         return "uses the pod's memory, on the pod's NUMA nodes"
     if not allocatable.memory:
-        return "memory policy None: no container's memory is pinned to NUMA nodes"
+        return "the memory policy is None, so no container's memory is pinned to NUMA nodes"
     return "memory is pinned to NUMA nodes only for Guaranteed pods"
 
 
@@ -140,7 +141,7 @@ def _try_connect(path: Path) -> None:
             f"{path}: no such socket", hint=hint_for_deployment(on_host=hint, in_pod=SEE_AGENT_LOG)
         ) from error
     except PermissionError as error:
-        hint = "join the group that owns the socket, or run as root; podResources.group and mode configure it"
+        hint = "join the group that owns the socket, or run as root; podResources.group and podResources.mode set its permissions"
         raise PodResourcesConnectError(
             f"{path}: permission denied{_describe_file_ownership(path)}", hint=hint
         ) from error

@@ -1,7 +1,7 @@
-"""Fetches devices and dynamic resources from the kubelet's PodResources API, so that clients need only query pinfold.
+"""Fetches devices and dynamic resources from the kubelet's PodResources API, so that clients only have to query pinfold.
 
-The kubelet is polled in the background with a timeout, so client calls never block on the kubelet. During a kubelet outage,
-the cached response is served, and a metric reports its age.
+The kubelet is polled in the background with a timeout, so client calls never block on the kubelet. During a kubelet
+outage, the cached response is served, and a metric reports its age.
 """
 
 from __future__ import annotations

@@ -83,7 +83,7 @@ class AsyncPostRoute:
 
 
 def bearer_token(authorization: str) -> str:
-    """Return the token in the value of an Authorization header; empty for other schemes."""
+    """Return the bearer token from an Authorization header, or an empty string if the header uses another scheme."""
     scheme, _, token = authorization.partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 

@@ -85,12 +85,12 @@ SERIES = (
     ),
     MetricDefinition(
         "kubelet_container_aligned_compute_resources_count",
-        "Allocations that are aligned to the given boundary.",
+        "Allocations that are aligned to the hardware boundary named in the boundary label.",
         _ALIGNMENT,
     ),
     MetricDefinition(
         "kubelet_container_aligned_compute_resources_failure_count",
-        "Allocations that could not be aligned to the given boundary.",
+        "Allocations that could not be aligned to the hardware boundary named in the boundary label.",
         _ALIGNMENT,
     ),
     MetricDefinition(
@@ -133,7 +133,7 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_admission_rejections_total",
-        "Pod admission rejections, including reasons that the kubelet counts as Other.",
+        "Pod admission rejections, by reason. Distinguishes the reasons that the kubelet's metric groups as Other.",
         {"reason": _PINFOLD_REASONS},
     ),
     MetricDefinition(
@@ -148,7 +148,7 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_isolation_gap_seconds",
-        "Longest time for which an exclusive CPU was shared while a change was applied.",
+        "Longest time that an exclusive CPU was shared with other containers during a cgroup update.",
         buckets=_SECONDS,
     ),
     MetricDefinition(
@@ -156,13 +156,13 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_drift_repairs_total",
-        "Cgroup settings restored after another program changed them, by the probable writer.",
+        "Cgroup settings restored after another program changed them, by the program that probably did so.",
         {"writer": ("systemd", "kubelet", "kernel", "unknown")},
     ),
     MetricDefinition(
         "pinfold_container_starts_total",
         "Container starts seen through NRI, by outcome. `held`: the CreateContainer call was rejected (counted per call). "
-        "`unknown` (no source listed the pod), `late` and `failed`: the container started unpinned.",
+        "`unknown` (no source reported the pod), `late` and `failed`: the container started unpinned.",
         {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
     MetricDefinition(
@@ -172,7 +172,7 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_evictions_total",
-        "Eviction requests for unplaced pods, by outcome; refused usually means blocked by a PodDisruptionBudget.",
+        "Eviction requests for unplaced pods, by outcome. `refused` usually means that a PodDisruptionBudget blocked the eviction.",
         {"outcome": ("evicted", "gone", "refused", "failed")},
     ),
     MetricDefinition("pinfold_reports_total", "Occupancy reports delivered.", _TARGET),
@@ -186,7 +186,10 @@ SERIES = (
         _TARGET,
         _SECONDS,
     ),
-    MetricDefinition("pinfold_state_write_failures_total", "Failed state writes. Each one rolled back its decision."),
+    MetricDefinition(
+        "pinfold_state_write_failures_total",
+        "Failed writes of the state file. A decision that cannot be saved is not applied.",
+    ),
 )
 
 LabelValues = tuple[str, ...]

@@ -1,4 +1,7 @@
-"""Serves the status page: `/`, `/live` for its live updates, and `/explain` for one pod. Renders once per change."""
+"""Serves the status page: `/`, `/live` for its live updates, and `/explain` for one pod.
+
+The page is rendered once per change of the node's state.
+"""
 
 from __future__ import annotations
 

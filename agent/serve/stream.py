@@ -74,7 +74,7 @@ class Stream:
             left = left[await self._retry_until_ready(partial(self._socket.send, left[:_WRITE_BYTES]), writing=True) :]
 
     def half_close(self) -> None:
-        """Half-close the connection; a no-op with TLS, which does not support it."""
+        """Shut down the sending side of the connection. Does nothing on a TLS connection, which cannot be half-closed."""
         if not isinstance(self._socket, ssl.SSLSocket):
             with suppress(OSError):  # the client has disconnected
                 self._socket.shutdown(socket.SHUT_WR)

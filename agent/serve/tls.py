@@ -90,9 +90,9 @@ class ServerTLS:
         self._problem = problem
 
     def _file_signature(self) -> _Signature:
-        """Return a value that changes when any of the files changes.
+        """Return a value that changes when any of the certificate files changes.
 
-        It follows symlinks, because Kubernetes updates mounted Secrets by swapping them.
+        Symlinks are followed, because Kubernetes updates a mounted Secret by swapping a symlink.
         """
         found = []
         for path in self._files:

@@ -107,7 +107,7 @@ class NotEffectiveError(CgroupError):
 class PartitionError(NotEffectiveError):
     """A cgroup's cpuset is not in effect, because another program has created a cpuset partition that overrides it."""
 
-    hint = "recreate the pod, or remove the partition; CRI-O creates partitions for pods annotated with cpu-load-balancing.crio.io"
+    hint = "recreate the pod, or remove the partition; CRI-O creates one for pods annotated with cpu-load-balancing.crio.io"
 
 
 class RuntimeCallError(CgroupError):

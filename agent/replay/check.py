@@ -106,7 +106,7 @@ def _find_scenario_violation(record_input: JSONObject, outcomes: Sequence[JSONOb
         if not state:
             if down:
                 continue
-            return f"ops[{index}]: safety check failed: the result has no `state` field"
+            return f"ops[{index}]: safety check failed: the result has no state (`state` is missing or empty)"
         owned = _collect_cpus_by_pod(state)
         if found := _find_state_violation(state, owned, running):
             return f"ops[{index}]: safety check failed: {found}"

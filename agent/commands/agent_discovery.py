@@ -44,9 +44,9 @@ def _socket_may_exist(socket: Path) -> bool:
 
 
 def find_config(named: Path | None) -> Path | None:
-    """Return the configuration file to load; None means the default, /etc/pinfold/config.yaml.
+    """Return the configuration file to load, or None to load the default, /etc/pinfold/config.yaml.
 
-    named: the value of --config. If None, fall back to the file of a running `pinfold run --directory`.
+    named: the value of --config. If None, use the configuration of an agent started by `pinfold run --directory`, if any.
     """
     directory = None if named is not None or _socket_may_exist(CONTROL_SOCKET) else find_agent_directory()
     return named if directory is None else directory / CONFIG_NAME
@@ -81,9 +81,9 @@ def find_agent_directory() -> Path | None:
 
 @contextmanager
 def register_agent_directory(directory: Path) -> Iterator[None]:
-    """Publish an agent's directory in a per-user symlink, so that other commands find the agent. Remove it on exit.
+    """Create a per-user symlink to an agent's directory, so that other commands find the agent. Remove the symlink on exit.
 
-    If several agents are running, the one that started last is used.
+    If several agents are running, commands connect to the one that started last.
     """
     with contextlib.suppress(OSError, RuntimeError):
         link = _get_agent_symlink_path()

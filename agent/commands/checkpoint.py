@@ -152,9 +152,9 @@ def repair_command(
 ) -> int:
     """Check the saved allocations against this machine and configuration, and repair those that no longer fit.
 
-    The agent applies safe steps automatically. --apply applies all steps, through the running agent, or directly to the state
-    file if no agent uses it. Combine --plan with --set to preview how a configuration change would affect the pods. The exit
-    status is 1 if there are steps that require --apply. For the rules, see `pinfold docs state`.
+    The agent performs safe repair steps automatically. Use --apply to perform all steps. If no agent is running, --apply
+    edits the state file directly. Combine --plan with --set to preview how a configuration change would affect the pods. The
+    exit status is 1 if there are steps that require --apply. For the rules, see `pinfold docs state`.
 
     \b
     Examples:
@@ -183,7 +183,7 @@ def repair_command(
 
 
 def _has_config_overrides(flags: tuple[str, ...]) -> bool:
-    """Return whether --set changes the configuration. Keys that only locate the agent are ignored."""
+    """Return whether --set changes the configuration. Keys that only select which agent to contact do not count."""
     return not parse_config_overrides(flags).keys() <= _LOCATION_KEYS
 
 

@@ -53,7 +53,7 @@ class CleanupTimeoutError(AgentError):
 
 @click.group()
 def command() -> None:
-    """Unpin the nodes of a cluster after uninstalling pinfold.
+    """Unpin the containers on all nodes of a cluster after uninstalling pinfold.
 
     `helm uninstall` and the manifest cleanup.yaml run these commands for you.
 
@@ -141,4 +141,4 @@ def _describe_pending_nodes(server: HTTPClient, namespace: str) -> str:
     if not nodes:
         return f"some nodes have no ready cleanup pod; see `kubectl -n {namespace} events`"
     more = f", and {len(nodes) - _LISTED_NODES} more" if len(nodes) > _LISTED_NODES else ""
-    return f"nodes not released: {', '.join(nodes[:_LISTED_NODES])}{more}"
+    return f"the cleanup has not finished on these nodes: {', '.join(nodes[:_LISTED_NODES])}{more}"

@@ -85,7 +85,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
     help="Read the machine topology from a sysfs capture (directory or archive).",
 )
 def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int:
-    """Check whether the agent would start with this configuration, on this machine or a captured one.
+    """Check whether the agent would start with this configuration, on this machine or on a sysfs capture.
 
     Without --sysroot, the configured sockets, groups, certificates, cgroups and directories are also checked. Nothing is
     changed.
@@ -120,7 +120,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
 def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
     """Show the effective settings of this node's kubelet that pinfold uses, and where they were found.
 
-    The output is a KubeletConfiguration, which `checkpoint import --kubelet-config` reads.
+    The output is a KubeletConfiguration that you can pass to `checkpoint import --kubelet-config`.
 
     \b
     Example:
@@ -157,7 +157,7 @@ def reload(socket: Path) -> int:
 
 
 def describe_config_effects(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
-    """Yield lines that describe the effect of the configuration on a machine.
+    """Yield the report of `pinfold config check`: the reserved and allocatable resources, enabled features and warnings.
 
     directory: the machine's root directory.
 

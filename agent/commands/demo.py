@@ -134,9 +134,9 @@ def _run_demo_on_local_machine(directory: Path) -> None:
 def _demonstrate_exclusive_cpus(
     directory: Path, client: ControlClient, pids: Sequence[int], *, has_spare_cpu: bool
 ) -> None:
-    """Create and delete a Guaranteed pod, and show the shared pool before, during and after.
+    """Create and delete a Guaranteed pod, and print the shared pool after each step.
 
-    pids: the processes of the shared pods; empty if allocations are not enforced.
+    pids: the IDs of the processes in the shared pool. The list is empty if allocations are not enforced.
     """
     _print_result([_describe_shared_pool(client, "is", pids)])
     if has_spare_cpu:
@@ -159,12 +159,12 @@ def _demonstrate_exclusive_cpus(
 
 
 def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int]) -> str:
-    """Describe the shared pool's CPUs and the actual CPU affinity of the processes `pids` in one line."""
+    """Return one line that shows the shared pool's CPUs and the actual CPU affinity of the given processes."""
     client.call("look", {})  # returns once the cpusets are applied
     pool = CPUSet.parse(client.call("status", {})["cpus"]["shared"])
     text = f"the shared pool {verb} {format_cpus(pool)}"
     affinity = CPUSet.of(cpu for pid in pids for cpu in os.sched_getaffinity(pid))
-    return f"{text}; the kernel runs its {len(pids)} processes on {format_cpus(affinity)}" if pids else text
+    return f"{text}; the {len(pids)} processes in the pool run on {format_cpus(affinity)}" if pids else text
 
 
 @contextmanager
@@ -210,7 +210,8 @@ def _run_demo_on_sysfs_capture(directory: Path, root: Path) -> None:
     }
     with _run_agent_subprocess(directory, config) as client:
         _print_step(
-            4, "Each Guaranteed pod gets exclusive CPUs and memory from one NUMA node. Other pods share the rest."
+            4,
+            "Each Guaranteed pod gets exclusive CPUs and memory from one NUMA node. Other pods share the remaining CPUs.",
         )
         _add_manifest(directory, "pods.yaml", (files("agent.examples") / "pods.yaml").read_text(encoding="utf-8"))
         status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
@@ -264,7 +265,7 @@ def _build_base_config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
 
 @contextmanager
 def _run_agent_subprocess(directory: Path, config: dict[str, Any]) -> Iterator[ControlClient]:
-    """Run the agent in a subprocess, and stop it with SIGTERM on exit."""
+    """Run the agent in a subprocess, and stop it with SIGTERM when the context exits."""
     (directory / "manifests").mkdir(parents=True)
     path = directory / "config.yaml"
     path.write_text(yaml.safe_dump(config))

@@ -70,7 +70,7 @@ def command(page: str | None, path_only: bool) -> int:
 
 
 def _select_page(pages: Mapping[str, Path], requested: str) -> Path:
-    """Return the file of a page. Links between pages, such as ../guides/resize.md#limits, are accepted as names.
+    """Return the file of the requested page. The name may also be a link, such as ../guides/resize.md#limits.
 
     Raises BadInputError if there is no such page.
     """
@@ -98,7 +98,7 @@ def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[s
 
 
 def _read_page_title(path: Path) -> str:
-    """Return the first heading of a page, or the format of a data file."""
+    """Return the title to show in the index: the first heading of a page, or the format of a data file."""
     if path.suffix in _DATA_FORMATS:
         return "(JSON Schema)" if path.name.endswith(".schema.json") else f"({_DATA_FORMATS[path.suffix]} file)"
     lines = path.read_text(encoding="utf-8").splitlines()

@@ -56,8 +56,8 @@ _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILU
 def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
     """Check whether pinfold can run on this node, and diagnose problems.
 
-    The command changes nothing and does not need a running agent. If an agent is running, it also reports containers whose
-    allocation the kernel does not enforce. The exit status is 1 if a check fails; warnings do not affect it.
+    The command changes nothing and does not need a running agent. If an agent is running, the command also reports containers
+    whose allocation the kernel does not enforce. The exit status is 1 if a check fails; warnings do not affect it.
 
     \b
     Examples:
@@ -71,7 +71,7 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
 
 
 def has_no_failures(findings: Sequence[CheckResult]) -> bool:
-    """Return whether no check failed. Warnings are ignored."""
+    """Return whether all checks passed. A warning counts as a pass."""
     return all(each.level is not Severity.FAILURE for each in findings)
 
 
@@ -124,7 +124,7 @@ def run_checks(config: Config) -> Iterator[CheckResult]:
 def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     """Check that the kubelet's CPU and memory managers are disabled, and that the kubelet config can be found."""
     if not kubelet.is_present and not inherits_kubelet_settings(config):
-        yield CheckResult("kubelet", Severity.OK, "no kubelet found, and no pod source requires one")
+        yield CheckResult("kubelet", Severity.OK, "no kubelet was found, and the configuration does not need one")
         return
     policy, observes = detect_kubelet_policy(kubelet), config.enforcement.onKubeletPolicy == "observe"
     found = list(policy.conflicts())

@@ -40,8 +40,8 @@ RETRY_SECONDS = 0.5
 def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbose: bool) -> int:
     """Run CMD as a container of a manifest pod, with that container's CPUs, memory nodes and limits.
 
-    POD is NAME or NAMESPACE/NAME. The command's exit status and signals are passed through. The command keeps running if the
-    agent stops or restarts; it is terminated, with all its descendants, if this process is terminated or killed. An init
+    POD is NAME or NAMESPACE/NAME. The command's exit status and signals are passed through. CMD keeps running if the agent
+    stops or restarts. If `pinfold exec` is terminated or killed, CMD and all its descendants are terminated. An init
     container is complete when its command exits with status 0. For systemd services and Podman or Docker containers, use
     `pinfold pin` instead.
 
@@ -55,7 +55,10 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
         raise click.UsageError("no command given after --")
     if engine := detect_container_engine(argv):
         click.echo(f"pinfold: warning: only the {engine} client is pinned, not its container", err=True)
-        click.echo("         hint:  run `pinfold pin --container NAME` and use the option that it prints", err=True)
+        click.echo(
+            "         hint:  run `pinfold pin --container NAME` and start the container with the printed option",
+            err=True,
+        )
     client = ControlClient(socket)
     granted: list[ExecGrant] = []
 
@@ -80,7 +83,7 @@ def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
 def _report_exit(client: ControlClient, grant: ExecGrant, ended: ExitStatus) -> None:
     """Report the command's exit to the agent.
 
-    For an init container the report is retried, because the pod's next container cannot start without it.
+    For an init container the report is retried, because the pod's next container cannot start until the agent receives it.
     """
     finished = ExecFinished(grant.uid, grant.container, ended.exit_code, ended.signal).encode()
     deadline = time.monotonic() + (REPORT_SECONDS if grant.must_report else 0.0)

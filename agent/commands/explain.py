@@ -99,7 +99,7 @@ def command(
 
     POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
     node. Manifests may contain Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are
-    skipped. Pods are evaluated in order, by the running agent or, with --offline, by the command itself. Nothing is
+    skipped. The running agent evaluates the pods in order. With --offline, the command evaluates them itself. Nothing is
     changed.
 
     The exit status is 1 if a pod or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
@@ -163,7 +163,7 @@ def _decode_manifest_files(
 def _explain_via_agent(
     socket: Path, subjects: Sequence[Path | str], namespace: str | None
 ) -> Iterator[Mapping[str, Any]]:
-    """Yield the agent's results for the files and pod names, in argument order."""
+    """Yield the agent's explanation for each manifest file and pod name, in argument order."""
     client = ControlClient(socket)
     files = {each: dict(read_manifest_files([each])) for each in dict.fromkeys(subjects) if isinstance(each, Path)}
     found = _decode_manifest_files({name: data for each in files.values() for name, data in each.items()})
@@ -183,7 +183,7 @@ def _explain_manifest_file(
 ) -> Sequence[Mapping[str, Any]]:
     """Return the agent's explanation of each pod in a manifest file.
 
-    A large file is evaluated in this process instead, so that it does not stall the agent.
+    A large file is evaluated in this process instead, to avoid blocking the agent.
     """
     data = found.text.encode()
     if len(data) > MAX_BYTES and (values := load(find_config(None)).config).control.socket == str(socket):

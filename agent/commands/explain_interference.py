@@ -1,6 +1,6 @@
 """Finds the causes of interference on a pod's exclusive CPUs, for `pinfold explain POD`.
 
-The search samples every thread on the machine twice. It runs in the command's process, so that it does not block the agent.
+Every thread on the machine is sampled twice. This runs in the command's process to avoid blocking the agent.
 """
 
 from __future__ import annotations

@@ -63,8 +63,8 @@ def command(
     """Collect a support bundle with the machine's topology, the configuration, the state and recent decisions.
 
     The names of pods, namespaces and containers are replaced with pseudonyms. Labels and annotations are omitted, except
-    requests for isolated CPUs. `pinfold replay --check` and `pinfold topology --sysroot` can read the bundle. The
-    agent does not need to be running.
+    those that request isolated CPUs. `pinfold replay --check` and `pinfold topology --sysroot` can read the bundle. The agent
+    does not need to be running.
 
     \b
     Examples:

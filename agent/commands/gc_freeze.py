@@ -20,10 +20,11 @@ _MIN_FROZEN = 300_000
 
 
 def _count_gc_tracked_objects() -> int:
-    """Return the number of objects that the garbage collector tracks, without allowing a thread switch.
+    """Return the number of objects that the garbage collector tracks. No other thread can run during the count.
 
     `len(gc.get_objects())` is unsafe, because another thread can run while the list exists. If that thread resizes a tuple
-    that the list references, it raises SystemError (bpo-15108). Chained C iterators never switch threads.
+    that the list references, Python raises SystemError (bpo-15108). This function uses only iterators written in C, which
+    never switch threads.
     """
     return sum(map(len, starmap(gc.get_objects, [()])))
 

@@ -37,7 +37,7 @@ from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
 def _locate_kubepods_cgroup(hierarchy: Hierarchy, config: Config, state: State) -> KubepodsCgroup | None:
-    """Locate the kubepods cgroup from the cgroups of known pods, or else from the kubelet's settings."""
+    """Find the kubepods cgroup by searching for the cgroups of known pods. Fall back to the kubelet's settings."""
     found = locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
     return found or locate_kubepods(hierarchy, kubelet_cgroup_root(config))
 
@@ -79,12 +79,12 @@ def unpin_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any
 
 
 def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
-    """Reset every container to all CPUs, all memory nodes and the CFS quota of its limits.
+    """Reset every container to all CPUs, all memory nodes and the CFS quota for its CPU limit.
 
     Return the changes and the failures. The cpusets of systemd units are reset too. If the kubelet's managers are active, only
     the QoS class and pod cgroups are reset.
 
-    state: identifies the owners of exclusive CPUs; empty if the state was lost.
+    state: the saved allocations, used to identify containers with exclusive CPUs. It is empty if the state file was lost.
 
     Raises CgroupError.
     """
@@ -147,8 +147,8 @@ def _find_container_cgroups(
 ) -> Mapping[str, ContainerCgroup]:
     """Return the containers of kubelet-managed pods, keyed by container ID.
 
-    The name of a container with exclusive CPUs is found by looking up its cpuset in the state. Shared containers all
-    receive the same settings, so their names are left empty.
+    The name of a container with exclusive CPUs is found by looking up its cpuset in the state. Containers in the shared pool
+    need no name, because they all receive the same settings.
     """
     found: dict[str, ContainerCgroup] = {}
     for key, group in (scan_kubepods_cgroups(hierarchy, top, {}) if top is not None else {}).items():

@@ -104,7 +104,9 @@ class KubeletCheckpointState:
 @click.option(
     "--plan", "plan_only", is_flag=True, help="Show what --apply would do, without changing anything (default)."
 )
-@click.option("--apply", "apply_", is_flag=True, help="Perform the import. Without DIR, this migrates the node.")
+@click.option(
+    "--apply", "apply_", is_flag=True, help="Perform the import. Without DIR, also replace the kubelet's checkpoints."
+)
 @click.option(
     "--sysroot",
     "root",
@@ -127,11 +129,11 @@ def import_command(
 ) -> int:
     """Import the kubelet's CPU and memory allocations, so that running pods keep their CPUs.
 
-    Without DIR, the node is migrated: pinfold's state is written, the kubelet's policies are copied into pinfold's
-    configuration, and the kubelet's checkpoints are replaced by checkpoints that are valid only with the CPU and
-    memory manager policies set to none. Stop the kubelet first; its pods keep running.
+    Without DIR, the command migrates the node. It writes pinfold's state, copies the kubelet's policies into pinfold's
+    configuration, and replaces the kubelet's checkpoints. The new checkpoints require the kubelet's CPU and memory manager
+    policies to be none. Stop the kubelet first; its pods keep running.
 
-    With DIR, only pinfold's state is written, from the checkpoints in that directory.
+    With DIR, the command reads the checkpoints in that directory and writes only pinfold's state.
 
     All checkpoint versions are supported. Allocations that do not fit this machine and configuration are listed.
 
@@ -226,7 +228,7 @@ def _check_kubelet_settings(running: Kubelet, stopped: Kubelet, *, force: bool) 
             "the import reads the kubelet's config files and systemd unit, "
             f"but the running kubelet has other values for {', '.join(keys)}"
         )
-        click.echo(f"warning: {found}. To import the running values: {save}")
+        click.echo(f"warning: {found}. To import those values: {save}")
 
 
 def read_kubelet_state(config: Config, directory: Path) -> KubeletCheckpointState:
@@ -275,7 +277,7 @@ def encode_export_marker(state: State) -> bytes:
 def _report_nothing_to_import(directory: Path, own: Path) -> int:
     """Report that the node is already migrated, and return exit status 0.
 
-    Raises BadInputError if pinfold's state is missing: in that case the kubelet never had allocations to migrate.
+    Raises BadInputError if pinfold has no state, which means that the node was never migrated.
     """
     with suppress(BadInputError):
         held = len(Holders.of(read_state(own).grants, {}).order)
@@ -300,7 +302,7 @@ def _migrate_settings_and_checkpoints(
 ) -> None:
     """Save the kubelet's settings in pinfold's configuration, and replace its checkpoints.
 
-    apply_: perform the steps; otherwise only print them.
+    apply_: if false, print the steps without performing them.
     """
     if settings:
         if apply_:
@@ -315,7 +317,7 @@ def _migrate_settings_and_checkpoints(
         replace_kubelet_checkpoints(Path(config.state.directory), directory, files)
     for name in switched_off(files):
         click.echo(
-            f"{'replaced' if apply_ else 'to replace'}: {directory / name}, with a checkpoint for policy none; backup in {kept}"
+            f"{'replaced' if apply_ else 'to replace'}: {directory / name} (new policy: none; backup directory: {kept})"
         )
     if apply_:
         click.echo("next: in the kubelet config, set cpuManagerPolicy: none and memoryManagerPolicy: None, and remove")
@@ -352,7 +354,7 @@ def save_imported_state(
     whole: True for a full node migration, which is idempotent and also undoes `pinfold release`.
     replace_any: overwrite the existing state even if it contains pods.
 
-    Raises BadInputError if the import would overwrite existing pods.
+    Raises BadInputError if the import would overwrite existing allocations.
     """
     directory, change = store.path.parent, rules.policy_change_from(None)
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)
@@ -383,7 +385,9 @@ def _read_pods(path: Path | None) -> list[Pod]:
     document = _read_json(path)
     items = document.get("items") if isinstance(document, dict) else document
     if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
-        raise BadInputError(f"{path}: not a list of pods", hint="pass the kubelet's response to GET /pods")
+        raise BadInputError(
+            f"{path}: the file does not contain a pod list", hint="pass the kubelet's response to GET /pods"
+        )
     return [decode_node_pod(item).pod for item in items]
 
 
@@ -394,7 +398,8 @@ def _read_containers(path: Path | None) -> dict[str, ContainerKey]:
         return {str(each["ID"]): (str(each["UID"]), str(each["Name"])) for each in _read_json(path)}
     except (TypeError, KeyError) as error:
         raise BadInputError(
-            f"{path}: not a list of containers", hint='expected [{"ID": ..., "UID": ..., "Name": ...}]'
+            f"{path}: the file does not contain a container list",
+            hint='expected [{"ID": ..., "UID": ..., "Name": ...}]',
         ) from error
 
 

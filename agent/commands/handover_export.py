@@ -72,7 +72,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
     "--to",
     "target",
     type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Write the checkpoint files to this directory.  [default: the kubelet's root directory with --apply, otherwise none]",
+    help="Write the checkpoint files to this directory.  [default: the kubelet's root directory if --apply is set]",
 )
 @click.option(
     "--force", is_flag=True, help="Overwrite existing files, and write files even if the kubelet would reject them."
@@ -210,7 +210,7 @@ def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
 
 
 def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
-    """Write checkpoint files. Raises BadInputError if an existing file contains other allocations.
+    """Write checkpoint files. Raises BadInputError if that would overwrite a file that contains allocations.
 
     hands_back: skip files that are already up to date, so that `export --apply` is idempotent.
     """
@@ -234,7 +234,7 @@ def _file_content_equals(path: Path, data: bytes) -> bool:
 
 
 def _is_safe_to_overwrite(path: Path) -> bool:
-    """Return whether a checkpoint file contains no allocations, because it is missing or has the none policy."""
+    """Return whether a checkpoint file is missing or has the none policy, so that writing it loses no allocations."""
     return not path.exists() or has_none_policy(path.name, read_state_file(path))
 
 
@@ -250,7 +250,7 @@ def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *
         click.echo(f"warning: not restored: {visible(setting)}: {visible(why)}")
     groups = reset_parent_cpusets(config, state, read_machine(config).topology.all, apply=apply_)
     for group in groups:
-        click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")
+        click.echo(f"{'reset to all CPUs' if apply_ else 'to reset to all CPUs'}: {visible(str(group))}")
     try:
         if apply_:
             clear_runtime_cpu_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime_endpoint)

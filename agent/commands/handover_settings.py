@@ -87,7 +87,8 @@ def find_missing_kubelet_settings(
     """Return the settings that must be added to pinfold's configuration to match the kubelet's behavior.
 
     reserved: the CPUs that pinfold reserves.
-    pod_level_pods: whether a pod on the node has pod-level resources. pinfold manages these by default; most kubelets do not.
+    pod_level_pods: whether a pod on the node has pod-level resources. By default, pinfold pins such pods but most kubelets do
+        not.
     """
     kubelet_values, ours = (kubelet.settings or _NO_SETTINGS).values, config.model_dump()
     ours["reservedSystemCPUs"] = str(reserved)
@@ -117,8 +118,8 @@ def _select_feature_gates_to_import(
 ) -> dict[str, bool]:
     """Return the kubelet's feature gates that pinfold supports.
 
-    The result always includes PodLevelResourceManagers. pinfold enables that gate by default, which could change the
-    CPUs of running pods.
+    The result always has a value for PodLevelResourceManagers. Otherwise pinfold would enable that gate by default, which
+    could change the CPUs of running pods.
     """
     gates = {name: on for name, on in _get_dict_setting(kubelet_values, _GATES).items() if name in known_gates()}
     in_use = bool(imported.grants.cpu.pod_entries or imported.grants.memory.pod_entries)
@@ -163,7 +164,7 @@ def list_migration_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Map
         ):
             yield (
                 f"{loaded.find_key_origin(key)}: {key} is {ours[key]}, but the kubelet has {kubelet_values[key]}; "
-                "pinfold's value applies, so change it in that file to keep the kubelet's behavior"
+                "pinfold's value takes precedence; to keep the current behavior, set this key to the kubelet's value"
             )
     if not config.sources.has_kubelet_source:
         yield (
@@ -204,7 +205,8 @@ class RequiredKubeletSettings:
 def needs_pod_level_feature_gate(config: Config, kubelet_values: Mapping[str, Any], minor: int) -> bool:
     """Return whether the kubelet needs the feature gate PodLevelResourceManagers.
 
-    The gate is alpha in 1.36, so for that version it is enabled only if it was set explicitly.
+    The gate is alpha in 1.36, so that version needs it only if pinfold's configuration or the kubelet config enables it
+    explicitly.
     """
     if minor < 36:
         return False
@@ -243,10 +245,10 @@ def build_kubelet_settings(
 
 
 def adopt_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
-    """Return a copy of the configuration that uses the kubelet's CPU reservation, if both reserve the same number of CPUs.
+    """Return the configuration with the kubelet's CPU reservation in place of pinfold's, if both round up to the same count.
 
-    For example, 500m and 1 both reserve one CPU. Raising the kubelet's value to 1 would lower the node's allocatable
-    CPU, and the restarted kubelet would reject running pods that no longer fit.
+    For example, the kubelet's 500m and pinfold's 1 both reserve one CPU. Raising the kubelet's value to 1 in a rollback would
+    lower the node's allocatable CPU, and the restarted kubelet would reject running pods that no longer fit.
     """
     if kubelet_values.get("reservedSystemCPUs") or count_reserved_cpus(kubelet_values) != count_reserved_cpus(
         config.model_dump()

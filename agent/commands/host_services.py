@@ -101,20 +101,22 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
 
 
 def select_host_service_cpus(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
-    """Return the CPUs that host services may use, and any warnings. Raises ConfigError if there are no such CPUs."""
+    """Return the CPUs that host services may use, and a list of warnings. Raises ConfigError if the CPU set is empty."""
     machine = policy_machine(read_topology(Path(config.node.root)))
     managers = start(machine, manager_config(machine, config))
     cpus = managers.cpu.reserved if managers.cpu is not None else CPUSet.parse(config.reservedSystemCPUs)
     notes: list[str] = []
     if not config.reservedSystemCPUs and cpus:
         notes.append(
-            f"reservedSystemCPUs is empty, so pinfold chose CPUs {cpus} based on the reserved amount. "
+            f"reservedSystemCPUs is empty, so pinfold reserved CPUs {cpus} based on systemReserved and kubeReserved. "
             f"To keep this choice, set reservedSystemCPUs: {str(cpus)!r}"
         )
     if shared:
         status = ControlClient(Path(config.control.socket)).call("status", {})
         cpus |= CPUSet.parse(status["cpus"]["shared"])
-        notes.append("shared CPUs may later be allocated exclusively to new pods; if so, run this command again")
+        notes.append(
+            "shared CPUs may later be allocated exclusively to new pods; run this command again when that happens"
+        )
     if not cpus:
         raise ConfigError(
             "no CPUs are reserved for host services",
@@ -147,9 +149,9 @@ def _is_cgroup_v1_drop_in(change: FileChange) -> bool:
 
 
 def format_drop_in_changes(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -> Iterator[str]:
-    """Format the changes as lines of text, including the contents of each file.
+    """Format the changes to systemd drop-ins as lines of text, including the contents of each file.
 
-    after: the result of `list_systemd_reload_commands`.
+    after: the shell commands that the user must run to apply the changes.
     """
     count = sum(change.verb is not FileAction.KEEP for change in changes)
     for change in changes:

@@ -71,9 +71,9 @@ class MigrationError(AgentError):
 def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[str, ...]) -> int:
     """Wait for the kubelet to restart with different policies, and migrate the allocations so that containers keep their CPUs.
 
-    If the kubelet's static policies are disabled, its allocations are imported. If they are enabled, pinfold's allocations are
-    exported. The agent is stopped during the conversion. The command runs until it receives SIGTERM. The Helm value
-    migration.enabled runs it on every node.
+    If the restart disables the kubelet's static policies, the kubelet's allocations are imported into pinfold. If the restart
+    enables them, pinfold's allocations are exported to the kubelet. The agent is stopped during the conversion. The command
+    runs until it receives SIGTERM. To run it on every node, set the Helm value migration.enabled.
 
     \b
     Example:
@@ -121,7 +121,7 @@ class MigrationController:
     def poll(self) -> bool:
         """Migrate the node if the kubelet's policies have changed.
 
-        Return whether the node is ready for a migration. The reason is logged.
+        Return whether the node is ready for a migration, and log the reason.
         """
         try:
             kubelet = locate_kubelet(self._config, earlier=self._start)
@@ -151,7 +151,7 @@ class MigrationController:
             text = f"pinfold manages this node; to roll back, restart the kubelet with {_format_settings_inline(needed.values)}"
             text = "; ".join((text, *needed.warnings))
         self._log_if_changed(
-            logging.INFO, text if written == configured else f"waiting for the restart with {configured}"
+            logging.INFO, text if written == configured else f"waiting for the kubelet to restart with {configured}"
         )
         self._is_ready, self._next_check = True, self._clock() + _CHECK_SECONDS
 
@@ -163,7 +163,7 @@ class MigrationController:
         step = decide_migration(written, configured, own)
         if step is MigrationStep.UNSUPPORTED:
             raise MigrationError(
-                f"the kubelet is configured with {configured}, but its state files have {written}",
+                f"the kubelet is configured with {configured}, but its state files were written with {written}",
                 hint=f"to import, set {_OFF}; to roll back, set {own}; or undo the change",
             )
         if step is MigrationStep.IMPORT:
@@ -234,8 +234,8 @@ def _check_import_preconditions(config: Config, kubelet: Kubelet, facts: NodeInf
         config, kubelet, theirs.imported, reserved, pod_level_pods=facts.pod_level_pods
     ):
         raise MigrationError(
-            "the kubelet has settings that pinfold lacks",
-            hint="add these settings to `config` in the chart's values, or to this node's pool: "
+            "some kubelet settings are missing from pinfold's configuration",
+            hint="add these settings to `config` in the chart's values, or to the entry for this node's pool: "
             f"{_format_settings_inline(missing)}",
         )
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.policy_change_from(None))

@@ -12,7 +12,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def add_output_option(*more: str) -> Callable[[_F], _F]:
-    """Return a decorator that adds the option `-o`, passed as `output`.
+    """Return a decorator that adds the option `-o` to a command, as the parameter `output`.
 
     more: the formats that the command supports in addition to text, json and yaml.
     """

@@ -72,11 +72,12 @@ _container_option = click.option(
 @_container_option
 @add_socket_option
 def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: bool, socket: Path) -> int:
-    """Pin the systemd service NAME to exclusive CPUs. The pinning applies from its next start and persists across reboots.
+    """Pin the systemd service NAME to exclusive CPUs. This takes effect at the service's next start and persists across reboots.
 
-    With --container, allocate the CPUs for a Podman or Docker container, and print the option to start it with. To resize a
-    running workload, run the command again; an omitted --cpu or --memory keeps its value. The exit status is 1 if the request
-    does not fit. On error, all changes are rolled back. Requires root, cgroup v2 and systemd.
+    With --container, allocate the CPUs for a Podman or Docker container, and print the --cgroup-parent option that the
+    container needs. To resize a running workload, run the command again. If you omit --cpu or --memory, that resource is
+    unchanged. The exit status is 1 if the request does not fit. On error, all changes are rolled back. Requires root, cgroup
+    v2 and systemd.
 
     \b
     Examples:
@@ -186,7 +187,7 @@ def _resolve_manifest_path(host: HostClients, pod: str) -> Path:
 
 
 def _read_pinned_pod(path: Path, service: str) -> Pod | None:
-    """Return the pod from an existing `pinfold pin` manifest; None if there is no manifest.
+    """Return the pod from the manifest that `pinfold pin` wrote earlier, or None if there is no such manifest.
 
     Raises BadInputError if the manifest belongs to another workload.
     """
@@ -241,7 +242,9 @@ def _set_service_slice(host: HostClients, service: str, unit: str, undo: ExitSta
     host.systemd.reload()
     if (actual := services.get_service_slice(host.systemd, service)) != unit:
         hint = f"find the drop-in with `systemctl cat {shlex.quote(service)}`, and remove its Slice= line"
-        raise services.ServiceError(f"{service}: a drop-in after {path.name} sets Slice={actual}", hint=hint)
+        raise services.ServiceError(
+            f"{service}: another drop-in overrides {path.name} and sets Slice={actual}", hint=hint
+        )
 
 
 def _replace_file_with_rollback(path: Path, text: str, undo: ExitStack) -> None:

@@ -125,7 +125,7 @@ def _list_pod_and_container_resources(pod: v1.PodResources) -> Iterator[v1.Conta
 
 
 def _explain_empty_fields(seen: PodResourcesResponses) -> Iterator[str]:
-    """Yield one line for each reason why containers have no CPUs or memory in the response, naming those containers."""
+    """Explain why the response has no CPUs or memory for some containers. Yield one line per reason, with the container names."""
     reasons: dict[str, list[str]] = {}
     for pod in seen.found:
         for container in pod.containers:

@@ -202,9 +202,9 @@ class QueueCommandContext:
         return replace(objects, usage={**objects.usage, **_read_usage_file(self.usage, objects)})
 
     def read_queue_snapshot(self, job: str = "") -> ParsedQueueInput:
-        """Read the objects, and return their snapshot with the effective options.
+        """Read the input, and return its objects, a snapshot of the queues, and the effective options.
 
-        job: if no shard was requested, use this job's shard.
+        job: the name of the job whose scheduling shard is used if --shard is not set.
 
         Raises BadInputError if the input has no queue-related objects.
         """
@@ -370,7 +370,7 @@ def _read_queue_objects(name: str) -> Iterator[QueueObjects]:
 
 
 def _decode_documents(documents: Iterable[object]) -> QueueObjects | None:
-    """Decode the documents of one file; None if it is empty."""
+    """Decode the documents of one file. Return None if the file is empty."""
     remaining = (each for each in documents if each is not None)
     first = next(remaining, None)
     return None if first is None else decode_objects(chain([first], remaining))
@@ -399,7 +399,7 @@ def _read_file_text(path: Path) -> str:
 
 
 def _add_error_locations(objects: QueueObjects | None, name: str, read: Callable[[], str]) -> QueueObjects:
-    """Return the objects with the file and line added to each error.
+    """Add the file name and line number to each error in `objects`, and return the result.
 
     read: returns the text of the file; called only if there are errors.
     """
@@ -458,7 +458,9 @@ def command() -> None:
 @command.command()
 @add_common_queue_options(only_files=("files", "order", "in_quota_priority"))
 @click.option("--queue", "name", help="Show how the fair share of this queue is derived.")
-@click.option("--order", is_flag=True, help="Show the order in which queues are scheduled, and why.")
+@click.option(
+    "--order", is_flag=True, help="Show the order in which queues are scheduled, and the reason for that order."
+)
 @_RECLAIM[0]
 def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
     """Show each queue's allocation, quota, fair share and limit.
@@ -516,7 +518,7 @@ def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
 @click.option(
     "--strict",
     is_flag=True,
-    help="Reject every request increase in a queue with a finite limit or quota (KAI's blockUpsizeOnBoundedQueues).",
+    help="Reject every upsize in a queue with a finite limit or quota (KAI's blockUpsizeOnBoundedQueues).",
 )
 @click.option(
     "--scheduler-name",
@@ -528,8 +530,8 @@ def check_resize(
 ) -> int:
     """Check whether a pod's queues allow an in-place resize.
 
-    If they do not, show the queue that rejects it and exit with status 1. A queue's allocation is the sum of its pods
-    in the input. If the input has only the pod to resize, the allocation is read from Queue.status.
+    If the resize is rejected, show the queue that rejects it and exit with status 1. A queue's allocation is the sum of the
+    requests of its pods in the input. If the input has only the pod to resize, the allocation is read from Queue.status.
 
     \b
     Examples:
@@ -649,7 +651,8 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
     found = next((pod for pod in pods if pod.namespaced_name == wanted), None)
     if found is None:
         raise BadInputError(
-            f"pod {wanted} was not found in the input files", hint="include the Pod object, with its status, in a file"
+            f"pod {wanted} was not found in the input files",
+            hint="add the Pod object, including its status, to an input file",
         )
     return found
 

@@ -27,10 +27,10 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient
 @add_socket_option
 @add_config_options
 def command(mode: str, output: str, socket: Path, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota of its limits.
+    """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota for its CPU limit.
 
     If the agent is running, it applies the changes and keeps its state, so that `pinfold pause --off` can pin the pods again.
-    Otherwise the command applies them itself, based on the configuration, and none of pinfold's settings stay in effect. The
+    If no agent is running, the command reads the configuration and removes all of pinfold's cgroup and host settings itself. The
     exit status is 1 if a cgroup could not be written.
 
     \b
@@ -69,13 +69,13 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
 
 
 def format_release_result(result: Mapping[str, Any]) -> Iterator[str]:
-    """Format the result of a release as lines of text."""
+    """Format the result of `pinfold release` as lines of text."""
     yield from format_release_changes(result)
     count = len(result["changes"]) + len(result.get("host", ()))
     if result["applied"]:
         yield f"released: {format_count(count, 'change')}; no exclusive CPUs are allocated until you run `pinfold pause --off`"
     else:
-        yield f"{format_count(count, 'change')} planned; nothing was changed (add --apply to release the node)"
+        yield f"{format_count(count, 'change')} planned; nothing was changed (add --apply to unpin all containers)"
 
 
 def format_release_changes(result: Mapping[str, Any]) -> Iterator[str]:

@@ -26,7 +26,7 @@ from agent.log import configure_logging, log_event
     "--fallback-config",
     "fallback",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="The configuration file to use if the agent cannot start with the main one. Ignored if the file is empty.",
+    help="The configuration file to use if the agent cannot start with the main one. An empty fallback file is ignored.",
 )
 @click.option("-v", "--verbose", is_flag=True, help="Enable verbose logging.")
 def command(

@@ -70,7 +70,7 @@ def build_directory_settings(directory: Path) -> dict[str, Any]:
 
 
 def prepare_directory(directory: Path, online: CPUSet) -> Path:
-    """Create the files that a new agent needs, keeping existing ones, and return the path of its configuration.
+    """Create any missing files that an agent needs in this directory, and return the path of the configuration file.
 
     Raises BadInputError if the path is too long or the directory is not writable.
     """

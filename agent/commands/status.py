@@ -83,7 +83,7 @@ def command(
 
     The KERNEL column shows whether the kernel enforces a running container's CPUs, memory nodes and CFS quota: applied, not
     applied or unknown. The INTERFERENCE column shows whether other tasks used its exclusive CPUs during the last minute;
-    -o wide adds the three underlying measurements. The exit status is 1 if the agent is not ready.
+    -o wide adds the three measurements on which that column is based. The exit status is 1 if the agent is not ready.
 
     \b
     Examples:
@@ -111,7 +111,7 @@ def command(
 
 
 def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the status with interference levels but without percentages, which change with every sample."""
+    """Remove the interference percentages from a status, because they change with every sample. The levels are kept."""
     return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
 
 
@@ -271,7 +271,7 @@ def format_pod_table(
 ) -> Iterator[str]:
     """Yield a table row for each container, followed by notes about the pods.
 
-    all_reasons: explain for every shared container why it has no exclusive CPUs, as `wide` does.
+    all_reasons: show why each container in the shared pool has no exclusive CPUs. `wide` implies this.
     """
     status = attach_measurements_to_pods(status)
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
@@ -313,7 +313,7 @@ def format_pod_table(
 def _list_shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
     """Return the reasons why a pod uses the shared pool. Reasons already shown as pod warnings are omitted.
 
-    every: return the reason of each container instead of the pod's.
+    every: return one reason per container instead of one for the whole pod.
     """
     reasons = dict.fromkeys(each.get("whyShared", "") for each in (pod["containers"] if every else [pod]))
     return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]

@@ -42,7 +42,7 @@ class LoadedConfig:
     own: frozenset[str] = frozenset()
 
     def find_key_origin(self, key: str) -> str:
-        """Return where a key was set, falling back to its nearest parent key and then to "default"."""
+        """Return where a key was set. If it has no origin, return that of its nearest parent key, or else "default"."""
         while key:
             if key in self.origins:
                 return self.origins[key]
@@ -166,7 +166,7 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
 
 
 def _suggest_key_spelling(error: ValidationError) -> str | None:
-    """Return a hint for unknown keys that resemble valid ones; None if there are none."""
+    """Return a hint that suggests the valid spelling of unknown keys, or None if no valid key is similar."""
     unknown = [
         _format_error_key(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"
     ]
@@ -248,7 +248,7 @@ def _find_enclosing_collection_path(key: str) -> tuple[str, ...]:
 
 
 def _find_most_similar_key(key: str) -> str:
-    """Return the most similar valid key in the same section; "" if none is similar."""
+    """Return the valid key of the same section that is most similar to this key, or "" if none is similar."""
     *sections, name = key.split(".")
     schema: Any = Config
     for step in sections:

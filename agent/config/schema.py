@@ -80,7 +80,7 @@ class QueuesWebhookSection(Section):
     clientCA: str = ""
     """A PEM file with CA certificates. If set, API servers must present a client certificate signed by one of them."""
     knownPodsOnly: bool = False
-    """Check a resize only if the pod exists in the API server, so that a forged admission review needs a real pod's UID.
+    """Check a resize only if the pod exists in the API server. A forged admission review then needs the UID of a real pod.
     Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs security`."""
 
 
@@ -133,7 +133,8 @@ class QueuesGRPCSection(Section):
 class QueuesAuthSection(Section):
     """Authentication and authorization for `queues.api` and `queues.grpc`.
 
-    If this section is omitted, every client certificate signed by `clientCA` has all permissions, except node certificates.
+    If this section is omitted, all client certificates signed by `clientCA` have all permissions, except those named
+    `system:node:NAME`.
     """
 
     kubernetes: bool = False
@@ -144,11 +145,11 @@ class QueuesAuthSection(Section):
     users: dict[str, list[Literal["read", "metrics", "reportOwnNode", "reportAnyNode", "release", "replica"]]] = {}
     """Permissions by user name or certificate common name, in addition to RBAC, such as `{dashboard: [read]}`."""
     protectMetrics: bool = False
-    """Require the permission `metrics` for `/metrics`."""
+    """Require clients to have the `metrics` permission to read `/metrics`."""
 
 
 class QueuesForwardSection(Section):
-    """The settings with which standby replicas forward requests to the `queues.api` port of the Lease holder."""
+    """Forwarding of requests from standby replicas to the `queues.api` port of the Lease holder."""
 
     address: str = ""
     """The IP address of this replica. Empty means the environment variable `POD_IP`."""
@@ -157,7 +158,7 @@ class QueuesForwardSection(Section):
     caFile: str = ""
     """The CA that signed the Lease holder's certificate. If empty, only this replica's own certificate is accepted."""
     tokenFile: str = ""
-    """A file with the bearer token of a standby replica, which must have all permissions. Required unless
+    """A file with the bearer token that standby replicas send. The token must have all permissions. Required unless
     `clientCertificateFile` is set."""
     clientCertificateFile: str = ""
     """The client certificate of a standby replica, a PEM file."""
@@ -188,8 +189,8 @@ class QueuesLeaseSection(Section):
     retrySeconds: Annotated[float, Field(gt=0)] = 2.0
     """The interval between attempts to acquire or renew the Lease. Must be less than `renewDeadlineSeconds`."""
     forward: QueuesForwardSection | None = None
-    """If set, standby replicas forward requests to the Lease holder and report ready; otherwise they are not ready. Requires an
-    authenticated `queues.api`, `queues.apiserver` and `queues.apiserverPods`."""
+    """If set, standby replicas forward requests to the Lease holder and pass their readiness probe. If unset, only the Lease
+    holder is ready. Requires an authenticated `queues.api`, `queues.apiserver` and `queues.apiserverPods`."""
 
     @model_validator(mode="after")
     def _check_lease_durations(self) -> QueuesLeaseSection:
@@ -204,7 +205,7 @@ class QueuesSection(Section):
     """The queue accountant, run by `pinfold queues serve` or inside the agent. See `pinfold docs accountant`."""
 
     enabled: bool = False
-    """Run a queue accountant inside the agent, which tracks queue usage for this node only."""
+    """Run a queue accountant inside the agent. That accountant tracks queue usage for this node only."""
     objects: list[str] = []
     """Files and directories that contain KAI-Scheduler objects."""
     objectsPeriodSeconds: Annotated[float, Field(gt=0, le=3600)] = 2.0
@@ -232,25 +233,25 @@ class QueuesSection(Section):
     kValue: float = 1.0
     """The weight of past usage in fair shares. It takes effect only if a file in `queues.objects` contains past usage."""
     relcaimerSaturationMultiplier: float = 1.0
-    """The multiplier for the reclaiming queue's saturation (allocation divided by fair share) when it is compared with the
-    victim queue's. Values below 1 count as 1. The misspelled name comes from KAI-Scheduler."""
+    """The reclaiming queue's saturation (allocation divided by fair share) is multiplied by this value before it is compared
+    with the victim queue's saturation. Values below 1 count as 1. The misspelled name comes from KAI-Scheduler."""
     queuePriorityInQuotaReclaim: bool = False
     """Allow a queue to reclaim from a queue of lower priority even if that queue is within its quota."""
     forbidTakeBack: bool = False
     """Prevent reclaim loops: reject a reclaim if the victims could then reclaim the same resources."""
     quotaByPriority: bool = False
-    """Satisfy quotas in priority order if their sum exceeds the capacity."""
+    """Satisfy queue quotas in priority order if their sum exceeds the cluster capacity."""
     validateQuota: bool = True
     """Check resizes against queue limits and quotas, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
     blockUpsizeOnBoundedQueues: bool = False
-    """Reject every request increase in a queue with a finite limit or quota, as in KAI-Scheduler's
+    """Reject every upsize in a queue with a finite limit or quota, as in KAI-Scheduler's
     `spec.admission.inPlacePodResize`."""
     podLevelRequests: bool = True
-    """Also check increases of pod-level requests (`spec.resources`) against the queues."""
+    """Also check increases of pod-level requests (`spec.resources`) against queue limits and quotas."""
     metricsNamespace: str = "kai"
     """The prefix of the KAI-Scheduler metrics, like its `--metrics-namespace` flag."""
     failOpen: bool = True
-    """Admit a resize, with a warning, if it cannot be checked. If false, the resize is rejected."""
+    """If true, a resize that cannot be checked is admitted with a warning. If false, it is rejected."""
     ledger: bool = False
     """Reserve quota for each admitted resize until the new size is reported, so that concurrent resizes cannot claim the
     same quota. Requires `queues.stateDirectory`."""
@@ -259,9 +260,9 @@ class QueuesSection(Section):
     silentSeconds: Annotated[float, Field(gt=0, le=86400)] = 120.0
     """How long a node may go without reporting before it is considered stale."""
     settleSeconds: Annotated[float, Field(ge=0, le=3600)] = 30.0
-    """How long the accountant waits after startup for reports from unknown nodes, if there are no Node objects."""
+    """How long the accountant waits after startup for nodes to report, if it has no Node objects that list the nodes."""
     patienceSeconds: Annotated[float, Field(ge=0, le=3600)] = 60.0
-    """How long two sources may report different sizes for a pod before the larger size is charged to its queue."""
+    """How long two sources may report different sizes for a pod before the larger size counts toward its queue's allocation."""
     webhook: QueuesWebhookSection = QueuesWebhookSection()
     api: QueuesAPISection = QueuesAPISection()
     grpc: QueuesGRPCSection = QueuesGRPCSection()
@@ -347,11 +348,13 @@ class UpstreamSection(Section):
     socket: PathText = "/var/lib/kubelet/pod-resources/kubelet.sock"
     """The socket of the upstream server."""
     periodSeconds: Annotated[float, Field(ge=0.05, le=3600)] = 60.0
-    """The polling interval. When pods are added or removed, the server is polled immediately and again shortly after."""
+    """How often the upstream server is polled. When pods are added or removed, the server is polled immediately and again
+    shortly after."""
     timeoutSeconds: Annotated[float, Field(gt=0, le=60)] = 2.0
     """The timeout of a call to the upstream server."""
     waitSeconds: Annotated[float, Field(ge=0, le=300)] = 2.0
-    """How long a pod that requests devices waits for the kubelet to report them. With 0, it is placed immediately."""
+    """How long a pod that requests devices waits for the kubelet to report them. With 0, its CPUs and memory are allocated
+    immediately."""
 
 
 class PodResourcesSection(Section):
@@ -436,7 +439,7 @@ class MetricsSection(Section):
 
 
 class ControlSection(Section):
-    """The control socket, which `pinfold` commands use to query and change the agent."""
+    """The control socket, through which `pinfold` commands communicate with the agent."""
 
     socket: PathText = "/run/pinfold/control.sock"
     """The path of the socket. Only root can connect."""
@@ -468,7 +471,7 @@ class NodeSection(Section):
     maxPods: Annotated[int, Field(ge=1)] = 110
     """The pod capacity of the node. If unset, the kubelet's value is used when it is known."""
     podsPerCore: Annotated[int, Field(ge=0)] = 0
-    """An additional limit on pods per logical CPU; 0 disables it. If unset, the kubelet's value is used when it is known."""
+    """The maximum number of pods per logical CPU. 0 means no limit. If unset, the kubelet's value is used when it is known."""
     freeHugepages: Literal["ignore", "warn", "refuse"] = "warn"
     """The action to take if a pod's hugepages are already in use by other processes: `ignore`, `warn`, or `refuse`
     (reject the pod until the pages are free)."""
@@ -519,7 +522,7 @@ class KubeletSourceSection(ServerSource):
 
 
 class APIServerSourceSection(ServerSource):
-    """The API server, from which the pods bound to this node are watched.
+    """The API server, used to watch the pods that are bound to this node.
 
     Without `url` and `kubeconfig`, the in-cluster configuration and the pod's service account are used.
     """
@@ -585,8 +588,8 @@ class NRISection(Section):
     """How long the agent waits for its first NRI connection before it reports readiness to systemd. The kubelet's start
     is delayed during this wait."""
     required: bool = False
-    """Set this if the runtime is configured to require the plugin. Exclusive CPUs are then also written to the container's
-    spec."""
+    """Set this to true if the container runtime requires pinfold's NRI plugin. Exclusive CPUs are then also written to the
+    container's spec."""
 
 
 class HostIsolationSection(Section):
@@ -628,7 +631,7 @@ class EnforcementSection(Section):
     onKubeletPolicy: Literal["refuse", "observe"] = "refuse"
     """What to do if the kubelet also pins CPUs or memory: fail to start (`refuse`), or run without enforcing (`observe`)."""
     kubeletCgroupRoot: str = "/"
-    """The kubelet's `cgroupRoot`. With `/`, the pod cgroups are discovered."""
+    """The kubelet's `cgroupRoot`. If it is `/`, pinfold searches for the pod cgroups."""
     runtimeEndpoint: str = ""
     """The CRI socket of the container runtime. The `cri` backend requires it. The `cgroup` backend uses it to detect
     running containers sooner."""
@@ -642,18 +645,18 @@ class EnforcementSection(Section):
     systemd: Literal["auto", "none"] = "auto"
     """`auto` updates systemd-managed cgroups through their unit properties. `none` writes all cgroups directly."""
     periodSeconds: Annotated[float, Field(gt=0, le=3600)] = 10.0
-    """How often the cgroups are reconciled with the state."""
+    """How often the cgroups are reconciled with the allocations."""
     podQuota: Literal["kubelet", "strict"] = "kubelet"
-    """`strict` keeps a pod's CFS quota even if one of its containers has exclusive CPUs. `kubelet` removes it, as the
-    kubelet does."""
+    """`strict` keeps a pod's CFS quota even if one of its containers has exclusive CPUs. `kubelet` removes the quota of such
+    a pod, as the kubelet does."""
     eviction: EvictionSection | None = None
     nri: NRISection | None = None
     unplaced: Literal["share", "wait"] = "share"
     """Whether a pod whose exclusive CPUs are not available starts in the shared pool (`share`) or does not start (`wait`).
     `wait` requires `enforcement.nri`. See `pinfold docs guarantees`."""
     restartUnpinned: bool = False
-    """Restart a container with exclusive CPUs once if it started before its cpuset was applied. Requires `enforcement.nri`
-    and `enforcement.runtimeEndpoint`."""
+    """If a container with exclusive CPUs started before its cpuset was applied, restart it, at most once. Requires
+    `enforcement.nri` and `enforcement.runtimeEndpoint`."""
     hostIsolation: HostIsolationSection | None = None
     """Keep host services, interrupts and kernel workers off exclusive CPUs. `true` enables all three, and `false`
     disables them. See `pinfold docs host-isolation`."""
@@ -661,7 +664,7 @@ class EnforcementSection(Section):
     @field_validator("hostIsolation", mode="before")
     @classmethod
     def _expand_boolean_shorthand(cls, value: object) -> object:
-        """Convert `hostIsolation: true` to an empty section (all defaults), and `false` to null."""
+        """Convert `hostIsolation: true` to a section with default values, and `hostIsolation: false` to null."""
         if isinstance(value, bool):
             return {} if value else None
         return value
@@ -690,9 +693,9 @@ class StateSection(Section):
     confirmNewCPUs: bool = False
     """Do not use newly added CPUs until an administrator runs `pinfold checkpoint repair --apply`."""
     kubeletFiles: bool = False
-    """Also maintain checkpoint files in the kubelet's format in the state directory, for programs that read them."""
+    """Also write kubelet-format checkpoint files to the state directory, for other programs to read."""
     decisionBytes: Annotated[int, Field(ge=0, le=1 << 30)] = 4 << 20
-    """The size of the log of recent decisions, which `pinfold gather` and `pinfold replay` use. 0 disables the log."""
+    """The size in bytes of the decision log, which `pinfold gather` and `pinfold replay` use. 0 disables the log."""
 
     @field_validator("memoryTolerance")
     @classmethod
@@ -740,7 +743,7 @@ class KubernetesReportsSection(Section):
     """Publish the NodeResourceTopology object even if the machine has gaps in its NUMA IDs, NUMA ID 64, or more than 16
     NUMA nodes. Some schedulers crash or hang on such objects."""
     force: bool = False
-    """Keep publishing even if another exporter writes the same object."""
+    """Publish the NodeResourceTopology object even if another exporter also writes it."""
     resyncSeconds: Annotated[float, Field(ge=0, le=86_400)] = 0.0
     """How often the pod annotations and the NodeResourceTopology object are reread and repaired. With 0, annotations are
     not checked, and the object is checked every minute."""
@@ -756,7 +759,7 @@ class AccountantReportsSection(ServerSource):
     """A queue accountant (`pinfold queues serve`) to which occupancy reports are sent."""
 
     beatSeconds: Annotated[float, Field(ge=1, le=3600)] = 20.0
-    """The heartbeat interval while the report does not change."""
+    """How often a heartbeat is sent while the occupancy report is unchanged."""
 
 
 class ReportsSection(Section):
@@ -781,12 +784,12 @@ class Config(Section):
     """The configuration of the pinfold agent and the queue accountant."""
 
     kubeletConfig: str | None = None
-    """The kubelet's `--config` file, or its `--config-dir` if it has no file. The resource manager keys are read from it."""
+    """The kubelet config from which the resource manager keys are read: the `--config` file, or else the `--config-dir`."""
     kubeletConfigDir: str | None = None
     """The kubelet's `--config-dir`."""
     kubeletVersion: str = "1.36"
-    """The kubelet version whose feature gate defaults and pod defaulting apply: `"1.36"` or `"1.37"`. A newer version logs
-    a warning, and unknown policy options are then ignored. From `"1.38"`, `distribute-cpus-across-cores` follows the
+    """The kubelet version whose feature gate defaults and pod defaulting apply: `"1.36"` or `"1.37"`. With a newer version,
+    the agent logs a warning and ignores unknown policy options. From `"1.38"`, `distribute-cpus-across-cores` follows the
     topology instead of CPU numbers."""
     cpuManagerPolicy: str = "none"
     """The CPU Manager policy. `static` allocates exclusive CPUs to containers of Guaranteed pods with integer CPU requests."""
@@ -801,12 +804,12 @@ class Config(Section):
     kubeReserved: dict[str, QuantityText] = {}
     """Resources reserved for Kubernetes components. They are added to `systemReserved`."""
     evictionHard: dict[str, str] = {"memory.available": "100Mi"}
-    """The hard eviction thresholds. `memory.available` counts as reserved memory."""
+    """The hard eviction thresholds. The `memory.available` threshold counts as reserved memory."""
     memoryManagerPolicy: str = "None"
     """The Memory Manager policy. `Static` allocates NUMA-local memory and hugepages to Guaranteed pods."""
     reservedMemory: list[MemoryReservation] = []
-    """Reserved memory per NUMA node. The total must equal the sum of `systemReserved`, `kubeReserved` and `evictionHard`,
-    which `pinfold config check` prints."""
+    """Reserved memory per NUMA node. The total must equal the sum of `systemReserved`, `kubeReserved` and `evictionHard`.
+    `pinfold config check` prints that sum."""
     topologyManagerPolicy: str = "none"
     """The Topology Manager policy, which determines how strictly resources are aligned to NUMA nodes."""
     topologyManagerScope: str = "container"

@@ -1,6 +1,7 @@
 """The kubelet's default paths and systemd units in each Kubernetes distribution.
 
-`source` names the upstream code that each row was checked against. See also docs/reference/distributions.md.
+The `source` field of each distribution names the upstream code that its values were checked against. See also
+docs/reference/distributions.md.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ _KUBELET_ARG = "kubelet-arg"
 class LaunchArguments:
     """The arguments with which a distribution starts its kubelet.
 
-    originals: maps a drop-in's name to its source path, for drop-ins that the distribution copies at every start.
+    originals: the source path of each drop-in that the distribution copies at startup, by file name.
     """
 
     arguments: tuple[str, ...]
@@ -31,7 +31,7 @@ class LaunchArguments:
 def resolve_kubelet_arguments(
     distribution: KubernetesDistribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
 ) -> LaunchArguments | None:
-    """Return the kubelet's arguments; None if the command starts no kubelet.
+    """Return the kubelet's arguments, or None if the command does not start a kubelet.
 
     root: the host's root directory.
     command: the command line of the distribution's unit or process.

@@ -1,6 +1,6 @@
 """Locates this node's kubelet: its process or unit, root directory, effective settings and runtime socket.
 
-If the settings cannot be found, no defaults are assumed: they are None, and `Kubelet.problem` contains the reason.
+If the settings cannot be found, no defaults are assumed: `Kubelet.settings` is None, and `Kubelet.problem` contains the reason.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Kubelet:
 
     @property
     def runtime_endpoint(self) -> str:
-        """The kubelet's container runtime socket, or else the distribution's default; "" if unknown."""
+        """The container runtime socket that the kubelet uses, by default that of its distribution. Empty if unknown."""
         found = self.live or self.on_disk
         configured = str(found.node.get("containerRuntimeEndpoint", "")) if found is not None else ""
         distribution = self.start.distribution if self.start is not None else None
@@ -77,7 +77,7 @@ def locate_kubelet(
 
     configz: the kubelet's response to GET /configz, which takes precedence over its files.
     stopped: ignore the kubelet's process, and use only its systemd unit and files.
-    earlier: the command line from a previous call. A process in a container needs it to find a stopped kubelet.
+    earlier: the kubelet command line found by a previous call. In a container, a stopped kubelet cannot be found without it.
     """
     root = Path(config.node.root)
     configured = root / config.node.kubeletRoot.lstrip("/")
@@ -125,7 +125,7 @@ def _resolve_root_directory(configured: Path, start: KubeletCommandLine | None, 
 def _resolve_config_paths(
     config: Config, directory: Path, start: KubeletCommandLine | None
 ) -> tuple[Path | None, Path | None]:
-    """Return the path of the kubelet's config file, and the override for its --config-dir, if any."""
+    """Return the path of the kubelet's config file, and the directory to use instead of its --config-dir, if any."""
     flags, usual = start.flags if start is not None else None, directory / "config.yaml"
     file, drop_ins = (None if each is None else Path(each) for each in (config.kubeletConfig, config.kubeletConfigDir))
     if start is not None and flags is not None and flags.config:

@@ -50,7 +50,7 @@ class KubeletConfig:
 
 
 def decode_configz(body: bytes) -> KubeletConfig | None:
-    """Parse the kubelet's response to GET /configz; None if the body is not a valid response."""
+    """Parse the kubelet's response to GET /configz. Return None if the body is invalid."""
     try:
         document = json.loads(body)["kubeletconfig"]
     except (ValueError, TypeError, LookupError, RecursionError):
@@ -148,7 +148,7 @@ def _select_used_keys(document: Mapping[str, Any], origins: Mapping[str, str], w
 
 
 def _stringify_memory_quantities(reservations: Any) -> Any:
-    """Convert the amounts in reservedMemory to strings. Only this kubelet key accepts plain numbers as amounts."""
+    """Convert the amounts in reservedMemory to strings. No other kubelet key accepts amounts as plain numbers."""
     if not isinstance(reservations, list):
         return reservations
     return [
@@ -160,7 +160,7 @@ def _stringify_memory_quantities(reservations: Any) -> Any:
 
 
 def _remove_overridden_key_origins(origins: Mapping[str, str], replaced: list[str]) -> dict[str, str]:
-    """Return the value origins without the entries for subkeys of the replaced keys."""
+    """Return a copy of `origins` without the keys that are nested under a key in `replaced`."""
     inside = tuple(f"{key}." for key in replaced)
     return {key: where for key, where in origins.items() if not key.startswith(inside)}
 
@@ -184,8 +184,8 @@ def _read_config_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
 def _find_drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
     """Yield every *.conf file under the directory, recursively and in lexical order, as the kubelet does.
 
-    originals: the source paths of drop-ins that a distribution copies into the directory, by file name. Each source
-        is yielded instead of its copy.
+    originals: the source paths of drop-ins that a distribution copies into the directory, by file name. The source file is
+        yielded instead of the copy.
     """
     try:
         entries = {entry.name: entry for entry in directory.iterdir()} | dict(originals or {})

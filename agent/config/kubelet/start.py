@@ -49,7 +49,7 @@ class KubeletCommandLine:
 
 
 def find_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
-    """Find this node's kubelet from its process or systemd unit; None if neither exists.
+    """Return the kubelet's command line from its process or systemd unit, or None if neither exists.
 
     root: the directory with proc/ and etc/.
     directory: the expected --root-dir, used to choose among several kubelets.
@@ -60,8 +60,8 @@ def find_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
 def find_running_kubelet(proc: Path, directory: Path) -> KubeletCommandLine | None:
     """Return the command line of the running kubelet that uses `directory` as its root directory.
 
-    If no kubelet does, use the kubelet in the host's PID namespace. Kubelets of other nodes may run on the same machine in
-    separate PID namespaces, as with kind.
+    If there is none, fall back to the kubelet in the host's PID namespace. Kubelets in other PID namespaces may belong to
+    other nodes on the same machine, such as kind nodes.
     """
     of_host = None
     for process, name in _list_kubelet_processes(proc):
@@ -104,7 +104,7 @@ def _list_kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
 
 
 def _is_in_nested_pid_namespace(process: Path) -> bool | None:
-    """Return whether a process is in a child PID namespace of `/proc`; None if this cannot be determined."""
+    """Return whether a process is in a PID namespace nested below that of `/proc`, or None if this is unknown."""
     if found := _NESTED_PID_NAMESPACE.search(read_text(process / "status")):
         return found[1] is not None
     with suppress(OSError):
@@ -113,7 +113,7 @@ def _is_in_nested_pid_namespace(process: Path) -> bool | None:
 
 
 def _is_same_file(one: Path, other: Path) -> bool | None:
-    """Return whether two paths name the same file; None if one of them cannot be reached."""
+    """Return whether two paths refer to the same file, or None if either path is inaccessible."""
     try:
         return one.samefile(other)
     except OSError:
@@ -142,7 +142,7 @@ def _read_process_command_line(process: Path, name: str) -> KubeletCommandLine:
 
 
 def _deduplicate_distributions_by_unit() -> Iterator[KubernetesDistribution]:
-    """Yield the distributions, deduplicated by systemd unit names (many share kubelet.service)."""
+    """Yield one distribution for each distinct set of systemd unit names. Many distributions use kubelet.service."""
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 

@@ -51,7 +51,7 @@ def is_unit_enabled(root: Path, unit: str) -> bool:
 
 
 def read_unit(root: Path, unit: str) -> SystemdUnit | None:
-    """Return a service's command and environment; None if it does not exist or is masked."""
+    """Return a service's command and environment, or None if the service does not exist or is masked."""
     commands: list[str] = []
     plain: dict[str, str] = {}
     files: list[str] = []
@@ -131,7 +131,7 @@ def _expand_variables(word: str, variables: Mapping[str, str]) -> list[str]:
 
 
 def read_text(path: Path) -> str:
-    """Return up to MAX_BYTES of a file; "" if it cannot be read."""
+    """Return up to MAX_BYTES of a file, or "" if the file cannot be read."""
     try:
         with path.open("rb") as stream:
             return stream.read(MAX_BYTES).decode(errors="replace")

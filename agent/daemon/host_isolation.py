@@ -141,7 +141,7 @@ class HostIsolation:
         with self._changed:
             if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
                 return {
-                    "host isolation": "timed out while restoring the host settings; the agent keeps restoring them in the background"
+                    "host isolation": "timed out while restoring the host settings; the restore continues in the background"
                 }
             return _collect_failure_messages(self._report.result, self._report.ban_error)
 

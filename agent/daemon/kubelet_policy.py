@@ -43,8 +43,10 @@ class LeftoverStateFile:
         if own_pod_name() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
-            return "migrate the file's allocations with `pinfold checkpoint import --apply`, or move the file away if it has no allocations"
-        return "set the kubelet's policy to none, or export the allocations to the kubelet with `pinfold checkpoint export --apply`"
+            return "run `pinfold checkpoint import --apply`, or move the file away if it contains no allocations"
+        return (
+            "set the kubelet's policy to none, or export pinfold's allocations with `pinfold checkpoint export --apply`"
+        )
 
     def __str__(self) -> str:
         return f"{self.path}: written by policy {self.written}, so the kubelet will not start with policy {self.configured}"

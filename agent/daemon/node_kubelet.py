@@ -78,7 +78,10 @@ def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
     if not config.sources.has_kubelet_source or not config.enforcement.backend_traits.enforces_allocations:
         return
     if kubelet.settings is None:
-        yield f"the kubelet's settings were not found, so pinfold may use different values for cpuCFSQuota and maxPods: {kubelet.problem}; {SETTINGS_HINT}"
+        yield (
+            "the kubelet's settings were not found, so pinfold may use different values for cpuCFSQuota and maxPods: "
+            f"{kubelet.problem}; {SETTINGS_HINT}"
+        )
         return
     node = kubelet.settings.node
     if node.get("cgroupsPerQOS") is False:

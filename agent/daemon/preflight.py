@@ -121,7 +121,10 @@ def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
 def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
     version = loaded.config.kubeletVersion
     if is_version_at_least(version, NEWEST_MINOR + 1):
-        known = f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, so its allocations may differ from a newer kubelet's"
+        known = (
+            f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, "
+            "so its allocations may differ from a newer kubelet's"
+        )
         yield f"{loaded.find_key_origin('kubeletVersion')}: kubeletVersion {version}: {known}"
     for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
         for name in find_newer_policy_options(getattr(loaded.config, key), version):

@@ -172,7 +172,7 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_evictions_total",
-        "Eviction requests for unplaced pods, by outcome. `refused` usually means that a PodDisruptionBudget blocked the eviction.",
+        "Eviction requests for unplaced pods, by outcome. `refused` is usually caused by a PodDisruptionBudget.",
         {"outcome": ("evicted", "gone", "refused", "failed")},
     ),
     MetricDefinition("pinfold_reports_total", "Occupancy reports delivered.", _TARGET),

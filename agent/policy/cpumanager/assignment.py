@@ -99,7 +99,7 @@ def _take_whole_inner_numa_nodes_or_sockets(topology: CPUTopology, free: int, ne
 
 
 def _take_cpus_by_uncore_cache(topology: CPUTopology, free: int, need: int) -> int:
-    """Select whole free uncore caches, then the remaining CPUs from a single cache if they fit exactly.
+    """Select CPUs by uncore cache: first whole free caches, then the rest from one cache that can provide all of it.
 
     As in the kubelet, whole caches are taken only if `need` is at least the average cache size.
     CPUs without an uncore cache come last.
@@ -131,7 +131,10 @@ def _take_threads_socket_by_socket(topology: CPUTopology, free: int, need: int) 
 
 
 def _take_threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
-    """Select, socket by socket, the first free thread of every core and then the second (kubernetes/kubernetes#140766)."""
+    """Select CPUs spread across physical cores (kubernetes/kubernetes#140766).
+
+    Within each socket, one free thread is taken from every core before any core provides a second thread.
+    """
 
     def interleave_core_threads(socket: int) -> Iterator[int]:
         loose = (core & free for _, core in sorted(topology.core_masks.items()) if core & socket & free)
@@ -146,7 +149,7 @@ def _take_threads_across_cores(topology: CPUTopology, free: int, need: int) -> i
 
 
 def _take_whole_free_cpu_groups(elements: Iterable[int], free: int, need: int) -> int:
-    """Select the CPU groups (sockets, NUMA nodes, caches or cores) that are entirely free and fit the remaining need."""
+    """Select entirely free sockets, NUMA nodes, caches or cores, taking at most `need` CPUs in total."""
     taken = 0
     for element in elements:
         if element & ~free:
@@ -162,7 +165,7 @@ def _take_whole_free_cpu_groups(elements: Iterable[int], free: int, need: int) -
 
 
 def _take_individual_cpus(elements: Iterable[int], free: int, need: int) -> int:
-    """Select individual free CPUs from each CPU group in turn, by ascending id."""
+    """Select `need` free CPUs from the given cores or sockets in order, taking the lowest CPU ids first within each."""
     taken = 0
     for element in elements:
         loose = element & free & ~taken
@@ -175,7 +178,7 @@ def _take_individual_cpus(elements: Iterable[int], free: int, need: int) -> int:
 
 
 def _lowest_numbered_cpus(mask: int, count: int) -> int:
-    """Return the lowest `count` CPUs of a mask."""
+    """Return the `count` lowest-numbered CPUs of a CPU mask."""
     taken = 0
     for _ in range(count):
         low = mask & -mask
@@ -292,10 +295,10 @@ def _select_cpus_across_numa_nodes(
 def _numa_node_counts_to_try(
     topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int
 ) -> Iterable[int]:
-    """Return the candidate numbers of NUMA nodes to distribute the CPUs over, in order of preference.
+    """Return the NUMA node counts to try for a distributed allocation, in order of preference.
 
-    The lowest candidate is the request divided by the average node size. The highest uses one node per CPU group.
-    Candidates of at least `min_numa_nodes` come first, in ascending order. The rest follow in descending order.
+    The smallest count is the request divided by the average node size. The largest count is one node per CPU group.
+    Counts of at least `min_numa_nodes` come first, in ascending order. The rest follow in descending order.
     """
     groups_per_node = ceil(ceil(topology.num_cpus / group_size) / len(topology.numa_masks))
     least = ceil(groups / groups_per_node)

@@ -83,14 +83,17 @@ class _BalanceScoreConverter:
         return (isqrt(4 * deviations // self.nodes) + 1) // 2
 
     def max_cost_for_score(self, score: int) -> int:
-        """Return the largest cost whose rounded balance score is at most `score`. A negative score excludes all costs."""
+        """Return the largest distribution cost whose rounded balance score is at most `score`.
+
+        If `score` is negative, the result is lower than any real cost.
+        """
         if score < 0:
             return -_NEVER
         deviations = (self.nodes * (2 * score + 1) ** 2 - 1) // 4
         return (deviations - self._baseline_squared_deviation) // (1_000_000 * self.group_size)
 
     def max_cost_with_same_score(self, cost: int) -> int:
-        """Return the largest cost that has the same score as `cost`."""
+        """Return the largest distribution cost that rounds to the same balance score as `cost`."""
         return self.max_cost_for_score(self.cost_to_score(cost))
 
 
@@ -160,7 +163,10 @@ class _NUMACombinationSearch:
         )
 
     def _min_combination_cost(self, chosen: Sequence[int]) -> int:
-        """Return the lowest balance cost of distributing the CPUs over these NUMA nodes, up to the kubelet's rounding."""
+        """Return the lowest balance cost of distributing the CPUs over these NUMA nodes.
+
+        Costs that round to the same kubelet balance score are treated as equal.
+        """
         counts = [self._counts[index] for index in chosen]
         if not self._left:
             return self._even_split_cost(counts)
@@ -182,7 +188,10 @@ class _NUMACombinationSearch:
 
 
 def _remainder_cost_lower_bound(spare: Sequence[int], left: int, group_size: int) -> int:
-    """Return a greedy lower bound for the remainder's cost: take each CPU group from the node with the most free CPUs."""
+    """Return a lower bound for the cost of distributing the CPUs left over after an even split.
+
+    The bound is greedy: it takes each CPU group from the NUMA node with the most free CPUs.
+    """
     if not left:
         return 0
     heap = [-cpus for cpus in spare]  # heapq keeps the smallest first
@@ -218,7 +227,10 @@ class _RemainderDistributionSearch:
         return len(self._spare) * self._left * len(self._round_robin_pass_counts)
 
     def lowest_cost(self, enough: int) -> int:
-        """Return the lowest balance cost of any subset of NUMA nodes. Stop early at a cost of `enough` or less."""
+        """Return the lowest balance cost of distributing the leftover CPUs over any subset of the NUMA nodes.
+
+        enough: the search stops as soon as it finds a cost at or below this value.
+        """
         cost = _NEVER
         if len(self._spare) >= self._left:
             cost = self._left * self._size - 2 * sum(sorted(self._spare)[-self._left :])
@@ -229,7 +241,10 @@ class _RemainderDistributionSearch:
         return cost
 
     def first(self, limit: int) -> Sequence[int]:
-        """Return the first remainder distribution (CPU groups per NUMA node) with cost <= `limit`. One must exist."""
+        """Return the first distribution of the leftover CPUs that costs at most `limit`, as CPU groups per NUMA node.
+
+        The caller must ensure that such a distribution exists.
+        """
         givers = self._find_single_pass_distribution(limit)
         if givers is not None:
             return givers
@@ -249,10 +264,10 @@ class _RemainderDistributionSearch:
     def _find_single_pass_distribution(self, limit: int) -> Sequence[int] | None:
         """Find the first distribution that takes at most one CPU group per NUMA node and costs at most `limit`.
 
-        Returns the number of CPU groups for each node, or None.
+        Returns the number of CPU groups for each node, or None if there is no such distribution.
 
-        The search order is the kubelet's, in which distributions that use only the earliest nodes come first. The kubelet
-        tries large node subsets first, and takes one group from each of a subset's leading nodes.
+        Distributions that use only the earliest nodes are tried first. This matches the kubelet, which tries large node
+        subsets first and takes one group from each of a subset's first nodes.
         """
         left = self._left
         wanted = -((limit - left * self._size) // 2)  # the total spare CPUs that the contributing nodes need
@@ -274,9 +289,10 @@ class _RemainderDistributionSearch:
         return given
 
     def _possible_cpu_group_counts(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
-        """Return the numbers of CPU groups that a NUMA node can contribute to the round-robin distribution.
+        """Return the possible numbers of CPU groups that one NUMA node contributes when groups are assigned round-robin.
 
-        Each item is (number of groups, whether the final partial round continues to the next node).
+        The last round may end before it reaches every node. Each item is (number of groups, whether the last round
+        continues to the next node).
         """
         groups = self._groups[place]
         if groups <= rounds:
@@ -357,7 +373,7 @@ class _RemainderDistributionSearch:
 
 @dataclass(frozen=True, slots=True)
 class _RemainderSearchState:
-    """A partial subset of NUMA nodes, built node by node during the remainder search."""
+    """A state of the search that distributes leftover CPUs: the NUMA nodes chosen so far, and what remains to assign."""
 
     members: int  # the number of NUMA nodes still to choose
     left: int  # the number of CPU groups still to distribute

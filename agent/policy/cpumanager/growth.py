@@ -23,8 +23,8 @@ from agent.policy.refusal import SMTAlignmentError
 def grow(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None) -> CPUSet:
     """Add `count` free CPUs to a cpuset, preferring CPUs within the NUMA affinity, and return the enlarged cpuset.
 
-    The result equals a fresh allocation of the new size, if that allocation includes all current CPUs. Reserved CPUs are
-    never added.
+    If a new allocation of the enlarged size would include all current CPUs, that allocation is returned. Reserved CPUs
+    are never added.
 
     held: the current cpuset.
 
@@ -128,7 +128,7 @@ def _candidate_cpusets_nearest_first(
 
 
 def _expand_to_topology_boundaries(masks: Iterable[int], held: CPUSet) -> CPUSet:
-    """Expand a cpuset to whole cores, caches, NUMA nodes or sockets: return the union of the `masks` that overlap it."""
+    """Return the CPUs of every core, cache, NUMA node or socket in `masks` that overlaps the cpuset `held`."""
     result = 0
     for mask in masks:
         if mask & held.mask:

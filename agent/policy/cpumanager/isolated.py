@@ -30,9 +30,10 @@ class _ExclusiveCPURequest:
 
 
 def requests_isolated_cpus(pod: Pod, container: str) -> bool | None:
-    """Return whether the annotations request or decline isolated CPUs; None if they do neither.
+    """Return True if the pod's annotations request isolated CPUs, False if they opt out, and None otherwise.
 
-    The most specific annotation of nri-plugins wins, then CRI-O's. Other values are ignored.
+    The most specific nri-plugins annotation takes precedence, followed by CRI-O's annotation. Unrecognized values are
+    ignored.
     """
     annotations = pod.annotations
     for key in (f"{PREFER_ISOLATED}/container.{container}", f"{PREFER_ISOLATED}/pod", PREFER_ISOLATED):
@@ -47,8 +48,8 @@ def generate_cpu_pool_assignments(
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield the ways to assign ordinary or isolated CPUs to each container, in order of preference.
 
-    Only assignments that fit in the free CPUs are yielded. If none fits, a single fallback assigns each container to the
-    pool with more free CPUs, so that the rejection reports the larger number.
+    Only assignments that fit in the free CPUs are yielded. If none fits, one fallback is yielded, which assigns each
+    container to the pool with more free CPUs. The rejection message then reports that pool's free CPU count.
 
     counts: the exclusive CPU count by container name, or under the key `POD` for the whole pod.
     free: the unallocated CPUs, both ordinary and isolated.
@@ -82,7 +83,10 @@ def generate_cpu_pool_assignments(
 def generate_single_pool_assignments(
     manager: CPUManager, pod: Pod, counts: Mapping[str, int]
 ) -> Iterator[dict[str, CPUSet]]:
-    """Yield two fallback choices: ordinary CPUs for all containers, then isolated CPUs for all that accept them."""
+    """Yield two fallback assignments of containers to CPU pools.
+
+    The first uses ordinary CPUs for all containers. The second uses isolated CPUs for every container that accepts them.
+    """
     requests = _exclusive_cpu_requests(manager, pod, counts)
     for kind in manager.ordinary_and_isolated_pools:
         yield {each.name: kind if kind in each.kinds else each.kinds[0] for each in requests}

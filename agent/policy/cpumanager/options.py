@@ -54,10 +54,10 @@ class StaticOptions:
 
     @classmethod
     def parse(cls, options: Mapping[str, str], gates: FeatureGates) -> StaticOptions:
-        """Parse cpuManagerPolicyOptions. The first error in name order is reported, with the kubelet's message.
+        """Parse cpuManagerPolicyOptions, checking the options in alphabetical order.
 
-        Raises CPUOptionError for an unknown option, a disabled maturity level, a value that is not a Go boolean, or
-        conflicting options.
+        Raises CPUOptionError, with the kubelet's message, if an option is unknown, its alpha or beta feature gate is off,
+        its value is not a Go boolean, or it conflicts with another option.
         """
         values = {
             _FIELDS[name]: _parse_option_value(name, options[name], gates)

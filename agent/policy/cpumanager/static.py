@@ -39,14 +39,15 @@ class CPUManager:
     isolated: CPUSet = field(default_factory=CPUSet)
 
     def unallocated_cpus(self, cpu: CPUState) -> CPUSet:
-        """Return the shared pool, plus the assignable isolated CPUs that are not allocated."""
+        """Return the CPUs of the shared pool, plus the isolated CPUs that are neither reserved nor allocated."""
         return cpu.default | ((self.isolated & self.allocatable) - cpu.held) if self.isolated else cpu.default
 
     @property
     def ordinary_and_isolated_pools(self) -> tuple[CPUSet, ...]:
-        """The CPU sets that a container can be allocated from: (ordinary, isolated), or (all,) without isolated CPUs.
+        """The CPU pools for exclusive allocations: (ordinary, isolated), or a single pool if no CPUs are isolated.
 
-        An allocation never mixes the two. With full-pcpus-only, a core with both ordinary and isolated threads is in neither.
+        An allocation never mixes the two pools. With full-pcpus-only, a core that has both ordinary and isolated threads
+        belongs to neither pool.
         """
         online = self.topology.all
         if not self.isolated:
@@ -54,7 +55,10 @@ class CPUManager:
         return self.usable(online - self.isolated), self.usable(online & self.isolated)
 
     def cpu_pool_for_resize(self, held: CPUSet) -> CPUSet:
-        """Return the CPU pool from which a cpuset can grow: the isolated CPUs if it is fully isolated, else the ordinary CPUs."""
+        """Return the CPU pool that supplies additional CPUs when the cpuset `held` is scaled up.
+
+        This is the isolated pool if all CPUs in `held` are isolated, and the ordinary pool otherwise.
+        """
         return self.ordinary_and_isolated_pools[-1 if held and held <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
@@ -62,7 +66,10 @@ class CPUManager:
         return _filter_to_whole_cores(self.topology, free) if self.options.full_pcpus_only else free
 
     def allows(self, count: int) -> bool:
-        """Return whether `count` is a valid number of exclusive CPUs: with full-pcpus-only, a multiple of the SMT width."""
+        """Return whether `count` is a valid number of exclusive CPUs.
+
+        With full-pcpus-only, it must be a multiple of the number of threads per core.
+        """
         return count % self.allocation_granularity == 0
 
     @property
@@ -91,7 +98,7 @@ class CPUManager:
 
     @property
     def uneven_cores(self) -> bool:
-        """Whether cores have different thread counts (hybrid CPUs, offline SMT siblings), so that averages do not apply."""
+        """Whether the cores differ in their number of threads, as with hybrid CPUs or offline SMT siblings."""
         return self.topology.uneven_cores
 
 
@@ -137,7 +144,7 @@ def reserve(
     manager = CPUManager(topology, options, reserved, CPUSet(physical), isolated)
     if isolated & topology.all and not manager.managed:
         raise CPUReservationError(
-            f"no CPU is left for the shared pool: CPUs {isolated} are isolated, and {reserved} are strictly reserved",
+            f"no CPU is left for the shared pool: CPUs {isolated} are isolated, and CPUs {reserved} are strictly reserved",
             hint="turn off strict-cpu-reservation, isolate fewer CPUs, or set node.isolatedCPUs: ignore",
         )
     return manager
@@ -234,5 +241,8 @@ def check_whole_cores(manager: CPUManager, cpus: CPUSet) -> None:
 
 
 def reusable_after(kind: ContainerKind, reusable: CPUSet, cpus: CPUSet) -> CPUSet:
-    """Update the reusable CPUs after an allocation: init containers add to the set, and other containers consume it."""
+    """Return the CPUs that later containers can reuse, after a container has been allocated `cpus`.
+
+    An init container's CPUs become reusable. Any other container's CPUs are no longer reusable.
+    """
     return reusable | cpus if kind is ContainerKind.INIT else reusable - cpus

@@ -13,7 +13,7 @@ enforces only the nodes (`cpuset.mems`), not the bytes.
 | start: reservedMemory must add up to what the node reserves | static.py, `reserve` |
 | hints: which NUMA nodes could satisfy the request | ../topologymanager/providers.py |
 | the merged hint, extended if its nodes have too little memory | placement.py, `allocate_memory` |
-| charge the tables, node by node in the order of their ids | static.py, `place` |
+| record the block in each node's table, in id order | static.py, `place` |
 | a resize | growth.py |
 | recomputing the tables; each pod's bytes by node | tables.py |
 | hugepages that are in use without an allocation | hugepages.py |

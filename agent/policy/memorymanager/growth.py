@@ -59,7 +59,7 @@ def _can_allocate_on_nodes(machine: MachineState, request: Request, nodes: NodeM
 
 
 def _is_member_of_multi_numa_group(machine: MachineState, nodes: NodeMask) -> bool:
-    """Return whether `nodes` is a single NUMA node that belongs to a multi-node group in use."""
+    """Return whether `nodes` is a single NUMA node that is already part of a multi-node memory allocation."""
     return nodes.bit_count() == 1 and any(
         machine[node].assignments > 0 and machine[node].cells.bit_count() > 1 for node in bits(nodes)
     )
@@ -80,8 +80,8 @@ def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> Pro
 def staying_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
     """Return a memory hint for the container's current NUMA nodes, for a resize that increases only CPUs.
 
-    The hint is preferred if its node count is minimal. Returns None if the container has no pinned memory (it was
-    admitted with the memory manager disabled).
+    The hint is preferred if the memory could not fit on fewer NUMA nodes. Returns None if the container has no pinned
+    memory, because it was admitted with the memory manager disabled.
     """
     if not held:
         return None

@@ -63,10 +63,10 @@ class HugepagesInUse(AllocationError):  # noqa: N818 - a negative result, not a 
 
 
 def missing_hugepages(grants: Grants, pod: Pod, free: Mapping[int, Mapping[str, int]]) -> tuple[MissingHugepages, ...]:
-    """Return the pod's hugepage requests that exceed the free hugepages that the kernel reports.
+    """Return the pod's hugepage requests for which the kernel reports too few free pages.
 
-    Pages that are allocated to other pods but not yet used count as free, because the kernel cannot distinguish them.
-    A pod without pinned memory may use pages from all NUMA nodes. Nodes without a free count are not checked.
+    Pages that are allocated to other pods but not yet used count as free, because the kernel reports them as free.
+    A pod without pinned memory may use pages from all NUMA nodes. NUMA nodes with an unknown free count are not checked.
 
     grants: the node's allocations after the pod's admission.
     """
@@ -78,7 +78,7 @@ def missing_hugepages(grants: Grants, pod: Pod, free: Mapping[int, Mapping[str, 
 
 
 def check_free_hugepages(grants: Grants, pod: Pod, hugepages: FreeHugepages) -> None:
-    """Raise HugepagesInUse if fewer hugepages are free than the pod is allocated."""
+    """Raise HugepagesInUse if the pod's allocation needs more hugepages than the kernel reports as free."""
     missing = missing_hugepages(grants, pod, hugepages.free)
     if missing:
         raise HugepagesInUse(missing)
@@ -97,5 +97,5 @@ def _hugepage_requests(grants: Grants, pod: Pod, known: NodeMask) -> Iterator[tu
 
 
 def asks_for_hugepages(pod: Pod) -> bool:
-    """Return whether the pod requests hugepages. If not, the free counts need not be read."""
+    """Return whether the pod requests hugepages. If it does not, the caller can skip reading the free page counts."""
     return any(is_hugepages(name) and amount for name, amount in pod_requests(pod, SizingOptions()).items())

@@ -1,4 +1,4 @@
-"""Chooses the NUMA nodes for a container's memory: those of the merged hint, extended if necessary.
+"""Chooses the NUMA nodes for a container's memory, starting from the merged topology hint and adding nodes if needed.
 
 Source: kubelet cm/memorymanager/policy_static.go, Allocate, getDefaultHint and extendTopologyManagerHint.
 """
@@ -63,7 +63,7 @@ def allocate_memory(
 
 
 def check_page_sizes(machine: MachineState, request: Request) -> None:
-    """Raise AllocationError if the request has a hugepage size that no NUMA node lists. Kubelet 1.36 crashes on this."""
+    """Raise AllocationError if no NUMA node has the requested hugepage size. Kubelet 1.36 crashes on such a request."""
     known = {resource for state in machine.values() for resource in state.memory}
     for resource, size in sorted(request.items()):
         if size and resource not in known:

@@ -70,10 +70,10 @@ def reserve(machine: Machine, reserved: Mapping[int, Request], node_allocatable:
 
 
 def fresh_machine_state(manager: MemoryManager) -> dict[int, NUMANodeState]:
-    """Return the memory tables of a node without allocations.
+    """Return the initial memory tables of all NUMA nodes, before any memory is allocated.
 
-    Allocatable memory is total - reserved - pre-allocated hugepages, and never below zero. Upstream's unsigned arithmetic
-    wraps around if a reservation exceeds the NUMA node.
+    Allocatable memory is the total minus the reservation and pre-allocated hugepages, but never below zero. In the
+    kubelet, this unsigned subtraction wraps around if the reservation exceeds the NUMA node's memory.
     """
     state = {}
     for node in manager.machine.numa_nodes:
@@ -90,7 +90,7 @@ def fresh_machine_state(manager: MemoryManager) -> dict[int, NUMANodeState]:
 
 
 def requested(resources: ResourceList) -> dict[str, int]:
-    """Return the memory and hugepages of a request list, in bytes. Zero requests are kept, and become zero-sized blocks."""
+    """Return the memory and hugepages in a resource list, in bytes. Zero requests are included in the result."""
     return {name: quantity.value() for name, quantity in resources.items() if is_memory(name)}
 
 
@@ -109,9 +109,9 @@ def pod_request(pod: Pod) -> dict[str, int]:
 
 
 def charge(state: MachineState, nodes: NodeMask, resource: str, size: int) -> dict[int, NUMANodeState]:
-    """Charge one memory block to the tables of its NUMA nodes, filling them in id order.
+    """Record one memory allocation in the tables of its NUMA nodes, using up each node's free memory in id order.
 
-    Each node's assignment count increases by one, and the nodes form a group.
+    Each node's assignment count increases by one, and the nodes are recorded as one NUMA group.
     """
     result = dict(state)
     for node in node_ids(nodes):
@@ -157,7 +157,7 @@ def place(
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
     """Allocate a container's memory on these NUMA nodes, and return the blocks and the resulting machine state.
 
-    Memory reused from init containers is not charged again.
+    Memory reused from init containers is not counted twice.
     """
     blocks = blocks_on(nodes, request)
     result = dict(state)
@@ -187,7 +187,7 @@ def shrink_init_blocks(
 ) -> dict[str, Blocks]:
     """Subtract the memory that `container` reuses from the blocks of earlier init containers, stopping at zero.
 
-    This keeps the sum of the pod's blocks equal to the memory charged for the pod.
+    This keeps the sum of the pod's blocks equal to the memory that the NUMA nodes' tables record for the pod.
     Only blocks of the same type on the same NUMA nodes are reused.
     """
     result = dict(entries)

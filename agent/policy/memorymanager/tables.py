@@ -25,14 +25,14 @@ def charged_blocks(memory: MemoryState, uid: str) -> Blocks:
 
 
 def _memory_blocks_by_container(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
-    """Return the memory blocks that a pod occupies, by container. The key of a pod-level allocation is ""."""
+    """Return a pod's memory blocks by container name. A pod-level allocation uses the empty string as its key."""
     return {"": memory.pod_entries[uid]} if uid in memory.pod_entries else memory.entries.get(uid, {})
 
 
 def _split_bytes_across_nodes(nodes: Sequence[int], room: Mapping[int, int], size: int) -> dict[int, int]:
     """Split `size` bytes over these NUMA nodes, filling them in id order as the kubelet does.
 
-    Any excess is assigned to the last node, where it appears as a shortage.
+    Bytes that do not fit are assigned to the last node, which is then overcommitted.
 
     room: the available bytes by NUMA node.
     """
@@ -142,7 +142,7 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
 class PodNUMAMemoryCache:
     """An incremental cache of each pod's memory per NUMA node (`pod_splits`). Unchanged entries are reused.
 
-    Pods affect each other's results only on NUMA nodes that belong to a multi-node allocation.
+    A pod's entry depends on other pods only if it uses a NUMA node that is part of a multi-node allocation.
     """
 
     def __init__(self) -> None:
@@ -172,7 +172,7 @@ class PodNUMAMemoryCache:
 
 
 def _filter_memory_state_by_pods(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
-    """Return the memory state with the same tables, but only these pods' blocks."""
+    """Return a copy of the memory state that contains only these pods' blocks. The NUMA nodes' tables are unchanged."""
     return MemoryState(
         memory.machine,
         {uid: memory.entries[uid] for uid in uids if uid in memory.entries},
@@ -181,9 +181,9 @@ def _filter_memory_state_by_pods(memory: MemoryState, uids: Sequence[str]) -> Me
 
 
 def _block_bytes_by_numa_node(left: Split, blocks: Blocks) -> Split:
-    """Return the bytes of these blocks per NUMA node.
+    """Return how many bytes these memory blocks occupy on each NUMA node.
 
-    left: each node's reserved bytes that remain for multi-node blocks. Updated in place.
+    left: each node's allocated bytes that are not yet attributed to a block. Updated in place.
     """
     result: Split = {}
     for block in blocks:

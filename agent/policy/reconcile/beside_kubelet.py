@@ -1,8 +1,8 @@
 """Rules for pods that a kubelet has already admitted, which pinfold cannot reject.
 
-The sizes and the resize state of such a pod come from its status. Only its exclusive CPUs and pinned memory can be
-missing. A pod whose allocation does not fit runs in the shared pool, `unplaced`, until it does. A pod whose
-allocation cannot follow a resize keeps the previous allocation, `degraded`.
+The sizes and the resize state of such a pod come from its status. pinfold decides only its exclusive CPUs and pinned
+memory. If these do not fit, the pod is marked `unplaced` and runs in the shared pool until they do. If they cannot be
+resized, the pod is marked `degraded` and keeps its previous allocation.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def admitted_by_kubelet(source: str) -> bool:
 
 
 def paused(verdict: AdmissionResult) -> AdmissionResult:
-    """Replace an admission result that has an exclusive allocation with an "agent is paused" rejection."""
+    """Convert an admission that would allocate exclusive resources into a rejection because the agent is paused."""
     return replace(verdict, admitted=False, reason=PAUSED, message=PAUSED_MESSAGE, hint=PAUSED_HINT)
 
 
@@ -63,7 +63,10 @@ def unplaced(verdict: AdmissionResult) -> PodProblem:
 
 
 def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecord:
-    """Sync the record's phase from the pod source. A terminating pod becomes active if it is listed again."""
+    """Update the pod record's phase from the pod source.
+
+    A terminating pod becomes active again if its source no longer reports it as terminating.
+    """
     if terminating:
         phase = PodPhase.TERMINATING
     elif running or record.phase is PodPhase.RUNNING:
@@ -110,7 +113,10 @@ def _revert_unconfirmed_resources(wanted: DesiredPod, known: Pod) -> DesiredPod:
 
 
 def _has_same_qos_class(one: Pod, other: Pod) -> bool:
-    """Return whether two pods of equal sizes have the same QoS class. A pod may have been recorded without `qosClass`."""
+    """Return whether two pods with equal resources have the same QoS class.
+
+    If their `qosClass` fields differ, the classes are computed, because a saved pod may lack that field.
+    """
     return one.status.qos_class == other.status.qos_class or all(
         pod_qos(one, pod_level_resources=gate) is pod_qos(other, pod_level_resources=gate) for gate in (True, False)
     )
@@ -144,7 +150,7 @@ def pins_wait(record: PodRecord) -> PodRecord:
 
 
 def resized() -> PodProblem:
-    """Return the "Resized" problem: a resize made the pod eligible for exclusive resources, but none are allocated yet."""
+    """Return the unplaced reason for a pod that qualifies for exclusive resources after a resize but has none yet."""
     return PodProblem("Resized", "the kubelet resized the pod, but the pod has no exclusive CPUs or pinned memory yet")
 
 

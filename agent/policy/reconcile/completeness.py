@@ -1,9 +1,9 @@
 """Decides whether a kubelet's pod list is complete enough to prove that a pod is gone.
 
-After a reboot no pod has processes. The kubelet lists no pods at first, then its static pods, and the others only
-once the API server responds, which can take minutes. It adds those one by one, oldest first (kubelet.go,
-HandlePodAdditions). The kubelet's own managers likewise remove no entry before all pod sources are ready
-(cpu_manager.go, removeStaleState).
+After a reboot, no containers are running, and the kubelet's pod list starts empty. Static pods appear first. The other
+pods appear only once the API server responds, which can take minutes. The kubelet adds them one by one, oldest first
+(kubelet.go, HandlePodAdditions). The kubelet's own resource managers also keep stale entries until all pod sources are
+ready (cpu_manager.go, removeStaleState).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _APISERVER = "apiserver"
 
 @dataclass(frozen=True, slots=True)
 class UnconfirmedPods:
-    """The known pods that no pod list has confirmed yet, after an agent start or an outage of their source."""
+    """The saved pods that no pod source has reported since the agent started or their source became unreachable."""
 
     uids: frozenset[str] = frozenset()  # these keep their allocations although they may be missing from the list
     listed: frozenset[str] = frozenset()  # the pod UIDs in the most recent pod list
@@ -32,7 +32,7 @@ class UnconfirmedPods:
 
     @classmethod
     def from_initial_state(cls, state: State) -> UnconfirmedPods:
-        """Return the initial value, in which every kubelet-managed pod of the state is unconfirmed."""
+        """Create the set of unconfirmed pods at agent startup: all kubelet-managed pods in the saved state."""
         of_kubelet = (uid for uid, each in state.pods.items() if admitted_by_kubelet(each.source))
         return cls(frozenset((*without_record(state), *of_kubelet)))
 

@@ -36,7 +36,7 @@ def decide(
 
     refused: the previously rejected pods. They are retried if resources were released, or if `retry` is true.
     retry: whether something outside the state, such as the configuration or the machine, may have changed.
-    amounts: a cache of the pods' requests, to reuse between calls so that only new pods are computed.
+    amounts: a cache of the pods' requests, to reuse between calls so that requests are computed only for new pods.
     """
     scope = seen.scope
     if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):

@@ -23,9 +23,9 @@ def ending(
     *,
     uids: Iterable[str] | None = None,
 ) -> frozenset[str]:
-    """Return the UIDs of pods that were deleted or replaced. They are released once their containers have stopped.
+    """Return the UIDs of pods that were deleted or replaced. Their allocations are released once their containers stop.
 
-    The result includes allocations that have no pod record, unless a source lists the pod.
+    The result also includes pods that have an allocation but no record, unless a pod source reports them.
 
     uids: the UIDs of the pods to check; by default all admitted pods. Set this if `wanted` is only a subset of the pods.
     """
@@ -79,7 +79,7 @@ def _reuse_uid_if_pod_unchanged(before: Pod | None, pod: Pod) -> str:
 
 
 def speakers(state: State, wanted: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
-    """Index the desired pods by UID. On a duplicate UID or name, the already admitted pod wins."""
+    """Index the desired pods by UID. If several share a UID, the one that matches the admitted pod is used."""
     found: dict[str, DesiredPod] = {}
     for each in wanted:
         record = state.pods.get(each.pod.uid)

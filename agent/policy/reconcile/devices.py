@@ -22,7 +22,10 @@ _NATIVE_PREFIX = "kubernetes.io/"  # the domain of native resources; devices use
 
 
 def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_seconds: float) -> tuple[str, ...]:
-    """Return the device resources that a pod should wait for before it is placed; () once the wait has timed out."""
+    """Return the device resources that the kubelet must still report before the pod's CPUs and memory are allocated.
+
+    Returns an empty tuple once the wait has timed out.
+    """
     waited = now_seconds - record.admitted_seconds
     late = not 0 <= waited < devices.wait_seconds  # the wait also ends if the clock was set back
     if late or not devices.answering or not managers.aligned or not asks_for_a_place(managers, record.pod):
@@ -39,9 +42,10 @@ def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_sec
 
 
 def _node_may_have_resource(devices: NodeDevices, uid: str, resource: str) -> bool:
-    """Return whether the node may have this device resource.
+    """Return whether the node might provide this device resource.
 
-    A kubelet response older than the pod is inconclusive, because the device plugin may have registered since.
+    If the kubelet's last device report predates the pod, the result is True, because a device plugin may have
+    registered since then.
     """
     if devices.allocatable is None or resource in devices.allocatable:
         return True
@@ -75,9 +79,9 @@ def _requested_device_resources(container: Container) -> Iterator[str]:
 
 
 def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mapping[str, PodProblem]:
-    """Return the devices that are not NUMA-aligned with their container's exclusive CPUs, by pod UID.
+    """Describe the devices that are not NUMA-aligned with their container's exclusive CPUs, by pod UID.
 
-    A container without exclusive CPUs is compared by its pinned memory.
+    If a container has no exclusive CPUs, its devices are compared with its pinned memory instead.
     """
     if not managers.aligned:
         return {}
@@ -113,7 +117,10 @@ def _describe_misaligned_devices(
 
 
 def _allocated_numa_nodes(machine: Machine, grants: Grants, uid: str, container: str) -> tuple[str, NodeMask]:
-    """Return ("CPUs" or "memory", NUMA nodes) for a container's allocation, falling back to the pod-level allocation."""
+    """Return "CPUs" and the NUMA nodes of a container's exclusive CPUs, or else "memory" and those of its memory.
+
+    If the container has no allocation of its own, the pod-level allocation is used.
+    """
     cpus = grants.cpu.entries.get(uid, {}).get(container) or grants.cpu.pod_entries.get(uid)
     if cpus:
         return "CPUs", sum(1 << node for node, mask in machine.topology.numa_masks.items() if mask & cpus.mask)

@@ -116,7 +116,7 @@ def device_events(
     """
     for uid, record in state.pods.items():
         if admitted_by_kubelet(record.source):
-            text = "the pod's devices are on the NUMA nodes of its CPUs"
+            text = "the pod's devices are now on the same NUMA nodes as its CPUs"
             reported = frozenset({before[uid].reason}) if uid in before else frozenset()
             yield from _generate_warning_or_recovery_event(
                 record.pod, reported, after.get(uid), DEVICES_ELSEWHERE, "DevicesNear", text

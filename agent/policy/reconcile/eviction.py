@@ -1,8 +1,9 @@
 """Selects a pod to evict because it has been unplaced for too long, so that it can be scheduled on another node.
 
-These are never evicted: pods without a controller, static pods, DaemonSet pods (they would return to this node),
-critical pods, invalid pods, and pods that are only waiting. No pod is evicted unless every source is reachable and
-the agent is ready and not paused. The API server enforces disruption budgets when it receives the Eviction.
+These pods are never evicted: pods without a controller, static pods, DaemonSet pods (they would return to this node),
+critical pods, invalid pods, and pods that are unplaced only because of a pause or unreported devices. Eviction
+requires that every pod source is reachable and that the agent is ready and not paused. The API server enforces
+disruption budgets when it receives the Eviction.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _EXEMPT_REASONS = {
 
 @dataclass(frozen=True, slots=True)
 class EvictionRule:
-    """The timing of evictions of unplaced pods."""
+    """The timing settings for evicting unplaced pods."""
 
     after_seconds: float  # how long a pod must be unplaced before it is evicted
     interval_seconds: float  # the minimum time between two eviction attempts
@@ -80,7 +81,7 @@ def next_eviction(
     now: float,
     after: float,
 ) -> Pod | None:
-    """Return the next pod to evict, if any. The lowest priority goes first; ties go to the last pod in placement order.
+    """Return the next pod to evict, if any. The pod with the lowest priority is chosen; on a tie, the one admitted last.
 
     since: the start time of each pod's eviction timer, by UID.
     not_before: the earliest time to retry each failed eviction, by pod UID.
@@ -97,7 +98,7 @@ def next_eviction(
 
 
 def _evictable_pods(state: State, seen: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
-    """Yield the unplaced pods that are still listed and evictable, in placement order."""
+    """Yield the unplaced pods that may be evicted and that a pod source still reports, in admission order."""
     unplaced = {uid: record for uid, record in state.pods.items() if record.unplaced is not None}
     listed = {
         each.pod.uid: each for each in seen.wanted if each.pod.uid in unplaced and admitted_by_kubelet(each.source)

@@ -20,8 +20,8 @@ _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
 def can_get_exclusive_resources(qos: QOSClass | None, managers: Managers) -> bool:
     """Return whether pods of this QoS class can get exclusive CPUs or pinned memory, and so must wait for admission.
 
-    Only the QoS class is checked, which the runtime knows before the kubelet lists the pod. One container's CPU request
-    would not be enough, because another container of the pod may request exclusive CPUs.
+    Only the QoS class is checked, because the runtime knows it before the kubelet reports the pod. Checking one
+    container's CPU request would not be enough, because another container of the pod may request exclusive CPUs.
 
     qos: the pod's QoS class; None for a container that the kubelet does not manage.
     """

@@ -67,7 +67,10 @@ class Refused:
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
 
     def after(self, last: Refused | None) -> Refused:
-        """Return this rejection with the history of reasons from the previous rejection (`last`), if the pod is the same."""
+        """Return a copy of this rejection that also records the reasons of the previous rejection, `last`.
+
+        If the pod has changed since then, this rejection is returned unchanged.
+        """
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
         return replace(self, earlier_reasons=last.earlier_reasons | {last.reason})
@@ -84,7 +87,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class DesiredPod:
-    """A pod that a pod source lists for this node."""
+    """A pod that should run on this node, as reported by a pod source."""
 
     pod: Pod
     source: str = "manifests"
@@ -123,7 +126,7 @@ class ReconciliationScope:
         return cls(managers, state, listed, listed, list(state.pods))
 
     def is_valid_for_inputs(self, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> bool:
-        """Return whether this cached scope is still valid for these inputs, compared by identity."""
+        """Return whether this cached scope was computed from these same objects, and so is still valid."""
         return self.managers is managers and self.state is state and self.listed is listed
 
 

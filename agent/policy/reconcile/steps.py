@@ -1,8 +1,8 @@
 """The steps of a reconciliation, in the order in which `agent.policy.reconcile.decide` runs them.
 
-An allocation is released only with proof: its source no longer lists the pod, and its containers have stopped. An
-unreachable source releases nothing. A rejected pod is retried when resources are released, or when the pod or the
-configuration changes.
+A pod's allocation is released only when its source no longer reports the pod and its containers have stopped. Pods
+keep their allocations while their source is unreachable. A rejected pod is retried when resources are released, or
+when the pod or the configuration changes.
 """
 
 from __future__ import annotations
@@ -95,7 +95,10 @@ class Reconciliation:
         self.released = True
 
     def free_for(self, record: PodRecord) -> Grants:
-        """Return the allocations used to check this pod's resize. Memory that other pods have yet to release counts as used."""
+        """Return the node's allocations against which this pod's resize is checked.
+
+        Memory that other scaled-down pods may still be using counts as allocated.
+        """
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
@@ -106,11 +109,11 @@ class Reconciliation:
         self.hold(free_again(self.state.grants, free, grants, uid))
 
     def awaited(self, record: PodRecord) -> tuple[str, ...]:
-        """Return the device resources that this pod still waits for before it is placed."""
+        """Return the device resources that the kubelet must still report before this pod's CPUs and memory are allocated."""
         return awaited(self.managers, record, self.seen.devices, self.seen.now_seconds)
 
     def admit(self, pod: Pod, source: str) -> AdmissionResult:
-        """Decide whether a pod is admitted now. Node fit is skipped if a kubelet has already checked it."""
+        """Decide whether a pod can be admitted now. The node capacity check is skipped if a kubelet has admitted the pod."""
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.seen.devices.of(pod.uid)
         verdict = admit_pod(self.managers, node, self.state, pod, self.seen.hugepages, devices, self.amounts)
@@ -147,7 +150,10 @@ def _is_pod_source_unavailable(run: Reconciliation, record: PodRecord) -> bool:
 
 
 def _is_pod_confirmed_gone(run: Reconciliation, uid: str) -> bool:
-    """Return whether an unlisted pod is certainly gone: all sources are reachable, and none of its containers is alive."""
+    """Return whether a pod that no pod source reports has certainly terminated.
+
+    This requires that all sources are reachable and that none of the pod's containers is running.
+    """
     alive = any(other == uid for other, _ in run.seen.alive)
     return run.seen.cgroups_seen and not run.seen.silent_sources and not alive
 
@@ -177,7 +183,10 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, wanted: D
 
 
 def _update_host_workload_record(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
-    """Sync the record of a `pinfold pin` pod with its current service. Pinning it again cancels its termination."""
+    """Update the record of a host service that was pinned with `pinfold pin`.
+
+    If the record was terminating, it becomes running again, because the service has been pinned again.
+    """
     if not is_host_workload(record.pod.uid):
         return record
     phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
@@ -197,7 +206,7 @@ def _release_init_container_resources(run: Reconciliation, pod: Pod, container: 
 
 
 def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) -> None:
-    """Record an edit of a manifest's cpu or memory as a resize request, which `try_resizes` then decides."""
+    """Record a change to a manifest's CPU or memory as a resize request, for `try_resizes` to process."""
     if record.unplaced is not None:
         if not same_sizes(record.pod, pod):
             run.put(replace(record, pod=pod))
@@ -216,7 +225,7 @@ def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) ->
 
 
 def _record_kubelet_resize(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> None:
-    """Record the sizes in a kubelet's pod status. `try_resizes` then adjusts the allocation."""
+    """Copy the resource sizes from the kubelet's pod status to the pod record. `try_resizes` then adjusts the allocation."""
     after = follow_sizes(record, wanted, run.seen.now_seconds)
     if after == record:
         return
@@ -249,16 +258,20 @@ def _terminate_pod(run: Reconciliation, record: PodRecord, *, listed: bool) -> N
 
 
 def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
-    """Release orphaned allocations (no pod record) once the pod is unlisted and has no live containers."""
+    """Release each allocation that has no pod record, once no pod source reports the pod and its containers have stopped."""
     named = {each.pod.uid for each in wanted}
     for uid in without_record(run.state):
         if uid not in named and _is_pod_confirmed_gone(run, uid):
             run.free(uid)
-            run.say(DecisionKind.RELEASED, Pod(uid, uid), message="the pod is unknown and has no running containers")
+            run.say(
+                DecisionKind.RELEASED,
+                Pod(uid, uid),
+                message="no pod source reports the pod, and it has no running containers",
+            )
 
 
 def try_resizes(run: Reconciliation, *, retry: bool) -> None:
-    """Decide new resizes, and retry deferred ones if resources may have been released.
+    """Process new resize requests, and retry deferred resizes if resources may have been released.
 
     retry: whether to retry infeasible resizes too.
     """

@@ -1,12 +1,12 @@
 """Adopts running containers that are not in the state, by recovering their allocations from their cgroups.
 
-This is needed after the state was lost, or when the agent first starts on a node with pods. Terminated pods are
-released first. Then allocations are recovered from the cgroups, and the CPUs of running pods that no source lists are
-withheld. New pods are admitted last.
+This is needed after the state was lost, or when the agent first starts on a node with pods. The allocations of
+terminated pods are released first. Then allocations are recovered from the cgroups, including the exclusive CPUs of
+running pods that no pod source reports. New pods are admitted last.
 
-A cpuset proves an allocation if the pod is entitled to exactly that many CPUs, none of them is reserved or allocated,
-and no container of another pod may run on them. Containers that may use every CPU are ignored: they were started
-without pinning, like the agent's own after the kubelet's static policy is disabled.
+A cpuset is accepted as an allocation if the pod requests exactly that many exclusive CPUs, none of them is reserved or
+allocated, and no container of another pod may run on them. Containers that may use every CPU are ignored, because they
+were started without pinning. One example is the agent's container after the kubelet's static policy is disabled.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def recover(
 
     Returns the same state if nothing is added. A pod without a recoverable allocation is admitted later, like a new pod.
 
-    refused: the pods rejected by the last reconciliation; their failed recovery is not reported again.
+    refused: the pods rejected by the last reconciliation. If their recovery fails, it is not reported again.
     """
     unknown = {uid for uid in running.containers if uid not in state.pods and not holds(state.grants, uid)}
     if not unknown:
@@ -137,10 +137,10 @@ def _match_desired_to_running_pods(
 def _reserve_cpus_of_unlisted_pods(
     managers: Managers, grants: Grants, unlisted: Mapping[str, Mapping[str, EffectiveCpuset]]
 ) -> tuple[Grants, list[Decision]]:
-    """Withhold the exclusive CPUs of running but unlisted pods from the shared pool.
+    """Remove from the shared pool the exclusive CPUs of running pods that no pod source reports.
 
     A cpuset counts as exclusive if it is smaller than the shared pool, has no reserved CPUs, and is not used by another pod.
-    It is released when the pod's last task exits.
+    The CPUs are released when the pod's last task exits.
     """
     decisions: list[Decision] = []
     if managers.cpu is None:
@@ -154,7 +154,7 @@ def _reserve_cpus_of_unlisted_pods(
         if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
         grants = Grants(CPUState(cpu.default - mine, {**cpu.entries, uid: sets}, cpu.pod_entries), grants.memory)
-        text = f"an unlisted pod is running on exclusive CPUs {mine}, which stay allocated until the pod terminates"
+        text = f"no pod source reports this pod, but it is running on exclusive CPUs {mine}; it keeps them until it terminates"
         decisions.append(Decision(DecisionKind.ADOPTED, Pod(uid, uid), message=text))
     return grants, decisions
 
@@ -196,7 +196,7 @@ def adopt(
 
 
 def _cpus_of_pinned_containers(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
-    """Return the CPUs of the containers that are restricted to a part of the machine."""
+    """Return the CPUs used by pinned containers. Containers that may run on every CPU are ignored."""
     every = managers.machine.topology.all
     return union(seen.cpus for containers in pods for seen in containers.values() if not every <= seen.cpus)
 
@@ -210,7 +210,7 @@ def _recover_cpu_allocation(
     *,
     pod_level: bool,
 ) -> tuple[dict[str, CPUSet], CPUSet]:
-    """Return the CPUs recovered from a pod's cgroups: the sets by container, and the pod-level allocation."""
+    """Recover a pod's exclusive CPUs from its cgroups, and return (cpusets by container, pod-level cpuset)."""
     if manager is None:
         return {}, CPUSet()
     free = (manager.unallocated_cpus(cpu) & manager.allocatable) - others

@@ -20,9 +20,9 @@ from agent.policy.repair.plan import Change, Holders, RepairPlan, RepairRule, Re
 
 
 def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRecord], change: Change) -> RepairPlan:
-    """Compare the grants with the machine and the configuration in `managers`, and return the repair plan.
+    """Compare the saved allocations with the machine and the configuration in `managers`, and return the repair plan.
 
-    If everything matches, the plan has no steps and leaves the grants unchanged.
+    If everything matches, the plan has no steps and leaves the allocations unchanged.
 
     records: the pods of the state, in admission order.
     """
@@ -33,7 +33,7 @@ def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRec
         RepairStep(
             RepairRule.UNKNOWN_POD,
             True,
-            f"pod {holders.name(uid)} has no record; its allocation is kept until it terminates",
+            f"pod {holders.name(uid)} has no record in the state file; the pod keeps its allocation until it terminates",
             (uid,),
         )
         for uid in holders.unknown
@@ -52,14 +52,17 @@ _WAITING_MARKS = frozenset({"CPUsOffline", "CPUsShared", "CPUsReserved", "NUMANo
 
 
 def with_safe_steps(state: State, plan: RepairPlan, change: Change) -> State:
-    """Apply the safe steps, and mark the pods with pending steps as degraded. Return the same object if nothing changes."""
+    """Apply the repair steps that need no confirmation, and mark the pods affected by the other steps as degraded.
+
+    Returns the same state object if nothing changes.
+    """
     pods = _update_degraded_reasons(state.pods, plan.marks)
     after = replace(state, grants=plan.safe, pods=pods, policy=plan.policy_until_applied(change))
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
 def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
-    """Apply all repair steps. Replacements in a pod's allocation are also made in its recorded initial allocation."""
+    """Apply all repair steps. If a pod's CPUs or memory change, its recorded initial allocation is updated to match."""
     pods = dict(_update_degraded_reasons(state.pods, plan.marks_after))
     for uid in {uid for step in plan.waiting for uid in step.pods if uid in pods}:
         pods[uid] = replace(pods[uid], first=_repair_initial_allocation(pods[uid].first, uid, plan.safe, plan.whole))
@@ -106,7 +109,7 @@ def _repair_initial_allocation(first: FirstGrant, uid: str, before: Grants, afte
 
 
 def _replace_lost_initial_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
-    """Replace the lost CPUs in a pod's initial allocation. CPUs without a replacement are dropped."""
+    """Update a pod's initial cpuset after a repair: substitute each replaced CPU, and drop CPUs that have no replacement."""
     lost, gained = first - after, after - before
     return (first & after) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
 

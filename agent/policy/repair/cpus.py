@@ -84,11 +84,14 @@ def _plan_repair_for_none_policy(
 def _report_config_changes(
     manager: CPUManager, cpu: CPUState, change: Change, held: Mapping[str, CPUSet]
 ) -> list[RepairStep]:
-    """Return the repair steps that report configuration changes. These come before the steps that the changes cause."""
+    """Return the repair steps that report configuration changes. In the plan, they precede the resulting repairs."""
     was, now = change.was, change.now
     steps = []
     if was is not None and was.cpu_policy == "none":
-        text = f"cpuManagerPolicy is now static: the initial shared pool is {manager.managed}; running pods stay in it"
+        text = (
+            f"cpuManagerPolicy is now static: the initial shared pool is {manager.managed}; "
+            "pods that are already running stay in the shared pool"
+        )
         steps.append(RepairStep(RepairRule.POLICY_CHANGED, True, text))
     elif was is not None:
         options = {
@@ -108,7 +111,7 @@ def _report_config_changes(
 def _plan_shared_pool_repair(
     manager: CPUManager, cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet], isolated: CPUSet
 ) -> list[RepairStep]:
-    """Return a step, with its reason, for each difference between the saved and the correct shared pool."""
+    """Return a repair step for each difference between the saved shared pool and the expected one."""
     online, taken = manager.topology.all, union(held.values())
     steps = [
         RepairStep(
@@ -145,7 +148,11 @@ def _plan_shared_pool_repair(
 def _classify_cpus_joining_shared_pool(
     joining: CPUSet, written: CPUSet, change: Change, isolated: CPUSet
 ) -> list[tuple[RepairRule, CPUSet, str]]:
-    """Classify the CPUs that join the shared pool: no longer reserved or isolated, orphaned by a lost write, or new."""
+    """Group the CPUs that are added to the shared pool by cause.
+
+    A CPU is added if it is no longer reserved, is no longer isolated, is missing from the state after a lost write, or
+    is new on the machine.
+    """
     was = change.was
     unreserved = joining & was.reserved_cpus if was is not None and change.was_strict else CPUSet()
     # a kubelet checkpoint does not list the online CPUs, so those above its highest CPU count as new
@@ -158,8 +165,12 @@ def _classify_cpus_joining_shared_pool(
             rest & known & isolated,
             "are no longer treated as isolated: added to the shared pool",
         ),
-        (RepairRule.ORPHANS_RETURN, (rest & known) - isolated, "had no owner: returned to the shared pool"),
-        (RepairRule.CPUS_ADDED, rest - known, "are new: added to the shared pool"),
+        (
+            RepairRule.ORPHANS_RETURN,
+            (rest & known) - isolated,
+            "were neither shared nor allocated to a pod: returned to the shared pool",
+        ),
+        (RepairRule.CPUS_ADDED, rest - known, "are new on this machine: added to the shared pool"),
     ]
 
 
@@ -201,7 +212,10 @@ def _find_invalid_cpu_allocations(
 def _replace_lost_cpus(
     manager: CPUManager, safe: CPUState, lost: Mapping[str, CPUSet], holders: Holders, min_shared_cpus: int
 ) -> tuple[CPUState, dict[str, PodProblem]]:
-    """Replace the lost CPUs from the shared pool, preferring the same NUMA nodes and leaving `min_shared_cpus`."""
+    """Replace the pods' offline, reserved or doubly allocated CPUs with free ones, preferably on the same NUMA nodes.
+
+    At least `min_shared_cpus` CPUs stay in the shared pool.
+    """
     state, marks = safe, {}
     for uid, cpus in lost.items():
         swap = _map_lost_cpus_to_replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus)
@@ -218,9 +232,10 @@ def _replace_lost_cpus(
 def _map_lost_cpus_to_replacements(
     manager: CPUManager, state: CPUState, held: CPUSet, lost: CPUSet, min_shared_cpus: int
 ) -> dict[int, int | None]:
-    """Map each lost CPU to a replacement, or to None if no CPU is free.
+    """Map each CPU that a pod must give up to its replacement, or to None if no CPU is free.
 
-    Isolated CPUs replace isolated ones, and ordinary CPUs ordinary ones. A pod that loses all of one kind may get the other.
+    A replacement comes from the same pool (ordinary or isolated). If the pod loses all of its CPUs from one pool, the
+    replacements may come from the other pool.
     """
     swap: dict[int, int | None] = {}
     free, nodes = manager.unallocated_cpus(state), numa_nodes_of(manager.topology, held)
@@ -252,7 +267,7 @@ def _pick_replacement_cpus(
 
 
 def _apply_cpu_replacements(state: CPUState, uid: str, swap: Mapping[int, int | None]) -> CPUState:
-    """Replace the lost CPUs in each cpuset of the pod. A set that becomes empty is removed."""
+    """Apply the CPU replacements in `swap` to each cpuset of the pod. A cpuset that becomes empty is removed."""
 
     def substitute_cpus(cpus: CPUSet) -> CPUSet:
         return CPUSet.of(new for cpu in cpus if (new := swap.get(cpu, cpu)) is not None)

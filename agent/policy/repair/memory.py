@@ -128,7 +128,7 @@ def _report_numa_memory_changes(old: MachineState, fresh: MachineState, change: 
 def _drop_removed_numa_nodes(
     memory: MemoryState, fresh: MachineState, holders: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
-    """Remove the NUMA nodes that no longer exist from all blocks. A block with no remaining node is dropped."""
+    """Remove the NUMA nodes that no longer exist from all memory blocks. A block is dropped if all its nodes are gone."""
     present = node_mask(fresh)
     steps, marks = [], {}
     for uid in holders.order:
@@ -175,7 +175,10 @@ def _shrink_allocations_to_fit(
 def _shrink_newest_pod_memory(
     memory: MemoryState, counted: Count, change: Change, holders: Holders
 ) -> tuple[MemoryState, tuple[str, int, str], int] | None:
-    """Shrink the newest pod's blocks on the first overcommitted NUMA node; None if no shortage exceeds the tolerance."""
+    """Reduce the newest pod's memory on the first overcommitted NUMA node.
+
+    Returns None if no NUMA node is overcommitted by more than the tolerance.
+    """
     for (node, resource), missing in counted.shortages().items():
         if resource == "memory" and missing <= change.tolerance_bytes:
             continue
@@ -207,7 +210,10 @@ def _reduce_pod_memory_on_node(
 
 
 def _transform_memory_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
-    """Map a function over each listed pod's memory blocks: the pod-level blocks if any, otherwise the container blocks."""
+    """Apply the function in `changes` to each pod's memory blocks.
+
+    If a pod has pod-level blocks, only those are changed. Otherwise, its containers' blocks are changed.
+    """
     entries, pod_entries = dict(memory.entries), dict(memory.pod_entries)
     for uid, change in changes.items():
         if uid in pod_entries:

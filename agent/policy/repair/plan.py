@@ -40,7 +40,7 @@ class RepairRule(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RepairStep:
-    """One step of a repair. A safe step is applied automatically; the others need confirmation."""
+    """One step of a state repair. It is applied automatically if `safe` is true, and otherwise needs confirmation."""
 
     rule: RepairRule
     safe: bool
@@ -51,7 +51,7 @@ class RepairStep:
 
 @dataclass(frozen=True, slots=True)
 class RepairPlan:
-    """The steps of a repair and two resulting sets of grants: after the safe steps only, and after all steps."""
+    """The steps of a state repair, with the allocations that result from the automatic steps and from all steps."""
 
     steps: tuple[RepairStep, ...]
     safe: Grants  # the allocations after the safe steps; those of running pods are unchanged
@@ -60,10 +60,10 @@ class RepairPlan:
     marks_after: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason after all steps
 
     def policy_until_applied(self, change: Change) -> PolicyInForce:
-        """Return the policies to persist in the state while repair steps are pending.
+        """Return the policy settings to save in the state while repair steps await confirmation.
 
-        The result keeps the old settings for pending steps, so that a restart detects the same steps again.
-        A disabled policy is kept while pods still have allocations from it, and unconfirmed new CPUs are omitted.
+        The old settings are kept for those steps, so that the agent detects the same steps again after a restart.
+        A disabled policy is kept while pods still have allocations from it. New CPUs are omitted until they are confirmed.
         """
         was, now = change.was, change.now
         unconfirmed = union(step.cpus for step in self.waiting if step.rule is RepairRule.CPUS_ADDED)
@@ -104,7 +104,7 @@ class Holders:
 
     @classmethod
     def of(cls, grants: Grants, records: Mapping[str, PodRecord]) -> Holders:
-        """List the pods with a record first, in record order, and then those that appear only in the grants."""
+        """Collect the pods that have an allocation: first those with a pod record, in admission order, then the rest."""
         uids = dict.fromkeys(grants.holders)
         known = [uid for uid in records if uid in uids]
         return cls((*known, *(uid for uid in uids if uid not in records)), records)

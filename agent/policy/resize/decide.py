@@ -124,10 +124,10 @@ def _check_resize_feasibility(
 
 
 def _is_request_changed(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
-    """Return whether the resize changes a container's or a pod-level allocation's request for this resource.
+    """Return whether the resize changes the request for this resource, in a container or in a pod-level allocation.
 
-    Regular init containers are ignored. The kubelet checks only containers, so it leaves a pod-level allocation unchanged
-    (docs/reference/differences.md).
+    Regular init containers are ignored. The kubelet differs: it checks only container requests, and leaves a pod-level
+    allocation unchanged (docs/reference/differences.md).
     """
     before = {container.name: container.resources.requests.get(resource) for container in allocated.containers}
     if any(
@@ -174,10 +174,10 @@ def _format_shortfall(lack: Shortfall) -> str:
 
 
 def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> list[PodRecord]:
-    """Return the records with a pending resize, in retry order.
+    """Return the pod records that have a pending resize, in retry order.
 
-    Resizes that increase nothing come first. The rest are ordered by priority, QoS class (Guaranteed first), deferred
-    before new, and waiting time.
+    Resizes that increase no request come first. Ties are broken by highest priority, then Guaranteed QoS class, then
+    deferred before new, then longest wait.
     """
 
     def retry_sort_key(record: PodRecord) -> tuple[bool, int, bool, bool, float]:

@@ -1,4 +1,4 @@
-"""The working state of one resize: the pod's changing allocation, and the hints merged for its increases."""
+"""The working state of one resize attempt: the pod's uncommitted allocation and its merged topology hints."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class ResizeDraft:
         return shrink(self.managers.cpu, held, first, total)
 
     def give_back(self, cpus: CPUSet) -> None:
-        """Return `cpus` to the shared pool, except any that the pod or its containers still use."""
+        """Release `cpus` to the shared pool, except those that are still allocated to the pod or its containers."""
         assert self.managers.cpu is not None
         kept = union([*self.cpus.values(), self.pod_cpus or CPUSet()])
         self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)

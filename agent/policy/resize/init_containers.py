@@ -53,7 +53,7 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
 
 
 def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], align: _Align) -> None:
-    """Resize an init container's memory block. The block excludes memory that later containers reuse."""
+    """Resize an init container's memory allocation, not counting the memory that it shares with later containers."""
     name = container.name
     held, wanted = bytes_of(draft.memory, name), draft.asked.memory.get(name, {}).get(MEMORY)
     if draft.managers.memory is None or wanted is None or MEMORY not in held:

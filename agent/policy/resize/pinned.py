@@ -1,8 +1,9 @@
 """Resizes pods with exclusive CPUs and pinned memory, by the rules of KEP-5554.
 
-The initial allocation is never taken away. An increase yields a superset, chosen by the admission rules (hints,
-merge, options). A decrease releases only what exceeds the initial allocation. An increase that does not fit now is
-deferred; one that would not fit on an otherwise empty node is infeasible. A rejection changes nothing.
+A pod always keeps its initial allocation. An increase adds to the current allocation, using the same topology hints
+and policy options as admission. A decrease releases only resources beyond the initial allocation. An increase is
+deferred if it does not fit now, and infeasible if it would not fit on an otherwise empty node. A rejected resize leaves
+the allocation unchanged.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ def _rejection_reason(refusal: Refusal | NotEnoughCPUs) -> str:
 
 
 def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
-    """Return the lower bound for a resize: the initial allocation, falling back to the current one if unknown."""
+    """Return the minimum that a pod keeps in a resize: its initial allocation, or its current one if that was not saved."""
     return FirstGrant(
         {**grants.cpu.entries.get(uid, {}), **first.cpus},
         {**grants.memory.entries.get(uid, {}), **first.memory},
@@ -101,7 +102,10 @@ def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGra
 
 
 def _relax_minimum_allocation(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
-    """Relax the pod's minimum allocation so that the pod can shrink: drop any part that exceeds the new request."""
+    """Lower the pod's minimum allocation so that it can scale down below its initial size.
+
+    Each CPU or memory minimum that exceeds the new request is removed.
+    """
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
         {name: _relax_minimum_memory(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
@@ -115,7 +119,7 @@ def _relax_minimum_memory(blocks: Blocks, wanted: Mapping[str, int] | None) -> B
 
 
 def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
-    """Return the grants of an otherwise empty node that has only this pod's allocation."""
+    """Return the allocations that the node would have if this pod were its only pod."""
     empty = fresh(managers)
     entries, pod_cpus = grants.cpu.entries.get(uid, {}), grants.cpu.pod_entries.get(uid)
     memory, pod_memory = grants.memory.entries.get(uid, {}), grants.memory.pod_entries.get(uid)
@@ -254,9 +258,9 @@ def _commit_resize(grants: Grants, draft: ResizeDraft) -> Grants:
 
 
 def _resize_containers(draft: ResizeDraft) -> None:
-    """Resize a pod without a pod-level allocation: apply all decreases first, then the increases in spec order.
+    """Resize a pod that has no pod-level allocation: apply all decreases first, then the increases in spec order.
 
-    Each container grows under its own hint or, in scope pod, under the pod's.
+    Each increase uses the container's topology hint, or the pod's hint if the topology scope is `pod`.
     Raises Refusal or NotEnoughCPUs.
     """
     containers = [each for each in draft.pod.containers if each.kind is not ContainerKind.INIT]
@@ -333,7 +337,10 @@ def _container_numa_affinity(draft: ResizeDraft, container: Container) -> Hint:
 
 
 def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> Hint:
-    """Return the merged hint for a growing init container. Its memory stays on its NUMA nodes if it fits there."""
+    """Return the merged topology hint for scaling up an init container.
+
+    The container's memory stays on its current NUMA nodes if it fits there.
+    """
     held, blocks = draft.cpus.get(container.name, CPUSet()), draft.memory.get(container.name, ())
     return draft.merged(
         draft.cpu_provider(held, max(_desired_cpu_count(draft, container), len(held))),
@@ -344,7 +351,7 @@ def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> H
 
 
 def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
-    """Merge one pod-scope topology hint for the pod's total request. The hint includes the current allocation."""
+    """Return the merged topology hint for the pod's total request. It includes the pod's current NUMA nodes."""
     pod, asked = draft.pod, draft.asked
     held = union(draft.cpus.values())
     total = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)

@@ -13,7 +13,7 @@ from agent.policy.topologymanager.hints import Hint
 
 
 def resize_pod_level(draft: ResizeDraft) -> None:
-    """Resize the pod-level allocation, then the containers' slices in it. Raises Refusal or NotEnoughCPUs."""
+    """Resize the pod-level allocation, then each container's share of it. Raises Refusal or NotEnoughCPUs."""
     affinity = _pod_numa_affinity(draft) if _is_scale_up(draft) else None
     if affinity is not None:
         draft.affinities = {container.name: affinity for container in draft.pod.containers}
@@ -57,9 +57,10 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
 
 
 def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
-    """Return the CPUs that a shrinking pod must keep.
+    """Return the CPUs that a pod must keep when it scales down.
 
-    These are its initial allocation and, if they fit, the exclusive CPUs of the containers that do not shrink.
+    The pod always keeps its initial CPUs. Containers that do not scale down also keep their exclusive CPUs, provided
+    that the total fits in the pod's new size.
     """
     first = pod_cpus if draft.floor.pod_cpus is None else draft.floor.pod_cpus & pod_cpus
     slices = union(
@@ -77,7 +78,10 @@ def _containers_with_exclusive_cpus(draft: ResizeDraft) -> list[Container]:
 
 
 def _resize_container_cpusets(draft: ResizeDraft) -> None:
-    """Resize the containers' exclusive slices: shrink them, keeping their initial CPUs, then grow from the remainder."""
+    """Resize the containers' exclusive cpusets within the pod-level allocation.
+
+    Decreases are applied first, and keep each container's initial CPUs. Increases then use the pod's remaining CPUs.
+    """
     assert draft.managers.cpu is not None
     assert draft.pod_cpus is not None
     slices = {each.name: draft.cpus.get(each.name, CPUSet()) for each in _containers_with_exclusive_cpus(draft)}

@@ -1,7 +1,7 @@
 """Computes the shortfall of a rejected resize: the resource, the NUMA nodes and the missing amount.
 
-It is computed after the rejection, from the same inputs as the decision. If enough is free but on different NUMA
-nodes (CPUs on one, memory on another), the result is empty.
+The shortfall is computed after the rejection, from the same inputs as the decision. It is empty if enough CPUs and
+memory are free, but on different NUMA nodes.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ _STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUM
 
 
 def node_shortfall(refusal: OutOfResource) -> Shortfall:
-    """Return the node-wide shortfall behind an OutOfResource rejection."""
+    """Return the resource and the amount that the node lacks, according to an OutOfResource rejection."""
     return Shortfall(refusal.resource, refusal.lacking)
 
 
 def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shortfall, ...]:
-    """Return the exclusive CPUs and pinned memory that are missing to grow a pod to the size of `pod`."""
+    """Return the exclusive CPUs and pinned memory that the node lacks for scaling a pod up to the requests in `pod`."""
     asked = exclusive_requests(pod, managers.gates)
     return (
         *_compute_cpu_shortfalls(managers, grants, pod, asked),
@@ -73,9 +73,9 @@ def _compute_cpu_pool_shortfalls(
 def _current_and_desired_cpus(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, kind: CPUSet
 ) -> list[tuple[CPUSet, int]]:
-    """Return (current CPUs, desired count) for each unit of NUMA alignment: the whole pod, or each container.
+    """Return (current CPUs, desired CPU count) for each container, or for the whole pod if it is NUMA-aligned as one unit.
 
-    kind: the CPU pool (ordinary or isolated). Only allocations that grow from this pool are included.
+    kind: the CPU pool (ordinary or isolated). Only allocations that take additional CPUs from this pool are included.
     """
     assert managers.cpu is not None
     kind_of = managers.cpu.cpu_pool_for_resize
@@ -93,9 +93,10 @@ def _current_and_desired_cpus(
 
 
 def _required_numa_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
-    """Return the NUMA nodes on which a cpuset may grow under a strict topology policy; 0 if unrestricted.
+    """Return the NUMA nodes that a scaled-up cpuset may use under the restricted or single-numa-node policy.
 
-    These are the current nodes, plus as many additional nodes as the new size needs, most free CPUs first.
+    These are the current nodes, plus as many others as the new size needs. Nodes with more free CPUs are added first.
+    Returns 0 if any node may be used.
     """
     topology = manager.topology
     own = node_mask(node for node, mask in topology.numa_masks.items() if mask & held.mask)

@@ -82,7 +82,10 @@ def _build_container_status(container: Container, actual_resources: ResourceRequ
 
 
 def effective_requests(record: PodRecord) -> Mapping[str, Quantity]:
-    """Return a pod's effective requests: max(desired, allocated, actual), without the desired ones if Infeasible."""
+    """Return a pod's effective requests: the maximum of its desired, allocated and actual requests.
+
+    The desired requests are ignored if the resize is Infeasible.
+    """
     return pod_requests(pod_with_effective_resources(record), SizingOptions())
 
 
@@ -99,7 +102,7 @@ def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity
 
 
 def same_sizes(one: Pod, other: Pod) -> bool:
-    """Return whether two pods have the same container and pod-level resources."""
+    """Return whether two pods have the same requests and limits, both per container and at the pod level."""
     return _all_resource_requirements(one) == _all_resource_requirements(other)
 
 
@@ -148,7 +151,7 @@ def _clear_pending_resize(record: PodRecord, generation: int) -> Resize:
 
 
 def answered(record: PodRecord, verdict: ResizeResult) -> PodRecord:
-    """Return the record after a decision about its pending resize."""
+    """Return the pod record, updated with the decision on its pending resize."""
     resize, desired = record.resize, record.resize.desired
     assert desired is not None
     if verdict.state is not ResizeState.IN_PROGRESS:
@@ -170,7 +173,7 @@ def answered(record: PodRecord, verdict: ResizeResult) -> PodRecord:
 
 @dataclass(frozen=True, slots=True)
 class Actuation:
-    """The outcome of writing the pods' sizes to their cgroups."""
+    """The result of writing the pods' CPU and memory settings to their cgroups."""
 
     errors: Mapping[str, str] = field(default_factory=dict)  # pod UID -> why its sizes are not applied
     unsettled: frozenset[str] = frozenset()  # pods whose new cgroup settings are not all written yet
@@ -191,5 +194,5 @@ def settled(record: PodRecord, done: Actuation) -> PodRecord:
 
 
 def in_progress(state: State) -> frozenset[str]:
-    """Return the UIDs of the pods whose allocated sizes may not be applied yet."""
+    """Return the UIDs of the pods whose resize has been allocated but is not yet confirmed as applied."""
     return frozenset(uid for uid, record in state.pods.items() if record.resize.actual is not None)

@@ -12,10 +12,12 @@ could satisfy the request on an empty machine.
 
 Rules and their sources (kubelet cm/topologymanager, KEP-693):
 
-* A merged hint is the intersection of one hint of every resource. It is preferred if all its hints are and their sets are equal.
+* A merged hint is the intersection of one hint of every resource. It is preferred if those hints are all preferred
+  and identical.
 * A preferred result wins. Otherwise the result has as many nodes as the resource that needs the most, if there is one.
-* Between results of one size the lowest ids win; with `prefer-closest-numa-nodes` (KEP-3545) the nodes that are closest together.
-* `best-effort` admits every result, `restricted` and `single-numa-node` (one node) only a preferred one, `none` merges nothing.
+* Among results of equal size, the lowest node ids win. With `prefer-closest-numa-nodes` (KEP-3545), the closest nodes win.
+* `best-effort` admits every result. `restricted` requires a preferred result, and `single-numa-node` requires a preferred
+  result with one node. `none` skips the merge.
 * Scope `container` merges for each container in turn, and scope `pod` once for the pod's total request.
 
 Example: three NUMA nodes with 2, 4 and 4 free CPUs, and with 8, 8 and 1 GiB of free memory. A pod requests 5 CPUs and 8 GiB.

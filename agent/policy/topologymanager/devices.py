@@ -1,8 +1,9 @@
 """The device hint provider: topology hints for the devices that a kubelet has already allocated to a pod.
 
 The kubelet allocates devices before pinfold allocates CPUs, so these are the hints that its device manager regenerates
-for a container that already has its devices. A mask fits if every device is local to one of its nodes. The preferred
-masks have the fewest nodes that have that many devices of the resource, whether allocated or not.
+for a container that already has its devices. A set of NUMA nodes is a hint if every allocated device is local to one
+of them. A hint is preferred if it has the fewest nodes that could provide the requested number of devices, counting
+both free and allocated ones.
 Source: kubelet cm/devicemanager/topology_hints.go, GetTopologyHints and generateDeviceTopologyHints.
 """
 
@@ -83,7 +84,10 @@ def _hints_for_device_resource(
 
 
 def _min_numa_node_count(nodes: NodeMask, existing: Sequence[NodeMask], count: int) -> tuple[int, bool]:
-    """Return the fewest NUMA nodes that have `count` local devices, and whether that is exact or only a lower bound."""
+    """Return the minimum number of NUMA nodes that together have `count` devices, and whether that number is exact.
+
+    An inexact number is a lower bound.
+    """
     per_node = {node: sum(mask >> node & 1 for mask in existing) for node in node_ids(nodes)}
     total = size = 0
     # exact if no device is local to two nodes, otherwise a lower bound

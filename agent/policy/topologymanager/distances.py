@@ -22,9 +22,9 @@ class NUMADistances:
     near: tuple[tuple[int, ...], ...]  # the sum of the pair distances of a node to its 0, 1, 2, ... nearest other nodes
 
     def total(self, mask: NodeMask) -> int:
-        """Return the sum of the distances of all ordered pairs of the mask's nodes, including each node with itself.
+        """Return the total distance between the mask's NUMA nodes, summed over all ordered pairs, including self-distances.
 
-        The kubelet compares averages, but only between masks of one size, so sums give the same order.
+        The kubelet compares average distances. It compares only masks of equal size, so sums give the same order.
         """
         ranks = [rank for rank, node in enumerate(self.nodes) if mask >> node & 1]
         result = 0
@@ -57,7 +57,7 @@ def _build_distance_tables(numa_nodes: NodeMask, rows: tuple[tuple[int, ...], ..
 
 
 def nearest(pair: Sequence[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
-    """Return, for each NUMA node, the total distance to its nearest 0, 1, 2, ... other nodes."""
+    """Return a table in which entry [i][k] is the total distance from NUMA node i to its k nearest neighbours."""
     return tuple(tuple(accumulate(sorted([*row[:rank], *row[rank + 1 :]]), initial=0)) for rank, row in enumerate(pair))
 
 

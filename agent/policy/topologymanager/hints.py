@@ -1,7 +1,8 @@
-"""Topology hints: a single `Hint`, and `CapacityHints`, which describes all hints of a resource (its family) by a rule.
+"""Topology hint types: `Hint` is a single hint, and `CapacityHints` describes all hints of a resource by a rule.
 
-The kubelet lists a hint for each of the 2^n - 1 sets of NUMA nodes that has enough capacity (cm/topologymanager,
-TopologyHint). Capacity is monotonic in the set, so a few numbers per node carry the same information.
+The kubelet checks all 2^n - 1 sets of NUMA nodes, and lists a hint for each set with enough capacity
+(cm/topologymanager, TopologyHint). Whether a set has enough capacity follows from the capacity of each node, so
+`CapacityHints` stores only those amounts.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class Hint:
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """A capacity constraint: the amounts of a mask's NUMA nodes must add up to `at_least`."""
+    """A capacity requirement: the NUMA nodes of a hint must together provide `at_least` units of a resource."""
 
     amounts: Mapping[int, int]  # NUMA id -> the node's amount; 0 if missing
     at_least: int
@@ -51,11 +52,11 @@ class CapacityHints:
     exact: bool = True  # False if the search budget ran out, so that `preferred_size` is only a lower bound
 
     def is_open(self) -> bool:
-        """Return whether any set of NUMA nodes has enough capacity. It is enough to test the set of all `nodes`."""
+        """Return whether any set of NUMA nodes has enough capacity. Only the largest set, `nodes`, needs to be tested."""
         return self.nodes != 0 and self.admits_within(self.nodes)
 
     def admits_within(self, mask: NodeMask) -> bool:
-        """Return whether a non-empty mask has the required NUMA nodes and enough capacity. `others` is ignored."""
+        """Return whether a non-empty mask has the required NUMA nodes and enough capacity. Hints in `others` are ignored."""
         return not mask & ~self.nodes and not self.required & ~mask and all(need.met_by(mask) for need in self.needs)
 
     def admits(self, mask: NodeMask) -> bool:
@@ -79,7 +80,7 @@ class MergeHints:
 
     @property
     def listed(self) -> tuple[NodeMask, ...]:
-        """The masks that are listed explicitly rather than described by a rule."""
+        """The NUMA node masks of the explicitly listed hints, as opposed to the hints derived from capacity."""
         if isinstance(self.hints, CapacityHints):
             return self.hints.others
         return tuple(hint.affinity for hint in self.hints if hint.affinity is not None)

@@ -51,10 +51,12 @@ def merge(
 ) -> Merged:
     """Merge the hints of all providers, and return the best hint and whether the policy admits it.
 
-    A combination takes one hint of every resource. Its mask is the intersection of their masks; it is preferred if all
-    its hints are preferred and their masks are equal. Preferred combinations win, narrowest first. Otherwise the mask
-    should have as many nodes as the resource that needs the most. No hints, or no preference, means any node; an
-    impossible resource means any node, not preferred. With policy `none`, nothing is merged.
+    Each candidate is the intersection of one hint per resource. It is preferred if those hints are all preferred and
+    have the same NUMA nodes. The preferred candidate with the fewest nodes wins. If no candidate is preferred, the
+    target size is the largest minimum NUMA node count of any resource.
+
+    A resource without a NUMA preference accepts any node. A resource that fits nowhere also accepts any node, but makes
+    the result non-preferred. With policy `none`, nothing is merged.
 
     numa_nodes: all NUMA nodes of the machine.
     distances: NUMA id -> row of the sysfs distance file.

@@ -52,7 +52,7 @@ class Budget:
 
 
 class BudgetExhaustedError(Exception):
-    """Aborts a search that has used up its budget. The search catches it and marks its result as inexact."""
+    """Raised when a hint search reaches its step limit. The search catches it and marks its result as inexact."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Packing:
     """A bin-packing search for intersections of topology hints.
 
     nodes: the NUMA nodes that can be in the intersection.
-    slacks: one per resource; each can exclude some of the nodes.
+    slacks: the spare capacity of each resource, which limits how many NUMA nodes its hint can exclude.
     """
 
     def __init__(self, nodes: NodeMask, slacks: Sequence[Slack], budget: Budget) -> None:
@@ -98,9 +98,9 @@ class Packing:
         self._beam, self.doubtful = beam, False
 
     def _capacity_lost_without_node(self, node: int) -> list[Room]:
-        """Return the ways to exclude this NUMA node, as the spare capacity that each resource would lose.
+        """Return the spare capacity that each resource would lose if its hint excluded this NUMA node.
 
-        If one resource would lose nothing, only that option is returned.
+        If a resource can exclude the node without any loss, only that resource's entry is returned.
         """
         ways = []
         for slack, span in zip(self.slacks, self._index_ranges_by_resource, strict=True):
@@ -160,7 +160,10 @@ class Packing:
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
 
     def charge(self, index: int, rooms: Rooms) -> Rooms:
-        """Exclude the NUMA node at `index` and return the next search states; empty if no resource can spare the node."""
+        """Exclude the NUMA node at `index` from the intersection, and return the resulting search states.
+
+        No states are returned if every resource needs that node.
+        """
         ways = self._charges[index]
         self.budget.spend(len(rooms.each) * len(ways) + 1)
         left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
@@ -174,7 +177,10 @@ class Packing:
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
     def _normalize_search_state(self, room: Room) -> Room:
-        """Normalize a search state so that equivalent states compare equal. Resources with identical hints are sorted."""
+        """Normalize a search state so that equivalent states compare equal.
+
+        Resources with identical hints are interchangeable, so their spare capacities are sorted.
+        """
         if not self._identical_families:
             return room
         result = list(room)
@@ -202,7 +208,10 @@ class Packing:
 
     @cached_property
     def _cumulative_capacity_loss(self) -> list[tuple[list[Room], list[int]]]:
-        """Running totals over the NUMA nodes, per resource: (capacity lost by excluding them, number of required nodes)."""
+        """Two prefix sums over the NUMA nodes, for each resource.
+
+        The first sums the capacity that is lost by excluding the nodes. The second counts the nodes that cannot be excluded.
+        """
         result = []
         for slack, span in zip(self.slacks, self._index_ranges_by_resource, strict=True):
             total = [0] * len(self.room)
@@ -250,7 +259,8 @@ class Packing:
 
         A search state is pruned if a bound exceeds its weighted spare capacity. Each bound is (weights, costs, cheapest).
 
-        weights: one per requirement. They select one requirement per resource and normalize its spare capacity.
+        weights: the factors that scale the resources' spare capacities to a common unit. If a resource has several
+            capacity requirements, only one has a non-zero weight.
         costs: the minimum weighted cost of excluding each NUMA node.
         cheapest: `cheapest[i][k]` is the minimum total cost of excluding k of the first i nodes.
         """
@@ -275,7 +285,7 @@ class Packing:
 
 
 def _index_ranges_by_resource(slacks: Sequence[Slack]) -> list[slice]:
-    """Return the slice that each resource occupies in a tuple of spare capacities (`Room`)."""
+    """Return each resource's index range within a tuple of spare capacities (`Room`)."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
 
@@ -315,10 +325,10 @@ def closest(packing: Packing, size: int, distances: NUMADistances, beat: NodeMas
 
 
 class _ClosestNodesSearch:
-    """A branch-and-bound search for the intersection whose NUMA nodes are closest together.
+    """A branch-and-bound search for the hint intersection whose NUMA nodes are closest together.
 
-    It tracks the nodes kept so far, and a lower bound for the distances that the rest must add. Lower mask values are
-    visited first. Distances are doubled to keep them integers.
+    The search tracks the nodes chosen so far, and a lower bound on the distance that the remaining nodes will add. Lower
+    mask values are visited first. Distances are doubled so that they stay integers.
     """
 
     def __init__(self, packing: Packing, size: int, distances: NUMADistances, beat: NodeMask | None) -> None:
@@ -409,7 +419,10 @@ class _ClosestNodesSearch:
         return sum(sorted(each)[:wanted])
 
     def _cumulative_neighbour_distances(self, index: int) -> Sequence[Sequence[int]]:
-        """Return each NUMA node's total distance to its nearest 0, 1, 2, ... neighbours below `index`. The result is cached."""
+        """Return a table in which entry [i][k] is the total distance from NUMA node i to its k nearest neighbours.
+
+        Only the first `index` nodes are considered. The result is cached.
+        """
         if index not in self._near:
             self._packing.budget.spend(4 * index)
             self._near[index] = nearest([row[:index] for row in self._pair[:index]])
@@ -462,7 +475,8 @@ class _EquidistantNodeGroups:
     def min_total_distance(self, index: int, kept: NodeMask) -> int:
         """Return the smallest total distance achievable by adding NUMA nodes below `index` to `kept`.
 
-        Nodes in the same group are closest, so the optimum uses at most one group partially. Only such cases are tried.
+        Nodes are closest to others of their own group. The best choice therefore adds all or none of each group's nodes,
+        except for at most one group. Only such choices are tried.
         """
         least = [(kept & mask).bit_count() for mask in self.masks]
         key = (index, *least)

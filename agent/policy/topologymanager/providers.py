@@ -79,7 +79,10 @@ def cpu_hints(
 
 
 def _min_numa_node_count(amounts: Mapping[int, int], n: int) -> int:
-    """Return the fewest nodes whose amounts add up to `n`; the number of all nodes if even those do not suffice."""
+    """Return the minimum number of NUMA nodes whose amounts add up to at least `n`.
+
+    Returns the total number of nodes if all of them together have less than `n`.
+    """
     total = 0
     for count, amount in enumerate(sorted(amounts.values(), reverse=True), 1):
         total += amount
@@ -108,7 +111,10 @@ def memory_hints(
 def memory_family(
     machine: Mapping[int, NUMANodeState], request: Mapping[str, int], reusable: Mapping[NodeMask, Mapping[str, int]]
 ) -> CapacityHints | None:
-    """Return the hints whose NUMA nodes have all requested memory resources free; None if there is no such hint."""
+    """Return the memory hints: the sets of NUMA nodes with enough free memory of every requested type.
+
+    Returns None if there is no such set.
+    """
     table = _MemoryHintCalculator(machine, request, reusable)
     loose = node_mask(node for node, state in machine.items() if state.assignments == 0)
     requirements = table.build_capacity_requirements(loose)
@@ -167,7 +173,10 @@ class _MemoryHintCalculator:
         return (size, True) if exact else (least_size(family), False)
 
     def is_valid_hint(self, mask: NodeMask) -> bool:
-        """Return whether a mask is a valid hint: its nodes exist, respect the groups, and have enough memory."""
+        """Return whether a NUMA node mask is a valid memory hint.
+
+        Its nodes must exist, have enough memory, and not conflict with the NUMA groups of existing allocations.
+        """
         nodes = node_ids(mask)
         if any(node not in self._machine for node in nodes):
             return False

@@ -1,9 +1,10 @@
 """Searches for the best NUMA node mask common to several resources' hints, and the narrowest mask of one resource.
 
 Machines of up to TABLE_NODES nodes are searched with tables (tables.py), and larger ones by bin packing (packing.py).
-Packing has a work limit, and `SearchResult.exact` reports whether its result is proven. If it is not, tables are used
-for up to MOST_TABLE_NODES nodes. `agent.policy.topologymanager.distances.fittest` defines which mask is best.
-An offer is the `MergeHints` of one resource.
+Bin packing has a step limit, and `SearchResult.exact` reports whether its result is known to be optimal. An inexact
+search is repeated with tables if the machine has at most MOST_TABLE_NODES nodes.
+`agent.policy.topologymanager.distances.fittest` defines which mask is best. Parameters named `offers` contain one
+`MergeHints` per resource.
 """
 
 from __future__ import annotations
@@ -88,7 +89,10 @@ def _numa_nodes_in_any_hint(offers: Sequence[MergeHints], default: NodeMask) -> 
 
 
 def search_narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
-    """Find the narrowest hint that includes `containing` by bin packing; on a tie, the lowest mask value."""
+    """Use bin packing to find the hint with the fewest NUMA nodes that includes `containing`.
+
+    On a tie, the lowest mask value wins.
+    """
     listed = fittest((mask for mask in hints.others if not containing & ~mask), 1, None)
     ruled = _find_narrowest_fitting_mask(hints, containing, Budget())
     return SearchResult(fittest([mask for mask in (listed, ruled.mask) if mask is not None], 1, None), ruled.exact)
@@ -110,7 +114,10 @@ def _find_narrowest_fitting_mask(hints: CapacityHints, containing: NodeMask, bud
 
 
 def _search_min_numa_node_count(hints: CapacityHints, budget: Budget) -> tuple[int, bool]:
-    """Find the number of nodes in the narrowest hint (0 if there is none) by bin packing, and whether it is exact."""
+    """Use bin packing to find the minimum NUMA node count of any hint. Return that count and whether it is exact.
+
+    The count is 0 if there are no hints.
+    """
     listed = min((mask.bit_count() for mask in hints.others), default=0)
     if not hints.is_open():
         return listed, True
@@ -180,9 +187,9 @@ _Combination: TypeAlias = tuple[NodeMask, tuple[int, ...]]
 
 
 def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> SearchResult:
-    """Return the best intersection of one hint per resource.
+    """Return the best intersection of one topology hint per resource.
 
-    The target size is the largest minimum NUMA node count of any resource.
+    Each resource needs a minimum number of NUMA nodes. The search aims for the largest of these numbers.
 
     default: all NUMA nodes of the machine.
     """
@@ -211,8 +218,8 @@ class _CandidateNUMANodes:
 class _HintIntersectionSearch:
     """A search for the best intersection of one topology hint per resource.
 
-    A resource's hint is either listed explicitly or derived from its capacity. Combinations that leave the same NUMA nodes
-    are searched once.
+    A resource's hints are either listed explicitly or derived from its capacity. Hint combinations with the same
+    intersection are searched only once.
     """
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
@@ -238,9 +245,10 @@ class _HintIntersectionSearch:
         return size
 
     def _split_search_space(self) -> list[_CandidateNUMANodes]:
-        """Split the search space into parts that can be searched separately.
+        """Split the search for a hint intersection into independent subproblems.
 
-        Each part fixes an explicitly listed hint for some resources. The other resources use their capacity-based hints.
+        In each subproblem, some resources use one of their explicitly listed hints. The other resources may use any hint
+        derived from their capacity.
         """
         ways: dict[_Combination, None] = {(self._default, ()): None}
         rules: list[CapacityHints] = []
@@ -291,10 +299,11 @@ class _HintIntersectionSearch:
         return None
 
     def _best_mask_near_target_size(self, parts: Sequence[_CandidateNUMANodes], target: int) -> NodeMask | None:
-        """Return the hint intersection nearest to the target size, preferring fewer NUMA nodes over more.
+        """Return the best hint intersection when none has exactly `target` NUMA nodes.
 
-        Each part's full node set is itself an intersection, so only sizes above the target need a search.
+        The largest intersection below the target is preferred. If there is none, the smallest one above it is returned.
         """
+        # each part's full node set is itself an intersection, so the smaller sizes need no search
         smaller = [part.nodes for part in parts if part.node_count < target]
         if smaller:
             return fittest(smaller, target, self._distances)
@@ -387,9 +396,9 @@ def _preferred_masks(hints: CapacityHints | tuple[Hint, ...]) -> frozenset[NodeM
 def _socket_combinations(
     aligned: list[CapacityHints], nodes: NodeMask
 ) -> Iterable[tuple[NodeMask, list[CapacityHints]]]:
-    """Yield each combination of the required number of sockets, for align-by-socket.
+    """Yield each set of sockets that a preferred hint can span with align-by-socket.
 
-    Each item is the sockets' NUMA nodes, and hints that require at least one node from every socket.
+    Each item is (the NUMA nodes of those sockets, hints that require at least one node from each socket).
     """
     if not aligned:
         yield nodes, []

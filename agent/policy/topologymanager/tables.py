@@ -116,10 +116,10 @@ def of_size(size: int, nodes: int) -> Table:
 
 
 def intersections(one: Table, other: Table, universe: Universe) -> Table:
-    """Build the table of all pairwise intersections of the node sets in two tables.
+    """Build the table of all pairwise intersections of the NUMA node sets in two tables.
 
-    For each set, multiplying its superset counts in the two tables counts the pairs whose intersection contains it.
-    Inclusion-exclusion then gives the number of pairs whose intersection equals the set.
+    First, count the supersets of each set S in each table. The product of the two counts is the number of pairs whose
+    intersection contains S. Inclusion-exclusion then gives the number of pairs whose intersection equals S.
     """
     count = len(universe.nodes)
     ways = _count_supersets_per_node_set(one, universe)
@@ -152,7 +152,7 @@ def _superset_counter_bit_offset(step: int) -> int:
 
 @cache
 def _bitmask_of_sets_without_node(step: int, count: int) -> int:
-    """Return a bitmask that selects the counters of the node sets without node `step`. Each counter has 32 bits."""
+    """Return a bitmask over packed 32-bit counters, one per NUMA node set, that selects the sets without node `step`."""
     lanes = b"".join(bytes(4) if number >> step & 1 else b"\xff" * 4 for number in range(1 << count))
     return int.from_bytes(lanes, "little")
 
@@ -186,9 +186,9 @@ class TableSearch:
         return SearchResult(self._select_best_numa_mask(common, 1))
 
     def best_intersection(self) -> SearchResult:
-        """Return the best intersection of one hint per resource.
+        """Return the best intersection of one topology hint per resource.
 
-        The target size is the largest minimum NUMA node count of any resource.
+        Each resource needs a minimum number of NUMA nodes. The search aims for the largest of these numbers.
         """
         target = 0
         tables = []

@@ -1,8 +1,12 @@
 """Computes the resources available to a new pod on each NUMA node, for schedulers and for `explain`.
 
-This can be less than what is free. With full-pcpus-only, the free thread of a half-used core is unusable. Some CPUs
-must stay in the shared pool, and isolated CPUs are not mixed with ordinary ones. A NUMA node in a multi-node memory
-group has no memory for a single-node pod. A paused agent allocates nothing.
+The available amount can be less than the free amount:
+
+* With full-pcpus-only, the free thread of a half-used core cannot be allocated.
+* Some CPUs must stay in the shared pool.
+* One container cannot have both isolated and ordinary CPUs.
+* A NUMA node whose memory is part of a multi-node allocation cannot also serve a single-node allocation.
+* A paused agent allocates nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +32,8 @@ def available(
 ) -> dict[int, dict[str, int]]:
     """Return the CPUs or bytes available to a new pod, by NUMA node and resource.
 
-    Resources whose manager is disabled are omitted, except for hugepages that are checked against the kernel's counts.
+    Resources whose manager is disabled are omitted. With `node.freeHugepages: refuse`, hugepages are included even if
+    the memory manager is disabled.
 
     pods: the records of the admitted pods, used to subtract memory that a scale-down has not released yet.
     hugepages: the free hugepages that the kernel reports; used only with `node.freeHugepages: refuse`.

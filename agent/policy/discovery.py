@@ -1,10 +1,12 @@
 """Builds the policies' machine model from the kernel's topology, and chooses the socket, core and uncore cache ids.
 
-The kubelet gets these from cAdvisor (utils/sysinfo, info/v1 MachineInfo) and cm/cpumanager/topology. cAdvisor's ids
-are kept if they are correct, because they determine the CPU selection order. docs/reference/differences.md explains
-the differences: cores are identified by sibling lists, not by (package, core_id); uncore caches by the CPUs that
-share them, with or without cache ids, and even if an L3 cache covers its NUMA node; and packages without a usable
-kernel id are supported.
+The kubelet gets these ids from cAdvisor (utils/sysinfo, info/v1 MachineInfo) and cm/cpumanager/topology. pinfold uses
+the same ids if they are correct, because they determine the CPU selection order. It differs in three ways
+(docs/reference/differences.md):
+
+* Cores are identified by their sibling lists, not by (package, core_id).
+* Uncore caches are identified by the CPUs that share them, even if a cache has no id or covers a whole NUMA node.
+* Packages without a usable kernel id are supported.
 """
 
 from __future__ import annotations
@@ -23,10 +25,11 @@ _BINARY_SUFFIXES = ("Ki", "Mi", "Gi", "Ti", "Pi")
 def policy_machine(topology: Topology) -> Machine:
     """Build the machine model that the policies use.
 
-    CPUs that no NUMA node lists (their node is offline) are omitted, as in cAdvisor: assigning them to a node would
-    claim an alignment that does not exist. If no node lists any CPU, the reader has already assigned all to the lowest
-    node. Unreported memory counts as 0 bytes, so none of it is allocated. In a system container, each NUMA node gets its
-    proportional share of the container's memory.
+    As in cAdvisor, CPUs whose NUMA node is offline are omitted, because they cannot be aligned to any node. If no NUMA
+    node lists any CPU, `topology` already has all CPUs on the lowest node.
+
+    Memory that the kernel does not report counts as 0 bytes. In a system container, the container's memory is divided
+    among the NUMA nodes in proportion to their size.
     """
     return Machine(
         topology=cpu_topology(topology),
@@ -49,9 +52,10 @@ def cpu_topology(topology: Topology) -> CPUTopology:
 
 
 def socket_ids(topology: Topology) -> Mapping[int, int]:
-    """Map package keys to socket ids: the kernel's `physical_package_id` if it is unique, otherwise the key.
+    """Map each CPU package's key to a socket id.
 
-    The kernel's ids are missing or -1 on POWER and old arm64, and repeat across books and drawers on s390.
+    The socket id is the kernel's `physical_package_id` if every package has a unique one, and otherwise the package's
+    key. The kernel's ids are missing or -1 on POWER and old arm64, and are not unique on s390.
     """
     ids = [package.id for package in topology.packages if package.id is not None and package.id >= 0]
     if len(set(ids)) == len(topology.packages) == len(ids):
@@ -62,8 +66,9 @@ def socket_ids(topology: Topology) -> Mapping[int, int]:
 def uncore_groups(topology: Topology) -> tuple[CPUSet, ...]:
     """Return the CPUs of each usable uncore cache: a last-level cache of level 3 or higher within one package.
 
-    CPUs without such a cache are grouped by package (`uncore_ids`). A cache that spans packages is the kernel's guess (a
-    device tree without cache nodes), and one that splits a core contradicts the sibling lists; both are ignored.
+    A cache that spans packages is ignored, because the kernel only guesses it if the device tree describes no caches.
+    A cache that covers only part of a core is also ignored, because it contradicts the SMT sibling lists.
+    `uncore_ids` groups the remaining CPUs by package.
     """
     package = {cpu.id: cpu.package for cpu in topology.cpus}
     core = {cpu: siblings for siblings in topology.cores for cpu in siblings}
@@ -78,10 +83,12 @@ def uncore_groups(topology: Topology) -> tuple[CPUSet, ...]:
 
 
 def uncore_ids(topology: Topology) -> Mapping[int, int]:
-    """Map each CPU to its uncore cache id. Empty if the machine has no uncore caches; socket ids are then used instead.
+    """Map each CPU to its uncore cache id.
 
-    The kernel's cache ids are kept if they are unique and every CPU has one. Otherwise a cache's id is its lowest CPU.
-    The CPUs of a package that have no uncore cache form one group with a negative id, so that
+    The result is empty if the machine has no uncore caches, in which case socket ids are used instead.
+
+    The kernel's cache ids are used if they are unique and every CPU has one. Otherwise a cache's id is its lowest CPU
+    number. In each package, the CPUs without an uncore cache share one negative id, so that
     prefer-align-cpus-by-uncorecache selects them last.
     """
     groups = uncore_groups(topology)
@@ -142,7 +149,7 @@ def _hugepage_bytes(pages: HugePages) -> int:
 
 
 def _numa_distance_rows(topology: Topology) -> Mapping[int, tuple[int, ...]]:
-    """Return each NUMA node's distance row, or the kernel's defaults if the row is missing or has the wrong length."""
+    """Return each NUMA node's distances to all nodes. A missing or wrongly sized row gets the kernel's default distances."""
     count = len(topology.numa)
     rows: dict[int, tuple[int, ...]] = {}
     for index, node in enumerate(topology.numa):

@@ -73,7 +73,7 @@ class FeatureGates:
 
     @classmethod
     def of(cls, gates: Mapping[str, bool], *, kubelet_version: str = "1.36") -> FeatureGates:
-        """Return the feature gates of a kubelet release, with overrides by Kubernetes name.
+        """Return the default feature gates of a kubelet release, overridden by `gates` (gate name -> enabled).
 
         AllAlpha and AllBeta set every gate of that stage that is not set explicitly (component-base/featuregate). Gates
         that pinfold does not use are ignored, because a kubelet config contains many.

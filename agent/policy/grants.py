@@ -62,9 +62,9 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
 def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: str) -> Grants:
     """Release the CPUs and memory that only the pod's init containers needed, once container `name` is running.
 
-    Schedulers account for the pod's peak request (KEP-753). The allocation can be larger if later containers reused
-    only part of the init containers' resources. This function releases the excess.
-    An init container that reruns in a new sandbox uses the pod's remaining allocation.
+    Schedulers count only the pod's peak request (KEP-753). The pod's allocation can exceed that request if later
+    containers reused only part of the init containers' resources. This function releases the excess.
+    If an init container runs again in a new sandbox, it uses the pod's remaining allocation.
     """
     init = {each.name for each in pod.containers if each.kind is ContainerKind.INIT}
     if not init or memory_static.finished_before(pod.containers, name) != init:
@@ -92,7 +92,10 @@ def _release_unused_init_cpus(managers: Managers, cpu: CPUState, pod: Pod, init:
 def _release_cpus_above_peak_request(
     manager: CPUManager, cpu: CPUState, pod: Pod, init: Set[str], entries: Mapping[str, CPUSet]
 ) -> CPUState:
-    """Release the containers' CPUs in excess of their peak request. Handles one CPU kind (ordinary or isolated)."""
+    """Release the CPUs that a pod has in excess of its peak request.
+
+    entries: each container's CPUs. The caller normally passes ordinary and isolated CPUs in separate calls.
+    """
     held = union(entries.values())
     others = union(cpus for name, cpus in entries.items() if name not in init)
     counted = most_at_once((each.kind, len(entries.get(each.name, ()))) for each in pod.containers)
@@ -108,7 +111,7 @@ def _release_cpus_above_peak_request(
 
 
 def _replace_released_cpus(cpus: CPUSet, kept: CPUSet) -> CPUSet:
-    """Remap `cpus` to an equally sized subset of `kept`, changing as few CPUs as possible."""
+    """Return `cpus`, with each CPU that is not in `kept` replaced by another CPU from `kept`."""
     same = cpus & kept
     return same | CPUSet.of(cpu for cpu, _ in zip(kept - same, range(len(cpus) - len(same)), strict=False))
 
@@ -135,9 +138,10 @@ def _release_unused_init_memory(memory: MemoryState, pod: Pod, init: Set[str]) -
 
 
 def container_started(grants: Grants, pod: Pod, name: str) -> Grants:
-    """Release the memory of earlier init containers as the kubelet does. Used to replay its recorded decisions.
+    """Release the memory of the init containers that finished before container `name`, as the kubelet does.
 
-    Their CPU entries stay for the pod's lifetime. Pod-level memory stays with the pod.
+    This is used to replay the kubelet's recorded decisions. The init containers' CPUs and the pod-level memory stay
+    allocated for the pod's lifetime.
     """
     entries = grants.memory.entries.get(pod.uid)
     if entries is None:
@@ -156,10 +160,10 @@ def container_started(grants: Grants, pod: Pod, name: str) -> Grants:
 
 
 def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
-    """Return the allocations with extra memory reserved for scaled-down pods that may still be using it (KEP-1287).
+    """Return the allocations, with extra memory reserved for pods whose memory decrease is not yet applied (KEP-1287).
 
-    If a pod's memory spans several NUMA nodes, the full extra amount is reserved on each, because its location is unknown.
-    `free_again` removes the reservation.
+    If a pod's memory spans several NUMA nodes, the full extra amount is reserved on each, because it is unknown which
+    node has the pages. `free_again` removes the reservation.
     """
     stuck: dict[int, int] = {}
     for record in pods:
@@ -204,19 +208,21 @@ def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Gr
 
 
 def fresh(managers: Managers) -> Grants:
-    """Return the grants of a node without any allocations."""
+    """Return the initial CPU and memory state of a node, in which nothing is allocated."""
     cpu = CPUState(managers.cpu.managed) if managers.cpu is not None else CPUState()
     memory = MemoryState(fresh_machine_state(managers.memory)) if managers.memory is not None else MemoryState()
     return Grants(cpu, memory)
 
 
 def refit(managers: Managers, grants: Grants) -> Grants:
-    """Rebuild the shared pool and the memory tables around the existing allocations, for these managers.
+    """Rebuild the shared pool and the per-NUMA memory accounting for the managers' current configuration.
 
-    The shared pool is every managed CPU that is not allocated: new CPUs join it, and newly reserved ones leave it under
-    strict reservation. Memory tables take the new totals and reservations; allocations stay, and free memory never goes
-    below zero. A disabled manager has no pool or tables, but running pods keep their allocations until they terminate.
-    When it is enabled again, its tables are recomputed from their blocks.
+    Existing allocations are kept. The shared pool becomes every managed CPU that is not allocated, so new CPUs join it.
+    With strict-cpu-reservation, newly reserved CPUs leave it. Free memory is recomputed from the new totals and
+    reservations, and is never negative.
+
+    A disabled manager has no shared pool or memory accounting, but running pods keep their allocations until they
+    terminate. When the memory manager is enabled again, its accounting is recomputed from those allocations.
     """
     return Grants(_rebuild_cpu_state(managers.cpu, grants.cpu), _rebuild_memory_state(managers.memory, grants.memory))
 

@@ -1,7 +1,8 @@
 """Decides which CPUs the host's services, interrupts and workqueues may use while some CPUs are exclusive.
 
-Each setting is computed from its original value and the exclusive CPUs, so skipping or repeating a write is safe.
-If another program changes a setting, the new value is treated as the original.
+Each CPU affinity is computed only from its original value and the current exclusive CPUs. The result does not depend
+on earlier writes, so skipping or repeating a write is safe. If another program changes an affinity, the new value is
+treated as the original.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _DEFAULT_IRQ_KEY: Key = (IsolationTarget.INTERRUPTS, DEFAULT_IRQ)
 
 @dataclass(frozen=True, slots=True)
 class DesiredIsolation:
-    """The desired host isolation. The default isolates nothing, which restores every setting."""
+    """The desired host isolation. With the default values, nothing is isolated and all original affinities are restored."""
 
     parts: frozenset[IsolationTarget] = frozenset()
     exclusive: CPUSet = field(default_factory=CPUSet)
@@ -66,7 +67,7 @@ class AffinitySetting:
 
 
 def affinity_setting_name(key: Key) -> str:
-    """Return the name of a setting for use in messages."""
+    """Return the display name of a CPU affinity setting, such as "IRQ 42"."""
     part, name = key
     if part is IsolationTarget.SERVICES:
         return f"cgroup {name}"
@@ -85,7 +86,7 @@ class SavedAffinity:
 
 @dataclass(frozen=True, slots=True)
 class OriginalHostAffinities:
-    """The saved original settings that are needed to restore the host. They are valid for one boot."""
+    """The host's original CPU affinities, saved so that they can be restored. They are valid until the next reboot."""
 
     saved: Mapping[Key, SavedAffinity] = field(default_factory=dict)
     # IRQ number -> handler names, recorded while any interrupt setting is saved. An IRQ that is not listed is new.
@@ -141,7 +142,7 @@ def plan_affinity_writes(
 
 
 def _original_affinity(record: OriginalHostAffinities, setting: AffinitySetting) -> CPUSet:
-    """Return the value that the setting would have without pinfold."""
+    """Return the CPU affinity that a host cgroup, IRQ or workqueue would have without pinfold."""
     if setting.key[0] is IsolationTarget.INTERRUPTS and _is_new_irq(record, setting):
         # The kernel initialized it from pinfold's default, limited to its device's NUMA node (kernel/irq/manage.c).
         default = record.saved.get(_DEFAULT_IRQ_KEY)
@@ -157,14 +158,15 @@ def _original_affinity(record: OriginalHostAffinities, setting: AffinitySetting)
 def _is_new_irq(record: OriginalHostAffinities, setting: AffinitySetting) -> bool:
     """Return whether this IRQ number is new, or has been reused by another device.
 
-    An IRQ has no handler while its device is closed, and a shared IRQ gains and loses handlers.
+    A number counts as reused only if it had handlers, still has handlers, and none of them is the same. Smaller changes
+    are normal: an IRQ has no handler while its device is closed, and a shared IRQ gains and loses handlers.
     """
     before = record.irqs.get(setting.key[1])
     return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
 
 
 def _remove_exclusive_cpus(setting: AffinitySetting, original: CPUSet, goal: DesiredIsolation) -> CPUSet:
-    """Remove the exclusive CPUs from a setting's original affinity. Fall back to the original if no CPU is usable."""
+    """Return a CPU affinity that avoids the exclusive CPUs. Return the original affinity if no other CPU can be used."""
     allowed = original or setting.inherited
     if not allowed & goal.exclusive:
         return original
@@ -178,7 +180,10 @@ def _remove_exclusive_cpus(setting: AffinitySetting, original: CPUSet, goal: Des
 
 
 def workload_cgroups(parent: PurePosixPath, kubelet_roots: Iterable[str] = ()) -> frozenset[PurePosixPath]:
-    """Return the possible parent cgroups of pinfold's and the kubelet's pods, for both cgroup drivers. They need not exist."""
+    """Return the cgroup paths that may contain pinfold's or the kubelet's pods, for both cgroup drivers.
+
+    The paths are not checked for existence.
+    """
     found = {parent}
     with suppress(CgroupNameError):  # skip a driver for which the cgroup name is invalid
         found.add(exec_slice(parent))

@@ -1,7 +1,7 @@
-"""Creates a node's resource managers from the kubelet's settings, and validates them against the machine: `start`.
+"""Creates a node's resource managers from the kubelet's settings, and validates the settings against the machine.
 
-Settings that the kubelet rejects are rejected with its messages (kubelet cm/container_manager_linux.go,
-NewContainerManager).
+The entry point is `start`. Invalid settings are rejected with the kubelet's error messages (kubelet
+cm/container_manager_linux.go, NewContainerManager).
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Managers:
 
     @property
     def aligned(self) -> bool:
-        """Whether topology hints are merged. False with topology policy `none`, in any scope."""
+        """Whether resources are aligned to NUMA nodes, which is true for every topology policy except `none`."""
         return self.topology.name is not TopologyPolicyName.NONE
 
     @property
@@ -219,7 +219,7 @@ def why_nothing_is_pinned(managers: Managers) -> str:
 
 
 def isolcpus_warning(managers: Managers) -> str:
-    """Return a warning, with a remedy, if the node is misconfigured for the CPUs of `isolcpus=`; otherwise ""."""
+    """Return a warning with a suggested fix if the configuration conflicts with `isolcpus=`; otherwise return ""."""
     isolated, cpu = managers.machine.isolated & managers.machine.topology.all, managers.cpu
     if cpu is not None and cpu.isolated:
         if not (both := cpu.reserved & isolated):
@@ -234,6 +234,6 @@ def isolcpus_warning(managers: Managers) -> str:
         return ""
     policy = "" if cpu is not None else "cpuManagerPolicy: static with "
     return (
-        f"CPUs {isolated} are isolated (isolcpus=) but used like all others, so a container's threads may all run on "
+        f"CPUs {isolated} are isolated (isolcpus=) but used as ordinary CPUs, so a container's threads may all run on "
         f"one CPU; set {policy}node.isolatedCPUs: exclusive"
     )

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class StaticPolicyFlags(NamedTuple):
-    """Whether the CPU manager and the memory manager have their static policy."""
+    """Whether the CPU manager and the memory manager each use the static policy."""
 
     cpu: bool
     memory: bool
@@ -22,7 +22,7 @@ class StaticPolicyFlags(NamedTuple):
 
 
 class MigrationStep(Enum):
-    """The migration step for a kubelet that is down."""
+    """The migration action to take while the kubelet is stopped."""
 
     WAIT = auto()  # the kubelet can start without a migration
     IMPORT = auto()

@@ -1,7 +1,8 @@
 """Builds the node occupancy report: each pod's allocation by NUMA zone, and the free resources.
 
-The report is built from the state and the applied policies; the daemon then sets its own epoch and generation. To
-add a field, define it in `agent.model.occupancy`, fill it here, and encode it in `agent.formats.occupancy`.
+The report is built from the state and the applied policies. The daemon later overwrites the report's epoch and
+generation. To add a field, define it in `agent.model.occupancy`, fill it here, and encode it in
+`agent.formats.occupancy`.
 """
 
 from __future__ import annotations
@@ -170,7 +171,7 @@ def _node_policy_names(managers: Managers) -> NodePolicies:
 
 
 def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
-    """Return the pods bound to this node, as listed by the Kubernetes pod sources. Includes terminated pods."""
+    """Return the pods bound to this node, as reported by the Kubernetes pod sources. Includes terminated pods."""
     return tuple([each.bound for each in listed if each.source in KUBELET_SOURCES])
 
 
@@ -293,7 +294,10 @@ def _build_numa_zones(
 
 
 def _device_counts_of_numa_node(devices: NodeDevices, node: int) -> dict[str, Amounts]:
-    """Count the devices local to a NUMA node. A device local to several nodes counts for each, as in other exporters."""
+    """Count the devices local to a NUMA node.
+
+    A device that is local to several NUMA nodes is counted on each of them, as in other topology exporters.
+    """
     given: Counter[str] = Counter()
     for containers in devices.pods.values():
         for resources in containers.values():
@@ -309,7 +313,10 @@ def _count_devices_on_node(masks: Iterable[NodeMask], node: int) -> int:
 
 
 def _memory_amounts_of_numa_node(state: State, machine: Machine, node: int) -> dict[str, Amounts]:
-    """Return a NUMA node's memory amounts. Without a memory manager, none is allocated and only hugepages are deducted."""
+    """Return a NUMA node's total, allocatable, allocated and free memory, by resource.
+
+    Without a memory manager, no memory counts as allocated, and the allocatable memory is the total minus hugepages.
+    """
     tables = state.grants.memory.machine.get(node)
     if tables is None:
         plain = machine.numa_memory.get(node, {})

@@ -21,8 +21,8 @@ from agent.policy.pods.qos import container_equivalent_guaranteed
 class Shape(StrEnum):
     """The format in which PodResources reports a pod-level allocation.
 
-    V1_36: per container only; every container in the pod shared pool reports that pool.
-    V1_37: the whole allocation at pod level; a container reports only its exclusive slice, if any.
+    V1_36: resources are reported per container only. Each container in the pod shared pool reports the whole pool.
+    V1_37: the pod reports the whole allocation. A container reports only its exclusive resources.
     """
 
     V1_36 = "1.36"

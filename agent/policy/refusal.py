@@ -60,7 +60,7 @@ class TopologyAffinityError(Refusal):
 
 
 class EmptyPodSharedPoolError(Refusal):
-    """A pod with pod-level resources leaves nothing for the containers in its pod shared pool (KEP-5526)."""
+    """A rejection because the exclusive containers use all pod-level resources, and other containers get none (KEP-5526)."""
 
     reason = "EmptyPodSharedPoolError"
     rule = "exclusive containers must leave part of the pod-level resources for the pod's other containers"
@@ -83,7 +83,7 @@ class EmptyPodSharedPoolError(Refusal):
 
 
 class AllocationError(Refusal):
-    """Any other failure to allocate CPUs or memory (UnexpectedAdmissionError)."""
+    """A failure to allocate CPUs or memory that has no more specific rejection reason (UnexpectedAdmissionError)."""
 
     rule = "the requested CPUs and memory must be free after the NUMA nodes are chosen"
 

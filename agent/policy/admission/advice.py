@@ -37,7 +37,7 @@ def advised(
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
 ) -> AdmissionResult:
-    """Add advice to a rejection on how to get the pod admitted, such as a CPU count that fits now.
+    """Return the rejection with advice on how to get the pod admitted, such as a smaller CPU request that fits now.
 
     Each suggestion is verified by a trial admission. At most seven trials run, or nine with isolated CPUs.
 
@@ -74,7 +74,7 @@ def advised(
 
 
 def _drop_deferred_resizes(state: State) -> State:
-    """Return the state without its deferred resizes."""
+    """Return a copy of the node state in which all deferred pod resizes are canceled."""
     withdrawn = {
         uid: replace(record, resize=Resize(actual=record.resize.actual))
         for uid, record in state.pods.items()
@@ -92,10 +92,10 @@ def _largest_admitted_cpu_count(
     devices: PodDevices | None,
     amounts: PodAmounts,
 ) -> int:
-    """Return the largest CPU request with which this pod would be admitted now, or 0.
+    """Return the largest CPU request with which this pod would be admitted now, or 0 if none is found.
 
-    Tries the number of free CPUs on the whole machine, and on the NUMA node with the most free CPUs.
-    Applies only to pods in which exactly one container requests exclusive CPUs.
+    Two sizes are tried: the number of free CPUs on the machine, and the largest number free on one NUMA node.
+    Returns 0 unless exactly one container of the pod requests exclusive CPUs.
     """
     asked = refused.claims
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:

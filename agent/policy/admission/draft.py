@@ -49,7 +49,7 @@ class AdmissionDraft:
         return self.shared - self.managers.online_isolated_cpus
 
     def filter_by_cpu_kind(self, cpus: CPUSet, container: str) -> CPUSet:
-        """Filter `cpus` to the CPU kind (ordinary or isolated) chosen for the container.
+        """Return only the ordinary or only the isolated CPUs in `cpus`, whichever kind was chosen for the container.
 
         container: the container's name, or "" for the whole pod.
         """

@@ -17,7 +17,7 @@ from agent.policy.topologymanager.options import TopologyScope
 
 @dataclass(frozen=True, slots=True)
 class ExclusiveRequests:
-    """A pod's requests to the CPU manager and the memory manager."""
+    """The exclusive CPUs and pinned memory that a pod requests and is eligible for."""
 
     qos: QOSClass
     cpus: Mapping[str, int]  # container -> number of exclusive CPUs; eligible containers only
@@ -50,8 +50,8 @@ def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
 def exclusive_requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveRequests:
     """Return the pod's requests for exclusive CPUs and pinned memory under the node's topologyManagerScope.
 
-    Container scope ignores pod-level requests. In pod scope, if a pod sets pod-level resources, its containers get
-    exclusive CPUs only if the pod itself does.
+    Container scope ignores pod-level requests. In pod scope, the containers of a pod with pod-level resources get
+    exclusive CPUs only if the pod-level CPU request also qualifies for exclusive CPUs.
     """
     asked = exclusive_requests(pod, managers.gates)
     if managers.effective_scope is not TopologyScope.POD:

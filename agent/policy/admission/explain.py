@@ -1,6 +1,7 @@
-"""The numbers behind an admission decision: requests, free resources and owners per NUMA node, and what would fit.
+"""Computes the details of an admission decision for `pinfold explain`.
 
-They are computed after the decision from the same inputs, so they add no cost to admission.
+The details are the pod's requests, the free and allocated resources of each NUMA node, and a smaller request that
+would fit. They are computed after the decision, so they do not slow down admission.
 """
 
 from __future__ import annotations
@@ -136,7 +137,7 @@ def derive(
 
 
 def _numa_nodes_by_container(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
-    """Return the NUMA nodes of the allocated exclusive CPUs, by container. They can differ from the merged hint's nodes."""
+    """Return the NUMA nodes of each container's exclusive CPUs. These can differ from the nodes in the topology hint."""
     entries = verdict.grants.cpu.entries.get(pod.uid, {})
     found = {}
     for name in {step.container for step in verdict.merges} if verdict.admitted else ():
@@ -162,7 +163,10 @@ def _describe_admission_rule(managers: Managers, grants: Grants, pod: Pod, verdi
 
 
 def asked_amounts(managers: Managers, pod: Pod) -> Mapping[str, int]:
-    """Return the pod's peak request to the enabled resource managers, in CPUs or bytes by resource."""
+    """Return the pod's peak requests for exclusive CPUs and pinned memory (in bytes), by resource name.
+
+    Resources whose manager is disabled are omitted.
+    """
     asked = exclusive_requests_in_scope(managers, pod)
     amounts: dict[str, int] = {}
     if managers.cpu is not None:
@@ -206,7 +210,8 @@ def _memory_usage_by_numa_node(
 ) -> Iterator[NUMAReport]:
     """Yield the usage of one memory resource on each NUMA node.
 
-    An allocation that spans nodes is shown in full on each of them, because the policy ignores its per-node amounts.
+    An allocation that spans several NUMA nodes is shown in full on each of them, because the memory manager does not
+    track how an allocation is split among nodes.
     """
     memory = grants.memory
     for node, state in sorted(memory.machine.items()):
@@ -276,7 +281,10 @@ class _TrialAdmission:
 
 
 def _bisect_largest_fitting_amount(top: int, fits: Callable[[int], bool]) -> int | None:
-    """Return the largest amount in 1..top that fits, by bisection. The result is approximate if `fits` is not monotonic."""
+    """Return the largest amount from 1 to `top` for which `fits` is true, or None if none is found.
+
+    The search is a bisection, so the result is approximate if `fits` is not monotonic.
+    """
     low, high, best = 1, top, None
     while low <= high:
         middle = (low + high + 1) // 2
@@ -330,7 +338,7 @@ def pods_in_the_way(
 def all_in_the_way(
     managers: Managers, grants: Grants, pod: Pod, owners: Mapping[str, str], judge: Judge
 ) -> tuple[str, ...]:
-    """Return a minimal set of pods to delete together to make room for this pod, preferring the newest.
+    """Return a minimal set of pods whose deletion would make room for this pod. Newer pods are chosen first.
 
     Returns () if the pod would not fit on an empty node, or if more than MAX_CANDIDATES pods would have to be tried.
     """

@@ -1,4 +1,4 @@
-"""Lints a pod manifest without a machine: finds invalid fields, and requests that get no exclusive CPUs.
+"""Lints a pod manifest, independently of any node: finds invalid fields, and requests that get no exclusive CPUs.
 
 Each finding names the field and suggests a fix. Pods with pod-level resources (KEP-5526) have additional rules.
 """
@@ -175,7 +175,7 @@ def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
 
 
 def _lint_requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
-    """Yield a note for each integer CPU request without a limit, which users often expect to get exclusive CPUs."""
+    """Yield a note for each integer CPU request without a limit. Users often wrongly expect it to get exclusive CPUs."""
     for path, container in pod.spec_paths():
         count = exclusive_cpus(container)
         if 0 < count <= _MAX_PLAUSIBLE_CPUS and CPU not in container.resources.limits:
@@ -281,7 +281,7 @@ def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSCl
                 "not-guaranteed",
                 LintSeverity.WARNING,
                 f"spec.resources.{'requests' if limit else 'limits'}[{name}]",
-                f"the pod's {name} request ({request}) and limit ({limit}) are missing or unequal, so it is {qos} and {wanting} "
+                f"the pod's {name} request ({request}) and limit ({limit}) are missing or unequal, so the pod is {qos} and {wanting} "
                 "gets no exclusive CPUs; the containers' resources do not affect the QoS class",
                 f"set the request and the limit to {limit or request}"
                 if limit or request
@@ -332,7 +332,7 @@ def _lint_container_eligibility(pod: Pod) -> Iterator[LintFinding]:
 
 
 def _lint_pod_level_allocation(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
-    """Yield the findings about the pod-level allocation in scope pod."""
+    """Yield lint findings about the pod-level CPU and memory allocation under `topologyManagerScope: pod`."""
     if not asked.pod_cpus:
         request = pod.resources.requests[CPU] if pod.resources is not None else ZERO
         yield LintFinding(

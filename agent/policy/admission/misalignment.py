@@ -32,7 +32,7 @@ class Misalignment:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """The requested and free resources at the time of a hint merge."""
+    """The requested and free resources at the time when the topology hints are merged."""
 
     asked: Mapping[str, int]  # resource -> CPUs or bytes
     free: CPUSet  # free assignable CPUs
@@ -106,7 +106,7 @@ def _suggest_fix(managers: Managers, decided: Sequence[Considered], names: Seque
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
             f"the CPUs of init container {', '.join(now.anchors)} are reused, which ties the pod to NUMA node "
-            f"{format_list(cpu.required)}: request fewer CPUs, make the init container's request fractional or too "
+            f"{format_list(cpu.required)}: request fewer CPUs, make the init container's CPU request fractional or too "
             "large for that node, or set topologyManagerScope: pod"
         )
     lacking = [
@@ -133,7 +133,7 @@ def _suggest_fix(managers: Managers, decided: Sequence[Considered], names: Seque
 def _describe_largest_fit(item: Considered) -> str:
     """Describe the largest request that would fit on a single NUMA node.
 
-    Returns "" unless the request needs a single node and does not fit on any.
+    Returns "" if the request may span several NUMA nodes, or if it already fits on one.
     """
     hints = item.hints
     if not isinstance(hints, CapacityHints) or hints.preferred_size != 1 or len(hints.needs) != 1:

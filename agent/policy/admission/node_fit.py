@@ -1,7 +1,7 @@
 """Checks that a pod fits the node's remaining allocatable resources (kubelet lifecycle/predicate.go).
 
-This is the last admission check. It runs after topology admission, on allocated resources, so a pod that is larger
-than the node is often rejected earlier.
+This check runs after topology admission, so a pod that is larger than the node is often rejected before it gets
+here. Running pods are counted at their allocated resources.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ class OutOfResource(Refusal):
 
 
 class PodAmounts:
-    """A cache of the running pods' requests, most of which do not change between checks.
+    """A cache of the running pods' requests, most of which do not change between node fit checks.
 
-    A caller that checks often should reuse one instance. It retains only the pods of the last check.
+    A caller that checks often should reuse one instance. The cache retains only the pods of the most recent check.
     """
 
     def __init__(self) -> None:
@@ -110,10 +110,12 @@ def check_node_fit(
 def describe_resize_reservations(
     resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]
 ) -> str:
-    """List the unfinished resizes that reserve this resource, largest first, for a rejection message.
+    """Describe the unfinished pod resizes that reserve this resource, largest first, for a rejection message.
 
-    The reserved amount is the request that admission counts for the pod, minus min(allocated, desired).
+    A resize reserves the part of the pod's counted request that exceeds min(allocated, desired).
     Returns "" if no resize reserves the resource.
+
+    charge: a function that returns a pod with the requests that are counted against the node.
     """
     holders = []
     for record in records:

@@ -1,7 +1,7 @@
 """Admission of one pod: the ordered checks, and the kubelet's topology scopes.
 
-`admit_pod` runs all checks. `admit` runs only the resource managers' part: hints, merge and allocation, all or
-nothing. Both are pure functions from a state and a pod to a result with the next grants; a rejection changes nothing.
+`admit_pod` runs all checks. `admit` runs only the resource managers' part: it merges topology hints, then allocates all or
+nothing. Both are pure functions that return the node's new allocations. A rejection leaves them unchanged.
 Pods with pod-level resources in scope pod are admitted by `agent.policy.admission.pod_level`.
 Source: kubelet cm/topologymanager scope_container.go, scope_pod.go, scope_none.go; KEP-693, KEP-5526.
 """
@@ -105,7 +105,7 @@ def admit_pod(
 def name_ending_pods(
     managers: Managers, node: NodeCapacity | None, state: State, pod: Pod, refused: AdmissionResult
 ) -> AdmissionResult:
-    """Add advice to wait if the rejected pod will fit once the terminating pods have exited."""
+    """Return the rejection with a hint to wait, if the pod will fit once the terminating pods have exited."""
     ending = [
         record.pod
         for uid, record in state.pods.items()
@@ -164,7 +164,7 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
 def _try_admit(
     draft: AdmissionDraft, grants: Grants, asked: ExclusiveRequests, devices: DeviceHints
 ) -> AdmissionResult:
-    """Try to admit the pod with one choice of ordinary or isolated CPUs per container, given in `draft.kinds`."""
+    """Try to admit the pod, using the kind of CPUs (ordinary or isolated) that `draft.kinds` sets for each container."""
     managers, pod = draft.managers, draft.pod
     try:
         if asked.pod_level and managers.effective_scope is TopologyScope.POD:
@@ -180,7 +180,7 @@ def _try_admit(
 
 
 def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
-    """Align and allocate the pod's containers one at a time (topology scope container, or topology policy none)."""
+    """Align and allocate resources for each container in turn (topology scope container, or topology policy none)."""
     message = NO_LOCALITY
     if asked.pod_level:
         message = "Pod Scope pod with pod-level resources failed admission with a container-level topology manager"
@@ -199,7 +199,7 @@ def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: 
 
 
 def _admit_in_pod_scope(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
-    """Merge one hint for the pod's total request, then allocate each container with it (scope pod)."""
+    """Choose one NUMA affinity for the whole pod, then allocate each container's resources within it (pod scope)."""
     pod = draft.pod
     total = most_at_once((c.kind, asked.cpus.get(c.name, 0)) for c in pod.containers)
     request = memory_static.pod_request(pod) if asked.memory else None
@@ -232,12 +232,13 @@ def _allocate_for_container(
 
 
 def check_minimum_shared_pool(managers: Managers, before: CPUSet, after: CPUSet, pod: Pod) -> None:
-    """Check that an exclusive allocation leaves the configured minimum of CPUs in the shared pool.
+    """Check that an exclusive allocation leaves at least the configured minimum number of CPUs in the shared pool.
 
-    An empty cpuset would reach the runtime as "no change" (kubernetes/kubernetes#141196). This check runs last, on the
-    result for the whole pod, so that any rejection reason of the kubelet takes precedence.
+    The pool must not become empty, because the runtime treats an empty cpuset as "no change"
+    (kubernetes/kubernetes#141196). This check runs last, so a pod that the kubelet would also reject gets the
+    kubelet's rejection reason.
 
-    before, after: the shared pool before and after the allocation.
+    before, after: the shared pool before and after the allocation for the whole pod.
     Raises AllocationError if too few CPUs remain.
     """
     taken = before - after

@@ -27,7 +27,10 @@ POD_SCOPE_REJECTION = "Pod Scope pod with pod-level resources failed admission u
 
 
 def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
-    """Make the pod-level allocation and divide it among the containers. Raises Refusal if the pod is rejected."""
+    """Allocate the pod-level CPUs and memory, and divide them among the containers.
+
+    Raises Refusal if the pod is rejected.
+    """
     managers, pod = draft.managers, draft.pod
     memory = asked.pod_memory or None
     providers = [devices.pod, _pod_level_cpu_hints(draft, asked), _pod_level_memory_hints(draft, asked, memory)]

@@ -30,18 +30,21 @@ class AdmissionResult:
     def refused(
         cls, grants: Grants, asked: ExclusiveRequests, refusal: Refusal, merges: tuple[MergeStep, ...] = ()
     ) -> AdmissionResult:
-        """Build the result for a rejected pod from the exception."""
+        """Build the admission result of a rejected pod from its Refusal exception."""
         return cls(False, grants, asked, refusal.reason, str(refusal), refusal.hint, merges=merges, rule=refusal.rule)
 
     @property
     def exact(self) -> bool:
-        """Whether every hint merge finished within its search budget. If not, the result is valid but may not be optimal."""
+        """Whether every topology hint merge finished within its search limit.
+
+        If a merge reached the limit, the chosen NUMA nodes are valid but may not be optimal.
+        """
         return all(step.merged.exact for step in self.merges)
 
 
 @dataclass(frozen=True, slots=True)
 class MergeStep:
-    """One hint merge during an admission, recorded for `explain`."""
+    """The inputs and result of one topology hint merge during admission, recorded for `pinfold explain`."""
 
     container: str  # "" if the whole pod is aligned
     providers: tuple[ProviderHints, ...]  # the hints of each provider

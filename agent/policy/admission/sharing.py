@@ -1,8 +1,8 @@
 """Explains why a container has no exclusive CPUs, and which field or setting to change.
 
-`explain`, `status` and the kubectl plugin all report the result of `find_sharing_reasons`. Each reason is the first obstacle:
-once it is fixed, the container either gets exclusive CPUs or has another reason. Whether enough CPUs are free is
-checked by admission, not here.
+`explain`, `status` and the kubectl plugin all report the result of `find_sharing_reasons`. Only the first reason
+is reported for each container, so fixing it may reveal another. Admission, not this module, checks whether enough
+CPUs are free.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar"
 
 
 class SharedPoolCause(StrEnum):
-    """The cause of a container running in a shared pool. The values are part of `explain -o json`."""
+    """The reason code for why a container runs in a shared pool. The values appear in `explain -o json`."""
 
     CPU_POLICY = "cpu-policy"
     ALL_RESERVED = "all-reserved"
@@ -103,7 +103,7 @@ def find_sharing_reasons(
 
 
 def main_sharing_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
-    """Return the main reason why a pod has no exclusive CPUs, taken from the app container with the largest CPU request."""
+    """Return the main reason why a pod has no exclusive CPUs: the reason of the app container that requests most CPU."""
     shared = [each for each in pod.containers if each.name in reasons]
     main = max(
         shared, key=lambda each: (each.kind is ContainerKind.APP, _cpu_request(each.resources).number), default=None
@@ -112,7 +112,7 @@ def main_sharing_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> Shari
 
 
 def appears_to_request_exclusive_cpus(resources: ResourceRequirements) -> bool:
-    """Return whether the resources appear intended for exclusive CPUs: request and limit are equal, and 1 CPU or more."""
+    """Return whether the resources appear intended for exclusive CPUs: the CPU request is at least 1 and equals the limit."""
     return _cpu_request(resources).number >= 1 and _cpu_request(resources) == resources.limits.get(CPU)
 
 
@@ -177,14 +177,17 @@ def _format_setting_as_yaml(change: SuggestedChange) -> str:
 
 
 def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
-    """Return why the pod is not Guaranteed, for each container.
+    """Return, for each container, the reason why its pod is not Guaranteed.
 
-    A correctly configured container inherits the reason of the first misconfigured container.
+    A correctly configured container gets the reason of the first misconfigured container.
     """
     cause, head = SharedPoolCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
         return _assign_reason_to_all_containers(
-            pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE)
+            pod,
+            SharingReason(
+                cause, head + "status.qosClass was set when the pod was created, and cannot change", _RECREATE
+            ),
         )
     if gates.pod_level_resources and pod_level_resources_set(pod):
         return _assign_reason_to_all_containers(
@@ -204,7 +207,10 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
 
 
 def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[str, SharingReason]]:
-    """Yield why each container of a Guaranteed pod with pod-level resources (KEP-5526) runs in a shared pool, if it does."""
+    """Yield (container name, reason) for each container without exclusive CPUs.
+
+    pod: a Guaranteed pod with pod-level resources (KEP-5526).
+    """
     asked = exclusive_requests(pod, _PERMISSIVE_GATES)
     pod_scope = managers is not None and managers.effective_scope is TopologyScope.POD
     if pod_scope and not asked.pod_cpus:
@@ -282,7 +288,7 @@ def _unequal_request_and_limit_reason(
         changes += [SuggestedChange(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
     advice = f"set its {' and its '.join(steps)}"
     if changes[2:] and not any(each.value for each in changes):
-        advice = "set cpu and memory limits, and requests equal to them"
+        advice = "set cpu and memory limits, and set the requests equal to the limits"
     return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
 
 
@@ -292,7 +298,7 @@ def _iter_container_resources(pod: Pod) -> Iterator[tuple[Container, _SpecResour
 
 
 def _describe_pod_level_resources(pod: Pod) -> _SpecResourcesField:
-    """Return the pod's `spec.resources` field, with the minimum amounts that its containers require."""
+    """Return the pod's `spec.resources` field, together with the minimum amounts that would cover its containers."""
     requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
     least = maximum(requests, *(each.resources.limits for each in pod.containers))
     return _SpecResourcesField("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)

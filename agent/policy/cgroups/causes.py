@@ -1,7 +1,7 @@
 """Identifies the sources of interference on exclusive CPUs, and their remedies, from two snapshots of the machine.
 
-This is sampling: a thread is attributed to the CPU on which each snapshot found it, and a thread that ran only
-between the snapshots is missed.
+The result is approximate. A thread's CPU time is attributed to the CPUs on which the snapshots found the thread.
+A thread that starts and exits between the snapshots is missed.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def find_busy_threads(
 
 
 def find_interference_sources(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> tuple[InterferenceCause, ...]:
-    """Return the sources of interference on a container's or pod's exclusive CPUs, starting with those that take CPU time."""
+    """Return the sources of interference on a container's or pod's exclusive CPUs. Competing tasks are listed first."""
     return (
         *_find_competing_tasks(scene, victim),
         *_find_frequent_interrupts(scene, victim),
@@ -150,7 +150,12 @@ def find_interference_sources(scene: ActivitySnapshotPair, victim: DiagnosedWork
 def _rank_other_cpu_consumers(
     scene: ActivitySnapshotPair, cpus: CPUSet, own: Collection[int]
 ) -> list[tuple[InterferenceCauseKind, str, float, CPUSet, str]]:
-    """Return the other consumers of these CPUs, busiest first, as (kind, name, CPU usage, CPUs, busiest thread)."""
+    """Return the other workloads that ran on these CPUs, busiest first.
+
+    Each entry is (kind, name, CPU usage, CPUs used, busiest thread).
+
+    own: the PIDs of the workload being diagnosed, which are excluded.
+    """
     shares: dict[tuple[InterferenceCauseKind, str], dict[ThreadSnapshot, float]] = {}
     places: dict[tuple[InterferenceCauseKind, str], CPUSet] = {}
     for thread, seen_on, used in find_busy_threads(scene.before, scene.after):
@@ -187,7 +192,7 @@ def _find_competing_tasks(scene: ActivitySnapshotPair, victim: DiagnosedWorkload
     unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
         message = (
-            f"interrupt handlers, or tasks that exited, moved or are not visible, used {unnamed:.0%} of the CPU time"
+            f"{unnamed:.0%} of the CPU time was used by interrupt handlers or by tasks that could not be identified"
         )
         yield InterferenceCause(
             InterferenceCauseKind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`"
@@ -202,7 +207,7 @@ def _host_isolation_remedy(scene: ActivitySnapshotPair, part: IsolationTarget, w
 
 def _remedy_for_competing_task(scene: ActivitySnapshotPair, kind: InterferenceCauseKind, name: str) -> str:
     if kind is InterferenceCauseKind.CONTAINER:
-        return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
+        return "the interfering container's cpuset should exclude the exclusive CPUs; check the KERNEL column of `pinfold status`"
     if kind is InterferenceCauseKind.KERNEL_THREAD:
         if name.startswith("kworker/u"):
             return _host_isolation_remedy(scene, IsolationTarget.WORKQUEUES, "unbound workqueues")
@@ -241,7 +246,7 @@ def _find_frequent_interrupts(scene: ActivitySnapshotPair, victim: DiagnosedWork
 
 
 def _busy_and_steal_fractions(scene: ActivitySnapshotPair, cpu: int) -> tuple[float, float]:
-    """Return a CPU's busy and steal time fractions between the snapshots; zeros if the CPU is not listed."""
+    """Return the fractions of busy time and steal time of a CPU between two snapshots; zeros if either lacks the CPU."""
     before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
     if before is None or after is None:
         return 0.0, 0.0

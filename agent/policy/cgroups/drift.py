@@ -1,4 +1,4 @@
-"""Detects enforcement problems: how long exclusive CPUs stayed shared, and settings that another program changed."""
+"""Measures how long exclusive CPUs stayed shared, and detects cgroup settings that another program changed."""
 
 from __future__ import annotations
 

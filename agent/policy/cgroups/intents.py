@@ -1,11 +1,11 @@
 """Computes the desired settings (the intent) of each cgroup from the allocations and the pods.
 
-CPUs: a container runs on its allocation, or else in the shared pool; OpenShift platform containers run on the
-reserved CPUs. A pod's cgroup covers the CPUs of all its containers. The QoS cgroups have the shared pool, so that a
-new container starts outside the exclusive CPUs.
+CPUs: a container runs on its allocated CPUs, or in the shared pool if it has none. OpenShift platform containers run
+on the reserved CPUs. A pod's cpuset includes the CPUs of all its containers. The cpuset of the QoS cgroups is the
+shared pool, so that a new container does not start on exclusive CPUs.
 
-Quotas: containers with exclusive CPUs have none, because CFS would throttle them on CPUs that no other container can
-use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota.
+Quotas: containers with exclusive CPUs have no CFS quota, because it would throttle them on CPUs that no other
+container can use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota.
 
 `released` returns the settings of a node without pinning.
 """
@@ -68,7 +68,7 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
 
     Offline CPUs and NUMA nodes are omitted: cgroup v1 would reject them, and cgroup v2 would not make them effective.
 
-    pods: the pods at their allocated sizes, by UID. For a pod that is not listed, only the cpuset is computed.
+    pods: the pods at their allocated sizes, by UID. For a pod missing from `pods`, only the cpuset is computed.
     """
     wanted = _drop_offline_cpus_and_nodes(
         _desired_settings_for_cgroup(key, grants, pods, rules), grants.cpu.default, rules
@@ -134,7 +134,7 @@ def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
     """Return whether the container has exclusive CPUs (an "exclusive slice" in KEP-5526).
 
     In a pod-level allocation, this requires an integer CPU request, and CPU and memory requests equal to the limits.
-    In other pods, every container with a CPU entry has exclusive CPUs.
+    In other pods, any CPUs that are allocated to a container are exclusive.
     """
     if not cpu.entries.get(pod.uid, {}).get(container.name):
         return False
@@ -167,10 +167,11 @@ def _desired_pod_settings(uid: str, cpu: CPUState, pod: Pod | None, rules: Cgrou
 
 
 def _is_pod_quota_disabled(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> bool:
-    """Return whether the CFS quota of the pod's cgroup is removed.
+    """Return whether the pod's cgroup should have no CFS quota.
 
-    A pod with a pod-level allocation needs no quota, because its cpuset limits it. In container scope, shared containers
-    could use up the pod's quota, which would throttle the containers with exclusive CPUs.
+    A pod with a pod-level allocation needs no quota, because its cpuset already limits its CPU use. In container scope,
+    the quota is removed if any container has exclusive CPUs. Otherwise the pod's other containers could use up the
+    quota and throttle that container.
     """
     if rules.strict_pod_quota or not rules.lift_quotas:
         return False
@@ -241,10 +242,11 @@ def _adjusted_container_quota(cpu: CPUState, pod: Pod, container: Container, rul
 
 
 def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
-    """Return a shared container's part of the pod-level CPU limit, in millicores.
+    """Return the part of the pod-level CPU limit, in millicores, for one container without exclusive CPUs.
 
-    The shared containers split the pod limit minus the exclusive CPUs, so they cannot throttle exclusive containers.
-    Each gets its request plus an equal share of the remainder, capped at its own limit.
+    Such containers share what is left of the pod's limit after subtracting the exclusive CPUs. Each gets its request
+    plus an equal share of the remainder, capped at its own limit. This keeps them from throttling the containers with
+    exclusive CPUs.
     """
     kinds = (
         (ContainerKind.SIDECAR, ContainerKind.APP)
@@ -289,7 +291,10 @@ def _quota_from_cpu_limit(container: Container) -> int:
 
 
 def _quota_set_by_kubelet(pod: Pod, container: Container) -> int:
-    """Return the CFS quota that the kubelet sets: from the container's CPU limit, or else the pod's (getCPULimit)."""
+    """Return the CFS quota that the kubelet sets for a container (getCPULimit).
+
+    The quota is based on the container's CPU limit, or on the pod-level limit if the container has none.
+    """
     limit = container.resources.limits.get("cpu") or (pod.resources.limits.get("cpu") if pod.resources else None)
     return quota_of(limit.milli_value()) if limit else NO_LIMIT
 
@@ -301,7 +306,8 @@ def _round_down_to_pages(limit_bytes: int | None, page_bytes: int) -> int:
 def released(grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions, online: CPUSet, nodes: NodeMask) -> Intents:
     """Return the desired cgroup settings with all pinning removed from the node. The allocations stay in the state.
 
-    Pods with an allocation get the CFS quotas of their limits back. Other settings of a kubelet's pods are not changed.
+    For pods with an allocation, the CFS quotas are restored to match the CPU limits. Other settings of kubelet-managed
+    pods are not changed.
     """
     everywhere = (MemoryBlock("memory", 0, nodes),)
     memory = MemoryState(
@@ -319,7 +325,8 @@ _SPEC = SizingOptions()  # a pod's record holds its allocated resources as the s
 class _PodRequestAndLimits:
     """The total requests and limits for a pod's cgroup (kubelet cm/helpers_linux.go, ResourceConfigForPod).
 
-    A pod is limited by its pod-level limit or, if every container has a limit, by the peak sum of those limits.
+    The pod-level limit applies if it is set. Otherwise, if every container has a limit, the limit is the largest sum
+    over containers that run at the same time.
     """
 
     cpu_request_millis: int  # for cpu.shares

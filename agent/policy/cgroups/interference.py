@@ -1,7 +1,7 @@
-"""Computes the interference on exclusive CPUs from the kernel's counters. Their owner is a container or a pod.
+"""Computes the interference on the exclusive CPUs of a workload (a container or a pod) from the kernel's counters.
 
-lost: time in which the owner was runnable and none of its tasks ran (`full` of the cgroup's `cpu.pressure`, psi.rst).
-others: time in which its CPUs were not idle and did not run its tasks (`/proc/stat` minus the cgroup's usage).
+lost: time in which the workload was runnable but none of its tasks ran (`full` in `cpu.pressure`, psi.rst).
+others: time in which the workload's CPUs ran other tasks (`/proc/stat` minus the cgroup's usage).
 steal: time in which the hypervisor ran something else.
 
 A value that the kernel cannot provide is None, never 0.
@@ -45,7 +45,7 @@ Owner: TypeAlias = tuple[str, str]  # pod UID, and container name or WHOLE_POD
 
 
 class InterferenceLevel(StrEnum):
-    """The overall interference level of a reading."""
+    """The overall interference level of a container or pod."""
 
     QUIET = "quiet"
     DISTURBED = "disturbed"
@@ -98,7 +98,10 @@ class MeasurementTarget:
 
 @dataclass(frozen=True, slots=True)
 class InterferenceReading:
-    """The measured interference of one container or pod. `reason` explains any measure that is None."""
+    """The measured interference of one container or pod.
+
+    reason: why a measurement is unavailable, if any of them is None.
+    """
 
     cpus: CPUSet = field(default_factory=CPUSet)
     shares: InterferenceMeasures = field(default_factory=InterferenceMeasures)  # from 0 to 1, over the last `seconds`
@@ -117,8 +120,8 @@ class InterferenceReading:
     def level(self) -> InterferenceLevel:
         """The overall interference level.
 
-        QUIET can be reported even if only the CPU time of other tasks (`others`) was measured, because a workload can lose
-        CPU time only to other tasks.
+        The level is UNKNOWN only if no threshold is reached and the CPU time of other tasks (`others`) was not measured.
+        That measure is enough to report QUIET, because a workload can lose CPU time only to other tasks.
         """
         if self.measure_over_threshold:
             return InterferenceLevel.DISTURBED
@@ -158,7 +161,7 @@ class MeasurementHistory(NamedTuple):
 
 
 def sum_cpu_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
-    """Return the total idle and steal time of these CPUs; None if a CPU is not listed, for example because it is offline."""
+    """Return the total idle and steal time of these CPUs; None if `times` lacks one of them, such as an offline CPU."""
     idle, steal, has_steal = 0.0, 0.0, True
     for cpu in cpus:
         if (each := times.get(cpu)) is None:
@@ -225,7 +228,7 @@ def find_measurement_targets(
 ) -> Mapping[Owner, MeasurementTarget | str]:
     """Return the CPUs and cgroup to measure for each running container or pod with exclusive CPUs.
 
-    If a container or pod cannot be measured, its value is a string that explains why.
+    A container or pod that cannot be measured maps to a string that explains why.
 
     observed: each cgroup's settings, as read before the most recent writes.
     """
@@ -266,7 +269,7 @@ def find_measurement_targets(
 class NodeInterference:
     """The interference measurements of a node.
 
-    tracks: for each owner of exclusive CPUs, its history or the reason why it is not measured.
+    tracks: the measurement history of each container or pod with exclusive CPUs, or the reason why it is not measured.
     """
 
     tracks: Mapping[Owner, MeasurementHistory | str] = field(default_factory=dict)

@@ -25,14 +25,17 @@ class LatePinnedContainers:
     restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)
 
     def container_names_by_pod(self) -> Mapping[str, tuple[str, ...]]:
-        """Return the names of the running containers that started unpinned, by pod UID."""
+        """Return the names of the running containers that started before their cpuset was applied, by pod UID."""
         names: dict[str, tuple[str, ...]] = {}
         for key in sorted(self.running, key=str):
             names[key.pod] = (*names.get(key.pod, ()), key.container)
         return names
 
     def can_restart_container(self, key: ContainerCgroup, listed: DesiredPod | None) -> bool:
-        """Return whether pinfold may restart the container: at most once, and only if the kubelet would recreate it."""
+        """Return whether pinfold may restart the container.
+
+        A container is restarted at most once, and only if the kubelet would recreate it.
+        """
         if listed is None or replace(key, instance="") in self.restarted:
             return False
         return key.container in listed.restartable and not (listed.terminal or listed.pod.terminating)
@@ -52,8 +55,8 @@ def has_inherited_cpuset(
 ) -> bool:
     """Return whether a container still has the cpuset inherited from its pod, instead of its exclusive CPUs.
 
-    A cpuset counts as inherited if it equals the pod's cpuset or includes reserved CPUs. A cpuset that is only out of
-    date after a resize or move does not count.
+    A cpuset counts as inherited if it equals the pod's cpuset or includes reserved CPUs. A cpuset that is merely out of
+    date because the container's allocation changed does not count as inherited.
 
     own: the container's exclusive CPUs.
     """
@@ -62,7 +65,7 @@ def has_inherited_cpuset(
 
 
 def describe_unpinned_start(containers: tuple[str, ...]) -> str:
-    """Describe a pod's containers that started unpinned; "" if there are none."""
+    """Return a warning about containers that started before their cpuset was applied; "" if there are none."""
     if not containers:
         return ""
     return (

@@ -27,7 +27,7 @@ class CgroupNameError(BadInputError):
 
 @dataclass(frozen=True, slots=True)
 class ContainerCgroup:
-    """The cgroup of one container. Its allocation is keyed by pod UID and container name, not by instance."""
+    """The identity of one container's cgroup. All instances of a container (same pod UID and name) share one allocation."""
 
     pod: str  # UID
     container: str
@@ -127,7 +127,7 @@ def _validate_path_components(components: Sequence[str]) -> Sequence[str]:
         if not _COMPONENT.fullmatch(component):
             raise CgroupNameError(
                 f"{component[:140]!r} cannot be part of a cgroup path",
-                hint="use only letters, digits, '-', '_' and '.' in the names in the kubelet's cgroupRoot and in "
+                hint="use only letters, digits, '-', '_' and '.' in each path component of the kubelet's cgroupRoot and of "
                 "enforcement.parent",
             )
     return components
@@ -139,7 +139,10 @@ def _split_cgroup_root(cgroup_root: str) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class KubepodsCgroup:
-    """The parent cgroup of all pods of one kubelet, relative to the hierarchy root. Its name identifies the driver."""
+    """The parent cgroup of all pods of one kubelet.
+
+    path: the cgroup's path, relative to the hierarchy root. It ends in ".slice" if the cgroup driver is systemd.
+    """
 
     path: PurePosixPath
 
@@ -191,9 +194,10 @@ class ParsedCgroup:
 
 
 def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
-    """Parse a cgroup path under kubepods, for either driver and any cgroupRoot. Return None if it is not the kubelet's.
+    """Parse a cgroup path under kubepods, for either cgroup driver and any cgroupRoot.
 
-    CRI-O's monitor (`crio-conmon-<id>`) is not a container, so it also returns None; pinfold does not manage its CPUs.
+    Returns None if the path is not a cgroup of the kubelet's pods. Also returns None for CRI-O's monitor
+    (`crio-conmon-<id>`), which is not a container and is not pinned by pinfold.
     """
     parts = list(path.parts)
     start = next((at for at, part in enumerate(parts) if is_kubepods_name(part)), None)

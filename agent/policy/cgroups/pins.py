@@ -1,12 +1,12 @@
 """Plans the ordered cgroup writes that bring the kernel's settings in line with the allocations.
 
 Shared cpusets shrink first, then exclusive cpusets are applied, and shared cpusets widen last. Within a step,
-children shrink before their parents and parents grow before their children: cgroup v1 rejects a child that exceeds
-its parent (for cpusets and quotas), and v2 silently ignores the excess. So during a resize of several containers,
-they never exceed their pod between two writes.
+children shrink before their parents, and parents widen before their children. A container's cpuset and quota
+therefore never exceed its pod's, even between two writes. cgroup v1 would reject such a write, and cgroup v2 would
+silently ignore the excess.
 
 A memory limit below current usage is postponed (`hold_back`), because the kernel would reclaim and then OOM-kill
-(KEP-1287). As in the kubelet, none of that pod's sizes change until its usage falls; its cpusets are still applied.
+(KEP-1287). As in the kubelet, the pod's whole resize waits until its usage falls. Its cpusets are still applied.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, shares_d
 
 
 class PinStep(IntEnum):
-    """The phase of a change in which a cgroup write happens."""
+    """One of the three ordered phases of cgroup writes: shrink cpusets, add exclusive CPUs, widen cpusets."""
 
     SHRINK = 1
     GRANT = 2
@@ -49,7 +49,7 @@ class Pin:
 
 @dataclass(frozen=True, slots=True)
 class PinPlan:
-    """The cgroup writes of one change."""
+    """The ordered cgroup writes that apply the desired settings."""
 
     pins: tuple[Pin, ...] = ()  # in write order
     exclusive: CPUSet = field(default_factory=CPUSet)  # all exclusive CPUs of the node
@@ -72,7 +72,7 @@ def pins(
 def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
     """Plan the writes that bring every observed cgroup to its cached desired settings (`intents`).
 
-    An idle iteration runs only this function.
+    If the state has not changed, the caller can reuse `intents` and call this function instead of `pins`.
     """
     planned: list[Pin] = []
     starved: list[CgroupKey] = []
@@ -93,7 +93,7 @@ def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, O
 
 
 def _plan_cgroup_writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[Pin]:
-    """Return the writes that one cgroup needs, at most one per step."""
+    """Return the writes that one cgroup needs, at most one per phase (shrink, grant, widen)."""
     sets = dict(_plan_cpuset_writes(seen, wanted, stays_in_pod))
     tightened, rest = _diff_settings_except_cpus(seen, wanted.settings)
     if not (sets or tightened or rest):
@@ -115,9 +115,10 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
     2. GRANT: add its exclusive CPUs.
     3. WIDEN: write the final cpuset.
 
-    A cpuset must never be empty, so SHRINK differs if the current and desired CPUs are disjoint.
-    A shared cgroup moves immediately, preferably to CPUs that its pod already has.
-    An exclusive cgroup drops only the CPUs that its pod loses, and moves in the GRANT step.
+    If the current and desired CPUs are disjoint, step 1 would leave an invalid, empty cpuset. In that case:
+
+    * A cgroup in the shared pool moves in step 1, preferably to CPUs that its pod already has.
+    * A cgroup with exclusive CPUs drops only the CPUs that its pod loses in step 1, and moves in step 2.
     """
     final = wanted.settings.cpus
     if final is None or seen.matches_cpuset(final):
@@ -139,7 +140,10 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
 
 
 def _diff_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
-    """Diff all settings except `cpuset.cpus`, and return (limit decreases to write first, all other changes)."""
+    """Return the settings other than `cpuset.cpus` that must change, as (limit decreases, all other changes).
+
+    The limit decreases are written first.
+    """
     quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
     memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None
     less_cpu, less_memory = _is_limit_decrease(seen.quota_us, quota), _is_limit_decrease(seen.memory_bytes, memory)
@@ -165,7 +169,7 @@ def _write_order_key(pin: Pin) -> tuple[int, bool, int, str]:
 
 @dataclass(frozen=True, slots=True)
 class HeldBack:
-    """A memory limit that is postponed because it is below current usage."""
+    """A memory limit decrease that is postponed because the new limit is below the current usage."""
 
     key: PodCgroup | ContainerCgroup
     limit_bytes: int
@@ -180,7 +184,10 @@ class HeldBack:
 
 
 def limits_to_check(plan: PinPlan, resizing: Collection[str]) -> dict[PodCgroup | ContainerCgroup, int]:
-    """Return the memory limits that the plan writes for pods being resized. The caller must read their current usage."""
+    """Return the new memory limits of the pods being resized, by cgroup.
+
+    The caller must compare each limit with the cgroup's current memory usage before writing it.
+    """
     return {
         pin.key: pin.settings.memory_bytes
         for pin in plan.pins
@@ -196,7 +203,7 @@ def hold_back(
 ) -> tuple[PinPlan, tuple[HeldBack, ...]]:
     """Postpone the resize of each pod whose new memory limit is below its current usage.
 
-    Returns the reduced write plan and the postponed limits.
+    Returns the plan without the postponed writes, and the postponed limits.
     """
     held = tuple(
         HeldBack(key, limit, usage_bytes[key]) for key, limit in limits.items() if usage_bytes.get(key, 0) > limit

@@ -1,7 +1,7 @@
-"""The settings of a cgroup as values, and the kubelet's conversions from CPUs to shares, weight and quota.
+"""Data types for cgroup settings, and the kubelet's conversions from CPUs to shares, weight and quota.
 
-Source: kubelet cm/helpers_linux.go (MilliCPUToShares, MilliCPUToQuota). The linear conversion to the weight of cgroup
-v2 is the kubelet's for pod cgroups; newer versions of runc use another curve for containers.
+Source: kubelet cm/helpers_linux.go (MilliCPUToShares, MilliCPUToQuota). Shares are converted to a cgroup v2 weight
+linearly, as the kubelet does for pod cgroups. Newer versions of runc use a different formula for containers.
 """
 
 from __future__ import annotations
@@ -23,21 +23,28 @@ def shares_of(cpu_millis: int) -> int:
 
 
 def weight_of(shares: int) -> int:
-    """Convert `cpu.shares` to `cpu.weight` (1 to 10000) linearly, as the kubelet does for pods. runc's curve differs."""
+    """Convert `cpu.shares` to `cpu.weight` (1 to 10000) linearly, as the kubelet does for pods.
+
+    runc uses a different formula for containers.
+    """
     return 1 + (shares - MIN_SHARES) * 9999 // (MAX_SHARES - MIN_SHARES)
 
 
 def cpu_shares_for_pods_parent_cgroup(allocatable_millis: int, cgroup_version: int) -> int:
     """Convert the allocatable CPUs to `cpu.shares` for the parent cgroup of all pods, as the kubelet does for kubepods.
 
-    The result is at least the kernel's default. The kubelet goes below that on cgroup v2 with fewer than three CPUs.
+    Unlike the kubelet's value, the result is never below the kernel's default. The two differ on cgroup v2 with fewer
+    than three CPUs.
     Source: kubelet cm/node_container_manager_linux.go (getCgroupConfig).
     """
     return max(shares_of(allocatable_millis), _DEFAULT_SHARES[cgroup_version])
 
 
 def quota_of(cpu_millis: int) -> int:
-    """Convert a CPU limit in millicores to a CFS quota in microseconds per CFS_PERIOD_US, at least the kernel's minimum."""
+    """Convert a CPU limit in millicores to a CFS quota in microseconds per CFS_PERIOD_US.
+
+    The result is never below the kernel's minimum quota.
+    """
     return max(cpu_millis * CFS_PERIOD_US // 1000, MIN_QUOTA_US)
 
 
@@ -72,7 +79,10 @@ EVERY_SETTING = Settings(CPUSet(), 0, NO_LIMIT, MIN_SHARES, NO_LIMIT)
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The settings read from a cgroup. None means not read, or a missing file (no controller, or the root cgroup)."""
+    """The settings read from a cgroup.
+
+    A field is None if it was not read, or if its file does not exist (a disabled controller, or the root cgroup).
+    """
 
     cpus: CPUSet = field(default_factory=CPUSet)  # as configured; empty on v2 if inherited from the parent
     effective: CPUSet = field(default_factory=CPUSet)  # the CPUs that its tasks can actually use
@@ -94,7 +104,7 @@ class Observed:
 
 
 def shares_differ(seen: Observed, shares: int | None) -> bool:
-    """Return whether the cgroup's CPU shares or weight differ from `shares`. False if either side is unknown."""
+    """Return whether the cgroup's CPU shares or weight differ from `shares`. Return False if either value is unknown."""
     if shares is None:
         return False
     if seen.shares is not None:

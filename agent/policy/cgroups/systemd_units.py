@@ -33,7 +33,7 @@ _DASH = r"\x2d"  # systemd-escape(1): a '-' would separate the slice from its pa
 
 
 def unit_of(group: PurePosixPath) -> str | None:
-    """Return the name of the systemd unit that owns this cgroup; None if the path is not a slice's or a scope's."""
+    """Return the name of the systemd unit that owns this cgroup; None if the cgroup is not a systemd slice or scope."""
     if not group.parts or not _UNIT.fullmatch(group.name) or len(group.name) > MAX_UNIT_NAME:
         return None
     return group.name if all(part.endswith(".slice") for part in group.parts[:-1]) else None
@@ -56,9 +56,9 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
 
 
 def cpuset_reset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
-    """Return the systemd properties that reset AllowedCPUs and AllowedMemoryNodes if `settings` does not set them.
+    """Return the systemd properties that clear AllowedCPUs and AllowedMemoryNodes, each only if `settings` omits it.
 
-    keep_cpus: whether to leave AllowedCPUs unchanged in any case.
+    keep_cpus: if true, AllowedCPUs is never cleared.
     """
     lacks = {"AllowedMemoryNodes": settings.mems is None, "AllowedCPUs": settings.cpus is None and not keep_cpus}
     return tuple(each for each in NO_SETS if lacks[each[0]])
@@ -76,7 +76,9 @@ def id_bytes(ids: CPUSet) -> bytes:
     Raises ValueError if the set is empty, because systemd would then inherit the parent's set.
     """
     if not ids:
-        raise ValueError("cannot send an empty set: systemd would inherit the parent's set")
+        raise ValueError(
+            "cannot send an empty set of CPUs or memory nodes: the systemd unit would inherit its parent's set"
+        )
     return ids.mask.to_bytes((ids.mask.bit_length() + 7) // 8, "little")
 
 
@@ -104,13 +106,17 @@ def pod_slice(root: PurePosixPath, uid: str) -> PurePosixPath:
 
 
 def container_scope(root: PurePosixPath, uid: str, container: str) -> PurePosixPath:
-    """Return a container's scope. The name is unique, because a container name cannot contain a dot."""
+    """Return the cgroup path of a container's systemd scope.
+
+    The scope's name joins the pod UID and the container name with a dot. It is unique, because a container name cannot
+    contain a dot.
+    """
     prefix = root.name.removesuffix(".slice")
     return pod_slice(root, uid) / f"{prefix}-{uid}.{checked_container_name(container)}.scope"
 
 
 def uid_of_slice(root: PurePosixPath, name: str) -> str:
-    """Return the pod UID in a slice name. Raises CgroupNameError if it is not a pod's slice."""
+    """Extract the pod UID from a systemd slice name. Raises CgroupNameError if the slice does not belong to a pod."""
     found = _POD_SLICE.fullmatch(name)
     uid = found["uid"].replace(_DASH, "-") if found else ""
     if not uid or pod_slice(root, uid).name != name:
@@ -119,7 +125,7 @@ def uid_of_slice(root: PurePosixPath, name: str) -> str:
 
 
 def container_of_scope(root: PurePosixPath, uid: str, name: str) -> str:
-    """Return the container name in a scope name. Raises CgroupNameError if it is not a scope of this pod."""
+    """Extract the container name from a systemd scope name. Raises CgroupNameError if the scope is not in this pod."""
     container = name.removesuffix(".scope").rpartition(".")[2]
     if container_scope(root, uid, container).name != name:
         raise CgroupNameError(f"{name[:140]!r} is not a scope of pod {uid}")

@@ -20,13 +20,13 @@ class TaskLocation(Enum):
     SUBGROUP = auto()
     """The only child of the container's cgroup, created by the workload or by an unknown runtime."""
     ELSEWHERE = auto()
-    """A cgroup with the container's id outside its pod's cgroup."""
+    """A cgroup that is named after the container's id but is outside the pod's cgroup."""
     SANDBOX = auto()
-    """Probably another cgroup of its pod, as with gVisor and Kata. A container that has just exited looks the same."""
+    """Probably another cgroup of the same pod, as with gVisor and Kata, unless the container has just exited."""
     NOWHERE = auto()
-    """No cgroup with its tasks was found."""
+    """The container's tasks were not found in any cgroup."""
     UNREADABLE = auto()
-    """A cgroup that may contain its tasks cannot be read."""
+    """A cgroup that may contain the container's tasks cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +74,8 @@ def adjust_settings_for_task_locations(
 def _can_remove_quota(tasks: Collection[ContainerTaskLocation], own: CPUSet) -> bool:
     """Return whether a pod's CFS quota can be removed safely.
 
-    A sandboxed pod needs the quota, which is its only limit on the host. If any container's tasks are in that
-    container's cgroup, the pod is not sandboxed, because all containers of a pod use the same runtime.
+    A sandboxed pod (gVisor, Kata) needs the quota, which is its only CPU limit on the host. All containers of a pod use
+    the same runtime, so one container that runs in its own cgroup proves that the pod is not sandboxed.
     """
     if any(each.is_managed for each in tasks):
         return True

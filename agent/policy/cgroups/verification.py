@@ -1,6 +1,7 @@
 """Verifies that the kernel enforces the allocation of each running container.
 
-Only cgroups that contain the tasks count as evidence. A container whose tasks are not found is never `applied`.
+The check reads the cgroup that actually contains the container's tasks. If the tasks are not found, the allocation
+is never reported as `applied`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 
 
 class EnforcementStatus(StrEnum):
-    """Whether the kernel enforces a container's allocation, from best to worst."""
+    """Whether the kernel enforces a container's allocation. The members are ordered from best to worst."""
 
     APPLIED = "applied"
     UNKNOWN = "unknown"
@@ -30,7 +31,7 @@ class EnforcementStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ContainerVerdict:
-    """The verification outcome for one container, with a reason unless it is `applied`."""
+    """The result of verifying one container's allocation. Every outcome except `applied` has a reason."""
 
     outcome: EnforcementStatus
     reason: str = ""
@@ -56,7 +57,7 @@ class NodeVerification:
 
     @classmethod
     def from_verdicts(cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> NodeVerification:
-        """Group verdicts by pod. If a container has two instances, the worse verdict counts."""
+        """Group the containers' verification results by pod. If a container has two instances, keep the worse result."""
         by_pod: dict[str, dict[str, ContainerVerdict]] = {}
         for key, verdict in verdicts.items():
             own = by_pod.setdefault(key.pod, {})
@@ -76,7 +77,7 @@ class NodeVerification:
         return self.by_pod.get(pod.uid, {})
 
     def count_by_outcome(self, state: State) -> Counter[EnforcementStatus]:
-        """Return the number of containers with each outcome."""
+        """Return the number of containers with each enforcement status."""
         return Counter(
             each.outcome for record in state.pods.values() for each in self.verdicts_for_pod(record.pod).values()
         )
@@ -89,7 +90,10 @@ class NodeVerification:
         return (*([f"not enforced: {node}"] if node else []), *own)
 
     def not_enforced_reason(self, *, paused: bool, released: bool) -> str:
-        """Return why allocations are not enforced on this node (disabled, released or paused); "" if they are."""
+        """Return why allocations are not enforced on this node, or "" if they are enforced.
+
+        The possible reasons are that cgroup access is disabled, pinning is removed from the node, or the agent is paused.
+        """
         if self.disabled:
             return f"{self.disabled}: the agent neither pins nor verifies containers"
         if released:
@@ -181,7 +185,7 @@ def describe_unit_restrictions(unit: str, own: Observed, child: Observed | None,
         settings = "AllowedCPUs= and AllowedMemoryNodes= (for a container, --cpuset-cpus and --cpuset-mems)"
         return f"{unit} has its own cpuset: {narrower}; remove {settings}, then restart it"
     if affinity and affinity != own.effective:
-        remedy = "remove CPUAffinity= from the unit and from system.conf, or the program's own affinity setting"
+        remedy = "remove CPUAffinity= from the unit and from system.conf, or disable the program's own affinity setting"
         return f"the threads of {unit} may use CPUs {affinity}, not {own.effective}; {remedy}, then restart it"
     return ""
 
@@ -198,7 +202,7 @@ def describe_service_outside_slice(service: str, path: str, configured: str, wan
         remedy = f"see `systemctl cat {shlex.quote(service)}`, remove any other Slice=, and run `pinfold pin` again"
         return f"{service} has Slice={configured}, not {wanted}; {remedy}"
     if not path:
-        return f"the main process of {service} has left the unit's cgroup; remove PAMName=, or whatever else moves it"
+        return f"the main process of {service} has left the unit's cgroup; remove PAMName= or any other setting that moves the process"
     leftovers = (
         ""
         if kill_mode in ("control-group", "mixed")
@@ -240,14 +244,14 @@ def _verify_unmanaged_cgroup(tasks: ContainerTaskLocation, wanted: Intent, *, ha
         case _:
             missing = "no cgroup with its tasks" if has_pod else "no cgroup of its pod"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
-            reason = f"the container is listed as running, but {missing} was found; {remedy}"
+            reason = f"the container is reported as running, but {missing} was found; {remedy}"
             return ContainerVerdict(EnforcementStatus.NOT_APPLIED, reason, may_have_exited=True)
 
 
 def _describe_setting_mismatches(wanted: Intent, seen: Observed) -> Iterator[str]:
     """Describe each cgroup setting whose effective value differs from the desired one.
 
-    CPUs lost to another cgroup's partition count as a difference only if they are exclusive.
+    CPUs that another cgroup's cpuset partition has taken are reported only if they are this cgroup's exclusive CPUs.
     """
     cpus, mems = wanted.settings.cpus, wanted.settings.mems
     if cpus is not None and seen.effective != cpus and seen.effective != cpus - (seen.withheld - wanted.own):
@@ -275,7 +279,8 @@ def mark_unenforced_on_released_node(
 ) -> Mapping[ContainerCgroup, ContainerVerdict]:
     """Mark containers with exclusive CPUs or pinned memory as not enforced, because pinning is removed from the node.
 
-    verdicts: each container's verification result for the unpinned settings. Failures keep their original reason.
+    verdicts: each container's verification result against the settings without pinning. Results other than `applied`
+        are returned unchanged.
     allocated: the cgroup settings that would apply with pinning enabled.
     """
 

@@ -1,4 +1,4 @@
-"""Computes the resources that a pod is charged for while its desired, allocated and actual sizes differ (KEP-1287)."""
+"""Computes the resources counted for a pod during a resize, when desired, allocated and actual differ (KEP-1287)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ _WITHOUT_OVERHEAD = SizingOptions(exclude_overhead=True)
 
 
 def pod_with_admission_requests(record: PodRecord) -> Pod:
-    """Return the pod with the requests that count when new pods are admitted. A deferred resize counts at its desired size."""
+    """Return the pod with the requests that are counted against the node when another pod is admitted.
+
+    If the pod has a deferred resize, its desired resources are counted too.
+    """
     return (
         pod_with_effective_resources(record)
         if record.resize.state is ResizeState.DEFERRED
@@ -33,8 +36,8 @@ def pod_with_effective_resources(record: PodRecord) -> Pod:
 def pod_with_resources_in_use(record: PodRecord) -> Pod:
     """Return the pod with the resources that it currently occupies: its allocation, plus memory not yet released.
 
-    Other pods' resizes are checked against this size. Desired sizes are ignored, so that two deferred resizes cannot
-    block each other. CPU is compressible, so it is released immediately.
+    This size is used to check whether another pod's resize fits. Desired resources are ignored, so that two deferred
+    resizes cannot block each other. A CPU decrease counts immediately, because CPU is compressible.
     """
     actual = record.resize.actual
     if actual is None:
@@ -49,7 +52,10 @@ def _keep_only_memory_request(resources: ResourceRequirements) -> ResourceRequir
 
 
 def largest(one: Pod | None, other: Pod) -> Pod:
-    """Return the maximum of two sizes of a pod, per container and resource. A missing limit is unlimited."""
+    """Combine two versions of a pod, taking the larger request and limit for each container and resource.
+
+    A missing limit counts as unlimited.
+    """
     if one is None:
         return other
     sizes = {container.name: container.resources for container in one.containers}

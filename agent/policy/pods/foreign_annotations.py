@@ -20,7 +20,10 @@ _OWNERS = {
 
 
 def describe_ignored_annotations(pod: Pod) -> Iterator[str]:
-    """Yield a note for each CPU tuning annotation that pinfold ignores. A key may end with "/" and a container or scope."""
+    """Yield a note for each CPU tuning annotation that pinfold ignores.
+
+    Annotation keys also match with a suffix that names a container or scope, such as `cpu-shared.crio.io/app`.
+    """
     for key in sorted(pod.annotations):
         if owner := _OWNERS.get(key.partition("/")[0]):
             yield f"pinfold does not act on the annotation {key}, which configures {owner}"

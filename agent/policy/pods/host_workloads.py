@@ -1,7 +1,8 @@
-"""The pods of `pinfold pin`: a systemd service, or Podman and Docker containers, that run in a dedicated slice.
+"""Pods created by `pinfold pin`. Each represents a systemd service, or Podman or Docker containers, in one slice.
 
-Such a pod has the UID `pin.NAME` and one container. The UID determines the slice's name, so the name is the same after a
-reboot, a resize or a lost state. No kubelet runs these pods, and pinfold cannot restart them, so every edit is a resize.
+Such a pod has the UID `pin.NAME` and one container. The slice's name is derived from the UID, so it stays the same
+after a reboot, a resize or the loss of the state file. Every change to such a pod is applied as an in-place resize,
+because no kubelet runs the pod and pinfold cannot restart it.
 """
 
 from __future__ import annotations
@@ -47,12 +48,15 @@ def pod_uid(name: str) -> str:
 
 
 def systemd_service_for_pod(pod: Pod) -> str:
-    """Return the service that should run in the pod's slice; "" for containers."""
+    """Return the systemd service that should run in the pod's slice; "" if the slice is for Podman or Docker containers."""
     return pod.annotations.get(UNIT_ANNOTATION, "")
 
 
 def workload_slice_path(root: PurePosixPath, uid: str) -> PurePosixPath:
-    """Return the path of the pod's slice below `root`. '-' in the UID becomes '_', because systemd nests slices at '-'."""
+    """Return the path of the pod's systemd slice below `root`.
+
+    Each '-' in the UID is replaced by '_', because systemd treats '-' as a separator between nested slices.
+    """
     return root / f"{root.stem}-{uid.replace('-', '_')}.slice"
 
 

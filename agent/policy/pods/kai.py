@@ -1,8 +1,9 @@
 """Reads a pod's GPU request and preemptibility as KAI-Scheduler does.
 
-GPUs are requested as whole devices, fractions, GPU memory or MIG slices. Fractions and memory are annotations, and
-take precedence over resources. GPUs in resource claims (DRA) are not counted, because claims are separate objects.
-The preemptibility label takes precedence over the priority class, and the pod group over both
+GPUs are requested as whole devices, fractions, GPU memory or MIG slices. Fractions and GPU memory are requested with
+annotations, which take precedence over resource requests. GPUs in resource claims (DRA) are not counted, because
+claims are separate objects.
+The preemptibility label takes precedence over the priority class. The PodGroup takes precedence over both
 (`agent.queues.rules.workloads`).
 Source: KAI-Scheduler 0.18, pod grouper.
 """
@@ -86,7 +87,7 @@ def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
     elif (text := annotations.get(MEMORY_MIB)) and devices:
         if memory := _parse_positive_int(text):
             return GPURequest(devices, memory_mib=memory, mig_slices=slices)
-        problems.append(f"annotation {MEMORY_MIB}: {text[:40]!r} is not a positive integer of MiB")
+        problems.append(f"annotation {MEMORY_MIB}: {text[:40]!r} is not a positive whole number of MiB")
     whole = sum(amount.value() for name, amount in requests.items() if _WHOLE_GPU.fullmatch(name))
     return GPURequest(whole, 1.0 if whole else 0.0, mig_slices=slices, problems=tuple(problems))
 
@@ -113,7 +114,7 @@ def _parse_positive_int(text: str) -> int:
 
 
 def pod_preemptibility(pod: Pod) -> bool | None:
-    """Return whether a pod is preemptible, from its label or priority; None if only its pod group can determine that."""
+    """Return whether a pod is preemptible, based on its label or priority. Return None if this depends on its PodGroup."""
     label = pod.labels.get(PREEMPTIBILITY_LABEL, "")
     if label in (Preemptibility.PREEMPTIBLE, Preemptibility.NON_PREEMPTIBLE):
         return label == Preemptibility.PREEMPTIBLE

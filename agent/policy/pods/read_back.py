@@ -1,5 +1,6 @@
-"""Compares sizes with the rounded values that a kubelet reads back from cgroups: 1 CPU reads as 975m on cgroup v2.
+"""Compares requests and limits with the rounded values that the kubelet reads back from cgroups.
 
+For example, a request of 1 CPU is read back as 975m on cgroup v2.
 Source: kubelet kubelet_pods.go (convertToAPIPodLevelResourcesStatus), kubernetes/kubernetes#137628.
 """
 

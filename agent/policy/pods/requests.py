@@ -41,7 +41,10 @@ class SizingOptions:
 
 
 def pod_requests(pod: Pod, options: SizingOptions) -> Mapping[str, Quantity]:
-    """Return a pod's total requests: its containers' aggregate, overridden per resource by pod-level ones, plus overhead."""
+    """Return a pod's total requests, including its overhead.
+
+    For each resource, the pod-level request is used if it is set, and otherwise the containers' total.
+    """
     total = {} if options.skip_container_level_resources else aggregate_container_requests(pod, options)
     if pod.resources is not None and not options.skip_pod_level_resources:
         effective = _pod_level_requests(pod, options)
@@ -104,9 +107,10 @@ def aggregate_container_limits(pod: Pod, options: SizingOptions) -> dict[str, Qu
 
 
 def container_requests(container: Container, status: ContainerStatus | None, *, infeasible: bool) -> ResourceList:
-    """Return a container's effective requests: max(spec, allocated, actual), without the spec if the resize is infeasible.
+    """Return a container's effective requests: max(spec, allocated, actual).
 
-    Only the spec counts for a regular init container, or if `status` is None or has no `resources`.
+    The spec is ignored if the resize is infeasible. Only the spec is used for a regular init container, or if the
+    container's status reports no resources.
     """
     if status is None or status.resources is None or container.kind is ContainerKind.INIT:
         return container.resources.requests
@@ -115,7 +119,7 @@ def container_requests(container: Container, status: ContainerStatus | None, *, 
 
 
 def container_limits(container: Container, status: ContainerStatus | None, *, infeasible: bool) -> ResourceList:
-    """Return a container's effective limits: max(spec, actual), without the spec if the resize is infeasible."""
+    """Return a container's effective limits: max(spec, actual). The spec is ignored if the resize is infeasible."""
     if status is None or status.resources is None or container.kind is ContainerKind.INIT:
         return container.resources.limits
     return maximum({} if infeasible else container.resources.limits, status.resources.limits)

@@ -1,8 +1,8 @@
 """The API server's validation of pod resources and resizes, for manifests that do not pass through an API server.
 
 Source of the rules and messages: kubernetes 1.36 pkg/apis/core/validation (ValidateResourceRequirements,
-validatePodResources, ValidatePodResize). Field paths are more precise than upstream's in two places: they name the
-resource, and the container that exceeds its pod.
+validatePodResources, ValidatePodResize). Field paths are more precise than upstream's: they name the
+resource, and the container that exceeds a pod-level limit.
 """
 
 from __future__ import annotations

@@ -281,8 +281,8 @@ def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSCl
                 "not-guaranteed",
                 LintSeverity.WARNING,
                 f"spec.resources.{'requests' if limit else 'limits'}[{name}]",
-                f"the pod's {name} request ({request}) and limit ({limit}) are missing or unequal, so the pod is {qos} and {wanting} "
-                "gets no exclusive CPUs; the containers' resources do not affect the QoS class",
+                f"the pod's {name} request ({request}) and limit ({limit}) are missing or unequal, so the pod is {qos} "
+                f"and {wanting} gets no exclusive CPUs; the containers' resources do not affect the QoS class",
                 f"set the request and the limit to {limit or request}"
                 if limit or request
                 else f"set the pod's {name} request and limit",

@@ -202,7 +202,10 @@ def describe_service_outside_slice(service: str, path: str, configured: str, wan
         remedy = f"see `systemctl cat {shlex.quote(service)}`, remove any other Slice=, and run `pinfold pin` again"
         return f"{service} has Slice={configured}, not {wanted}; {remedy}"
     if not path:
-        return f"the main process of {service} has left the unit's cgroup; remove PAMName= or any other setting that moves the process"
+        return (
+            f"the main process of {service} has left the unit's cgroup; "
+            "remove PAMName= or any other setting that moves the process"
+        )
     leftovers = (
         ""
         if kill_mode in ("control-group", "mixed")

@@ -9,7 +9,7 @@ Each subpackage imports only those listed before it:
 | `accounting` | queue allocations in a running cluster, and the ledger of resize reservations  |
 | `output`     | results as JSON, text and HTML                                                 |
 
-Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may grow to 8 cores, but not to 12.
+Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may be resized to 8 cores, but not to 12.
 
 >>> from agent.formats.pods import decode_pod
 >>> from agent.formats.queue_objects import QueueObjects

@@ -57,9 +57,9 @@ class AccountantOptions:
     untrusted_reports: bool = False
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
-        """Return a copy of these options with the charge and resize settings of KAI's Config applied.
+        """Return a copy of these options with the accounting and resize settings from KAI's Config applied.
 
-        Settings that are named in `fixed` are ignored.
+        Options that are named in `fixed` are not overridden.
         """
         found = {key: value for key, value in settings.items() if key not in self.fixed}
         resize = replace(
@@ -110,7 +110,7 @@ class Accountant:
 
     @property
     def charging(self) -> ChargeOptions:
-        """The settings that determine how pods are charged to queues."""
+        """The settings that determine how pod resources are counted against queues."""
         options = self.options
         return ChargeOptions(self._registry.device_memory, options.queue_label, options.resize.scheduler_name)
 
@@ -182,7 +182,7 @@ class Accountant:
     def _recompute_reported_charges(
         self, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
     ) -> None:
-        """Recompute the charges of reported pods after their pod group, its priority or their node's GPUs changed.
+        """Recompute the queue usage of node-reported pods after a change to their pod group, priority or node's GPUs.
 
         groups: the changed pod groups, or None for all.
         """
@@ -207,9 +207,9 @@ class Accountant:
     def _update_observed_pods(
         self, changes: PodChanges, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
     ) -> None:
-        """Recompute the charges of pods from the API server.
+        """Apply pod changes from the API server, and recompute the queue usage of the affected pods.
 
-        A pod is recomputed if it changed, or if it belongs to one of the given pod groups or nodes.
+        A pod is affected if it changed, or if it belongs to one of the given pod groups or nodes.
 
         groups: the changed pod groups, or None for all.
         """
@@ -292,7 +292,7 @@ class Accountant:
             self.accounting.release(node, now)
 
     def take_report(self, report: NodeReport, now: float) -> Taken:
-        """Apply a node report; see `Accounting`. If the result is GAP, the node must send a full report."""
+        """Apply a node report; see `Accounting`. If the result is GAP, a report was missed and the node must send a full one."""
         was_stale = self.accounting.is_stale(report.node)
         charges = {uid: self._compute_reported_pod_charge(report.node, uid, pod) for uid, pod in report.pods.items()}
         if report.base is None:
@@ -340,8 +340,8 @@ class Accountant:
     def rebuild_ledger(self, now: float) -> bool:
         """Rebuild the reservation ledger after it was lost or another replica was the leader.
 
-        Each pod gets a reservation for the part of its request that is not charged yet. Existing reservations are retained.
-        Growth that the API server reports shortly after the rebuild is also reserved.
+        Each pod gets a reservation for the part of its request that its queue does not count yet. Existing reservations
+        are retained. Upsizes that the API server reports shortly after the rebuild also get a reservation.
 
         Returns False, and defers the rebuild, if the API server's pods are not known yet. Resize checks then wait
         until the rebuild is done or the lost reservations have expired.
@@ -349,7 +349,7 @@ class Accountant:
         return self.ledger_watch.rebuild(now, pods_known=self.pods_known)
 
     def resume(self, report: NodeReport, now: float) -> None:
-        """Restore a node report saved before a restart. The node's pods are charged, and the node is marked stale."""
+        """Restore a node report saved before a restart. The node is marked stale, but its pods count against their queues."""
         if self.take_report(report, now) is Taken.APPLIED:
             self._registry.mark_stale(report.node)
             self.accounting.silent(report.node, now)
@@ -365,9 +365,9 @@ class Accountant:
             self.accounting.heard(node)
 
     def release(self, node: str, now: float) -> bool:
-        """Remove the charges reported by a permanently removed node. Return False if the node is unknown.
+        """Discard the report of a permanently removed node. Return False if the node is unknown.
 
-        Pods that the API server still lists on the node are charged from their specs, as they would be after a restart.
+        If the API server still lists pods on the node, their specs determine their queue usage, as after a restart.
         """
         known = node in self.accounting.nodes()
         uids = self.accounting.pods_of(node) if self.ledger.reservations else []
@@ -383,7 +383,7 @@ class Accountant:
     def tick(self, now: float) -> Collection[str]:
         """Run periodic work: mark stale nodes, expire reservations and resolve persistent pod size mismatches.
 
-        If Node objects are known, stale nodes without one are removed from accounting. Returns the removed nodes.
+        If Node objects are known, a stale node that has no Node object is removed. Returns the removed nodes.
         """
         for node, heard in self._registry.silent(now, self.options.silent_seconds):
             if not self.accounting.is_stale(node):
@@ -414,7 +414,7 @@ class Accountant:
         return self.objects_seen is not None and now - self.objects_seen > self.options.silent_seconds
 
     def is_complete(self, now: float) -> bool:
-        """Return whether every node of the cluster is accounted for and the objects are up to date."""
+        """Return whether there is accounting data for every node, and the cached API objects are up to date."""
         if not self.has_objects or self.missing_nodes() or not self.accounting.has_nodes() or self.is_outdated(now):
             return False
         return bool(self._registry.listed) or now - self._started >= self.options.settle_seconds

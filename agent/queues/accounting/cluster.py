@@ -1,7 +1,7 @@
 """Separate stores for the API server's pods, the node reports and the Node objects.
 
-A pod's charge depends on its pod group, on priorities and on the memory of its node's GPUs. When one of these
-changes, an index finds the pods whose charges must be recomputed.
+A pod's charge (the resources that count against its queue) depends on its pod group, on priorities and on the memory
+of its node's GPUs. When one of these changes, an index finds the pods whose charges must be recomputed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from agent.queues.rules.workloads import Directory, GroupKey
 
 
 class ObservedPods:
-    """The API server's pods and their charges, by UID. Terminated pods have no charge."""
+    """The API server's pods by UID, with the resources that each counts against its queue. Terminated pods count nothing."""
 
     def __init__(self) -> None:
         self.pods: dict[str, Pod] = {}
@@ -29,7 +29,7 @@ class ObservedPods:
         self._names: dict[tuple[str, str], str] = {}
 
     def take(self, changes: PodChanges) -> None:
-        """Apply pod changes. Call `charge` for each changed pod afterwards."""
+        """Store added and updated pods, and remove deleted ones. The caller must then call `charge` for each changed pod."""
         for uid, pod in changes.items():
             if (old := self.pods.pop(uid, None)) is not None:
                 self._remove_from_indexes(uid, old)
@@ -75,7 +75,7 @@ class ObservedPods:
         options: ChargeOptions,
         cores: Mapping[GroupKey, frozenset[str]] | None = None,
     ) -> PodCharge | None:
-        """Recompute and return a pod's charge, or None if the pod is deleted or terminated.
+        """Recompute and return the resources that a pod counts against its queue, or None if it is deleted or terminated.
 
         cores: the non-preemptible pods of each semi-preemptible group.
         """
@@ -91,7 +91,10 @@ class ObservedPods:
 
 
 class ReportedNodes:
-    """The full report of each node, merged from its incremental reports. An update is linear in the node's pods."""
+    """The full report of each node, merged from its incremental reports.
+
+    The time for an update is proportional to the number of pods on the node.
+    """
 
     def __init__(self) -> None:
         self._reports: dict[str, NodeReport] = {}
@@ -109,7 +112,7 @@ class ReportedNodes:
         return node in self._reports
 
     def merge(self, report: NodeReport) -> tuple[NodeReport | None, set[str]]:
-        """Merge an accepted report. Return the node's previous full report and the UIDs of the removed pods."""
+        """Merge a new report into the node's full report. Return the previous full report and the UIDs of the removed pods."""
         before = self._reports.get(report.node)
         old: Mapping[str, ReportedPod] = {} if before is None else before.pods
         pods = dict(report.pods) if report.base is None or before is None else {**old, **report.pods}
@@ -208,7 +211,7 @@ class NodeRegistry:
         return ((node, heard) for node, heard in self._last_heartbeat.items() if now - heard > seconds)
 
     def strike(self, node: str) -> bool:
-        """Forget a node's reports and heartbeats, but not its Node object. Return False if it never reported."""
+        """Forget a node's reports and heartbeats, but not its Node object. Return False if the node never sent a report."""
         remembered = node in self._remembered
         self._reported.pop(node, None)
         self._last_heartbeat.pop(node, None)

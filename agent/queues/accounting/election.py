@@ -117,7 +117,8 @@ def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, s
 def is_lease_released(found: LeaseRecord) -> bool:
     """Return whether the last holder released the Lease cleanly.
 
-    A Lease that never had a holder, or whose holder was removed by an edit, must expire instead.
+    A Lease that never had a holder, or whose holder was removed by an edit, does not count as released. It must
+    expire before a candidate can acquire it.
     """
     return not found.holder and bool(found.acquired) and found.duration_seconds <= RELEASED_SECONDS
 
@@ -132,15 +133,15 @@ def release(standing: Standing, options: ElectionOptions, wall: float) -> LeaseR
 
 
 def format_identity(name: str, address: str) -> str:
-    """Return a candidate's identity.
+    """Return a candidate's holder identity for the Lease: NAME@HOST:PORT, or only the name if there is no address.
 
-    address: the HOST:PORT at which other replicas reach it, or "" if they do not.
+    address: the HOST:PORT at which other replicas can reach the candidate, or "".
     """
     return f"{name}@{address}" if address else name
 
 
 def address_from_identity(identity: str) -> str:
-    """Return the HOST:PORT in an identity; empty if it has none."""
+    """Return the HOST:PORT part of a Lease holder identity, or "" if the identity has no address."""
     return identity.partition("@")[2]
 
 

@@ -1,13 +1,13 @@
 """The reservation ledger, which prevents concurrent resizes from claiming the same quota.
 
-A reservation records the size to which a pod was allowed to grow, and reserves the difference from the pod's last
-observed size. It shrinks as node reports show the growth, and is released when the growth is complete, the pod is
-deleted or the reservation expires.
+A reservation records a pod's admitted new size, and reserves the difference from the pod's last observed size. The
+reserved amount decreases as node reports show the pod's larger size. The reservation is released when the resize is
+complete, the pod is deleted or the reservation expires.
 
-An admitted resize may never happen: another webhook or a ResourceQuota rejects it, the node cannot fit it, or the
-user reverts it. The API server's pod shows this. Once that pod reaches the reservation's generation, its sizes
-replace the admitted ones. If it does not reach that generation within the API server's request timeout, the resize
-was rejected.
+An admitted resize may never happen: another webhook or a ResourceQuota rejects it, the node cannot fit it, or the user
+reverts it. The Pod object is used to detect these cases. Once its `metadata.generation` reaches the generation in the
+reservation, its sizes replace the admitted ones. If that does not happen within the API server's request timeout, the
+resize was rejected.
 
 Reserved amounts are summed for each queue and its ancestors, and updated with every change. All functions are pure:
 they read no clock and return a new ledger.
@@ -46,7 +46,7 @@ REPORT_SECONDS = 60.0  # time for a node to report a resize
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The reservation for one pod's admitted growth."""
+    """The queue capacity that is reserved for one pod's admitted upsize."""
 
     pod: str  # "namespace/name"
     queue: str
@@ -60,7 +60,7 @@ class Reservation:
 
     @property
     def held(self) -> CPUMemory:
-        """The outstanding reservation: the admitted size minus the pod's charged size."""
+        """The amount that is still reserved: the pod's admitted size minus the size that its queue already counts."""
         return _subtract_clamped(self.target, self.seen)
 
 
@@ -93,7 +93,7 @@ class Reserved:
     def added_to(
         self, charges: Mapping[str, QueueCharge], wanted: Collection[str] | None = None
     ) -> dict[str, QueueCharge]:
-        """Return the queue charges with their reserved amounts set.
+        """Return a copy of `charges` (the usage of each queue) with the reserved amounts filled in.
 
         wanted: the queues to update, or None for all.
         """
@@ -115,11 +115,11 @@ class Ledger:
     sums: Reserved | None = field(default=None, compare=False, repr=False)
 
     def coming(self) -> Mapping[str, Reservation]:
-        """Return the reservations whose growth has not been fully reported yet."""
+        """Return the reservations for upsizes that the nodes have not yet reported as complete."""
         return {uid: each for uid, each in self.reservations.items() if each.held != NOTHING}
 
     def reserved(self, directory: Directory) -> Reserved:
-        """Return the reserved amounts of every queue in the directory, including descendants."""
+        """Return the reserved amounts of every known queue. A queue's amounts include those of its descendants."""
         sums = self.sums
         if sums is None or sums.queues is not directory.queues:
             sums = Reserved(directory.queues).changed((), self.reservations.values())
@@ -127,7 +127,7 @@ class Ledger:
         return sums
 
     def changed(self, changes: Mapping[str, Reservation | None]) -> Ledger:
-        """Return a ledger with these pods' reservations replaced. None removes a reservation."""
+        """Return a ledger with these pods' reservations replaced. A value of None removes the pod's reservation."""
         reservations = {uid: each for uid, each in self.reservations.items() if uid not in changes}
         ended = [self.reservations[uid] for uid in changes if uid in self.reservations]
         begun = {uid: each for uid, each in changes.items() if each is not None}
@@ -138,7 +138,7 @@ class Ledger:
 
 @dataclass(frozen=True, slots=True)
 class LedgerOptions:
-    """The limits of the reservation ledger."""
+    """The capacity and timeout settings of the reservation ledger."""
 
     ttl_seconds: float = 600.0  # how long a reservation lasts if the growth is not reported
     capacity: int = MAX_RESERVATIONS  # the maximum number of reservations
@@ -155,13 +155,13 @@ def admit(
     seen: CPUMemory,
     now: float,
 ) -> tuple[ResizeAnswer, Ledger]:
-    """Decide whether to admit a pod resize, and reserve its growth in the ledger if it is admitted.
+    """Decide whether to admit a pod resize and, if so, reserve the added resources in the ledger.
 
     Existing reservations count against limits and quotas. If the ledger is full, a resize that needs a new
     reservation is rejected.
 
-    charges: the resources charged to each queue, excluding reservations.
-    seen: the CPU and memory that this pod is currently charged for.
+    charges: the resource usage of each queue, excluding reservations.
+    seen: the CPU and memory that this pod currently counts against its queue.
     """
     ledger = expire(ledger, now)
     delta = growth(old, new, pod_level=options.pod_level)
@@ -188,9 +188,9 @@ def admit(
 def _build_reservation(
     ledger: Ledger, old: Pod, new: Pod, directory: Directory, more: CPUMemory, seen: CPUMemory, expires: float
 ) -> Reservation | None:
-    """Build the reservation for a pod's growth, or return None if the pod has no pod group.
+    """Build the reservation for a pod's upsize, or return None if the pod has no pod group.
 
-    The reserved target is the larger of the pod's size after the growth and its previously admitted target.
+    The target size is the pod's new size or the size of an earlier admitted resize, whichever is larger.
     """
     if (group := pod_group_of(old, directory)) is None:
         return None
@@ -221,12 +221,12 @@ def settle(
     decided: Mapping[str, CPUMemory] | None = None,
     kept: Collection[str] = (),
 ) -> Ledger:
-    """Update reservations from the pods' current charges, and release those of completed resizes and deleted pods.
+    """Update reservations from the pods' current sizes. Release the reservations of completed resizes and deleted pods.
 
-    occupied: the CPU and memory that each pod is charged for, by UID.
+    occupied: the CPU and memory that each pod counts against its queue, by UID.
     gone: the UIDs of deleted pods.
     decided: the target size that the API server stored for each pod, by UID. It replaces the admitted target size.
-    kept: the UIDs of pods whose charge may predate the resize. Their reservations are not released as completed.
+    kept: the UIDs of pods whose size in `occupied` may predate the resize. Their resizes are not treated as completed.
     """
     concerned = ledger.reservations.keys() & (occupied.keys() | set(gone))
     if not concerned:
@@ -297,12 +297,12 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 
 
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
-    """Reserve the part of each pod's requests that is not yet charged to its queue.
+    """Reserve the part of each pod's requests that its queue does not count yet.
 
-    If a pod already has a reservation, the larger target size and the later expiry are used. A rebuild may overfill
-    the ledger, which then rejects new growth until it has space.
+    If a pod already has a reservation, the larger target size and the later expiry are used. The result may exceed the
+    ledger's capacity. New upsizes are then rejected until the ledger has space again.
 
-    wanted: the new reservations by pod UID, each with the pod's requested size (`target`) and charged size (`seen`).
+    wanted: the new reservations by pod UID, each with the pod's requested size (`target`) and counted size (`seen`).
     """
     changes: dict[str, Reservation | None] = {}
     for uid, new in wanted.items():
@@ -315,7 +315,7 @@ def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
 
 
 def with_reserved(charges: Mapping[str, QueueCharge], ledger: Ledger, directory: Directory) -> dict[str, QueueCharge]:
-    """Return the queue charges with their reserved amounts set, including the reservations of descendant queues."""
+    """Return the usage of each queue with its reserved amounts filled in, including those of its descendants."""
     return ledger.reserved(directory).added_to(charges)
 
 

@@ -114,7 +114,7 @@ def read_journal(data: bytes) -> JournalContent:
                 if (schema := head["schema"].count()) > SCHEMA:
                     return JournalContent({}, (), False, schema)
                 if schema < 2:
-                    raise _CorruptLineError(f"schema {schema} has no header line")
+                    raise _CorruptLineError(f"unexpected header line in a journal of schema {schema}")
                 expected = head["lines"].count()
             else:
                 _apply_journal_entry(text, found)
@@ -161,7 +161,7 @@ def _apply_journal_entry(text: bytes, found: dict[str, Reservation]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LedgerHandover:
-    """The reservations and watch position that a previous leader passes to its successor."""
+    """The reservations and the last pod resourceVersion that a leader passes to its successor."""
 
     reservations: Mapping[str, Reservation]
     pod_event: int  # the resourceVersion of the last pod event that the previous leader received; 0 if there was none
@@ -178,11 +178,13 @@ def encode_handover(handover: LedgerHandover) -> bytes:
 
 
 def decode_handover(data: bytes) -> LedgerHandover:
-    """Decode the output of `encode_handover`. Raises HandoverError if it is damaged or too new."""
+    """Decode the output of `encode_handover`. Raises HandoverError if the data is corrupted or has a newer schema."""
     event, _, journal = data.partition(b"\n")
     content = read_journal(journal)
     if content.newer_schema:
-        raise HandoverError(f"the ledger has schema {content.newer_schema}; this version reads up to {SCHEMA}")
+        raise HandoverError(
+            f"the ledger has schema {content.newer_schema}; this version of pinfold supports schemas up to {SCHEMA}"
+        )
     if content.damage or not event.isdigit():
         raise HandoverError(f"the ledger handover is corrupted: {data[:40]!r}")
     return LedgerHandover(content.found, int(event))

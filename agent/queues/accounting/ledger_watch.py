@@ -1,4 +1,4 @@
-"""Synchronization of the ledger with pod charges: moving and releasing reservations, and rebuilding a lost ledger.
+"""Synchronization of the ledger with the pods: updating and releasing reservations, and rebuilding a lost ledger.
 
 The ledger itself, and the reservation of a single resize, are in `agent.queues.accounting.ledger`.
 """
@@ -30,10 +30,10 @@ CATCH_UP_SECONDS = 60.0
 
 
 class LedgerWatch:
-    """A controller that keeps the reservation ledger consistent with pod charges.
+    """A controller that keeps the reservation ledger consistent with the pods' current sizes and queues.
 
-    limits: the ledger's limits; None disables reservations.
-    accounting: the current pod charges.
+    limits: the ledger's settings, or None to disable reservations.
+    accounting: the resources that each pod currently counts against its queue.
     observed: the API server's pods.
     """
 
@@ -75,7 +75,7 @@ class LedgerWatch:
         self.settle([uid for uid in merged if uid in self._observed.pods])
 
     def settle(self, uids: Iterable[str]) -> None:
-        """Release the reservations of pods that were deleted or whose growth is now charged."""
+        """Release the reservations of pods that were deleted, or whose queue now counts their new size."""
         concerned = [uid for uid in uids if uid in self.ledger.reservations] if self.ledger.reservations else []
         if concerned:
             charges = {uid: self._accounting.charge_of(uid) for uid in concerned}
@@ -97,7 +97,7 @@ class LedgerWatch:
         return {uid: size for uid, size in sizes.items() if size is not None}
 
     def _is_charge_possibly_outdated(self, uid: str, decided: Collection[str]) -> bool:
-        """Return whether a pod may still be charged at its pre-resize size."""
+        """Return whether the pod's queue may still be counting the size that the pod had before its resize."""
         reservation = self.ledger.reservations[uid]
         if not reservation.generation or uid not in self._observed.charges:
             return False
@@ -130,7 +130,7 @@ class LedgerWatch:
         self._lost_until = 0.0
 
     def rebuild(self, now: float, *, pods_known: bool) -> bool:
-        """Reserve the API server's pod requests that exceed their charges; see `Accountant.rebuild_ledger`."""
+        """Rebuild the ledger by reserving the pod requests that queues do not count yet. See `Accountant.rebuild_ledger`."""
         limits = self._limits
         if limits is None:
             return True
@@ -145,15 +145,15 @@ class LedgerWatch:
         return True
 
     def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
-        """Reserve pod growth that appears shortly after a ledger rebuild.
+        """Add reservations for upsizes that are first seen shortly after a ledger rebuild.
 
-        first: whether the pods come from a node's first report. If so, their growth is reserved at any time after the rebuild.
+        first: whether the pods come from a node's first report. If so, the time since the rebuild does not matter.
         """
         if now < self._catching_up_until or (first and self._rebuilt):
             self._reserve_uncharged_growth(uids, now)
 
     def _reserve_uncharged_growth(self, uids: Iterable[str], now: float) -> None:
-        """Reserve the uncharged growth of these pods: their requests at the API server minus their charges."""
+        """Reserve for each pod the difference between its requests in the API server and the size that its queue counts."""
         if self._limits is None or self._accounting.watched:  # watched pods are charged in full
             return
         found: dict[str, Reservation] = {}

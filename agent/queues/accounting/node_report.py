@@ -76,7 +76,9 @@ class NodeReport:
 
 
 def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib: int | None = None) -> PodCharge:
-    """Return the charge of a reported pod. A pod of unknown preemptibility is preemptible, as in KAI.
+    """Return the resources that a node-reported pod counts against its queue.
+
+    As in KAI, a pod is treated as preemptible if its preemptibility is unknown.
 
     device_memory_mib: the memory of one of the node's GPUs.
     """
@@ -128,7 +130,7 @@ class ReportError(BadInputError):
 def decode_report(body: bytes) -> NodeReport:
     """Decode a node report from JSON. Raises ReportError, which names the invalid field."""
     if len(body) > MAX_BYTES:
-        raise ReportError(f"report: {len(body)} bytes exceed the limit of {MAX_BYTES}")
+        raise ReportError(f"report: the size of {len(body)} bytes exceeds the limit of {MAX_BYTES} bytes")
     try:
         return _decode_report_fields(Field(json.loads(body)))
     except (ValueError, RecursionError) as error:
@@ -209,7 +211,7 @@ def _decode_gpu_memory(field: Field) -> GPUMemory | None:
         return None
     devices, mebibytes = (field.get(name).value for name in GPUMemory._fields)
     if not (_is_positive_count(devices) and _is_positive_count(mebibytes)):
-        raise field.error("must have a positive number of devices and of mebibytes")
+        raise field.error("must have a positive number of devices and a positive memory size in MiB")
     return GPUMemory(devices, mebibytes)
 
 

@@ -1,6 +1,6 @@
 """Comparison of the accountant's queue totals with `Queue.status`, which KAI's controller computes from the pods.
 
-The resize check uses the larger of the two values if node data is missing or a mismatch persists.
+The resize check uses the larger of the two values if node data is missing or if the values differ for too long.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ class StatusWatch:
         }
 
     def differing(self) -> Mapping[str, float]:
-        """Return the queues whose status differs from the sums, each with the time when the difference began."""
+        """Return the queues whose `Queue.status` differs from the accountant's totals, each with the time this began."""
         return dict(self._since)
 
     def charge(self, queue: Queue, totals: QueueTotals, *, complete: bool, now: float) -> QueueCharge:
-        """Return the charge that the resize check uses for a queue.
+        """Return the queue usage that the resize check compares with the queue's limit and quota.
 
-        complete: whether every node of the cluster is accounted for.
+        complete: whether there is accounting data for every node of the cluster.
         """
         ours = accounted_charge(totals)
         since = self._since.get(queue.name)
@@ -49,12 +49,12 @@ class StatusWatch:
 
 
 def accounted_charge(totals: QueueTotals) -> QueueCharge:
-    """Convert the accountant's sums to the units of the resize check."""
+    """Convert the accountant's totals for a queue to the units of the resize check: millicores and bytes."""
     return QueueCharge(totals.allocated.cpu_memory(), totals.allocated_non_preemptible.cpu_memory())
 
 
 def share_charge(share: QueueShare) -> QueueCharge:
-    """Convert a queue's allocation in a snapshot to the units of the resize check."""
+    """Convert a queue's allocation in a snapshot to the units of the resize check: millicores and bytes."""
 
     def round_up_amounts(amounts: ResourceQuantities) -> CPUMemory:
         return CPUMemory(ceil(amounts.cpu), ceil(amounts.memory))

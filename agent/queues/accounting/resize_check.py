@@ -1,4 +1,4 @@
-"""The accountant's resize check, which uses current charges and reservations and detects when they are incomplete."""
+"""The accountant's resize check, which uses current queue usage and reservations, and detects incomplete data."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Unready(StrEnum):
     """The reason why a resize cannot be checked yet."""
 
     NO_OBJECTS = "queues and pod groups have not been read yet"
-    LEDGER_LOST = "reservations of admitted resizes may have been lost; waiting for them to expire"
+    LEDGER_LOST = "reservations of admitted resizes may have been lost; waiting until those reservations expire"
     OUTDATED = "the accountant cannot reach the API server, so its queues and pods are out of date"
     POD_UNKNOWN = "the accountant has not seen this pod at the API server"
     NODES_MISSING = "not every node has reported yet, and Queue.status does not contain the queues' allocations"
@@ -48,7 +48,7 @@ def decide(
 ) -> tuple[ResizeAnswer, Unready | None, Ledger]:
     """Decide whether to admit a pod resize, without modifying the accountant.
 
-    reserve: whether to reserve the admitted growth in the returned ledger; False for a dry run.
+    reserve: whether to add a reservation to the returned ledger if the resize is admitted. False is a dry run.
 
     Returns a tuple of:
     - the decision;
@@ -86,7 +86,7 @@ def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
 
 
 def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
-    """Return a lookup index in which a semi-preemptible pod group takes the preemptibility of this pod."""
+    """Return a lookup index in which the pod's semi-preemptible group is preemptible only if this pod is."""
     key, directory = (group.namespace, group.name), accountant.directory
     if (core := accountant.cores.get(key)) is None:
         return directory
@@ -155,9 +155,10 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
 
 
 def _resources_freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
-    """Return the resources that an unreported downsize has freed: the pod's charge minus its current size.
+    """Return the resources freed by a downsize that the pod's node has not reported yet.
 
-    New growth of the pod uses this amount first.
+    This is the size that the queue counts for the pod, minus the pod's current size. A new upsize of the pod uses
+    this amount first.
     """
     charge = accountant.accounting.charge_of(uid_of(old))
     if charge is None:
@@ -170,9 +171,9 @@ def _resources_freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge 
 def _compute_queue_charges(
     accountant: Accountant, names: Iterable[str], now: float, without: PodCharge | None = None
 ) -> dict[str, QueueCharge]:
-    """Return the charges of the named queues for the resize check, excluding reservations.
+    """Return the usage of the named queues for the resize check, excluding reservations.
 
-    without: a pod charge to subtract from its queue and that queue's ancestors.
+    without: a pod's resources to subtract from its queue and that queue's ancestors.
     """
     complete, totals, watch = accountant.is_complete(now), accountant.accounting.totals, accountant.status_watch
     less = set() if without is None else {queue.name for queue in totals.tree.path(without.queue)}
@@ -189,7 +190,7 @@ def _compute_queue_charges(
 
 
 def _find_not_ready_reason(accountant: Accountant, queue: str, now: float) -> Unready | None:
-    """Return why growth in this queue cannot be checked yet, or None if it can."""
+    """Return why an upsize in this queue cannot be checked yet, or None if it can be checked."""
     if not accountant.has_objects:
         return Unready.NO_OBJECTS
     if accountant.ledger_watch.is_lost(now):
@@ -205,7 +206,7 @@ def _find_not_ready_reason(accountant: Accountant, queue: str, now: float) -> Un
 def _needs_complete_accounting(accountant: Accountant, answer: ResizeAnswer) -> bool:
     """Return whether more complete accounting data could change the result of a resize check.
 
-    Rejections are final, because more data can only add charges.
+    A rejection cannot change, because more data can only increase a queue's usage.
     """
     if not accountant.has_objects:
         return answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(answer.delta)
@@ -213,6 +214,6 @@ def _needs_complete_accounting(accountant: Accountant, answer: ResizeAnswer) -> 
 
 
 def _get_charged_pod_size(accountant: Accountant, old: Pod) -> CPUMemory:
-    """Return a pod's charged size, falling back to the size in the Pod object."""
+    """Return the size that a pod counts against its queue, falling back to the size in the Pod object."""
     charge = accountant.accounting.charge_of(uid_of(old))
     return occupies(old) if charge is None else charge.allocated.cpu_memory()

@@ -1,14 +1,16 @@
 """Accounting of pods to queues, based on two sources: the API server's pods and the agents' node reports.
 
-If the API server's pods are watched, they determine which pods exist, on which node and in which queue. A report
-can only raise the size of a pod on its own node, for example while a downsize is incomplete. The report of a stale
-node is ignored.
+A pod's charge is the amount of resources that it counts against its queue.
 
-Otherwise a node is charged from its report, even when stale, or from the known pod objects if it has no report. If
-the two sources differ on a pod for longer than `patience_seconds`, the larger size is charged.
+* If pods are watched, the API server determines which pods exist, on which node and in which queue. A report can only
+  raise the size of a pod on its own node, for example during a downsize. The report of a stale node is ignored.
+* If pods are not watched, a node's charges come from its report, even if the node is stale. For a node without a
+  report, they come from the known Pod objects.
 
-If the pods are watched or the reports are untrusted, a report cannot raise a node's total above its allocatable
-resources. Callers pass in the time.
+If the two sources differ on a pod's size for longer than `patience_seconds`, the larger size is used. If pods are
+watched or reports are untrusted, a report cannot raise a node's total above its allocatable resources.
+
+Callers pass in the time.
 """
 
 from __future__ import annotations
@@ -60,11 +62,11 @@ class _NodeState:
 
 
 class Accounting:
-    """The pod charges of all nodes, summed by queue.
+    """The resource usage of the pods on all nodes, summed by queue.
 
     Updates are incremental, and the sums do not depend on the order in which reports arrive.
 
-    untrusted_reports: whether to cap each node's reported charges at its capacity even if pods are not watched.
+    untrusted_reports: whether to cap each node's reported usage at its capacity even if pods are not watched.
     """
 
     def __init__(self, tree: QueueTree, *, patience_seconds: float = 60.0, untrusted_reports: bool = False) -> None:
@@ -88,14 +90,14 @@ class Accounting:
         self._waiting: deque[tuple[float, str, str]] = deque()
 
     def mark_pods_watched(self, now: float) -> None:
-        """Record that the observed pods come from a watch, so they are complete and up to date."""
+        """Record that the API server's pods come from a watch, so the list of pods is complete and up to date."""
         self.watched = True
         for node, state in self._nodes.items():
             if state.report is not None:
                 self._recompute_pod_charges(node, state.claims.keys() | (state.api or {}).keys(), now)
 
     def set_capacity(self, node: str, capacity: QueueAmounts | None, now: float) -> None:
-        """Set the capacity that caps a node's reported charges; None if it is unknown."""
+        """Set a node's capacity, which caps the usage that the node can report. Pass None if the capacity is unknown."""
         if capacity is None:
             self._capacity.pop(node, None)
         else:
@@ -147,7 +149,7 @@ class Accounting:
             self._recompute_pod_charges(node, changed, now)
 
     def observe(self, node: str, pods: PodCharges, now: float) -> None:
-        """Set the charges of a node's pods from the API server's pod list.
+        """Set the queue usage of a node's pods from the API server's pod list.
 
         Unscheduled pods are stored under the placeholder node name UNPLACED.
         """
@@ -159,7 +161,7 @@ class Accounting:
         )
 
     def observe_pod(self, node: str, uid: str, pod: PodCharge | None, now: float) -> None:
-        """Update one of the API server's pods on a node. None removes it."""
+        """Update the queue usage of one pod from the API server. A value of None removes the pod from the node."""
         state = self._get_or_create_node(node)
         state.api = {} if state.api is None else state.api
         if pod is None:
@@ -189,12 +191,12 @@ class Accounting:
             self._recompute_mismatched_pods(state)
 
     def _recompute_mismatched_pods(self, state: _NodeState) -> None:
-        """Recompute the charges of pods whose reported and watched sizes differ, after a node goes stale or recovers."""
+        """Recompute pods whose size differs between the node report and the API server, after the node goes stale or recovers."""
         if self.watched and state.differs:
             self._recompute_pod_charges(state.name, list(state.differs), max(state.differs.values()))
 
     def _list_node_charges(self, state: _NodeState) -> Iterator[PodCharge]:
-        """Yield the pod charges from this node that are included in the queue totals."""
+        """Yield the resources that each of the node's pods currently contributes to the queue totals."""
         for uid in state.claims:
             yield from (charge for node, charge in self._list_pod_charges(uid) if node == state.name)
 
@@ -202,7 +204,7 @@ class Accounting:
         return [self._counted[uid], *self._conflicts.get(uid, ())] if uid in self._counted else []
 
     def release(self, node: str, now: float) -> None:
-        """Remove all charges of a node that was deleted, or released by an administrator."""
+        """Remove a node's pods from the queue totals, after the node was deleted or an administrator released it."""
         state = self._nodes.get(node)
         if state is not None:
             state.report = state.api = None
@@ -213,7 +215,9 @@ class Accounting:
             self._stamps.pop(node, None)
 
     def tick(self, now: float) -> None:
-        """Charge the larger size for pods with a persistent mismatch between the node report and the API server."""
+        """Resolve persistent mismatches between a pod's size in the node report and in the API server by using the
+        larger size.
+        """
         while self._waiting and self._waiting[0][0] + self._grace_seconds <= now:
             since, node, uid = self._waiting.popleft()
             state = self._nodes.get(node)
@@ -234,7 +238,7 @@ class Accounting:
         return node in self._stale_since
 
     def stale_totals(self) -> Totals:
-        """Return a copy of the part of the totals that comes from stale nodes."""
+        """Return a copy of the queue totals that counts only the pods on stale nodes."""
         return self._stale.copy()
 
     def disagreements(self) -> Mapping[str, Mapping[str, float]]:
@@ -246,12 +250,12 @@ class Accounting:
         return self._unpaid.copy()
 
     def charge_of(self, uid: str) -> PodCharge | None:
-        """Return a pod's current charge, or None if it has none."""
+        """Return the resources that a pod currently counts against its queue, or None if the pod is not counted."""
         counted = self._counted.get(uid)
         return None if counted is None else counted[1]
 
     def is_reported(self, uid: str) -> bool:
-        """Return whether a pod's charge comes from its node's report rather than from the API server."""
+        """Return whether a pod's queue usage comes from its node's report rather than from the API server."""
         counted = self._counted.get(uid)
         return not self.watched and counted is not None and self._nodes[counted[0]].report is not None
 
@@ -265,7 +269,7 @@ class Accounting:
         return self._stamps.copy()
 
     def has_nodes(self) -> bool:
-        """Return whether any node is accounted for."""
+        """Return whether there is accounting data for at least one node."""
         return bool(self._stamps)
 
     def observed(self) -> set[str]:
@@ -278,11 +282,11 @@ class Accounting:
         return [] if state is None or state.api is None else list(state.api)
 
     def counted(self) -> Mapping[str, tuple[str, PodCharge]]:
-        """Return the node and charge of every charged pod by UID, as a copy that can be read without the lock."""
+        """Return the node and queue usage of every counted pod by UID, as a copy that can be read without the lock."""
         return self._counted.copy()
 
     def charges_in_queue(self, queue: str) -> Mapping[str, tuple[str, PodCharge]]:
-        """Return the node and charge of every pod that is directly in one queue, by UID."""
+        """Return the node and queue usage of every pod in one queue, by UID. Pods in child queues are excluded."""
         return {uid: self._counted[uid] for uid in self._of_queue.get(queue, ())}
 
     def _get_or_create_node(self, name: str) -> _NodeState:
@@ -321,9 +325,9 @@ class Accounting:
     def _merge_and_cap_charges(
         self, state: _NodeState, uids: Iterable[str], now: float
     ) -> Mapping[str, PodCharge | None]:
-        """Return the charges of these pods, merged from the node report and the API server.
+        """Return the queue usage of these pods, merged from the node report and the API server.
 
-        Charges are capped to the node's capacity. Capping can affect the node's other pods, so the result may include them.
+        The usage is capped at the node's capacity. Capping can affect the node's other pods, so the result may include them.
         """
         views = {uid: self._merge_pod_charge(state, uid, now) for uid in uids}
         capacity = self._capacity.get(state.name) if self.watched or self._untrusted else None
@@ -336,7 +340,7 @@ class Accounting:
         return views | trimmed
 
     def _update_totals_for_pod(self, uid: str) -> None:
-        """Update the queue totals after any node's charge for a pod has changed."""
+        """Update the queue totals after a pod's usage has changed on any node."""
         if old := self._list_pod_charges(uid):
             for node, charge in old:
                 self._update_unqueued_total(node, charge, -1)
@@ -361,7 +365,7 @@ class Accounting:
                 self._conflicts[uid] = new[1:]
 
     def _update_unqueued_total(self, node: str, charge: PodCharge, sign: int) -> None:
-        """Update the node's sum of pods that belong to no queue. KAI's utility pods are excluded."""
+        """Update the total resources of the node's pods that belong to no queue. KAI's utility pods are excluded."""
         if charge.queue or charge.allocated == NO_AMOUNTS or charge.pod.startswith(UTILITY_NAMESPACES):
             return
         held = self._unpaid.pop(node, NO_AMOUNTS)
@@ -370,7 +374,7 @@ class Accounting:
             self._unpaid[node] = left
 
     def _merge_pod_charge(self, state: _NodeState, uid: str, now: float) -> PodCharge | None:
-        """Return a pod's charge merged from the node report and the API server, without the cap to the node's capacity."""
+        """Return a pod's queue usage, merged from the node report and the API server but not capped at the node's capacity."""
         seen = None if state.api is None else state.api.get(uid)
         reported = seen if state.report is None else state.report.get(uid)
         if reported == seen or (state.api is None and not self.watched):
@@ -390,9 +394,9 @@ class Accounting:
 
 
 def _deduplicate_pod_charges(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
-    """Deduplicate the charges of a pod that several nodes report, and return them largest first.
+    """Deduplicate the usage entries of a pod that several nodes report, and return them largest first.
 
-    A charge is dropped only if the largest charge includes it, so that one node cannot cancel the charge of another
+    An entry is dropped only if the largest entry covers it. This prevents one node from hiding the usage of another
     node's pod. The result is independent of report order.
     """
     if len(claims) < 2:
@@ -412,9 +416,9 @@ def _charge_covers_other(charge: PodCharge, other: PodCharge) -> bool:
 def _cap_charges_to_capacity(
     views: Mapping[str, PodCharge | None], api: PodCharges, capacity: QueueAmounts
 ) -> dict[str, PodCharge]:
-    """Scale down a node's reported pod charges to fit the node's capacity, and return the reduced charges.
+    """Scale down the pod sizes that a node reports so that they fit its capacity, and return the reduced sizes.
 
-    Only the excess over each pod's size at the API server is scaled, by the same factor for all pods.
+    Only the amount above each pod's size in the API server is scaled. The factor is the same for all pods.
     """
     pods = {uid: view for uid, view in views.items() if view is not None}
     excess = [sum(view.allocated[index] for view in pods.values()) - most for index, most in enumerate(capacity)]
@@ -448,7 +452,7 @@ def remove_from_index(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
 
 
 def _reuse_equal_charges(pods: PodCharges, others: PodCharges | None) -> dict[str, PodCharge]:
-    """Return a copy of `pods` that reuses the equal charge objects in `others`, to save memory."""
+    """Return a copy of `pods` in which each value is replaced by the equal object from `others`, if any, to save memory."""
     if others is None:
         return dict(pods)
     return {

@@ -269,7 +269,7 @@ def _find_violations(
 
 
 def _capacity_available_to_queues(taken: Capture) -> ResourceQuantities:
-    """Return the capacity available to queues: the ready nodes' capacity minus the pods without a queue.
+    """Return the capacity available to queues: the ready nodes' capacity minus the resources of pods without a queue.
 
     Nodes are added in name order, so that the float sums are reproducible.
     """

@@ -1,4 +1,4 @@
-"""Decoding of watched pods into the accountant's compact form. Pods of one template share their objects."""
+"""Decoding of watched pods into the accountant's compact form. Pods from the same template share objects in memory."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ class ReclaimQuestion:
 def parse_question(body: bytes) -> object:
     """Parse the JSON body of a request. Raises QuestionError if it is too large or not JSON."""
     if len(body) > MAX_BYTES:
-        raise QuestionError(f"{len(body)} bytes exceed the limit of {MAX_BYTES}")
+        raise QuestionError(f"the request size of {len(body)} bytes exceeds the limit of {MAX_BYTES} bytes")
     try:
         return json.loads(body)
     except (ValueError, RecursionError) as error:

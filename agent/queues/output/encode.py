@@ -82,7 +82,7 @@ def _encode_violation(violation: BoundViolation) -> dict[str, Any]:
 
 
 def encode_part(part: Part) -> dict[str, Any]:
-    """Encode the shard that a result applies to; its name is "" if the cluster has no shards."""
+    """Encode the shard that a result applies to. The shard's name is "" if the cluster has no shards."""
     return {"shard": part.name, "otherShards": list(part.others)}
 
 
@@ -342,7 +342,7 @@ def encode_reservation(uid: str, reservation: Reservation) -> dict[str, Any]:
 
 
 def encode_nodes(view: AccountantView) -> dict[str, Any]:
-    """Encode the accounted nodes with the source of their data, and the missing nodes."""
+    """Encode the nodes that have accounting data, with the source of that data, and the nodes that have none."""
     taken = view.capture
     return {
         "time": moment(taken.taken),

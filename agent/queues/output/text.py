@@ -62,7 +62,7 @@ def overview_lines(snapshot: Snapshot, reserved: Mapping[str, CPUMemory] | None 
 
 
 def trouble_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
-    """Yield the exceeded bounds, uncharged pods, rejected objects and notes."""
+    """Yield lines for exceeded limits and quotas, pods that count against no queue, rejected objects and notes."""
     for violation in found:
         yield f"over: {violation}"
     for name, totals in snapshot.unknown.items():
@@ -113,7 +113,7 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
 
 
 def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None = None) -> Iterator[str]:
-    """Yield a table with a row for each queue and resource that is allocated, requested or bounded.
+    """Yield a table with a row for each queue and resource that has an allocation, a request, a quota or a limit.
 
     The RESERVED column appears only if something is reserved.
     """
@@ -165,7 +165,7 @@ def _format_amount_cells(share: QueueShare, resource: ResourceName, position: in
 
 
 def _format_reserved(amounts: CPUMemory, resource: ResourceName, position: int) -> str:
-    """Format a reserved amount. GPUs are blank, because only CPU and memory can be resized."""
+    """Format a reserved amount. The result is blank for GPUs, because only CPU and memory can be resized."""
     return format_amount(resource, amounts[position]) if position < len(amounts) else ""
 
 
@@ -323,11 +323,11 @@ def _format_steps(steps: Iterable[QueueStep]) -> Iterator[str]:
 
 
 def accountant_lines(view: AccountantView) -> Iterator[str]:
-    """Yield an accountant's queue tree in the same format as for files, followed by any problems."""
+    """Yield an accountant's queue tree in the format used for queues read from files, followed by any problems."""
     yield from overview_lines(view.snapshot, view.reserved)
     yield from remark_lines(view)
     if not view.capture.complete and view.capture.outdated_since is None:
-        yield "incomplete: not every node is accounted for, so resize checks also use Queue.status"
+        yield "incomplete: accounting data may be missing for some nodes, so resize checks also use Queue.status"
 
 
 def remark_lines(view: AccountantView) -> Iterator[str]:

@@ -68,7 +68,7 @@ class CapacityAnswer:
 
 
 def explained(answer: CapacityAnswer) -> str:
-    """Return the rejection message with a hint on which limit or quota would admit the job, or "" if it is schedulable."""
+    """Return the rejection message with a hint on the limit or quota that the job needs, or "" if the job is schedulable."""
     step = answer.failed
     if step is None or step.resource is None:
         return ""

@@ -1,7 +1,8 @@
 """The resources that each pod counts against its queue (its charge), and their sums for every queue.
 
-Amounts are exact integers in billionths of a CPU, byte or GPU, finer than any Kubernetes quantity, so sums never
-drift. Only the rules use floats in the scheduler's units. An update is linear in the depth of the tree.
+Amounts are exact integers in billionths of a CPU, byte or GPU. This is finer than any Kubernetes quantity, so sums have
+no rounding errors. Only the queue rules use floats in the scheduler's units. The time for an update is proportional
+to the depth of the tree.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resourc
 
 
 class QueueAmounts(NamedTuple):
-    """CPU, memory and GPU in billionths of a CPU, a byte, a device."""
+    """Exact amounts of CPU, memory and GPU, in billionths of a CPU, of a byte and of a GPU respectively."""
 
     cpu: int = 0
     memory: int = 0
@@ -77,9 +78,9 @@ class PodCharge(NamedTuple):
 
 
 def larger(a: PodCharge, b: PodCharge) -> PodCharge:
-    """Merge two charges for the same pod, taking the larger amount of each resource.
+    """Merge two usage records of the same pod, taking the larger amount of each resource.
 
-    The queue comes from `a`, falling back to `b`. The result is preemptible only if both charges are preemptible.
+    The queue comes from `a`, falling back to `b`. The result is preemptible only if both records are preemptible.
     """
     return PodCharge(
         a.pod,
@@ -91,16 +92,16 @@ def larger(a: PodCharge, b: PodCharge) -> PodCharge:
 
 
 def with_core(charge: PodCharge, core: Collection[str] | None) -> PodCharge:
-    """Return a pod's charge, marked non-preemptible if the pod is in the core of its semi-preemptible pod group.
+    """Return a pod's usage record with its preemptibility set according to its semi-preemptible pod group.
 
-    core: the names of the group's non-preemptible pods. If None, the charge is returned unchanged.
+    core: the names of the group's non-preemptible pods. If None, the record is returned unchanged.
     """
     return charge if core is None else charge._replace(preemptible=charge.pod not in core)
 
 
 @dataclass(frozen=True, slots=True)
 class ChargeOptions:
-    """The settings that determine how pods are charged to queues."""
+    """The settings that determine how pod resources are counted against queues."""
 
     device_memory_mib: Mapping[str, int]  # memory of one GPU, by node name
     queue_label: str = QUEUE_LABEL  # KAI's configurable queue label
@@ -118,21 +119,21 @@ class ChargeOptions:
 
 
 def amounts_held(pod: Pod) -> QueueAmounts:
-    """Return the CPU and memory that a running pod from the API server is charged for."""
+    """Return the CPU and memory that a running pod from the API server counts against its queue."""
     return QueueAmounts.of(pod_requests(pod, _EFFECTIVE))
 
 
 def occupies(pod: Pod) -> CPUMemory:
-    """Return a running pod's charged CPU and memory in whole millicores and bytes."""
+    """Return the CPU and memory that a running pod counts against its queue, in whole millicores and bytes."""
     return amounts_held(pod).cpu_memory()
 
 
 def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCharge | None:
-    """Return the charge of a Pending or Running pod from the API server, or None for any other phase.
+    """Return the resources that a pod from the API server counts against its queue.
 
-    The allocated amount is the largest of the desired, allocated and actual resources, including pod-level requests
-    and overhead. A pod with a scheduling gate requests nothing yet. A pod defaults to preemptible if it has no pod
-    group or its preemptibility is unknown.
+    Returns None unless the pod is Pending or Running. The allocated amount is the largest of the desired, allocated and
+    actual resources, including pod-level requests and overhead. A pod with a scheduling gate requests nothing yet. A pod
+    defaults to preemptible if it has no pod group or its preemptibility is unknown.
     """
     if pod.status.phase not in ("Pending", "Running"):
         return None
@@ -148,7 +149,7 @@ class PodCharges:
         self._pods: list[Pod] = []  # references that prevent the ids in the cache keys from being reused
 
     def of(self, pod: Pod) -> PodCharge | None:
-        """Return the charge of a Pending or Running pod, or None for any other phase."""
+        """Return the resources that a pod counts against its queue, or None unless the pod is Pending or Running."""
         if pod.status.phase not in ("Pending", "Running"):
             return None
         gpus = tuple(pod.annotations.get(key) for key in (FRACTION, MEMORY_MIB, DEVICES))
@@ -197,7 +198,7 @@ def waiting_amounts(pod: Pod, device_mib: int | None) -> QueueAmounts:
 
 @dataclass(frozen=True, slots=True)
 class QueueTotals:
-    """The total charges of a queue, including its descendants."""
+    """The total resources of the pods in a queue and its descendants."""
 
     allocated: QueueAmounts = NO_AMOUNTS
     allocated_non_preemptible: QueueAmounts = NO_AMOUNTS
@@ -215,7 +216,7 @@ class QueueTotals:
 
 
 class Totals:
-    """Running sums of charges by queue. Unknown queues are summed under their own name, so no charge is lost."""
+    """The running totals of pod resources for each queue. Pods in an unknown queue are still summed, under that name."""
 
     def __init__(self, tree: QueueTree) -> None:
         self._tree = tree
@@ -236,7 +237,7 @@ class Totals:
         return copied
 
     def within(self, tree: QueueTree) -> Totals:
-        """Return the summed charges of a subset of the queues, without recomputing them.
+        """Return the totals of a subset of the queues, without recomputing them.
 
         tree: the tree of the queues to include. It must contain the ancestors of each included queue.
         """
@@ -257,19 +258,19 @@ class Totals:
                 _add_to_sums(self._sums, above, own)
 
     def add(self, charge: PodCharge) -> None:
-        """Add a pod's charge to its queue and the queue's ancestors."""
+        """Add a pod's resources to the totals of its queue and the queue's ancestors."""
         self._update_sums(charge, 1)
 
     def remove(self, charge: PodCharge) -> None:
-        """Remove a charge that was added earlier."""
+        """Subtract a pod's resources, which were added earlier, from the queue totals."""
         self._update_sums(charge, -1)
 
     def of(self, queue: str) -> QueueTotals:
-        """Return the totals of one queue, which are zero if nothing is charged to it."""
+        """Return the totals of one queue, which are zero if the queue has no pods."""
         return _sums_to_queue_totals(self._sums.get(queue))
 
     def charged(self) -> Iterable[str]:
-        """Return the queues that have a charge, directly or through descendants."""
+        """Return the queues that have pods, either directly or in a descendant queue."""
         return self._sums.keys() & self._tree.queues.keys()
 
     def unknown(self) -> Mapping[str, QueueTotals]:
@@ -277,7 +278,7 @@ class Totals:
         return {name: _sums_to_queue_totals(own) for name, own in self._own.items() if name not in self._tree.queues}
 
     def changed_since(self, before: Totals) -> set[str]:
-        """Return the queues whose object or sums changed since an earlier copy."""
+        """Return the queues whose Queue object or totals differ from those in an earlier copy."""
         now, then = self._sums, before._sums
         changed = {name for name, sums in now.items() if then.get(name) is not sums} | (then.keys() - now.keys())
         queues, had = self._tree.queues, before._tree.queues
@@ -286,7 +287,7 @@ class Totals:
         return changed & queues.keys()
 
     def shares(self, names: Iterable[str] | None = None) -> dict[str, QueueShare]:
-        """Return a QueueShare with the summed charges of each queue. Fair shares are left at 0.
+        """Return a QueueShare for each queue, filled in with the queue's totals. Fair shares are left at 0.
 
         names: the names of the queues to include, or None for all queues.
         """
@@ -340,7 +341,7 @@ def quantities_of(resources: ResourceList) -> ResourceQuantities:
 
 
 def compute_max_node_charge(allocatable: ResourceList) -> QueueAmounts | None:
-    """Return the maximum total charge of a node's pods, or None if the Node object lists no CPU or memory."""
+    """Return the most that a node's pods can count against queues in total, or None if the node lists no CPU or memory."""
     if CPU not in allocatable or MEMORY not in allocatable:
         return None
     return QueueAmounts.of(allocatable, ceil(resource_gpus(allocatable) * 100))

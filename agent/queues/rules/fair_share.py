@@ -47,7 +47,9 @@ class FairShares:
     divisions: Mapping[str, tuple[Division, Division, Division]]
 
     def derivation(self, tree: QueueTree, name: str) -> tuple[QueueStep, ...]:
-        """Return the steps that derive a queue's fair share: the three phases of each division from the root down."""
+        """Return the steps that derive a queue's fair share: the quota, over-quota and rounding steps of each level,
+        root first.
+        """
         path = reversed(tree.path(name))
         return tuple(step for queue in path for phases in self.phases(tree, queue.name) for step in phases)
 
@@ -100,9 +102,9 @@ def divide_cluster(
 
 
 def _aggregate_usage(tree: QueueTree, given: Mapping[str, ResourceQuantities]) -> dict[str, ResourceQuantities]:
-    """Return the past usage of every queue. A queue without an entry has the sum of its children.
+    """Return the past usage of every queue. For a queue without an entry, the usage of its children is summed.
 
-    KAI reads one series per queue, and the series of a parent includes its descendants.
+    KAI reads one time series per queue, and the series of a parent includes the usage of its descendants.
     """
     usage = dict.fromkeys(tree.queues, ZERO)
     for name in reversed(usage):  # children before parents
@@ -113,7 +115,7 @@ def _aggregate_usage(tree: QueueTree, given: Mapping[str, ResourceQuantities]) -
 def _find_parents_to_recompute(
     tree: QueueTree, total: ResourceQuantities, before: FairShares | None, changed: Collection[str]
 ) -> set[str]:
-    """Return the parents whose division must be recomputed because a child or the total changed."""
+    """Return the parent queues whose share must be divided again because a child queue or the cluster capacity changed."""
     if before is None:
         return {""}
     due = {tree.queues[name].parent for name in changed}
@@ -124,7 +126,7 @@ def _find_parents_to_recompute(
 
 
 def _group_by_priority(group: Sequence[QueueShare]) -> list[list[int]]:
-    """Group the positions of the queues by priority, highest priority first."""
+    """Group the list indexes of the queues by queue priority, highest priority first."""
     by_priority: dict[int, list[int]] = {}
     for position, share in enumerate(group):
         by_priority.setdefault(share.queue.priority, []).append(position)
@@ -250,9 +252,9 @@ def _distribute_remainder(
     fair: list[float],
     left_over: dict[int, float],
 ) -> float:
-    """Assign up to one unit to each queue that lost a fraction to rounding, and return the new remainder.
+    """Distribute the rounding remainder, up to one unit per queue whose share was rounded down. Return what is left.
 
-    The order is by largest fraction, then by oldest queue, then by name.
+    The queue that lost the largest fraction goes first. Ties are broken by age (oldest first), then by name.
     """
     if remainder <= 0 or not fractions:
         return remainder

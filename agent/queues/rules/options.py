@@ -20,9 +20,9 @@ class Profile(StrEnum):
 
     @property
     def tolerance(self) -> float:
-        """The amount by which a value may exceed a limit or quota.
+        """The amount by which a value may exceed a limit or quota and still fit.
 
-        KAI's main branch tolerates float error, so that 0.1 + 0.2 GPUs fit a quota of 0.3.
+        KAI's main branch tolerates floating-point error, so that 0.1 + 0.2 GPUs fit a quota of 0.3.
         """
         return 1e-9 if self is Profile.MAIN else 0.0
 

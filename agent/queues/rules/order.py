@@ -1,4 +1,4 @@
-"""The scheduling order of queues. The first criterion on which two queues differ decides.
+"""The scheduling order of queues. Two queues are ordered by the first criterion on which they differ.
 
 Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, belongs to
 in-quota reclaim by priority (docs/concepts/queue-rules.md).
@@ -48,7 +48,7 @@ class Contender:
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """The result of comparing two queues: the deciding rule and its value for each. The smaller value goes first."""
+    """The result of comparing two queues: the deciding rule and each queue's value. The queue with the lower value is first."""
 
     left_first: bool
     rule: OrderRule

@@ -82,7 +82,7 @@ def requestable(request: float, limit: float) -> float:
 
 
 def allocatable(deserved: float, limit: float, fair_share: float) -> float:
-    """Return a queue's allocatable share of one resource: its fair share, at least its quota and at most its limit."""
+    """Return a queue's allocatable share of one resource: the larger of its fair share and its quota, capped at its limit."""
     if deserved == UNLIMITED:
         return limit
     share = deserved if deserved > fair_share else fair_share
@@ -90,7 +90,7 @@ def allocatable(deserved: float, limit: float, fair_share: float) -> float:
 
 
 def allocatable_share(share: QueueShare) -> ResourceQuantities:
-    """Return a queue's allocatable share of all three resources."""
+    """Return a queue's allocatable share of each resource: the larger of its fair share and its quota, capped at its limit."""
     return ResourceQuantities(*map(allocatable, share.queue.deserved, share.queue.limit, share.fair_share))
 
 
@@ -134,6 +134,6 @@ def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[st
 
 
 def _format_thousandths(number: int) -> str:
-    """Format a number of thousandths as an exact decimal. A float would be rounded from the seventh digit."""
+    """Format a number of thousandths as an exact decimal. Formatting it as a float would keep only six digits."""
     whole, rest = divmod(abs(number), 1000)
     return f"{'-' if number < 0 else ''}{whole}{f'.{rest:03}'.rstrip('0') if rest else ''}"

@@ -70,7 +70,7 @@ class ReclaimResult:
         return None if self.allowed else self.steps[-1]
 
     def by_strategy(self, queue: str) -> tuple[Strategy, ...]:
-        """Return the strategies that allow the victims of one queue, in order."""
+        """Return the reclaim strategies that allowed the evictions from one queue, in order."""
         return tuple(taken.strategy for taken in self.taken if taken.queue == queue)
 
 
@@ -94,7 +94,7 @@ def _find_diverging_queues(
 
 
 def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
-    """Return the step that shows why a strategy allowed a victim."""
+    """Return the explanation step that shows why a reclaim strategy allowed a victim's eviction."""
     theirs = taken.level.victim_side
     match taken.strategy:
         case Strategy.MAINTAIN_FAIR_SHARE | Strategy.STEADY_FAIR_SHARE:
@@ -112,14 +112,14 @@ def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
 def _check_within_bounds(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Check that every resource is within its bound. A failed step names the resource that exceeds its bound."""
+    """Check that every resource is within its bound. On failure, the result names the resource that exceeds its bound."""
     return _compare_with_bounds(rule, share, held, bounds, options, holds_within=True, label="would be")
 
 
 def _check_exceeds_bound(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Check that at least one resource exceeds its bound. A passed step names that resource."""
+    """Check that at least one resource exceeds its bound. If one does, the result names that resource."""
     return _compare_with_bounds(rule, share, held, bounds, options, holds_within=False, label="held")
 
 
@@ -187,7 +187,7 @@ class ReclaimScenario:
         self._under_quota: dict[str, QueueStep] = {}
 
     def take(self, group: Victims) -> QueueStep | None:
-        """Add one queue's victims to the scenario. Return the failed check if a victim may not be evicted, or None."""
+        """Add one queue's victims to the proposed reclaim. Return the failed check, or None if all may be evicted."""
         path = ancestry(self._shares, group.queue)
         level = _find_diverging_queues(self._path, path)
         if level is None:
@@ -217,7 +217,7 @@ class ReclaimScenario:
         return None
 
     def add(self, group: Victims) -> QueueStep | None:
-        """Try to add victims to the scenario. On failure, roll back and return the failed check."""
+        """Try to add victims to the proposed reclaim. On failure, roll back and return the failed check."""
         remaining, involved, taken = dict(self._remaining), dict(self._involved), len(self.taken)
         refusal = self.take(group) or self.out_of_bounds()
         if refusal is not None:

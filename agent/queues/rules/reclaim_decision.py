@@ -34,7 +34,7 @@ from agent.queues.rules.tree import ancestry
 class TakeBackKind(StrEnum):
     """The reason why the evicted jobs could immediately reverse a reclaim.
 
-    For victims allowed solely by the in-quota strategy, the only possible reason is LIMIT_BELOW_QUOTA.
+    If only the in-quota priority strategy allowed the evictions, the reason is always LIMIT_BELOW_QUOTA.
     """
 
     # the scenario mixes victims of the in-quota strategy with victims of another strategy
@@ -58,7 +58,10 @@ class TakeBack:
 
 
 def after_reclaim(shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims]) -> dict[str, QueueShare]:
-    """Return the shares after the victims are evicted and the reclaimer starts. Requests and fair shares do not change."""
+    """Return the queue shares after the victims are evicted and the reclaiming job starts.
+
+    Only allocations change. Requests and fair shares stay the same.
+    """
     after = dict(shares)
     for group in victims:
         for resources in group.resources:
@@ -124,7 +127,7 @@ def _classify_reversible_reclaim(
 
 @dataclass(frozen=True, slots=True)
 class ReclaimDecision:
-    """The decision on whether the reclaimer may evict exactly these victims."""
+    """The decision on whether the reclaiming job may evict exactly these victims."""
 
     allowed: bool
     steps: tuple[QueueStep, ...]  # every rule that was checked; the last one decided

@@ -1,8 +1,8 @@
 """The queue check for in-place pod resizes, used by the `pods/resize` webhook.
 
-Growth is the amount by which the new spec's requests exceed the pod's current size. It must fit the limit of every
-queue from the pod group's queue up to the root and, for non-preemptible workloads, their quotas too. CPU is counted
-in whole millicores, and memory in whole bytes.
+The check applies to the increase: the amount by which the new spec's requests exceed the pod's current size. The
+increase must fit the limit of the pod group's queue and of every ancestor. For non-preemptible workloads, it must also
+fit their quotas. CPU is counted in whole millicores, and memory in whole bytes.
 
 Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of in-place pod resize. Where the two
 differ, this module follows the code (docs/concepts/queue-rules.md). Checking pod-level requests is a pinfold extension.
@@ -44,7 +44,7 @@ NOTHING = CPUMemory()
 
 
 def is_allocated(pod: Pod) -> bool:
-    """Return whether queues are charged for the pod: it is running, or pending with PodScheduled set to True.
+    """Return whether the pod counts against its queue's allocation: it is running, or pending with PodScheduled True.
 
     Only the first PodScheduled condition is read.
     """
@@ -60,7 +60,7 @@ def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
     allocated and actual resources. Lowering an infeasible request can therefore still be an increase. Resources
     whose total request is unchanged are omitted.
 
-    pod_level: whether to count pod-level requests, within which containers can grow. If False, only container requests count.
+    pod_level: whether to count pod-level requests, within which containers can be upsized. If False, only container requests count.
     """
     requests = pod_requests if pod_level else aggregate_container_requests
     before, after, occupied = requests(old, _SPEC), requests(new, _SPEC), requests(old, _EFFECTIVE)
@@ -87,7 +87,7 @@ class QueueCharge:
 
 
 def status_charge(queue: Queue) -> QueueCharge:
-    """Return the charge in `Queue.status`. A missing entry counts as 0."""
+    """Return the allocation recorded in `Queue.status`. A missing entry counts as 0."""
     return QueueCharge(CPUMemory.of(queue.status.allocated), CPUMemory.of(queue.status.allocated_non_preemptible))
 
 
@@ -132,8 +132,8 @@ def _check_limits_and_quotas(
 
     The caller stops at the first failed check.
 
-    charges: the resources charged to each queue, or None to read them from `Queue.status`.
-    strict: whether to reject all growth in a queue that has a limit or an applicable quota.
+    charges: the resource usage of each queue, or None to read them from `Queue.status`.
+    strict: whether to reject every upsize in a queue that has a limit or an applicable quota.
     """
     more = dict(zip((ResourceName.CPU, ResourceName.MEMORY), CPUMemory.of(delta), strict=True))
     for queue in path:
@@ -170,7 +170,7 @@ def _build_explanation_step(
 def _compute_headroom(
     path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharge] | None, *, preemptible: bool
 ) -> int:
-    """Return the headroom for the rejected resource: the largest growth that fits the pod's queue and all ancestors."""
+    """Return the largest increase of the rejected resource that would fit the pod's queue and all its ancestors."""
     if failed.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA):
         return 0
     bounds = [
@@ -200,14 +200,14 @@ class ResizeReason(StrEnum):
     NOT_ALLOCATED = "the pod is not allocated to a node yet"
     NO_POD_GROUP = "the pod has no pod group"
     POD_GROUP_NOT_FOUND = "the pod group does not exist"
-    NO_GROWTH = "no request grows beyond the pod's current size"
-    FITS = "the growth fits the pod's queue and all its ancestors"
-    REJECTED = "the growth does not fit"
+    NO_GROWTH = "no request increases beyond the pod's current size"
+    FITS = "the increase fits the pod's queue and all its ancestors"
+    REJECTED = "the increase exceeds a limit or quota, or strict mode forbids it"
     LEDGER_FULL = "the reservation ledger is full"
 
 
 class AdmissionMode(StrEnum):
-    """The cause of a rejection: the growth exceeds a bound (CAPACITY), or strict mode forbids any growth (STRICT)."""
+    """The cause of a rejection: the upsize exceeds a limit or quota (CAPACITY), or strict mode forbids upsizes (STRICT)."""
 
     CAPACITY = "capacity"
     STRICT = "strict"
@@ -253,7 +253,7 @@ class ResizeAnswer:
 
     @property
     def charge(self) -> CPUMemory:
-        """The growth of CPU and memory, rounded up to whole units."""
+        """The increase in CPU and memory, rounded up to whole millicores and bytes."""
         return CPUMemory.of(self.delta)
 
 
@@ -273,7 +273,7 @@ def decide_resize(
     `spec.resources` are skipped. Each queue is checked for strict mode, then limits, then quotas (non-preemptible
     workloads only), with CPU before memory. A negative limit or quota means unlimited.
 
-    charges: the resources charged to each queue, or None to read them from `Queue.status`.
+    charges: the resource usage of each queue, or None to read them from `Queue.status`.
     delta: the increase of each resource, if the caller has already computed it with `growth`.
     preemptible: whether the pod is preemptible, if it is in a semi-preemptible pod group. None uses the group's setting.
     """
@@ -310,7 +310,10 @@ def _reason_to_skip_check(
     *,
     allocated: bool,
 ) -> ResizeReason | None:
-    """Return the reason to admit a resize without checking queues, in upstream's order, or None."""
+    """Return the reason to admit a resize without checking its queues, or None if they must be checked.
+
+    The conditions are tested in the same order as in KAI-Scheduler.
+    """
     if new.scheduler_name != options.scheduler_name:
         return ResizeReason.NOT_MANAGED
     if not options.validate_quota:
@@ -350,7 +353,7 @@ def _format_rejection_message(pod: Pod, group: PodGroup, rejection: Rejection) -
     bound = f"{rejection.bound_kind} {most}"
     if rejection.mode is AdmissionMode.STRICT:
         return (
-            f"{subject}: growth is blocked because the queue has a {bound} (blockUpsizeOnBoundedQueues); "
+            f"{subject}: upsizes are blocked because the queue has a {bound} (blockUpsizeOnBoundedQueues); "
             f"{held}, growth {delta}"
         )
     return f"{subject}: {held} + growth {delta} exceeds {bound}; {room if rejection.room else 'nothing'} more would fit"

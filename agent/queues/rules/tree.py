@@ -64,7 +64,7 @@ _Q = TypeVar("_Q", bound=_HasParent)
 
 
 def ancestry(queues: Mapping[str, _Q], name: str) -> list[_Q]:
-    """Return a queue or share and its ancestors from leaf to root, stopping at a missing parent or a cycle.
+    """Return the named entry of `queues` and its ancestors from leaf to root, stopping at a missing parent or a cycle.
 
     The result is empty for an unknown name.
     """
@@ -171,7 +171,7 @@ def _explain_rejection(queue: Queue, refusal: QueueRefusal, reason: str) -> Queu
             )
         case _:
             return _build_queue_problem(
-                queue, refusal, f"parent {queue.parent} was rejected", "correct the parent first"
+                queue, refusal, f"parent {queue.parent} was rejected", "fix the parent queue first"
             )
 
 

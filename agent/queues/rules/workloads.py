@@ -52,7 +52,7 @@ class Directory:
         return (level,) if asked is None else tuple(names[: asked + 1])
 
     def lost_topologies(self, group: PodGroup) -> list[str]:
-        """Return the missing topologies that a pod group refers to. The check is skipped if no topologies are known."""
+        """Return the topologies that a pod group refers to but that do not exist. The check is skipped if none are known."""
         named = [group.topology, *(each.topology for each in group.subgroups)]
         return [name for name in named if name and self.topologies and name not in self.topologies]
 
@@ -219,7 +219,7 @@ def priority_of(class_name: str, directory: Directory) -> int:
 
 
 def is_preemptible(group: PodGroup, directory: Directory) -> bool:
-    """Return whether a pod group is preemptible: its explicit setting, or else whether its priority is below 100."""
+    """Return whether a pod group is preemptible. Without an explicit setting, it is preemptible if its priority is below 100."""
     if group.preemptibility in (Preemptibility.PREEMPTIBLE, Preemptibility.NON_PREEMPTIBLE):
         return group.preemptibility is Preemptibility.PREEMPTIBLE
     return priority_of(group.priority_class, directory) < NON_PREEMPTIBLE_PRIORITY

@@ -38,7 +38,7 @@ _BUILT_IN_CLASS = "system-cluster-critical"
 
 
 def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_18, now: float = 0.0) -> QueueObjects:
-    """Return the objects with the pod groups that KAI would create and the priority classes that it installs.
+    """Return the input objects plus the PodGroups that KAI would create and the PriorityClasses that KAI installs.
 
     In the result, `others` lists the assumptions that were made, and `gaps` lists the missing input.
 
@@ -63,22 +63,22 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
     groups = (*objects.pod_groups, *grouping.groups)
     used = {group.priority_class for group in groups}
 
-    notes = [] if queues else ["the input has no Queue: add `queues.scheduling.run.ai` to kubectl get"]
+    notes = [] if queues else ["the input has no Queue: add `queues.scheduling.run.ai` to the kubectl get command"]
     notes += grouping.describe_assumptions()
     gaps = list(grouping.describe_missing_input())
     if no_defaults and grouping.groups:
         gaps.append(no_defaults)
     if own := (used & assumed.keys()) - {DEFAULT_CLASS}:
         notes.append(
-            f"PriorityClass {_shorten_list(own)} not in the input: assuming the value that KAI-Scheduler installs"
+            f"PriorityClass {_shorten_list(own)} is not in the input: assuming the value that KAI-Scheduler installs"
         )
-    advice = "" if exported else "; add `priorityclasses` to kubectl get"
+    advice = "" if exported else "; add `priorityclasses` to the kubectl get command"
     if unknown := used - existing - {"", DEFAULT_CLASS}:
         gaps.append(
-            f"PriorityClass {_shorten_list(unknown)} not in the input: its pod groups are treated as preemptible{advice}"
+            f"PriorityClass {_shorten_list(unknown)} is not in the input: its pod groups are treated as preemptible{advice}"
         )
     if unknown := grouping.requested_classes - existing - used - {""}:
-        text = f"PriorityClass {_shorten_list(unknown)} not in the input: its workloads use their kind's default class{advice}"
+        text = f"PriorityClass {_shorten_list(unknown)} is not in the input: its workloads use their kind's default class{advice}"
         (notes if exported else gaps).append(text)
     added = {**{name: value for name, value in assumed.items() if name in used}, **carried}
     return replace(
@@ -140,16 +140,16 @@ class _PodGroupAssignment:
     def describe_assumptions(self) -> Iterator[str]:
         """Yield notes about the assumptions that were made."""
         if made := [f"{each.namespace}/{each.name}" for each in self._reported if each.queue]:
-            yield f"PodGroup {_shorten_list(made)} not in the input: derived from its pods, as KAI-Scheduler does"
+            yield f"PodGroup {_shorten_list(made)} is not in the input: deriving it from its pods, as KAI-Scheduler does"
         yield from dict.fromkeys(self._remarks)
 
     def describe_missing_input(self) -> Iterator[str]:
         """Yield messages about missing input."""
         if lost := [f"{each.namespace}/{each.name}" for each in self._reported if not each.queue]:
-            yield f"PodGroup {_shorten_list(lost)} not in the input, and its pods name no queue: no queue is charged for them"
+            yield f"PodGroup {_shorten_list(lost)} is not in the input, and its pods name no queue: they count against no queue"
         if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
             yield (
-                f"PodGroup {_shorten_list(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: "
+                f"PodGroup {_shorten_list(missing)} is not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: "
                 "add the PodGroup to the input"
             )
 
@@ -211,7 +211,7 @@ class _PodGroupAssignment:
         return group
 
     def _unique_group_name(self, namespace: str, name: str) -> str:
-        """Return the owner's name as the group name, or pg-NAME-UID as in KAI if that name is taken."""
+        """Return a group name: the owner's name if it is free, otherwise a name of the form pg-NAME-UID, as in KAI."""
         if (namespace, name) not in self._taken:
             return name
         return f"pg-{name}-00000000-0000-0000-0000-{next(self._serial):012x}"

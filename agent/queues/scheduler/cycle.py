@@ -211,7 +211,10 @@ class Cycle:
         return (work.now() if name in self._moved else work.job for name, work in self.works.items())
 
     def state(self) -> frozenset[object]:
-        """Return a fingerprint of the placement changes since the start. Equal fingerprints mean equal states."""
+        """Return a fingerprint of how the pods' node assignments have changed since the start of the simulation.
+
+        Equal fingerprints mean equal states.
+        """
 
         def placement_fingerprint(pods: Iterable[JobPod]) -> tuple[object, ...]:
             return tuple(sorted((*pod.amounts, pod.node or "") for pod in pods))
@@ -248,7 +251,7 @@ class Cycle:
             yield SimulatedEvent(number, EventKind.ALLOCATED, name, queue, pods=names, nodes=nodes)
 
     def _start_without_eviction(self, work: Work, started: dict[str, list[tuple[str, str]]]) -> str | None:
-        """Start the next pods of a job on free capacity. Return the reason if they cannot start, or None."""
+        """Start the next pods of a job on free capacity. Return None on success, or the reason why they cannot start."""
         pods, job = work.next_pods(), work.job
         bounded = summed(pod.bounded or pod.amounts for pod in pods)
         capacity = job_over_capacity(
@@ -316,7 +319,7 @@ class Cycle:
     def _try_start_with_victims(
         self, work: Work, kind: EventKind, search: VictimSearch, failures: Failures, number: int
     ) -> SimulatedEvent | None:
-        """Search for victims for one job, and apply the result if there is one."""
+        """Search for victims for one job. If the search succeeds, evict or move them and start the job."""
         reclaimer = Reclaimer(work.job.queue, summed(pod.amounts for pod in work.next_pods()), work.preemptible)
         precedent = failures.precedent(work) if self._options.scheduling_signatures else ""
         barred = kind is EventKind.RECLAIMED and not can_reclaim(self.shares, reclaimer, self._options).allowed
@@ -511,7 +514,7 @@ def _run_cycle_for_job(
     options: QueueOptions,
     now: float,
 ) -> JobAnswer:
-    """Run the cycle until the job starts or the cycle ends."""
+    """Run the scheduling cycle until the named job starts or the cycle ends, and return the decision for that job."""
     work = cycle.works[name]
     job, pods = work.job, work.next_pods()
     waits = next((pod for pod in work.held if pod.deferred), None)
@@ -547,7 +550,7 @@ def _run_cycle_for_job(
         reason = f"{lacks}; evictions for {takers[-1]} free enough resources, so this job can start in a later cycle"
     elif at_first and before:
         first = ", ".join(event.job for event in before[:3])
-        reason = f"jobs that are scheduled first use the free capacity: {first}" + (
+        reason = f"jobs ahead of this one use up the free capacity: {first}" + (
             " and others" if len(before) > 3 else ""
         )
         reason += f"; {why_first(cycle.works[before[0].job].job, job, shares, total, options)}"

@@ -1,8 +1,9 @@
-"""Preemption for deferred resizes, where a running pod cannot grow until other pods leave its node.
+"""Preemption for deferred resizes, in which a running pod cannot be upsized until other pods leave its node.
 
-The node is already charged for the pod's desired size, so a shortage appears as a negative free amount. Victims are
-selected on that node only, until it has enough CPU and memory. The growth was checked against limits and quotas at
-admission, so it counts as zero here. KAI-Scheduler does this only with the flag `--deferred-resize-preemption`.
+The pod's desired size is already subtracted from the node's free capacity, so a shortage appears as a negative free
+amount. Victims are selected on that node only, until it has enough CPU and memory. Limits and quotas were checked when
+the resize was admitted, so the increase is not counted against them again. KAI-Scheduler does this only with the flag
+`--deferred-resize-preemption`.
 Source: KAI-Scheduler docs/in-place-resize.
 """
 

@@ -56,7 +56,7 @@ def domains(
 
 
 def _split_into_subdomains(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
-    """Split a domain by the next level's label, fullest first. Nodes without the label are excluded."""
+    """Split a topology domain into its subdomains, fullest first. Nodes without the next level's label are excluded."""
     inner: dict[str, list[str]] = {}
     for node in outer:
         if value := room.labels.get(node, {}).get(label):

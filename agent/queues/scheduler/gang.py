@@ -78,7 +78,7 @@ def _build_gang(
 
 
 def is_met(gang: Gang, pods: Sequence[JobPod]) -> bool:
-    """Return whether these pods satisfy the gang's minimum."""
+    """Return whether these pods are enough to reach the gang's minimum size."""
     if not gang.parts:
         return len(pods) >= gang.least
     return sum(is_met(part, _pods_of_subgroup(part, pods)) for part in gang.parts) >= gang.least
@@ -94,7 +94,7 @@ def beyond_minimum(gang: Gang, pods: Sequence[JobPod]) -> int:
 
 
 def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod]) -> Sequence[JobPod]:
-    """Return the pending pods that start next, or nothing if too few are pending to reach the minimum."""
+    """Return the pending pods that start next, or nothing if too few are pending to reach the gang's minimum size."""
     if not gang.parts:
         wanted = max(gang.least - len(held), 1)
         return waiting[:wanted] if len(waiting) >= wanted else ()
@@ -113,12 +113,12 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
 
 
 def next_to_go(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """Return the next pods to evict: a surplus pod if there is one, else a surplus subgroup, else all pods."""
+    """Return the next pods to evict: a pod above the gang's minimum size, else a subgroup above it, else all pods."""
     return next_surplus(gang, held) or tuple(held)
 
 
 def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """Return the next pod or subgroup to evict without going below the minimum, or nothing if there is no surplus."""
+    """Return the next pod or subgroup that can be evicted without taking the gang below its minimum size, if any."""
     if not gang.parts:
         return (held[-1],) if len(held) > gang.least else ()
     parts = [(part, _pods_of_subgroup(part, held)) for part in reversed(_subgroups_in_scheduling_order(gang, held))]
@@ -152,9 +152,9 @@ def core_of(gang: Gang, held: Sequence[JobPod]) -> Sequence[JobPod]:
 def place(
     gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None = None
 ) -> tuple[str, ...] | None:
-    """Allocate node capacity to all of the pods and return their nodes, or allocate nothing and return None.
+    """Allocate node capacity to all of the pods and return their nodes. If any does not fit, allocate nothing and return None.
 
-    held: the gang's running pods; topology constraints place the new pods next to them.
+    held: the gang's running pods. With topology constraints, the new pods go into the same topology domain.
     """
     if not (gang.topology or gang.preferred or gang.parts):
         return room.place(pods, among)
@@ -165,7 +165,7 @@ def place(
 def _place_gang_recursively(
     gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None
 ) -> dict[str, str] | None:
-    """Place the pods of a gang recursively, and return the node by pod name, or None on failure."""
+    """Assign a gang's pods to nodes, subgroup by subgroup. Return the node by pod name, or None if the pods do not fit."""
     if not pods:
         return {}
     beside = [pod.node for pod in held if pod.node is not None]
@@ -197,7 +197,7 @@ def _with_non_preemptible_minimums(gang: Gang) -> Gang:
 
 
 def _subgroups_in_scheduling_order(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
-    """Return the subgroups in scheduling order: those below their minimum first, then by smallest surplus."""
+    """Return the subgroups in scheduling order: first those below their minimum size, then those least above it."""
 
     def subgroup_sort_key(part: Gang) -> tuple[bool, bool, float, str]:
         pods = _pods_of_subgroup(part, held)

@@ -44,7 +44,7 @@ def find_ignored_constraints(
 ) -> tuple[IgnoredConstraint, ...]:
     """Return the scheduling constraints of these jobs that the simulation ignores, followed by the ignored settings.
 
-    displaced: the names of the jobs whose running pods are evicted or moved, and so must be placed again.
+    displaced: the names of the jobs whose running pods are evicted or moved, and so must be rescheduled.
     first: the name of the job to list first under each constraint.
     """
     found: dict[str, list[str]] = {}

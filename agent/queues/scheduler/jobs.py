@@ -1,7 +1,8 @@
 """Jobs as the scheduler sees them: their pods in start order, and the units in which they are evicted.
 
-A job starts with the pods needed to reach its minimum, all or none. It then grows pod by pod, and shrinks in the
-reverse order. Source: KAI-Scheduler pkg/scheduler/api/podgroup_info.
+A job starts with all the pods needed to reach its minimum size, or does not start. Further pods start one at a time,
+and are evicted in the reverse order.
+Source: KAI-Scheduler pkg/scheduler/api/podgroup_info.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ _LEADERS = {  # labels of the pods that start first
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A pod group, or a pod without one. If `pods` is omitted, it is derived from `pending` and `running`."""
+    """A job to schedule: a pod group, or a single pod that has no group.
+
+    If `pods` is omitted, it is derived from `pending` and `running`.
+    """
 
     name: str  # "namespace/name"
     queue: str
@@ -121,7 +125,7 @@ def pieces_of(pods: Sequence[JobPod], core: int) -> list[tuple[JobPod, ...]]:
 
 
 class Member(NamedTuple):
-    """A pod of a job, with its charge and node."""
+    """A pod of a job, with its node and the resources that it counts against its queue."""
 
     charge: PodCharge
     node: str  # "" if the pod is not scheduled
@@ -256,9 +260,8 @@ def _find_unschedulable_reason(
             return f"the job's pending pods have the scheduling gate {gates}, which must be removed first"
         if gang.parts:
             found = (leaf for leaf in gang.leaves() if sum(leaf.name == pod.part for pod in living) < leaf.least)
-            return (
-                f"these subgroups are below their minimum: {', '.join(f'{leaf.name} ({leaf.least})' for leaf in found)}"
-            )
+            names = ", ".join(f"{leaf.name} (minimum {leaf.least})" for leaf in found)
+            return f"these subgroups have too few pods: {names}"
         more = f" and {gated} with the scheduling gate {gates}" if gated else ""
         found_pods = format_count(len(living), "pod is", "pods are")
         return (
@@ -296,7 +299,7 @@ def _build_job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
 
 
 def _get_fractional_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
-    """Return a pod's number of fractional GPUs (0 for whole GPUs) and its assigned devices."""
+    """Return how many GPUs the pod requests a fraction of (0 if it requests whole GPUs), and the GPUs assigned to it."""
     if FRACTION not in pod.annotations and MEMORY_MIB not in pod.annotations:
         return 0, ()
     asked = gpu_request(pod, {})
@@ -306,7 +309,10 @@ def _get_fractional_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
 
 
 def _pod_start_sort_key(member: Member) -> tuple[object, ...]:
-    """Return the sort key for start order: running pods, then leaders, then by task priority, age and name."""
+    """Return the key that sorts a job's pods into start order.
+
+    Running pods come first, then leader pods. The remaining criteria are task priority, age and name.
+    """
     pod, waits = member.pod, member.charge.allocated == NO_AMOUNTS
     if pod is None:
         return waits, True, 2, 0, "", member.charge.pod

@@ -71,7 +71,7 @@ class PodGrouper:
         return owner.kind == "Deployment" and self.part.settings.get("gangScheduleDeployment") is False
 
     def resolve_queue_name(self, owner: Workload, pod: Pod) -> str:
-        """Return the queue's name; "" if the labels name none and there is no default queue."""
+        """Return the name of the workload's queue, or "" if no label names a queue and there is no default queue."""
         if (queue := _get_label_from_owner_or_pod(self.part.queue_label, owner, pod)) is not None:
             return queue
         if project := _get_label_from_owner_or_pod(_PROJECT_LABEL, owner, pod):
@@ -124,7 +124,7 @@ def pod_as_workload(pod: Pod) -> Workload:
 
 
 def spark_group_name(pod: Pod) -> str:
-    """Return the name of the group that the pods of a Spark application share; "" for other pods."""
+    """Return the pod group name that all pods of a Spark application share, or "" if this is not a Spark pod."""
     return pod.labels.get("spark-app-selector", "") if "spark-app-name" in pod.labels else ""
 
 
@@ -133,7 +133,7 @@ def _get_label_from_owner_or_pod(key: str, owner: Workload, pod: Pod) -> str | N
 
 
 def _parse_duration_annotation(key: str, owner: Workload, pod: Pod, *, signed: bool = False) -> float | None:
-    """Return the first valid duration in the annotations of the owner and the pod, in seconds."""
+    """Return the duration in the annotation `key` in seconds. The owner's value is used if valid, otherwise the pod's."""
     for text in (each.annotations[key] for each in (owner, pod) if key in each.annotations):
         negative = signed and text.startswith("-")
         if (seconds := duration(text[1:] if negative else text)) is not None:

@@ -1,4 +1,7 @@
-"""Explanations of why a job does not start or is scheduled after another: the deciding condition and its values."""
+"""Explanations of why a job does not start, or why it is scheduled after another job.
+
+Each explanation names the deciding condition and its values.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,9 @@ from agent.queues.scheduler.room import JobPod, Room
 from agent.queues.scheduler.turns import Turns, Work
 from agent.queues.scheduler.victims import Finding
 
-SHORTENED = "the search for victims was shortened in this large cluster, so the scheduler may find other victims"
+SHORTENED = (
+    "the search for victims was shortened because the cluster is large, so KAI-Scheduler may choose different victims"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +74,7 @@ def why_first(first: Job, job: Job, shares: QueueShares, total: ResourceQuantiti
     if first.queue == job.queue:
         if first.priority != job.priority:
             return f"{first.name} has priority {first.priority}, and {job.name} has {job.priority}"
-        return f"{first.name} wins the tie by gang minimum, age or name"
+        return f"{first.name} has the same priority, but comes first by gang minimum, age or name"
     level = level_queues(shares, job.queue, first.queue)
     if level is None:
         return ""
@@ -83,7 +88,7 @@ def why_first(first: Job, job: Job, shares: QueueShares, total: ResourceQuantiti
 
 
 def is_bounded(proposal: ReclaimProposal) -> bool:
-    """Return whether a limit or a quota blocks the job regardless of any victims."""
+    """Return whether a limit or a quota blocks the job no matter which pods are evicted."""
     return proposal.capacity is not None and not proposal.capacity.schedulable
 
 
@@ -125,7 +130,7 @@ def no_room(pods: Sequence[JobPod], room: Room) -> str:
         f"; {_describe_ineligible_nodes(barred, len(nodes))}" if barred else "",
     )
     if lacking:
-        return f"{before}{'every node' if not barred else 'every other node'} lacks at least {lacking}{also}"
+        return f"{before}{'every node' if not barred else 'every eligible node'} lacks at least {lacking}{also}"
     if rest.has_only_parts(pod):
         wanted = (
             f"a fraction of {format_amount(ResourceName.GPU, pod.amounts.gpu / pod.shares)}"
@@ -167,7 +172,7 @@ def why_no_reclaim(proposal: ReclaimProposal) -> str:
         return "; ".join(map(_describe_failure, refused[:3]))
     if not proposal.candidates:
         return "no other queue has preemptible pods"
-    return f"the other queues' preemptible pods are not enough: the job still lacks {amounts_text(proposal.lacking)}"
+    return f"reclaiming from other queues would not free enough resources: the job would still lack {amounts_text(proposal.lacking)}"
 
 
 def why_no_preemption(
@@ -196,11 +201,9 @@ def why_no_scenario(found: Finding, precedent: str) -> str:
     if precedent:
         return f"the scheduler skips this job: it found no victims for {precedent}, and this job is at least as large"
     if found.refusal is not None:
-        return f"with the victims that the scheduler picks, {_describe_failure(found.refusal)}"
+        return f"if the scheduler evicted the victims that it picks, {_describe_failure(found.refusal)}"
     if found.ahead:
-        return (
-            f"evicting {found.ahead} would free enough resources, but that job is scheduled first and would reuse them"
-        )
+        return f"evicting {found.ahead} would free enough resources, but that job is scheduled first and would take them back"
     return "no set of victims that the scheduler tries frees enough resources"
 
 

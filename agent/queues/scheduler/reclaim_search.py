@@ -1,7 +1,8 @@
 """A greedy search that explains a failed reclaim: which victims the rules allow, and what the job would still lack.
 
-Victims are added in reverse scheduling order until the job fits both the limits on every level and the nodes.
-Victims that turn out to be unnecessary are then restored. The scheduler's actual choice of victims is in `solver`.
+Victims are added in reverse scheduling order until the job fits on the nodes and within the limits of its queue and
+ancestors. Victims that turn out to be unnecessary are then restored. The scheduler's actual choice of victims is in
+`solver`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from agent.queues.scheduler.turns import Turns, Work
 
 @dataclass(frozen=True, slots=True)
 class VictimPiece:
-    """A unit of eviction: either one surplus pod of a running job, or all the pods that form its minimum gang."""
+    """A unit of eviction: either one pod above a job's minimum gang size, or all the pods within that minimum."""
 
     job: Job
     resources: ResourceQuantities
@@ -135,11 +136,11 @@ class Trial:
 
 
 def may_stop(victim: Job, reclaimer_queue: str, shares: QueueShares, now: float, options: QueueOptions) -> bool:
-    """Return whether a job has completed its minimum runtime, before which only its surplus pods can be evicted.
+    """Return whether a job has run for its minimum runtime. Until then, only pods above its minimum size can be evicted.
 
-    The minimum runtime is the first setting found on the path to the root. For preemption, the lookup starts at the
-    job's queue. For reclaim, it starts just below the lowest common ancestor, so a team's setting protects the team
-    from its siblings.
+    The minimum runtime comes from the nearest queue that sets one, searching towards the root. For preemption, the search
+    starts at the job's queue. For reclaim, it starts just below the lowest common ancestor of the two jobs' queues, so a
+    team's setting protects the team from its siblings.
     Source: KAI-Scheduler plugin minruntime.
     """
     if victim.started is None:
@@ -253,7 +254,7 @@ def candidates(
 
 
 def _drop_unneeded_victims(trial: Trial, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
-    """Drop unnecessary victims from the trial if the scenario is still valid without them."""
+    """Remove the victims that the job does not need, unless the reclaim rules reject the smaller set of victims."""
     before = trial.taken
     trial.spare()
     if len(trial.taken) < len(before) and not decide_reclaim(shares, reclaimer, grouped(trial.taken), options).allowed:

@@ -111,7 +111,7 @@ class Room:
         return WHOLE if WHOLE in self.free else node
 
     def located(self, pod: JobPod, node: str) -> JobPod:
-        """Return a copy of the pod with the node and the shared GPU devices that it was placed on."""
+        """Return a copy of the pod with its assigned node and shared GPU devices filled in."""
         return pod._replace(node=self.home(node), devices=self._has_parts.get((node, pod.name), ()))
 
     def take(self, pod: JobPod, node: str) -> None:
@@ -182,7 +182,7 @@ class Room:
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Return whether evicting a running pod would free a resource that is too scarce on its node.
+        """Return whether evicting a running pod would free a resource that a pending pod lacks on that node.
 
         wanted: the resources that the pending pod requests.
         """
@@ -200,7 +200,7 @@ class Room:
         return [node for _, node in self._by_gpus[bisect_left(self._by_gpus, (shared_gpus.NOISE, "")) :]]
 
     def node_for(self, pod: JobPod, among: Among | None = None) -> str | None:
-        """Return the node that the pod would be placed on, or None if it fits none."""
+        """Return the node that the scheduler would choose for the pod, or None if the pod fits on no node."""
         if among is not None:
             ranked = [(rank, self._node_sort_key(pod, node)) for node, rank in among.items() if self.fits(pod, node)]
             return min(ranked)[1][-1] if ranked else None
@@ -247,7 +247,7 @@ class Room:
     def may_hold(self, pods: Sequence[JobPod]) -> bool:
         """Run a fast, optimistic check of whether the pods fit on the nodes.
 
-        A False result is definitive. A True result is definitive only for identical pods without constraints.
+        False means that they cannot fit. True guarantees that they fit only if they are identical and have no constraints.
         """
         if not self.has_in_all(pods):
             return False
@@ -262,7 +262,7 @@ class Room:
         return True
 
     def place(self, pods: Sequence[JobPod], among: Among | None = None) -> tuple[str, ...] | None:
-        """Allocate capacity to all of the pods and return their nodes, or allocate nothing and return None."""
+        """Allocate capacity to all of the pods and return their nodes. If any does not fit, allocate nothing and return None."""
         placed: list[str] = []
         for pod in pods:
             if (node := self.node_for(pod, among)) is None:
@@ -284,7 +284,7 @@ class Room:
         return max(minus(summed(pod.amounts for pod in pods), self.free_in_all())) <= shared_gpus.NOISE
 
     def first_without_place(self, pods: Sequence[JobPod]) -> tuple[int, Room]:
-        """Place pods in order, and return the index of the first one that does not fit and the capacity left for it.
+        """Assign pods to nodes in order. Return the index of the first pod that does not fit, and the remaining capacity.
 
         If all pods fit, the index is that of the last pod.
         """
@@ -297,9 +297,9 @@ class Room:
         return len(pods) - 1, tried
 
     def shortage(self, pods: Sequence[JobPod]) -> ResourceQuantities:
-        """Return the resource shortfall of the first unplaceable pod on the best-fitting node.
+        """Return the resources that the first unschedulable pod lacks on the node where it comes closest to fitting.
 
-        If the cluster is treated as a single node, return the shortfall of all the pods.
+        If the cluster is treated as a single node, return what all the pods lack together.
         """
         if WHOLE in self.free:
             return _compute_resource_shortfall(summed(pod.amounts for pod in pods), self.free[WHOLE])

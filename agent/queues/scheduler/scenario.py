@@ -1,7 +1,7 @@
-"""The simulation of one scenario: remove some victims, then place them and the pending job in scheduling order.
+"""The simulation of one eviction scenario: remove some victims, then schedule them and the pending job in order.
 
-A victim that is placed on its old node stays, one that is placed elsewhere moves, and the rest are evicted. A victim
-that is scheduled before the job can take the freed resources again, and then the scenario fails.
+A victim that is scheduled to its old node stays. A victim that is scheduled to another node moves. All other victims
+are evicted. If a victim is scheduled before the job and takes the freed resources back, the scenario fails.
 Source: KAI-Scheduler pkg/scheduler/actions/common/action.go.
 """
 
@@ -29,7 +29,7 @@ _MAX_OTHER_JOBS = 16
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The cluster state that an action works with. Scenarios do not modify it."""
+    """The cluster state on which a scheduler action simulates evictions. The simulations do not modify it."""
 
     works: Mapping[str, Work]
     waiting: Mapping[str, Sequence[Work]]  # by queue, including descendants: the jobs pending when the action began
@@ -48,7 +48,7 @@ class Placement(NamedTuple):
 
 @dataclass(slots=True)
 class Outcome:
-    """The result of simulating one scenario."""
+    """The result of simulating one set of evictions."""
 
     victims: Sequence[VictimPiece]
     started: Sequence[JobPod] = ()  # the job's pods with their nodes; empty if the scenario fails
@@ -61,7 +61,7 @@ class Outcome:
         return list(_exclude_pods(self.victims, self.stayed))
 
     def evicted(self) -> list[VictimPiece]:
-        """Return the victims that could not be placed again."""
+        """Return the victims that could not be rescheduled, and are therefore evicted."""
         return list(_exclude_pods(self.victims, self.stayed | {each.pod.name for each in self.placed}))
 
 
@@ -72,7 +72,7 @@ def _exclude_pods(pieces: Iterable[VictimPiece], names: set[str]) -> Iterator[Vi
 
 
 def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcome:
-    """Simulate the scenario in which these victims are removed for the next pods of a job."""
+    """Simulate removing these victims to make room for the next pods of a job."""
     outcome, room = Outcome(victims), session.room.copy()
     before = {pod.name: room.located(pod, pod.node or "") for piece in victims for pod in piece.pods}
     for pod in before.values():
@@ -108,7 +108,7 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
 def _place_next_pods(
     work: Work, shares: ChainMap[str, QueueShare], room: Room, among: Mapping[str, int] | None, options: QueueOptions
 ) -> list[JobPod]:
-    """Place a job's next pods and charge its queues. Return the placed pods, or none if they do not fit."""
+    """Assign a job's next pods to nodes, and add them to its queues' allocations. Return the pods, or none if they do not fit."""
     pods, job = work.next_pods(), work.job
     bounded = summed(pod.bounded or pod.amounts for pod in pods)
     if not job_over_capacity(shares, job.queue, bounded, preemptible=work.preemptible, options=options).schedulable:

@@ -111,7 +111,7 @@ class Part:
         return value == self.shard.partition if self.shard.partition else value is None
 
     def has_node(self, labels: Mapping[str, str]) -> bool:
-        """Return whether this shard's scheduler places pods on a node with these labels."""
+        """Return whether this shard's scheduler may use a node with these labels."""
         if not self.has(labels):
             return False
         if self.settings.get("restrict-node-scheduling") is not True:
@@ -123,7 +123,7 @@ class Part:
         return any(key in labels for key in keys)
 
     def remarks(self, profile: Profile = Profile.MAIN) -> Iterator[str]:
-        """Yield notes about ignored settings that could change a result, and about nodes and queues in no shard."""
+        """Yield notes about ignored settings that could change a result, and about nodes and queues that no shard selects."""
         if self.shard is not None:
             shards = [part_of(self.whole, name) for name in (self.name, *self.others)]
             for kind, objects in (("node", self.whole.nodes), ("queue", self.whole.queues)):
@@ -140,7 +140,7 @@ class Part:
 
 
 def part_of(objects: QueueObjects, name: str = "") -> Part:
-    """Return the named shard. An empty name selects the shard `default`, or else the first one.
+    """Return the named shard. An empty name selects the shard `default` if it exists, and otherwise the first shard.
 
     Raises ShardError if the shard does not exist.
     """
@@ -149,7 +149,11 @@ def part_of(objects: QueueObjects, name: str = "") -> Part:
         return Part(settings=objects.settings, whole=objects)
     wanted = name or (DEFAULT_SHARD if DEFAULT_SHARD in shards else next(iter(shards)))
     if wanted not in shards:
-        known = f"available shards: {', '.join(sorted(shards))}" if shards else "add schedulingshards to kubectl get"
+        known = (
+            f"available shards: {', '.join(sorted(shards))}"
+            if shards
+            else "add `schedulingshards` to the kubectl get command"
+        )
         raise ShardError(f"SchedulingShard {wanted} not found", hint=known)
     shard = shards[wanted]
     others, settings = tuple(sorted(shards.keys() - {wanted})), {**objects.settings, **shard.settings}

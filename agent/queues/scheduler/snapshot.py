@@ -1,4 +1,4 @@
-"""A snapshot of a cluster built from its objects: the queue tree, charges, fair shares and jobs."""
+"""A snapshot of a cluster built from its objects: the queue tree, queue usage, fair shares and jobs."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def unallocated(shares: QueueShares, total: ResourceQuantities) -> ResourceQuant
 def take_snapshot(
     objects: QueueObjects, options: QueueOptions, total: ResourceQuantities | None = None, part: Part | None = None
 ) -> Snapshot:
-    """Build a cluster snapshot by charging every pod to its queue and computing the fair shares.
+    """Build a cluster snapshot by counting every pod against its queue and computing the fair shares.
 
     total: the cluster capacity, which is then treated as a single node. If None, the Node objects provide the capacity.
     part: the SchedulingShard that the objects belong to, or None for the whole cluster.
@@ -137,7 +137,7 @@ def free_room(
 
 
 def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> ResourceQuantities:
-    """Return the capacity available to queues: the ready nodes' capacity minus the pods without a queue."""
+    """Return the capacity available to queues: the ready nodes' capacity minus the resources of pods without a queue."""
     total = summed(nodes[name] for name in sorted(nodes))
     for job in jobs:
         if job.queue or job.name.startswith(UTILITY_NAMESPACES):

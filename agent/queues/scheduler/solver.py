@@ -1,9 +1,9 @@
-"""The search for a scenario in which a pending job starts, used by consolidation, reclaim and preemption.
+"""The search for evictions that let a pending job start, used by consolidation, reclaim and preemption.
 
-Candidate victims are added in reverse scheduling order. The first pass tries the candidates of one node at a time,
-and the second those of an increasing number of nodes. A gang is solved for 1, 2, 4, ... of its pods, and each step
-retains the victims of the previous one. The first scenario that works and that the action allows is used.
-
+Candidate victims are added in reverse scheduling order. The first pass tries the candidates of one node at a time. The
+second pass tries the candidates of more and more nodes together. For a gang, the search makes room for 1, 2, 4, ... of
+its pods, and each step retains the victims of the previous one. The result is the first set of victims that makes the
+job fit and that the scheduler action allows.
 Source: KAI-Scheduler pkg/scheduler/actions/common/solvers, plugins/nodelocalgreedy, plugins/multinodegang.
 """
 
@@ -42,13 +42,16 @@ class Solver:
         self._known: dict[tuple[int, frozenset[str]], Outcome | None] = {}
 
     def solve(self, work: Work) -> Outcome | None:
-        """Return an outcome in which the job's next pods start, or None if no scenario was found."""
+        """Return an outcome in which the job's next pods start, or None if no set of victims makes room for them."""
         return self._solve_incrementally(work, _iter_single_node_victim_sets) or self._solve_incrementally(
             work, _iter_multi_node_victim_sets
         )
 
     def _solve_incrementally(self, work: Work, scenarios: _Pass) -> Outcome | None:
-        """Search for victims for 1, 2, 4, ... of the job's pods, bisecting after a failure, and then for all of them."""
+        """Search for victims that make room for 1, 2, 4, ... of the job's pods, and finally for all of them.
+
+        If a step fails, the number of pods is bisected.
+        """
         every = len(work.next_pods())
         solved, failed, kept = 0, every + 1, list[VictimPiece]()
         while failed - solved > 1:
@@ -97,10 +100,10 @@ def _nodes_of_pods(room: Room, pods: Sequence[JobPod]) -> list[str]:
 def _iter_single_node_victim_sets(
     room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]
 ) -> Iterator[_Victims]:
-    """Yield sets of victims that each free capacity on a single node.
+    """Yield sets of victims, each of which frees capacity on a single node.
 
-    After each new candidate, one set is yielded for every node that the candidate's job runs on. The set contains all
-    candidates seen so far whose jobs run on that node.
+    Candidates are added one at a time. For every node that the new candidate's job runs on, one set is yielded. It
+    contains all candidates seen so far whose jobs run on that node.
     """
     has_room = room.may_hold(pods)  # if so, only a limit can block the job
     sizes = {pod._replace(name="") for pod in pods}

@@ -1,9 +1,8 @@
-"""Reclaim by steady fair shares: the shares that would result if every borrowing queue requested all GPUs.
+"""Reclaim by steady fair shares: the shares that would result if every queue that can borrow GPUs requested all of them.
 
-Normal fair shares follow the queues' current requests. Free GPUs therefore keep every queue within its share and
-block reclaim, even if the pending job cannot use those GPUs. Steady shares avoid this. Only GPUs are compared.
-
-KAI-Scheduler does this only if a shard sets `steadyFairShareReclaim`.
+Normal fair shares depend on the queues' current requests. While some GPUs are free, every queue is therefore within
+its fair share, so no reclaim is possible, even if the pending job cannot use the free GPUs. Steady fair shares avoid
+this problem. Only GPUs are compared. KAI-Scheduler does this only if a shard sets `steadyFairShareReclaim`.
 Source: KAI-Scheduler docs/developer/designs/steady-fair-share-reclaim.md.
 """
 
@@ -43,7 +42,10 @@ class SteadyShares:
         self.keeps = {name: _count_reclaim_protected_gpus(share, self.due[name]) for name, share in shares.items()}
 
     def may_enter(self, share: QueueShare, job: ResourceQuantities) -> bool:
-        """Return whether a job requests GPUs and its queue uses fewer GPUs than are protected from reclaim for that queue."""
+        """Return whether a job may reclaim GPUs: it must request some, and its queue must be below its protected GPU count.
+
+        The protected GPU count is the number of GPUs that cannot be reclaimed from the queue.
+        """
         return job.gpu > 0 and share.allocated.gpu < self.keeps[share.queue.name]
 
     def is_balanced(self, level: QueueLevel, held: float, left: float, options: QueueOptions) -> bool:
@@ -85,8 +87,8 @@ class _RemainingGPUs:
     def can_reclaim_from(self, queue: str) -> bool:
         """Return whether GPUs may be reclaimed from a queue. A parent queue must be checked before its children.
 
-        The queue must use more GPUs than it has protected from reclaim, and the competing queue that contains the
-        reclaiming job must use fewer.
+        Each queue has a number of GPUs that are protected from reclaim. This queue must use more than its number, and the
+        competing queue that contains the reclaiming job must use fewer than its own number.
         """
         if queue in self._path:
             return queue != self._reclaimer

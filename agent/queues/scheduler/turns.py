@@ -53,7 +53,10 @@ class Work:
         return summed(pod.amounts for pod in self.held if pod.name not in promised)
 
     def next_pods(self) -> Sequence[JobPod]:
-        """Return the pods that start next: those needed to reach the minimum, or else one. Empty if too few are pending."""
+        """Return the pods that start next: enough to reach the job's minimum size, or one pod if it has been reached.
+
+        The result is empty if too few pods are pending.
+        """
         if self._first:
             return self._first
         gang = self.job.gang
@@ -89,7 +92,7 @@ class Work:
     def next_piece_on(self, node: str, *, whole: bool = True) -> tuple[JobPod, ...]:
         """Return the next pods to evict to free resources on a node.
 
-        If the job has surplus pods, return at most one surplus pod from that node. Otherwise fall back to `next_piece`.
+        If the job is above its minimum size, return at most one pod from that node. Otherwise fall back to `next_piece`.
         """
         if not self.next_piece(whole=False):
             return self.next_piece(whole=whole)
@@ -104,7 +107,7 @@ class Work:
         return left if left.held else None
 
     def now(self) -> Job:
-        """Return the job in its current state."""
+        """Return a Job that reflects which pods are currently running, terminating and pending."""
         return self.job.with_pods(
             (*self.held, *(pod for pod in self.job.pods if pod.leaving), *self.evicted, *self.waiting)
         )

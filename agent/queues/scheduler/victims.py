@@ -1,9 +1,8 @@
-"""Victim selection for consolidation, reclaim and preemption: each action's candidates and allowed scenarios.
+"""Victim selection for consolidation, reclaim and preemption: each action's candidates and allowed evictions.
 
-KAI-Scheduler stops its searches after some minutes. This module counts effort instead, so results are
-deterministic. Once the effort budget is exhausted, candidates are added node by node and searches stop early. Their
-scenarios obey the same rules, but KAI may pick different ones.
-
+KAI-Scheduler stops its searches after some minutes. This module limits the amount of work instead, so results are
+deterministic. Once that budget is exhausted, candidates are added node by node and searches stop early. The resulting
+evictions obey the same rules, but KAI may pick different victims.
 Source: KAI-Scheduler pkg/scheduler/actions (consolidation, reclaim, preempt), plugins/proportion.
 """
 
@@ -210,7 +209,7 @@ class VictimSearch:
 
 
 def _group_into_eviction_units(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
-    """Group evicted pods into reclaim units: one per surplus pod, then one for the job's minimum gang."""
+    """Group a job's evicted pods into reclaim units: one for each pod above the minimum gang size, then one for the rest."""
     names = {pod.name for piece in lost for pod in piece.pods}
     of_job: dict[str, list[VictimPiece]] = {}
     for piece in victims:
@@ -242,7 +241,7 @@ class Failures:
         self._smallest: dict[object, Work] = {}
 
     def precedent(self, work: Work) -> str:
-        """Return the name of a similar failed job that justifies skipping this job, or "" if there is none."""
+        """Return the name of a similar job that is no larger and has already failed to start, or "" if there is none."""
         failed = self._smallest.get(self._scheduling_signature(work))
         if failed is None or any(
             ours != theirs and _is_within_bounds(ours, theirs)

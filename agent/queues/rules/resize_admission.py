@@ -60,7 +60,8 @@ def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
     allocated and actual resources. Lowering an infeasible request can therefore still be an increase. Resources
     whose total request is unchanged are omitted.
 
-    pod_level: whether to count pod-level requests, within which containers can be upsized. If False, only container requests count.
+    pod_level: whether to count pod-level requests, within which containers can be upsized.
+        If False, only container requests count.
     """
     requests = pod_requests if pod_level else aggregate_container_requests
     before, after, occupied = requests(old, _SPEC), requests(new, _SPEC), requests(old, _EFFECTIVE)

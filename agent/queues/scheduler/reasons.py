@@ -172,7 +172,7 @@ def why_no_reclaim(proposal: ReclaimProposal) -> str:
         return "; ".join(map(_describe_failure, refused[:3]))
     if not proposal.candidates:
         return "no other queue has preemptible pods"
-    return f"reclaiming from other queues would not free enough resources: the job would still lack {amounts_text(proposal.lacking)}"
+    return f"even after reclaiming from other queues, the job would still lack {amounts_text(proposal.lacking)}"
 
 
 def why_no_preemption(
@@ -201,7 +201,7 @@ def why_no_scenario(found: Finding, precedent: str) -> str:
     if precedent:
         return f"the scheduler skips this job: it found no victims for {precedent}, and this job is at least as large"
     if found.refusal is not None:
-        return f"if the scheduler evicted the victims that it picks, {_describe_failure(found.refusal)}"
+        return f"after evicting the victims that the scheduler picks, {_describe_failure(found.refusal)}"
     if found.ahead:
         return f"evicting {found.ahead} would free enough resources, but that job is scheduled first and would take them back"
     return "no set of victims that the scheduler tries frees enough resources"

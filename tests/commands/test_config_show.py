@@ -32,7 +32,9 @@ def test_changed_flag_omits_default_values(capsys: pytest.CaptureFixture[str], t
     assert found["values"] == {"cpuManagerPolicy": "static", "http.port": 9300}
 
 
-def test_changed_flag_shows_a_section_enabled_with_defaults(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_show_changed_includes_enabled_section_with_only_default_values(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     file = tmp_path / "config.yaml"
     file.write_text("enforcement:\n  nri: {}\n")
     assert run(capsys, "show", "--changed", "--config", str(file))[1] == f"enforcement.nri: {{}}  # {file}:2\n"

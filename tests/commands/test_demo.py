@@ -50,7 +50,7 @@ def test_demo_shows_the_shared_pool_shrinking_and_growing_back(output: str) -> N
     before, during, after = map(CPUSet.parse, re.findall(r"^   the shared pool .*? CPUs? ([\d,-]+)", output, re.M))
     (exclusive,) = map(CPUSet.parse, re.findall(r"pinned: exclusive CPU (\d+)$", output, re.M))
     assert during == before - exclusive != before == after
-    affinities = list(map(CPUSet.parse, re.findall(r"processes on CPUs? ([\d,-]+)", output)))
+    affinities = list(map(CPUSet.parse, re.findall(r"processes in the pool run on CPUs? ([\d,-]+)", output)))
     is_enforced = find_writable_cgroup_hierarchy(f"pinfold-test-probe-{os.getpid()}") is not None
     assert affinities == ([before, during, after] if is_enforced else [])
     assert ("You cannot write cgroups" in output) != is_enforced

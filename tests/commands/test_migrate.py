@@ -114,7 +114,7 @@ def test_state_is_not_converted_until_the_kubelet_is_stopped(tmp_path, logged):
     node.put(CONFIG, document({}))
     node.migration.poll()
     assert node.policy == "static"
-    assert "waiting for the restart" in logged()
+    assert "waiting for the kubelet to restart" in logged()
 
 
 def test_edited_kubelet_unit_takes_precedence_over_old_process_flags(tmp_path):

@@ -257,7 +257,7 @@ def test_a_unit_with_conflicting_settings_is_rejected(node, settings, message):
 
 def test_pin_is_rolled_back_if_another_drop_in_overrides_the_slice(node):
     node.overriding_slice = "system.slice"
-    with pytest.raises(AgentError, match=r"a drop-in after zz-pinfold\.conf sets Slice=system\.slice"):
+    with pytest.raises(AgentError, match=r"another drop-in overrides zz-pinfold\.conf and sets Slice=system\.slice"):
         node.pin(cpu="1", memory="1Gi")
     assert (node.pods(), node.files()) == ({}, {})
 

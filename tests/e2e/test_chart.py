@@ -171,7 +171,7 @@ def test_uninstall_releases_reachable_nodes_and_reports_unreachable_nodes(cluste
     finally:
         cluster.kubectl("delete", "node", "node2")
         cluster.kubectl("-n", "kube-system", "delete", "pods", "--field-selector=spec.nodeName=node2", "--force")
-    assert "not released: node2" in output
+    assert "has not finished on these nodes: node2" in output
     assert_released(cluster, neighbour)
 
 

@@ -86,7 +86,7 @@ def test_nodes_command_prints_a_table(user: User) -> None:
             "pods -A -l tier=front --no-headers",
             (
                 "team web n1 Shared <none> <none> <none> QoS class BestEffort: container app has no cpu or memory limit; "
-                "set cpu and memory limits, and requests equal to them"
+                "set cpu and memory limits, and set the requests equal to the limits"
             ),
         ),
         ("pods -A --status pinned -o name", "pod/db"),

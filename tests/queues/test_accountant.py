@@ -153,7 +153,7 @@ def test_queue_status_field_is_used_when_no_node_has_reported() -> None:
     assert resize(found, "u0", 2, 4) == (ResizeReason.REJECTED, None)
 
 
-def test_growth_cannot_be_checked_before_objects_are_read() -> None:
+def test_upsize_check_is_unavailable_before_initial_sync() -> None:
     found = Accountant(AccountantOptions(), started=0)
     assert resize(found, "u0", 2, 4) == (ResizeReason.POD_GROUP_NOT_FOUND, Unready.NO_OBJECTS)
     assert resize(found, "u0", 4, 2) == (ResizeReason.POD_GROUP_NOT_FOUND, None)

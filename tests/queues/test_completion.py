@@ -49,12 +49,12 @@ def test_missing_pod_group_is_inferred_from_its_pods() -> None:
     assert [(job.name, len(job.held)) for job in snapshot.jobs] == [("default/train", 2)]
     assert snapshot.shares["a"].allocated.cpu == 2000
     assert found.gaps == ()
-    assert "PodGroup default/train not in the input: derived from its pods" in snapshot.remarks[0]
+    assert "PodGroup default/train is not in the input: deriving it from its pods" in snapshot.remarks[0]
 
 
 def test_missing_queue_label_is_reported_unless_default_queue_exists() -> None:
     lost = complete_documents(queue("a"), pod("t-0", "train"))
-    assert "no queue is charged for them" in lost.gaps[0]
+    assert "they count against no queue" in lost.gaps[0]
     assert take_snapshot(lost, QueueOptions()).remarks == lost.gaps
     for one in (pod("t-0", "train"), pod("alone")):
         found = complete_documents(queue("default-queue"), one)

@@ -185,7 +185,7 @@ def test_jobs_start_in_order_of_priority_then_age() -> None:
     objects = read(node(cpu=16), queue("team"), jobs)
     assert [event.job for event in play(objects).events] == ["t/d-urgent", "t/c-old"]
     reason = answer(objects, "a-new").reason
-    assert reason.startswith("jobs that are scheduled first use the free capacity: t/d-urgent, t/c-old")
+    assert reason.startswith("jobs ahead of this one use up the free capacity: t/d-urgent, t/c-old")
     assert reason.endswith("t/d-urgent has priority 75, and t/a-new has 50")
 
 
@@ -310,7 +310,7 @@ def test_gang_starts_only_when_every_subgroup_reaches_its_minimum() -> None:
     assert set(found.event.pods) == {"t/ray-4", "t/ray-0", "t/ray-1"}
     assert answer(read(node(cpu=5), queue("a"), ray), "ray").event is None
     headless = answer(read(node(), queue("a"), ray[:-1]), "ray")
-    assert headless.reason == "these subgroups are below their minimum: head (1)"
+    assert headless.reason == "these subgroups have too few pods: head (minimum 1)"
 
 
 def mark_terminating(objects: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -138,9 +138,10 @@ def test_the_global_default_class_applies_to_new_pods_only() -> None:
 def test_default_priority_classes_are_not_assumed_in_full_cluster_export() -> None:
     objects = with_pod_groups(FULL_EXPORT, pod("w", labelled_template({CLASS: "build"})))
     assert (objects.pod_groups[0].priority_class, objects.gaps) == ("train", ())
-    assert "PriorityClass build not in the input" in objects.others[0]
+    assert "PriorityClass build is not in the input" in objects.others[0]
     assert (
-        "PriorityClass typo not in the input" in with_pod_groups(pod("w", labelled_template({CLASS: "typo"}))).gaps[0]
+        "PriorityClass typo is not in the input"
+        in with_pod_groups(pod("w", labelled_template({CLASS: "typo"}))).gaps[0]
     )
 
 
@@ -254,7 +255,7 @@ def test_job_from_manifest_is_scheduled_after_existing_jobs() -> None:
     older = pod_group("z", {"creationTimestamp": "2026-08-01T12:00:00Z"}, minMember=2, priorityClassName="train")
     pods = [pod(f"z-{n}", template(8, annotations={"pod-group-name": "z"})) for n in range(2)]
     assert (
-        "jobs that are scheduled first use the free capacity: default/z"
+        "jobs ahead of this one use up the free capacity: default/z"
         in reclaim(older, *pods, workload("Job"))[1]["reason"]
     )
 

@@ -28,7 +28,7 @@ def resize_output_lines(old: Pod, new: Pod, queue_name: str = "leaf") -> list[st
 
 def test_downsize_output_omits_growth_line() -> None:
     assert resize_output_lines(pod("2"), pod("1"))[:2] == [
-        "admitted: no request grows beyond the pod's current size",
+        "admitted: no request increases beyond the pod's current size",
         "  pod group pg, queue leaf, preemptible",
     ]
 

@@ -16,7 +16,7 @@ def test_missing_and_stale_nodes_are_listed() -> None:
     found.take_report(full("n0", 1, u0=reported(2, "p0")), 0)
     lines = list(accountant_lines(view(found)))
     assert "missing: node n1 has not reported" in lines
-    assert lines[-1].startswith("incomplete: not every node is accounted for")
+    assert lines[-1].startswith("incomplete: accounting data may be missing for some nodes")
     report_all_nodes(found)
     found.tick(500)
     lines = list(accountant_lines(view(found, 500)))

@@ -125,5 +125,5 @@ def test_request_must_be_json_within_size_limit() -> None:
         parse_question(b"{")
     with pytest.raises(QuestionError, match="not JSON"):
         parse_question(b"[" * 100_000)
-    with pytest.raises(QuestionError, match="exceed the limit"):
+    with pytest.raises(QuestionError, match="exceeds the limit"):
         parse_question(b" " * (MAX_BYTES + 1))

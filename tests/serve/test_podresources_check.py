@@ -130,8 +130,8 @@ def test_empty_fields_are_explained_when_policies_are_disabled(server: PodResour
     server.publish(AnswersEncoder().encode(PodResourcesView((PodView("web", "default", (ContainerView("c"),)),))))
     shown = check(path)
     assert "CPUs         none (CPU policy none)" in shown
-    assert "CPU policy none: no container gets exclusive CPUs" in shown
-    assert "memory policy None: no container's memory is pinned to NUMA nodes" in shown
+    assert "the CPU policy is none, so no container gets exclusive CPUs" in shown
+    assert "the memory policy is None, so no container's memory is pinned to NUMA nodes" in shown
 
 
 def test_reports_node_without_pods(server: PodResourcesServer, path: Path) -> None:

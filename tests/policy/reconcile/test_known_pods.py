@@ -73,7 +73,7 @@ def test_unknown_pod_without_containers_loses_allocation() -> None:
     plan = decide(here.managers, here.room, here.state, Observation([DesiredPod(B)], cgroups_seen=True), {})
     (released,) = plan.decisions
     assert (released.event, released.pod.uid, released.pod.name) == (DecisionKind.RELEASED, "a", "a")
-    assert released.message == "the pod is unknown and has no running containers"
+    assert released.message == "no pod source reports the pod, and it has no running containers"
     assert here.adopt(plan) == "released a"
     assert here.cpus == "b/app=3-6 shared=0-2,7"
 

@@ -284,7 +284,8 @@ class QueuesSection(Section):
             raise ValueError("lease: leader election is needed only if ledger is enabled: remove lease, or set ledger")
         if self.lease is not None and self.enabled:
             raise ValueError(
-                "lease: an accountant inside the agent does not support leader election: remove either lease or enabled"
+                "lease: leader election is not supported for an accountant inside the agent; "
+                "remove queues.lease, or set queues.enabled to false"
             )
         return self
 

@@ -56,8 +56,9 @@ class KubeletConflictError(AgentError):
     """The kubelet on this node also pins CPUs or memory."""
 
     hint = hint_for_deployment(
-        on_host="migrate the node (`pinfold checkpoint import --plan`; see `pinfold docs migration`) and set the kubelet's "
-        "policies to none/None in its config file, drop-ins and flags, or set enforcement.onKubeletPolicy: observe",
+        on_host="either set enforcement.onKubeletPolicy: observe, or migrate the node (`pinfold checkpoint import --plan`; see "
+        "`pinfold docs migration`), which requires cpuManagerPolicy: none and memoryManagerPolicy: None in the kubelet's "
+        "config file, drop-ins and flags",
         in_pod=f"restart this pod with enforcement.onKubeletPolicy: observe; to migrate the node, {MIGRATE}",
     )
 

@@ -139,7 +139,7 @@ def test_resize_without_growth_reserves_nothing() -> None:
     assert ledger == Ledger()
 
 
-def test_a_full_ledger_admits_no_further_growth() -> None:
+def test_upsize_is_rejected_when_reservation_ledger_is_full() -> None:
     open_queue = directory_of(queue("leaf"))
     limits = LedgerOptions(capacity=2)
     ledger = Ledger()

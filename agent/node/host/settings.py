@@ -198,9 +198,10 @@ class HostSettings:
     def _find_host_cgroups(
         self, parent: PurePosixPath, workloads: Collection[PurePosixPath]
     ) -> Iterator[tuple[str, bool]]:
-        """Yield (name, exempt) for each cgroup subtree that contains no pods.
+        """Yield (name, exempt) for each cgroup subtree that belongs to the host.
 
-        A service or scope that contains pods is also yielded. It is exempt from isolation, because it manages its own subtree.
+        `exempt` is False for a subtree without pods. It is True for a service or scope that contains pods: such a unit
+        manages its own subtree, so it is not isolated.
         """
         for name in self._list_child_cgroups(parent):
             if (group := parent / name) in workloads:

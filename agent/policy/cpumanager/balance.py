@@ -253,8 +253,8 @@ class _RemainderDistributionSearch:
             if given is not None:
                 return given
         raise AssertionError(
-            f"no distribution of {self._left} groups of {self._size} CPUs "
-            f"over free CPU counts {self._spare} costs {limit} or less"
+            f"cannot distribute {self._left} groups of {self._size} CPUs across NUMA nodes with an imbalance cost of "
+            f"at most {limit} (free CPUs per node: {self._spare})"
         )
 
     @property

@@ -249,20 +249,16 @@ def _with_fair_share(share: QueueShare, fair_share: ResourceQuantities) -> Queue
 
 def _find_violations(
     shares: Mapping[str, QueueShare],
-    known: Mapping[str, QueueShare],
-    passed: Iterable[BoundViolation],
+    previous_shares: Mapping[str, QueueShare],
+    previous_violations: Iterable[BoundViolation],
     options: QueueOptions,
 ) -> Iterator[BoundViolation]:
-    """Yield the limits and quotas that the queues in `shares` exceed, reusing earlier results for unchanged queues.
-
-    known: the queue shares in the previous snapshot.
-    passed: the exceeded limits and quotas in the previous snapshot.
-    """
+    """Yield the limits and quotas that each queue exceeds, reusing the previous results for unchanged queues."""
     found: dict[str, list[BoundViolation]] = {}
-    for each in passed:
+    for each in previous_violations:
         found.setdefault(each.queue, []).append(each)
     for name, share in shares.items():
-        if known.get(name) is share:
+        if previous_shares.get(name) is share:
             yield from found.get(name, ())
         else:
             yield from violations_of(share, options.profile)

@@ -211,7 +211,7 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     if UncheckedConstraint.RESOURCE_CLAIMS in own:
         asked += " besides its resource claims"
     waiting = format_count(len(job.waiting), "pending pod")
-    wants = f"requests {asked}, for {len(pods)} of {waiting}" if pods else "has no pod that can be scheduled"
+    wants = f"requests {asked} to start {len(pods)} of {waiting}" if pods else "has no pod that can be scheduled"
     yield f"{job.name} in queue {job.queue or '(none)'} {wants}" if job.pods else f"{job.name} has no pods"
     for kind, why in answer.refused.items():
         if event is None or kind is not event.kind:  # otherwise the reason applies to the job's remaining pods

@@ -143,7 +143,7 @@ def _check_limits_or_quotas(
 ) -> CapacityAnswer:
     """Check a request against each queue's limits or quotas from leaf to root, stopping at the first failure.
 
-    If the allocation plus the request is -1, that sum is compared as an ordinary number and does not mean "unlimited".
+    Only a limit or quota of -1 means "unlimited". If the allocation plus the request is -1, it is an ordinary number.
     """
     steps = []
     for share, allocated, bounds in checks:

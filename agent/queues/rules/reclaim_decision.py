@@ -153,10 +153,11 @@ def decide_reclaim(
 ) -> ReclaimDecision:
     """Decide whether a pending job may reclaim resources by evicting these victims.
 
-    The job must be eligible to reclaim, every victim's queue must be a candidate, and the evictions must be valid as
-    a whole. With `forbid_take_back`, a reclaim that the victims could immediately reverse is also rejected.
+    The job must be eligible to reclaim, and each victim must be in a queue that the job may reclaim from. The combined
+    evictions must also satisfy the fair-share and quota rules. With `forbid_take_back`, a reclaim that the victims could
+    immediately reverse is rejected.
 
-    whole: the entire job, if `reclaimer` covers only its first pods. It is used to select the candidate queues.
+    whole: the entire job, if `reclaimer` covers only its first pods. It determines the queues to reclaim from.
     """
     gate = can_reclaim(shares, reclaimer, options)
     filtered = filter_victims(shares, whole or reclaimer, (group.queue for group in victims), options)

@@ -177,7 +177,7 @@ class _ObjectCollector:
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_get_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
             self._notes.append(
-                f"{item['kind']} {visible(_get_display_name(item))} is not applied: pinfold ignores this kind of object"
+                f"{item['kind']} {visible(_get_display_name(item))} is not applied: this kind of object is ignored"
             )
         elif has_unknown_pods(item):
             kind, name = visible(str(item.get("kind"))), visible(_get_display_name(item))

@@ -139,7 +139,7 @@ class PodAnnotationWriter:
     def _record_writer_conflict(self, uid: str, what: str, managers: str) -> None:
         """Record that another program changed the annotation.
 
-        pinfold reverts the first change. If the annotation is changed again within ten minutes, pinfold reports a conflict
+        The first change is reverted. If the annotation is changed again within ten minutes, the agent reports a conflict
         and keeps the other program's value, unless `force` is set.
         """
         now = self._clock()

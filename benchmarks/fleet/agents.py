@@ -18,13 +18,17 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from agent.kube.access import AccessError, ConnectionSettings
-from agent.kube.client import HTTPClient
+from agent.kube import access, client
+from agent.kube.access import AccessError
 from benchmarks.fleet.objects import Fleet
 
 BEAT_SECONDS = 20.0
 _THREADS = 32
+# This module also runs with the baseline release, in which these classes have the second name.
+Settings = vars(access).get("ConnectionSettings") or vars(access)["Access"]
+Client = vars(client).get("HTTPClient") or vars(client)["Server"]
 
 
 def main(nodes: str, url: str, ca: str, *certificate: str) -> None:
@@ -32,16 +36,12 @@ def main(nodes: str, url: str, ca: str, *certificate: str) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     fleet, accepted = Fleet(int(nodes)), list[int]()
 
-    def client(number: int) -> HTTPClient:
+    def connect(number: int) -> Any:
         if certificate:
-            return HTTPClient(
-                ConnectionSettings(url, Path(ca), None, Path(certificate[0]), Path(certificate[1]), timeout_seconds=60)
-            )
-        return HTTPClient(
-            ConnectionSettings(url, Path(ca), token=f"agent/n{number}/pinfold-queues", timeout_seconds=60)
-        )
+            return Client(Settings(url, Path(ca), None, Path(certificate[0]), Path(certificate[1]), timeout_seconds=60))
+        return Client(Settings(url, Path(ca), token=f"agent/n{number}/pinfold-queues", timeout_seconds=60))
 
-    servers = [client(number) for number in range(fleet.nodes)]
+    servers = [connect(number) for number in range(fleet.nodes)]
 
     def send(number: int, *, full: bool) -> float:
         """Send a report or heartbeat, and return the heartbeat interval."""

@@ -230,7 +230,7 @@ def test_rejects_second_accountant_on_same_ledger(tmp_path: Path) -> None:
         ({"lease": {}}, "lease: leader election is needed only if ledger"),
         (
             {"lease": {}, "ledger": True, "stateDirectory": "/x", "enabled": True},
-            "lease: an accountant inside the agent does not support",
+            "lease: leader election is not supported for an accountant",
         ),
         ({"lease": {"renewDeadlineSeconds": 15}}, "retrySeconds < renewDeadlineSeconds < durationSeconds"),
         ({"lease": {"retrySeconds": 11}}, "retrySeconds < renewDeadlineSeconds < durationSeconds"),

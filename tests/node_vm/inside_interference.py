@@ -51,8 +51,8 @@ AS_A_USER = (
     *("systemd-run", "--quiet", "--pipe", "--wait", "-pUser=nobody", "-pProtectProc=invisible"),
     *("-pEnvironment=PYTHONPATH=/opt/pinfold/site", "python3", "-c"),
     (
-        "import json; from agent.commands.explain_interference import investigate; "
-        "print(json.dumps(investigate(json.load(open('/run/site.json')))))"
+        "import json; from agent.commands.explain_interference import diagnose_interference; "
+        "print(json.dumps(diagnose_interference(json.load(open('/run/site.json')))))"
     ),
 )
 

@@ -3,7 +3,7 @@
 Each call has a name, and only one call with a given name runs at a time.
 
 A timeout does not cancel the call, so the call may still take effect. After a write times out, the caller has two options:
-collect the result later from the `BackgroundCall`, or check the value and retry in the `ended` callback.
+collect the result later from the `BackgroundCall`, or check the value and retry in `on_late_completion`.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _MOST = 16
 class BackgroundCall(Generic[_T]):
     """A call that runs in a background thread."""
 
-    def __init__(self, name: str, make: Callable[[], _T]) -> None:
+    def __init__(self, name: str, function: Callable[[], _T]) -> None:
         self.name = name
-        self.make = make
+        self.function = function
         self.began = time.monotonic()
         self.result: Future[_T] = Future()
         self.late = False
@@ -46,12 +46,15 @@ class BackgroundCall(Generic[_T]):
 class BoundedCalls:
     """Runs a limited number of calls in background threads, each with a timeout. Thread-safe.
 
-    ended: called from another thread when a call that timed out completes.
+    timeout_seconds: how long a caller waits for each call.
+    on_late_completion: called from another thread when a call that timed out completes.
     """
 
-    def __init__(self, wait_seconds: float = _WAIT_SECONDS, ended: Callable[[], None] = lambda: None) -> None:
-        self.ended: Final = ended
-        self._wait = wait_seconds
+    def __init__(
+        self, timeout_seconds: float = _WAIT_SECONDS, on_late_completion: Callable[[], None] = lambda: None
+    ) -> None:
+        self.on_late_completion: Final = on_late_completion
+        self._wait = timeout_seconds
         self._lock = threading.Lock()
         self._idle: SimpleQueue[Callable[[], bool]] | None = None  # the work queue of the idle thread
         self._calls: dict[str, BackgroundCall[Any]] = {}  # in progress
@@ -67,19 +70,19 @@ class BoundedCalls:
         with self._lock:
             return list(self._calls)
 
-    def run(self, name: str, make: Callable[[], _T]) -> _T:
-        """Call the function `make` in a background thread and return its result.
+    def run(self, name: str, function: Callable[[], _T]) -> _T:
+        """Call `function` in a background thread and return its result.
 
         Raises TimeoutError (an OSError) if this call, or an earlier one with the same name, is blocked.
         """
-        return self.wait(self.start_call(name, make))
+        return self.wait(self.start_call(name, function))
 
-    def start_call(self, name: str, make: Callable[[], _T]) -> BackgroundCall[_T]:
+    def start_call(self, name: str, function: Callable[[], _T]) -> BackgroundCall[_T]:
         """Start a call; collect its result with `wait`.
 
         Raises TimeoutError if a call with this name is still in progress, or if the limit of concurrent calls is reached.
         """
-        call = BackgroundCall(name, make)
+        call = BackgroundCall(name, function)
         with self._lock:
             if name in self._calls:
                 raise _timeout_error()
@@ -110,7 +113,10 @@ class BoundedCalls:
         return call.result.result()
 
     def wait_for_effect(self, call: BackgroundCall[None], has_effect: Callable[[], bool]) -> None:
-        """Wait until the call completes, or until `has_effect` returns true while the call is still running."""
+        """Wait until the call completes or `has_effect` returns true, whichever happens first.
+
+        Raises TimeoutError if neither happens before the timeout.
+        """
         end, step = time.monotonic() + self._wait, _POLL_SECONDS if self.timed_out_count else _FIRST_POLL_SECONDS
         while not futures.wait([call.result], min(step, self._wait)).done:
             effective = has_effect()
@@ -128,38 +134,38 @@ class BoundedCalls:
         if self._idle is not None:
             self._idle.put(lambda: False)
 
-    def _execute(self, call: BackgroundCall[Any], work: SimpleQueue[Callable[[], bool]] | None) -> bool:
+    def _execute(self, call: BackgroundCall[Any], work_queue: SimpleQueue[Callable[[], bool]] | None) -> bool:
         """Run the call and return whether this thread should wait for more work.
 
         The thread is marked idle before the result is set, so that the caller's next call can reuse it.
         """
         try:
-            outcome, error = call.make(), None
+            outcome, error = call.function(), None
         except Exception as raised:  # noqa: BLE001 - re-raised in the caller
             outcome, error = None, raised
         with self._lock:
             del self._calls[call.name]
-            stays = self._idle is None and work is not None
+            stays = self._idle is None and work_queue is not None
             if stays:
-                self._idle = work
+                self._idle = work_queue
         if error is None:
             call.result.set_result(outcome)
         else:
             call.result.set_exception(error)
         if call.late:
-            self.ended()
+            self.on_late_completion()
         return stays
 
 
-def _run_queued_calls(work: SimpleQueue[Callable[[], bool]]) -> None:
+def _run_queued_calls(work_queue: SimpleQueue[Callable[[], bool]]) -> None:
     """Run calls from the work queue until one returns False.
 
     An idle thread has no reference to its `BoundedCalls`, so that object can be garbage-collected.
     """
-    while work.get()():
+    while work_queue.get()():
         pass
 
 
 def _timeout_error() -> TimeoutError:
-    """Return a TimeoutError whose message is constant, so that repeated timeouts are logged only once."""
+    """Return a TimeoutError with a fixed message, so that repeated timeouts can be deduplicated in the log."""
     return TimeoutError(errno.ETIMEDOUT, "timed out")

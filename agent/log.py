@@ -25,9 +25,9 @@ _TONES = {logging.WARNING: Tone.WARNING, logging.ERROR: Tone.BAD, logging.CRITIC
 _PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 
-def log_event(logger: logging.Logger, level: int, event: str, **facts: object) -> None:
+def log_event(logger: logging.Logger, level: int, event: str, **fields: object) -> None:
     """Log an event with structured fields. Fields that are None or empty are omitted."""
-    kept = {key: value for key, value in facts.items() if value not in (None, "")}
+    kept = {key: value for key, value in fields.items() if value not in (None, "")}
     logger.log(level, event, extra={"facts": kept})
 
 
@@ -84,8 +84,8 @@ class JSONFormatter(logging.Formatter):
 def is_journal_stream(stream: TextIO) -> bool:
     """Return whether the stream is connected to the journal.
 
-    JOURNAL_STREAM identifies that stream by device and inode (systemd.exec(5)). The variable alone is not enough,
-    because a shell started by a service inherits it.
+    JOURNAL_STREAM identifies that stream by device and inode (systemd.exec(5)). Checking only that the variable is
+    set is not enough, because a shell started by a service inherits it.
     """
     try:
         facts = os.fstat(stream.fileno())
@@ -111,11 +111,11 @@ class NonBlockingHandler(logging.Handler):
     their number is logged once writing resumes.
     """
 
-    def __init__(self, descriptor: int, room: int = 10_000, last_seconds: float = 0.5) -> None:
+    def __init__(self, descriptor: int, max_queued_lines: int = 10_000, flush_timeout_seconds: float = 0.5) -> None:
         super().__init__()
         self._descriptor = descriptor
-        self._last_seconds = last_seconds  # how long `flush` waits for the reader at exit
-        self._lines: queue.Queue[bytes] = queue.Queue(room)
+        self._flush_timeout_seconds = flush_timeout_seconds  # how long `flush` waits for the reader at exit
+        self._lines: queue.Queue[bytes] = queue.Queue(max_queued_lines)
         self._dropped = 0
         self._written = threading.Condition()
         self._waiting = 0
@@ -124,13 +124,13 @@ class NonBlockingHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if self._dropped and not self._lines.full():
             dropped, self._dropped = self._dropped, 0
-            self._enqueue(self._lost_lines_warning(_DROPPED, dropped))
+            self._enqueue(self._encode_lost_lines_warning(_DROPPED, dropped))
         self._enqueue(self._encode_record(record))
 
-    def _lost_lines_warning(self, why: str, lines: int) -> bytes:
-        facts = {"facts": {"lines": lines}}
+    def _encode_lost_lines_warning(self, message: str, line_count: int) -> bytes:
+        facts = {"facts": {"lines": line_count}}
         return self._encode_record(
-            logging.makeLogRecord({"levelno": logging.WARNING, "levelname": "WARNING", "msg": why, **facts})
+            logging.makeLogRecord({"levelno": logging.WARNING, "levelname": "WARNING", "msg": message, **facts})
         )
 
     def _encode_record(self, record: logging.LogRecord) -> bytes:
@@ -143,20 +143,20 @@ class NonBlockingHandler(logging.Handler):
             self._lines.put_nowait(line)
         except queue.Full:
             self._dropped += 1
-            self._mark_line_done()
+            self._decrement_pending_lines()
 
     def _run_writer_thread(self) -> None:
         lost, begun = 0, b""
         while True:
             line = self._lines.get()
             if lost:  # terminate a partly written line first, so that the warning starts on a new line
-                line = begun + self._lost_lines_warning(_LOST, lost) + line
+                line = begun + self._encode_lost_lines_warning(_LOST, lost) + line
             left = self._write_line(line)
             if left:  # the reader has closed the stream, or the disk is full
                 lost, begun = lost + 1, b"\n" if begun or len(left) < len(line) else b""
             else:
                 lost, begun = 0, b""
-            self._mark_line_done()
+            self._decrement_pending_lines()
 
     def _write_line(self, line: bytes) -> bytes:
         """Write a log line and return any remainder that could not be written."""
@@ -169,15 +169,15 @@ class NonBlockingHandler(logging.Handler):
                 break
         return line
 
-    def _mark_line_done(self) -> None:
+    def _decrement_pending_lines(self) -> None:
         with self._written:
             self._waiting -= 1
             self._written.notify_all()
 
     def flush(self) -> None:
-        """Wait until all queued lines are written, for at most `last_seconds`."""
+        """Wait until all queued lines are written, for at most `flush_timeout_seconds`."""
         with self._written:
-            self._written.wait_for(lambda: not self._waiting, self._last_seconds)
+            self._written.wait_for(lambda: not self._waiting, self._flush_timeout_seconds)
 
 
 def configure_logging(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:

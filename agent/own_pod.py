@@ -1,4 +1,7 @@
-"""Detects whether this process runs in a pod of pinfold's Helm chart. In such a pod, hints must not refer to systemd."""
+"""Detects whether this process runs in a pod of pinfold's Helm chart.
+
+Error hints depend on this, because advice about systemd does not apply in a pod.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,13 @@ def own_pod_name(environment: Mapping[str, str] = os.environ) -> tuple[str, str]
 
 
 def hint_for_deployment(*, on_host: str, in_pod: str) -> str:
-    """Return `in_pod` if this process runs in one of the chart's pods, and `on_host` otherwise."""
+    """Return the hint `in_pod` if this process runs in a pod of the Helm chart, and the hint `on_host` otherwise."""
     return on_host if own_pod_name() is None else in_pod
 
 
 MIGRATE = (
     "set migration.enabled in the chart, then restart the kubelet with the new policies; see `pinfold docs migration`"
 )
-SEE_AGENT_LOG = "the kubelet restarts the agent; `kubectl logs --previous` for this pod shows why it stopped"
+SEE_AGENT_LOG = (
+    "the kubelet will restart the agent; to see why the agent stopped, run `kubectl logs --previous` for this pod"
+)

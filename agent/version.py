@@ -10,17 +10,17 @@ from agent import __version__
 NOTE = "commit.txt"  # written by hatch_build.py into wheels and sdists
 
 
-def build_commit(package: Path = Path(__file__).parent) -> str:
+def build_commit(package_directory: Path = Path(__file__).parent) -> str:
     """Return the abbreviated commit hash, with `-dirty` appended if files were modified.
 
     Returns "unknown" if the package is neither a build nor a Git checkout.
 
-    package: the directory of the installed package.
+    package_directory: the directory of the installed package.
     """
     try:
-        return (package / NOTE).read_text(encoding="ascii").strip()
+        return (package_directory / NOTE).read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError):
-        return _read_commit_from_git(package.parent) or "unknown"
+        return _read_commit_from_git(package_directory.parent) or "unknown"
 
 
 def _read_commit_from_git(root: Path) -> str:

@@ -1,4 +1,4 @@
-"""Supervised background threads, and the backoff after failures."""
+"""Background threads that are restarted or retried after a failure, with exponential backoff."""
 
 from __future__ import annotations
 
@@ -55,7 +55,10 @@ class Worker(threading.Thread):
             return
 
     def record_crash(self, error: Exception, retry_seconds: float) -> None:
-        """Log an unexpected error and mark the worker as failing. `work` calls this for errors that it retries itself."""
+        """Log an unexpected error and mark the worker as failing.
+
+        If the `work` function catches an error and retries on its own, it should call this method.
+        """
         text = f"{type(error).__name__}: {error}"
         self._crash = text, time.monotonic() + retry_seconds + RECOVERY_SECONDS
         facts = {"worker": self.name, "error": text, "retry_seconds": f"{retry_seconds:.1f}"}
@@ -80,7 +83,7 @@ class RetryLoop:
     """A loop that calls `work` repeatedly in a background thread, with backoff after errors.
 
     work: returns the seconds until its next call.
-    failed: called with every error.
+    on_error: called with every error.
     eager: let `run_now` interrupt a backoff. Use this only for node-local servers, where there is no thundering herd.
     """
 
@@ -88,17 +91,17 @@ class RetryLoop:
         self,
         name: str,
         work: Callable[[], float],
-        failed: Callable[[Exception], None],
+        on_error: Callable[[Exception], None],
         wake: Callable[[], None],
         rng: random.Random | None = None,
-        longest_seconds: float = LONGEST_WAIT_SECONDS,
+        max_backoff_seconds: float = LONGEST_WAIT_SECONDS,
         *,
         eager: bool = False,
     ) -> None:
-        self._longest = longest_seconds
+        self._max_backoff_seconds = max_backoff_seconds
         self._eager = eager
         self._work = work
-        self._failed = failed
+        self._on_error = on_error
         self._rng = rng or random.Random()
         self._healthy_since = inf  # in this call of `work`
         self._last_reset = -inf
@@ -111,7 +114,7 @@ class RetryLoop:
         self._healthy_since = min(self._healthy_since, time.monotonic())
 
     def run_now(self) -> None:
-        """Schedule the next call of `work` immediately. This interrupts a backoff only if `eager` is set."""
+        """Start the loop's next iteration immediately. A backoff after an error is cut short only if `eager` is set."""
         self._due.set()
 
     def _interrupt(self) -> None:
@@ -125,14 +128,14 @@ class RetryLoop:
             self._healthy_since, pause = inf, 0.0
             try:
                 wait, failures = self._work(), 0
-            except Exception as error:  # noqa: BLE001 - a bug must not stop the thread unnoticed; `failed` reports it
+            except Exception as error:  # noqa: BLE001 - a bug must not stop the thread unnoticed; `on_error` reports it
                 if stopping.is_set():
                     return
-                self._failed(error)
+                self._on_error(error)
                 if self._should_reset_backoff():
                     failures = 0
                 retry_after = getattr(error, "retry_after", None)
-                wait = backoff_seconds(failures, self._rng, retry_after, self._longest)
+                wait = backoff_seconds(failures, self._rng, retry_after, self._max_backoff_seconds)
                 pause = min(wait, _EAGER_PAUSE_SECONDS) if self._eager and not retry_after else wait
                 failures += 1
             if not stopping.wait(pause):
@@ -157,13 +160,13 @@ def backoff_seconds(
     failures: int,
     rng: random.Random | None = None,
     retry_after: float | None = None,
-    longest_seconds: float = LONGEST_WAIT_SECONDS,
-    first_seconds: float | None = None,
+    max_backoff_seconds: float = LONGEST_WAIT_SECONDS,
+    initial_backoff_seconds: float | None = None,
 ) -> float:
     """Return the retry delay in seconds: exponential backoff, with jitter so that nodes do not retry at the same time.
 
     failures: the consecutive failures before this one.
     retry_after: the minimum delay that the server requested.
     """
-    longest = min((first_seconds or FIRST_WAIT_SECONDS) * (1 << min(failures, 10)), longest_seconds)
+    longest = min((initial_backoff_seconds or FIRST_WAIT_SECONDS) * (1 << min(failures, 10)), max_backoff_seconds)
     return max(longest * (rng or random).uniform(0.5, 1.0), retry_after or 0.0)

@@ -55,7 +55,7 @@ class Connection:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc_value: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._channel.close()
 
@@ -111,9 +111,9 @@ def watch(node: Connection, *, patience_seconds: float = float("inf")) -> Iterat
         failures += 1
 
 
-def _apply_event(now: NodeNow | None, event: v1.WatchEvent) -> NodeNow:
+def _apply_event(previous: NodeNow | None, event: v1.WatchEvent) -> NodeNow:
     state = event.state
-    pods = {} if now is None or event.kind == v1.WatchEvent.WHOLE else dict(now.pods)
+    pods = {} if previous is None or event.kind == v1.WatchEvent.WHOLE else dict(previous.pods)
     for uid in event.removed_uids:
         pods.pop(uid, None)
     pods.update((pod.uid, pod) for pod in state.pods)

@@ -43,13 +43,13 @@ def _socket_may_exist(socket: Path) -> bool:
         return True
 
 
-def find_config(named: Path | None) -> Path | None:
+def find_config(explicit_path: Path | None) -> Path | None:
     """Return the configuration file to load, or None to load the default, /etc/pinfold/config.yaml.
 
-    named: the value of --config. If None, use the configuration of an agent started by `pinfold run --directory`, if any.
+    explicit_path: the value of --config. If None, use the configuration of an agent started by `pinfold run --directory`, if any.
     """
-    directory = None if named is not None or _socket_may_exist(CONTROL_SOCKET) else find_agent_directory()
-    return named if directory is None else directory / CONFIG_NAME
+    directory = None if explicit_path is not None or _socket_may_exist(CONTROL_SOCKET) else find_agent_directory()
+    return explicit_path if directory is None else directory / CONFIG_NAME
 
 
 def _read_configured_socket_path() -> Path:

@@ -182,9 +182,9 @@ def repair_command(
     return 0 if apply_ or all(step["safe"] for step in steps) else 1
 
 
-def _has_config_overrides(flags: tuple[str, ...]) -> bool:
-    """Return whether --set changes the configuration. Keys that only select which agent to contact do not count."""
-    return not parse_config_overrides(flags).keys() <= _LOCATION_KEYS
+def _has_config_overrides(set_options: tuple[str, ...]) -> bool:
+    """Return whether --set overrides any key other than state.directory and control.socket, which only select the agent."""
+    return not parse_config_overrides(set_options).keys() <= _LOCATION_KEYS
 
 
 def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bool) -> Steps | None:

@@ -77,9 +77,9 @@ def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
     """
     values = load(config, parse_config_overrides(flags)).config
     server, directory = HTTPClient(resolve_apiserver_connection(values)), Path(values.state.directory)
-    _require_uninstalled(server)
+    _require_agent_uninstalled(server)
     with lock_state(directory, _AGENT_EXIT_SECONDS):
-        _require_uninstalled(server)  # pinfold may have been reinstalled during the wait
+        _require_agent_uninstalled(server)  # pinfold may have been reinstalled during the wait
         state = State(Epoch(0, "0" * 16))
         with suppress(BadInputError):  # without a state, containers are found by their cgroup names
             state = read_state(directory)
@@ -96,7 +96,7 @@ def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
     return 0
 
 
-def _require_uninstalled(server: HTTPClient) -> None:
+def _require_agent_uninstalled(server: HTTPClient) -> None:
     if names := [
         f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in list_daemonsets(server, AGENTS)
     ]:

@@ -58,7 +58,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
     """
     loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
     values = {
-        key: (value, _find_value_origin(loaded, key, default=default))
+        key: (value, _find_value_origin(loaded, key, is_default=default))
         for key, value, default in flatten_config(loaded.config)
     }
     if changed:
@@ -156,16 +156,16 @@ def reload(socket: Path) -> int:
     return 0
 
 
-def describe_config_effects(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
+def describe_config_effects(loaded_config: LoadedConfig, sysroot: Path) -> Iterator[str]:
     """Yield the report of `pinfold config check`: the reserved and allocatable resources, enabled features and warnings.
 
-    directory: the machine's root directory.
+    sysroot: the machine's root directory.
 
     Raises AgentError if the agent would not start.
     """
-    machine = policy_machine(read_topology(directory))
-    managers = start(machine, manager_config(machine, loaded.config))
-    capacity = node_capacity(machine, loaded.config)
+    machine = policy_machine(read_topology(sysroot))
+    managers = start(machine, manager_config(machine, loaded_config.config))
+    capacity = node_capacity(machine, loaded_config.config)
     yield "the configuration is valid"
     if why := why_nothing_is_pinned(managers):
         yield why
@@ -179,13 +179,13 @@ def describe_config_effects(loaded: LoadedConfig, directory: Path) -> Iterator[s
         if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
             yield from _warn_if_smt_siblings_adjacent(machine.topology)
         if managers.gates.pod_level_resource_managers:
-            origin = loaded.find_key_origin(f"featureGates.{POD_LEVEL_MANAGERS}")
+            origin = loaded_config.find_key_origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
             yield f"pod-level resource managers (KEP-5526): on ({where})"
             yield _describe_pod_level_scope(managers)
         else:
             yield "pod-level resource managers: off, pods with .spec.resources get no exclusive CPUs or memory"
-    for resource, amount in sorted(compute_reserved_resources(machine, loaded.config).items()):
+    for resource, amount in sorted(compute_reserved_resources(machine, loaded_config.config).items()):
         whole = capacity.capacity.get(resource)
         memory = resource == MEMORY or is_hugepages(resource)
         shown = (format_bytes(each.value()) if memory else str(each) for each in (amount, whole or ZERO))
@@ -211,7 +211,7 @@ def _warn_if_smt_siblings_adjacent(topology: CPUTopology) -> Iterator[str]:
 
 
 def flatten_config(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool]]:
-    """Yield each dotted key with its value, and whether that value is the default.
+    """Yield (dotted key, value, is default) for each setting in a configuration section.
 
     Lists and maps with arbitrary keys are yielded as single values.
     """
@@ -234,6 +234,6 @@ def _list_enabled_sections(section: Section, prefix: str = "") -> Iterator[str]:
             yield from _list_enabled_sections(inner, f"{prefix}{key}.")
 
 
-def _find_value_origin(loaded: LoadedConfig, key: str, *, default: bool) -> str:
+def _find_value_origin(loaded_config: LoadedConfig, key: str, *, is_default: bool) -> str:
     """Return where a configuration value was set, or "default" if no file or flag sets it."""
-    return "default" if default and key not in loaded.origins else loaded.find_key_origin(key)
+    return "default" if is_default and key not in loaded_config.origins else loaded_config.find_key_origin(key)

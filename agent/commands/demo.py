@@ -109,7 +109,9 @@ def _run_demo_on_local_machine(directory: Path) -> None:
     parent = PurePosixPath(f"pinfold-demo-{os.getpid()}")
     click.echo(f"This machine: {format_count(len(cpus), 'CPU')}, with {format_cpus(reserved)} reserved for the system")
     if hierarchy is None:
-        click.echo("You cannot write cgroups here, so CPUs are allocated but no process is pinned; that requires root.")
+        click.echo(
+            "You cannot write cgroups here, so CPUs are allocated but no process is pinned. Pinning requires root."
+        )
     config = {
         **_build_base_config(directory, reserved),
         "enforcement": {
@@ -185,11 +187,11 @@ def _run_shared_pool_processes(directory: Path) -> Iterator[tuple[int, ...]]:
             process.wait(WAIT_SECONDS)
 
 
-def _wait_for_pid(path: Path) -> int:
+def _wait_for_pid(pid_file: Path) -> int:
     end = time.monotonic() + WAIT_SECONDS
     while time.monotonic() < end:
-        if path.exists():
-            return int(path.read_text(encoding="ascii"))
+        if pid_file.exists():
+            return int(pid_file.read_text(encoding="ascii"))
         time.sleep(0.02)
     raise DemoError("the example process did not start", hint="see the output of `pinfold exec` above for the cause")
 
@@ -288,11 +290,11 @@ def _run_agent_subprocess(directory: Path, config: dict[str, Any]) -> Iterator[C
 
 def _wait_for_status(
     client: ControlClient,
-    done: Callable[[Mapping[str, Any]], bool],
+    condition: Callable[[Mapping[str, Any]], bool],
     process: subprocess.Popen[bytes] | None = None,
     log: Path | None = None,
 ) -> dict[str, Any]:
-    """Poll the agent until `done(status)` is true, and return that status. Raises DemoError on timeout."""
+    """Poll the agent until `condition(status)` is true, and return that status. Raises DemoError on timeout."""
     begin = reported = time.monotonic()
     while (now := time.monotonic()) < begin + WAIT_SECONDS:
         if now > reported + PROGRESS_SECONDS:
@@ -303,7 +305,7 @@ def _wait_for_status(
             raise DemoError(f"the agent exited with status {process.returncode}: {text.strip()}")
         with contextlib.suppress(AgentError):  # the agent is still starting
             status = dict(client.call("status", {}))
-            if done(status):
+            if condition(status):
                 return status
         time.sleep(0.05)
     raise DemoError(f"timed out after {WAIT_SECONDS:.0f} s waiting for the agent")

@@ -28,7 +28,10 @@ def find_manual_directory() -> Path:
 
 
 def find_pages(directory: Path) -> dict[str, Path]:
-    """Return the manual's files by page name. The name of a Markdown page omits ".md"; JSON and YAML files keep their suffix."""
+    """Return a mapping from page name to file for all pages of the manual.
+
+    The page name is the file name, without the ".md" suffix for Markdown files.
+    """
     paths = sorted(directory.rglob("*"))
     pages = {path.stem: path for path in paths if path.suffix == ".md"}
     return pages | {path.name: path for path in paths if path.suffix in _DATA_FORMATS}
@@ -69,19 +72,19 @@ def command(page: str | None, path_only: bool) -> int:
     return 0
 
 
-def _select_page(pages: Mapping[str, Path], requested: str) -> Path:
+def _select_page(pages: Mapping[str, Path], page_name: str) -> Path:
     """Return the file of the requested page. The name may also be a link, such as ../guides/resize.md#limits.
 
     Raises BadInputError if there is no such page.
     """
     names = {name.lower(): name for name in pages}
-    key = requested.partition("#")[0].rpartition("/")[2].lower().removesuffix(".md")
+    key = page_name.partition("#")[0].rpartition("/")[2].lower().removesuffix(".md")
     if key in names:
         return pages[names[key]]
     similar = [*get_close_matches(key, names), *(name for name in names if key and name.startswith(key))]
     suggestion = " or ".join(names[name] for name in list(dict.fromkeys(similar))[:3])
     hint = "`pinfold docs` lists all pages"
-    raise BadInputError(f"no such page: {requested}", hint=f"did you mean {suggestion}? {hint}" if similar else hint)
+    raise BadInputError(f"no such page: {page_name}", hint=f"did you mean {suggestion}? {hint}" if similar else hint)
 
 
 def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[str]:

@@ -205,7 +205,7 @@ def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Ite
 
 
 def _check_running_agent(config: Config) -> Iterator[CheckResult]:
-    """Report the running agent's enforcement status, and other processes that can run on exclusive CPUs."""
+    """Check that the running agent enforces its allocations, and that no host process can run on exclusive CPUs."""
     section = config.enforcement
     try:
         status = ControlClient(Path(config.control.socket)).call("status", {})
@@ -230,16 +230,16 @@ def _check_running_agent(config: Config) -> Iterator[CheckResult]:
         )
 
 
-def _diagnose_pod_source(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
-    if fault is None:
+def _diagnose_pod_source(name: str, error: AgentError | None, kubelet: Kubelet) -> CheckResult:
+    if error is None:
         return CheckResult("source", Severity.OK, f"sources.{name} is reachable")
-    if name in ("kubelet", "pods") and not kubelet.is_running and not isinstance(fault, StatusError):
-        text = f"{name}: the kubelet is not running; pinfold will wait for it ({fault})"
-        return CheckResult("source", Severity.WARNING, text, fault.hint)
+    if name in ("kubelet", "pods") and not kubelet.is_running and not isinstance(error, StatusError):
+        text = f"{name}: the kubelet is not running; pinfold will wait for it ({error})"
+        return CheckResult("source", Severity.WARNING, text, error.hint)
     address = kubelet.settings.node.get("address", "") if kubelet.settings is not None else ""
-    if name == "kubelet" and address not in ("", "0.0.0.0", "::", "127.0.0.1") and not isinstance(fault, StatusError):
+    if name == "kubelet" and address not in ("", "0.0.0.0", "::", "127.0.0.1") and not isinstance(error, StatusError):
         hint = (
             f"the kubelet listens on {address} only: use that address in sources.kubelet.url, or use sources.apiserver"
         )
-        return CheckResult("source", Severity.FAILURE, f"{name}: {fault}", hint)
-    return CheckResult("source", Severity.FAILURE, f"{name}: {fault}", fault.hint)
+        return CheckResult("source", Severity.FAILURE, f"{name}: {error}", hint)
+    return CheckResult("source", Severity.FAILURE, f"{name}: {error}", error.hint)

@@ -80,12 +80,12 @@ def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
     click.echo(f"pinfold: {request.pod} {request.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
 
 
-def _report_exit(client: ControlClient, grant: ExecGrant, ended: ExitStatus) -> None:
+def _report_exit(client: ControlClient, grant: ExecGrant, exit_status: ExitStatus) -> None:
     """Report the command's exit to the agent.
 
     For an init container the report is retried, because the pod's next container cannot start until the agent receives it.
     """
-    finished = ExecFinished(grant.uid, grant.container, ended.exit_code, ended.signal).encode()
+    finished = ExecFinished(grant.uid, grant.container, exit_status.exit_code, exit_status.signal).encode()
     deadline = time.monotonic() + (REPORT_SECONDS if grant.must_report else 0.0)
     while True:
         try:
@@ -106,13 +106,13 @@ def _report_exit(client: ControlClient, grant: ExecGrant, ended: ExitStatus) -> 
             return
 
 
-def _propagate_exit_status(ended: ExitStatus) -> int:
-    if ended.signal is None:
-        return ended.exit_code or 0
+def _propagate_exit_status(exit_status: ExitStatus) -> int:
+    if exit_status.signal is None:
+        return exit_status.exit_code or 0
     # Terminate with the same signal as the command, so that the calling shell or service manager sees it. Do not dump
     # core.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    if ended.signal != signal.SIGKILL:  # SIGKILL has no handler to reset
-        signal.signal(ended.signal, signal.SIG_DFL)
-    os.kill(os.getpid(), ended.signal)
-    return 128 + ended.signal
+    if exit_status.signal != signal.SIGKILL:  # SIGKILL has no handler to reset
+        signal.signal(exit_status.signal, signal.SIG_DFL)
+    os.kill(os.getpid(), exit_status.signal)
+    return 128 + exit_status.signal

@@ -161,13 +161,15 @@ def _decode_manifest_files(
 
 
 def _explain_via_agent(
-    socket: Path, subjects: Sequence[Path | str], namespace: str | None
+    socket: Path, files_and_pod_names: Sequence[Path | str], namespace: str | None
 ) -> Iterator[Mapping[str, Any]]:
     """Yield the agent's explanation for each manifest file and pod name, in argument order."""
     client = ControlClient(socket)
-    files = {each: dict(read_manifest_files([each])) for each in dict.fromkeys(subjects) if isinstance(each, Path)}
+    files = {
+        each: dict(read_manifest_files([each])) for each in dict.fromkeys(files_and_pod_names) if isinstance(each, Path)
+    }
     found = _decode_manifest_files({name: data for each in files.values() for name, data in each.items()})
-    for subject in subjects:
+    for subject in files_and_pod_names:
         if isinstance(subject, Path):
             for name in filter(found.__contains__, files[subject]):
                 yield from _explain_manifest_file(client, socket, name, found[name])
@@ -179,22 +181,24 @@ def _explain_via_agent(
 
 
 def _explain_manifest_file(
-    client: ControlClient, socket: Path, name: str, found: DecodedTemplateFile
+    client: ControlClient, socket: Path, name: str, decoded_file: DecodedTemplateFile
 ) -> Sequence[Mapping[str, Any]]:
     """Return the agent's explanation of each pod in a manifest file.
 
     A large file is evaluated in this process instead, to avoid blocking the agent.
     """
-    data = found.text.encode()
+    data = decoded_file.text.encode()
     if len(data) > MAX_BYTES and (values := load(find_config(None)).config).control.socket == str(socket):
         directory = Path(values.state.directory)
         click.echo(f"note: {name} is large, so it is evaluated locally, using the state in {directory}", err=True)
         return _explain_offline({name: data}, _load_offline_node_snapshot(None, find_config(None), (), directory))
     try:
-        results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": found.text})["pods"]
+        results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": decoded_file.text})[
+            "pods"
+        ]
     except AgentNotRunningError as error:
         raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
-    if len(results) != len(found.templates):
+    if len(results) != len(decoded_file.templates):
         raise AgentError(
             f"{name}: the running agent is too old to check workloads", hint=f"restart the agent; {_OFFLINE_HINT}"
         )
@@ -265,9 +269,9 @@ def _collect_lint_findings(
     return (*template.desired.findings, *template.prefix_finding_paths(lint_pod(template.desired.pod, gates, scope)))
 
 
-def _format_lint_result(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
+def _format_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
     name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
-    yield f"{place}: {name}: {format_count(len(findings), 'problem') if findings else 'no problems'} found"
+    yield f"{location}: {name}: {format_count(len(findings), 'problem') if findings else 'no problems'} found"
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")
@@ -275,9 +279,9 @@ def _format_lint_result(place: str, template: PodTemplate, findings: tuple[LintF
         yield f"    {finding.advice}"
 
 
-def _encode_lint_result(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:
+def _encode_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:
     return {
-        "place": place,
+        "place": location,
         "kind": template.kind,
         "pod": template.desired.pod.namespaced_name,
         "findings": [

@@ -57,18 +57,18 @@ def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded
     return {**result, "text": "\n".join(lines), "json": {**result["json"], "interference": findings}}
 
 
-def diagnose_interference(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
+def diagnose_interference(agent_response: Encoded, sleep: Callable[[float], None] = time.sleep) -> list[Encoded]:
     """Return the measured interference and its causes for each container or pod that has exclusive CPUs.
 
     In each result, `causes` is None if the search for causes was skipped.
 
-    site: the agent's response to the `interference` request.
+    agent_response: the agent's response to the `interference` request.
     """
-    owners = {each["reading"]["container"]: each for each in site["owners"]}
+    owners = {each["reading"]["container"]: each for each in agent_response["owners"]}
     measured = {name: each for name, each in owners.items() if "cgroup" in each}
     found: Mapping[str, Encoded] = {}
     try:
-        found = _find_interference_causes(site, measured, wait) if measured else {}
+        found = _find_interference_causes(agent_response, measured, sleep) if measured else {}
     except AgentError as error:
         found = {
             name: {"notChecked": [f"interference causes, because the cgroups cannot be read: {error}"]}
@@ -80,13 +80,13 @@ def diagnose_interference(site: Encoded, wait: Callable[[float], None] = time.sl
 
 
 def _find_interference_causes(
-    site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float], None]
+    agent_response: Encoded, cpu_owners: Mapping[str, Encoded], sleep: Callable[[float], None]
 ) -> Mapping[str, Encoded]:
     """Sample CPU activity twice, and return the causes of interference by container name. Raises CgroupError."""
-    root, hierarchy = Path(site["root"]), detect_hierarchy(Path(site["cgroupRoot"]))
+    root, hierarchy = Path(agent_response["root"]), detect_hierarchy(Path(agent_response["cgroupRoot"]))
     subjects = {
         name: MeasurementTarget(CPUSet.parse(each["reading"]["cpus"]), PurePosixPath(each["cgroup"]))
-        for name, each in owners.items()
+        for name, each in cpu_owners.items()
     }
     tracks = {name: MeasurementHistory(subject) for name, subject in subjects.items()}
     pids = {name: set(hierarchy.list_pids(subject.group)) for name, subject in subjects.items()}
@@ -100,16 +100,16 @@ def _find_interference_causes(
         threads = {tid: each for tid, each in read_threads(root).items() if each.pid != os.getpid()}
         return ActivitySnapshot(now, times, threads, read_interrupts(root))
 
-    siblings = {name: CPUSet.parse(each["siblings"]) for name, each in owners.items()}
-    with _avoid_measured_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
+    siblings = {name: CPUSet.parse(each["siblings"]) for name, each in cpu_owners.items()}
+    with _run_outside_measured_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
         before = sample_cpu_activity()
-        wait(_SAMPLE_SECONDS)
+        sleep(_SAMPLE_SECONDS)
         after = sample_cpu_activity()
     cgroups = {
         pid: read_process_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in find_busy_threads(before, after)}
     }
-    containers = dict(_list_container_pids(hierarchy, site["containers"]))
-    scene = ActivitySnapshotPair(before, after, containers, cgroups, hierarchy.version, site["isolated"])
+    containers = dict(_list_container_pids(hierarchy, agent_response["containers"]))
+    scene = ActivitySnapshotPair(before, after, containers, cgroups, hierarchy.version, agent_response["isolated"])
     found = {}
     for name, subject in subjects.items():
         memory = read_memory_by_node(hierarchy, subject.group)
@@ -117,17 +117,20 @@ def _find_interference_causes(
             subject.cpus,
             pids[name].union(hierarchy.list_pids(subject.group)),
             siblings[name],
-            list(CPUSet.parse(owners[name]["nodes"])),
+            list(CPUSet.parse(cpu_owners[name]["nodes"])),
             memory or {},
             tracks[name].summarize().shares.others,
         )
         causes = [asdict(each) for each in find_interference_sources(scene, victim)]
-        found[name] = {"causes": causes, "notChecked": _list_skipped_checks(root, after, has_memory=memory is not None)}
+        found[name] = {
+            "causes": causes,
+            "notChecked": _list_skipped_checks(root, after, has_memory_stats=memory is not None),
+        }
     return found
 
 
 @contextmanager
-def _avoid_measured_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
+def _run_outside_measured_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
     """Temporarily move this process off the measured CPUs and their SMT siblings, if other CPUs are available."""
     allowed = CPUSet.of(os.sched_getaffinity(0))
     os.sched_setaffinity(0, allowed - cpus - siblings or allowed - cpus or allowed)
@@ -137,17 +140,18 @@ def _avoid_measured_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
         os.sched_setaffinity(0, allowed)
 
 
-def _list_container_pids(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
+def _list_container_pids(hierarchy: Hierarchy, names_by_cgroup: Mapping[str, str]) -> Iterator[tuple[int, str]]:
     """Yield the PID and container name of every process in a container.
 
-    /proc/PID/cgroup cannot be used, because it is relative to this process's cgroup namespace.
+    The PIDs are read from the containers' cgroups, because the paths in /proc/PID/cgroup are relative to this process's
+    cgroup namespace.
     """
-    for group, name in names.items():
+    for group, name in names_by_cgroup.items():
         with suppress(AgentError):  # the container has exited
             yield from ((pid, name) for pid in hierarchy.list_pids(PurePosixPath(group)))
 
 
-def _list_skipped_checks(root: Path, activity: ActivitySnapshot, *, has_memory: bool) -> Sequence[str]:
+def _list_skipped_checks(root: Path, activity: ActivitySnapshot, *, has_memory_stats: bool) -> Sequence[str]:
     """Return the interference checks that had to be skipped, each with the reason."""
     gaps = []
     if not any(each.is_kernel for each in activity.threads.values()):
@@ -158,6 +162,6 @@ def _list_skipped_checks(root: Path, activity: ActivitySnapshot, *, has_memory: 
         gaps.append(f"interference from SMT siblings and steal time, because {root / 'proc/stat'} cannot be read")
     if not activity.interrupts:
         gaps.append(f"interference from interrupts, because {root / 'sys/kernel/irq'} cannot be read")
-    if not has_memory:
+    if not has_memory_stats:
         gaps.append("use of remote memory, because the cgroup's memory.numa_stat cannot be read")
     return gaps

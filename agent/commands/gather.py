@@ -111,9 +111,9 @@ class _BundleCollector:
             self.archive.add(name, content)
         self._add_file(DECISIONS, self._read_decision_logs)  # last, because the decision log fills the remaining space
 
-    def _add_file(self, name: str, make: Any) -> None:
+    def _add_file(self, name: str, read_content: Any) -> None:
         try:
-            self.archive.add(name, make())
+            self.archive.add(name, read_content())
         except (
             AgentError,
             OSError,

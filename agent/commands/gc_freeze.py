@@ -30,17 +30,20 @@ def _count_gc_tracked_objects() -> int:
 
 
 class GarbageCollectionPolicy:
-    """Controls the garbage collection of old objects for the whole process. Call `collect` every few seconds."""
+    """Replaces Python's automatic garbage collection of long-lived objects, for the whole process.
+
+    The owner must call `collect` every few seconds.
+    """
 
     def __init__(self) -> None:
         self._frozen = 0  # upper bound on the number of frozen objects; an exact count is slow
         self._alive = 0  # objects that survived the last full collection
         gc.set_threshold(_YOUNG, _NEVER)
 
-    def collect(self, kept: int) -> None:
+    def collect(self, pod_count: int) -> None:
         """Exclude live objects from future collections (`gc.freeze`) once enough of them have accumulated.
 
-        kept: the number of pods in the state.
+        pod_count: the number of pods in the accountant's state.
         """
         if (unfrozen := _count_gc_tracked_objects()) < _YOUNG:
             return
@@ -48,7 +51,7 @@ class GarbageCollectionPolicy:
             gc.collect()
         gc.freeze()
         self._frozen += unfrozen
-        limit = max(_MIN_FROZEN + _OBJECTS_PER_POD * kept, 2 * self._alive)
+        limit = max(_MIN_FROZEN + _OBJECTS_PER_POD * pod_count, 2 * self._alive)
         if self._frozen > 2 * limit:
             self._frozen = gc.get_freeze_count()
             if self._frozen > limit:

@@ -42,35 +42,35 @@ def _locate_kubepods_cgroup(hierarchy: Hierarchy, config: Config, state: State) 
     return found or locate_kubepods(hierarchy, kubelet_cgroup_root(config))
 
 
-def _list_qos_and_pod_cgroups(hierarchy: Hierarchy, top: KubepodsCgroup | None) -> Sequence[PurePosixPath]:
+def _list_qos_and_pod_cgroups(hierarchy: Hierarchy, kubepods: KubepodsCgroup | None) -> Sequence[PurePosixPath]:
     """Return the QoS class cgroups, followed by the pod cgroups."""
-    found = {} if top is None else scan_kubepods_cgroups(hierarchy, top, {})
+    found = {} if kubepods is None else scan_kubepods_cgroups(hierarchy, kubepods, {})
     return [found[key] for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup))]
 
 
 def find_cpu_restricted_cgroups(
-    hierarchy: Hierarchy, online: CPUSet, top: KubepodsCgroup | None
+    hierarchy: Hierarchy, online_cpus: CPUSet, kubepods: KubepodsCgroup | None
 ) -> Sequence[PurePosixPath]:
     """Return the QoS class and pod cgroups whose cpusets lack some online CPUs, parents first."""
     narrow = []
-    for group in _list_qos_and_pod_cgroups(hierarchy, top):
+    for group in _list_qos_and_pod_cgroups(hierarchy, kubepods):
         with suppress(CgroupGoneError):
-            if (cpus := hierarchy.observe(group).cpus) and not online <= cpus:
+            if (cpus := hierarchy.observe(group).cpus) and not online_cpus <= cpus:
                 narrow.append(group)
     return narrow
 
 
-def reset_cpusets_to_all_cpus(writer: CgroupOperations, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
+def reset_cpusets_to_all_cpus(writer: CgroupOperations, cgroups: Iterable[PurePosixPath], online_cpus: CPUSet) -> None:
     """Set the cpusets of these cgroups to all online CPUs. Raises CgroupError."""
-    for group in groups:
+    for group in cgroups:
         try:
-            writer.write(group, Settings(cpus=online))
+            writer.write(group, Settings(cpus=online_cpus))
         except CgroupGoneError:
             continue
 
 
 def unpin_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
-    """Undo host isolation, unpin all cgroups, and return the changes and failures for `pinfold release`.
+    """Unpin all cgroups, let host tasks use all CPUs again, and return the changes and failures for `pinfold release`.
 
     The result has the same format as the agent's `release` response. Raises CgroupError.
     """
@@ -143,15 +143,15 @@ def _update_runtime_cpusets(
 
 
 def _find_container_cgroups(
-    hierarchy: Hierarchy, state: State, top: KubepodsCgroup | None
+    hierarchy: Hierarchy, state: State, kubepods: KubepodsCgroup | None
 ) -> Mapping[str, ContainerCgroup]:
-    """Return the containers of kubelet-managed pods, keyed by container ID.
+    """Return the container cgroups of kubelet-managed pods, keyed by container ID.
 
     The name of a container with exclusive CPUs is found by looking up its cpuset in the state. Containers in the shared pool
     need no name, because they all receive the same settings.
     """
     found: dict[str, ContainerCgroup] = {}
-    for key, group in (scan_kubepods_cgroups(hierarchy, top, {}) if top is not None else {}).items():
+    for key, group in (scan_kubepods_cgroups(hierarchy, kubepods, {}) if kubepods is not None else {}).items():
         if not isinstance(key, PodCgroup):
             continue
         own = {cpus: name for name, cpus in state.grants.cpu.entries.get(key.pod, {}).items()}
@@ -163,10 +163,10 @@ def _find_container_cgroups(
     return found
 
 
-def reset_parent_cpusets(config: Config, state: State, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
-    """Return the QoS class and pod cgroups with restricted cpusets, and optionally reset them to all CPUs.
+def reset_parent_cpusets(config: Config, state: State, online_cpus: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
+    """Return the QoS class and pod cgroups whose cpusets lack some online CPUs.
 
-    apply: reset these cgroups and their systemd slices.
+    apply: also reset the cpusets of these cgroups and their systemd slices to all CPUs.
 
     Raises CgroupError.
     """
@@ -175,13 +175,13 @@ def reset_parent_cpusets(config: Config, state: State, online: CPUSet, *, apply:
         return ()
     hierarchy = detect_hierarchy(Path(section.cgroupRoot))
     top = _locate_kubepods_cgroup(hierarchy, config, state)
-    narrow = find_cpu_restricted_cgroups(hierarchy, online, top)
+    narrow = find_cpu_restricted_cgroups(hierarchy, online_cpus, top)
     if apply:
         bus = probe_systemd(section, hierarchy).bus
         units = None if bus is None else UnitWriter(hierarchy, bus)
-        reset_cpusets_to_all_cpus(units or hierarchy, narrow, online)
+        reset_cpusets_to_all_cpus(units or hierarchy, narrow, online_cpus)
         if units is not None:
-            units.clear_cpuset_properties(online, _list_qos_and_pod_cgroups(hierarchy, top))
+            units.clear_cpuset_properties(online_cpus, _list_qos_and_pod_cgroups(hierarchy, top))
     return narrow
 
 

@@ -152,7 +152,8 @@ def import_command(
     kubelet = _locate_kubelet_from_files(values, saved_settings)
     if running is not None and running.is_running and running.directory.resolve() != kubelet.directory.resolve():
         raise BadInputError(
-            f"the kubelet's root directory {running.directory} cannot be found once the kubelet is stopped",
+            f"the kubelet's root directory {running.directory} is known only from the running process, "
+            "and cannot be found once the kubelet is stopped",
             hint="set node.kubeletRoot to that directory",
         )
     directory = directory or kubelet.directory
@@ -184,7 +185,7 @@ def import_command(
     if apply_:
         with StateStore(Path(values.state.directory)) as store:
             known = save_imported_state(
-                store, rules, KubeletCheckpointState(files, imported, records, uids), whole=whole
+                store, rules, KubeletCheckpointState(files, imported, records, uids), full_migration=whole
             )
         named = format_count(len(records), "pod")
         click.echo(f"{'written' if known else 'unchanged'}: {values.state.directory}, {named} identified by name")
@@ -200,13 +201,13 @@ def import_command(
 
 def _locate_kubelet_from_files(config: Config, saved_settings: Path | None) -> Kubelet:
     """Locate the kubelet, ignoring its running process, so that --plan and --apply see the same settings."""
-    kubelet = locate_kubelet(config, stopped=True)
+    kubelet = locate_kubelet(config, ignore_process=True)
     if saved_settings is None:
         return kubelet
     return replace(kubelet, file=saved_settings, on_disk=read_kubelet_config(saved_settings, None), problem="")
 
 
-def _check_kubelet_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
+def _check_kubelet_settings(running_kubelet: Kubelet, installed_kubelet: Kubelet, *, force: bool) -> None:
     """Warn about kubelet settings that would not be imported.
 
     Raises BadInputError if the settings cannot be found, unless `force` is set.
@@ -215,15 +216,17 @@ def _check_kubelet_settings(running: Kubelet, stopped: Kubelet, *, force: bool) 
         "while the kubelet is running, save its settings with `pinfold config kubelet > kubelet.yaml`, "
         "then add --kubelet-config kubelet.yaml"
     )
-    if stopped.settings is None:
-        later = " once it is stopped" if running.is_running and running.settings is not None else ""
-        problem = f"the kubelet's settings cannot be found{later}: {stopped.problem}"
+    if installed_kubelet.settings is None:
+        later = " once it is stopped" if running_kubelet.is_running and running_kubelet.settings is not None else ""
+        problem = f"the kubelet's settings cannot be found{later}: {installed_kubelet.problem}"
         if not force:
             raise BadInputError(
                 problem, hint=f"{save}; or copy the settings to pinfold's configuration and add --force"
             )
-        click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be imported")
-    elif running.is_running and (keys := find_unpersisted_kubelet_settings(running, stopped)):
+        click.echo(
+            f"warning: {visible(problem)}; the import may miss the kubelet's reserved CPUs, policy options and topology policy"
+        )
+    elif running_kubelet.is_running and (keys := find_unpersisted_kubelet_settings(running_kubelet, installed_kubelet)):
         found = (
             "the import reads the kubelet's config files and systemd unit, "
             f"but the running kubelet has other values for {', '.join(keys)}"
@@ -246,16 +249,15 @@ def _read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
     return {name: read_state_file(directory / name) for name in names if (directory / name).is_file()}
 
 
-def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
-    """Return the checkpoint backups that are needed to resume an interrupted import.
+def _read_backups_if_import_interrupted(files: Mapping[str, bytes], state_directory: Path) -> dict[str, bytes]:
+    """Return the checkpoint backups from pinfold's state directory that are needed to resume an interrupted import.
 
     An import was interrupted if only one of the two checkpoints has been replaced with a none-policy checkpoint.
 
-    own: pinfold's state directory.
     """
-    kept = own / BACKUP_DIRECTORY
+    kept = state_directory / BACKUP_DIRECTORY
     with suppress(BadInputError):
-        if _was_exported_to_kubelet(own, read_state(own)):
+        if _was_exported_to_kubelet(state_directory, read_state(state_directory)):
             return {}
     off = {name for name, data in files.items() if name in _MANAGER_FILES and has_none_policy(name, data)}
     if not off or not files.keys() & set(_MANAGER_FILES) - off:
@@ -263,10 +265,10 @@ def _read_backups_if_import_interrupted(files: Mapping[str, bytes], own: Path) -
     return {name: read_state_file(kept / name) for name in off if (kept / name).is_file()}
 
 
-def _was_exported_to_kubelet(own: Path, state: State) -> bool:
+def _was_exported_to_kubelet(state_directory: Path, state: State) -> bool:
     """Return whether the allocations in `state` were exported to the kubelet, according to the export marker file."""
     with suppress(BadInputError):
-        return read_state_file(own / HANDED_BACK) == encode_export_marker(state)
+        return read_state_file(state_directory / HANDED_BACK) == encode_export_marker(state)
     return False
 
 
@@ -274,15 +276,16 @@ def encode_export_marker(state: State) -> bytes:
     return f"{state.epoch} {state.generation}\n".encode()
 
 
-def _report_nothing_to_import(directory: Path, own: Path) -> int:
+def _report_nothing_to_import(directory: Path, state_directory: Path) -> int:
     """Report that the node is already migrated, and return exit status 0.
 
     Raises BadInputError if pinfold has no state, which means that the node was never migrated.
     """
     with suppress(BadInputError):
-        held = len(Holders.of(read_state(own).grants, {}).order)
+        held = len(Holders.of(read_state(state_directory).grants, {}).order)
         click.echo(
-            f"nothing to import: the kubelet has no allocations in {directory}, and {own} has {format_count(held, 'pod')}"
+            f"nothing to import: the kubelet has no allocations in {directory}, "
+            f"and {state_directory} has {format_count(held, 'pod')}"
         )
         return 0
     raise BadInputError(
@@ -310,63 +313,63 @@ def _migrate_settings_and_checkpoints(
             earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
             write_file_atomically(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
         click.echo(
-            f"{'written' if apply_ else 'to write'}: {drop_in}, with these kubelet settings: {', '.join(settings)}"
+            f"{'written' if apply_ else 'would write'}: {drop_in}, with these kubelet settings: {', '.join(settings)}"
         )
     kept = Path(config.state.directory) / BACKUP_DIRECTORY
     if apply_:
         replace_kubelet_checkpoints(Path(config.state.directory), directory, files)
     for name in switched_off(files):
         click.echo(
-            f"{'replaced' if apply_ else 'to replace'}: {directory / name} (new policy: none; backup directory: {kept})"
+            f"{'replaced' if apply_ else 'would replace'}: {directory / name} (new policy: none; backup directory: {kept})"
         )
     if apply_:
         click.echo("next: in the kubelet config, set cpuManagerPolicy: none and memoryManagerPolicy: None, and remove")
         click.echo("      cpuManagerPolicyOptions; then run: systemctl enable --now pinfold && systemctl start kubelet")
 
 
-def replace_kubelet_checkpoints(own: Path, directory: Path, files: Mapping[str, bytes]) -> None:
+def replace_kubelet_checkpoints(state_directory: Path, directory: Path, files: Mapping[str, bytes]) -> None:
     """Back up the kubelet's checkpoints, and replace them with checkpoints for the none policy.
 
-    own: pinfold's state directory, which receives the backups.
+    state_directory: pinfold's state directory, which receives the backups.
     """
     off = switched_off(files)
     for name in off:
-        (own / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
-        write_file_atomically(own / BACKUP_DIRECTORY / name, files[name])
+        (state_directory / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
+        write_file_atomically(state_directory / BACKUP_DIRECTORY / name, files[name])
     for name, data in off.items():
         write_file_atomically(directory / name, data)
 
 
-def _create_state_epoch(before: Epoch | None) -> Epoch:
-    return Epoch.after(before, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
+def _create_state_epoch(previous: Epoch | None) -> Epoch:
+    return Epoch.after(previous, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 
 def save_imported_state(
     store: StateStore,
     rules: NodeRules,
-    theirs: KubeletCheckpointState,
+    kubelet_state: KubeletCheckpointState,
     *,
-    whole: bool = True,
-    replace_any: bool = False,
+    full_migration: bool = True,
+    overwrite: bool = False,
 ) -> bool:
     """Save the kubelet's allocations as pinfold's state. Return False if they were already imported.
 
-    whole: True for a full node migration, which is idempotent and also undoes `pinfold release`.
-    replace_any: overwrite the existing state even if it contains pods.
+    full_migration: True for a full node migration, which is idempotent and also undoes `pinfold release`.
+    overwrite: replace the existing state even if it contains pods.
 
     Raises BadInputError if the import would overwrite existing allocations.
     """
     directory, change = store.path.parent, rules.policy_change_from(None)
-    plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)
+    plan = plan_repair(rules.managers, kubelet_state.imported.grants, kubelet_state.records, change)
     # Apply only the safe repair steps. Pods that need other steps are marked degraded until `repair --apply` runs.
-    marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in theirs.records.items()}
+    marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in kubelet_state.records.items()}
     before = store.load(datetime.now(UTC)).state
     epoch = _create_state_epoch(before.epoch if before is not None else None)
-    state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, marked, theirs.uids)
+    state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, marked, kubelet_state.uids)
     is_new = True
-    if before is not None and not replace_any and (before.pods or Holders.of(before.grants, {}).order):
-        is_new = not (whole and before.grants == state.grants)
-        if is_new and not (whole and _was_exported_to_kubelet(directory, before)):
+    if before is not None and not overwrite and (before.pods or Holders.of(before.grants, {}).order):
+        is_new = not (full_migration and before.grants == state.grants)
+        if is_new and not (full_migration and _was_exported_to_kubelet(directory, before)):
             raise BadInputError(
                 f"{store.path}: the state already contains CPU or memory allocations",
                 hint="an import needs an empty state: move or delete this file if you do not need it",
@@ -374,7 +377,7 @@ def save_imported_state(
     if is_new:
         store.save(state)
     mode = ModeFile(directory / "mode")
-    if whole and mode.mode is Mode.RELEASED:
+    if full_migration and mode.mode is Mode.RELEASED:
         mode.save_from_cli(Mode.RUNNING)
     return is_new
 
@@ -410,8 +413,8 @@ def _read_json(path: Path) -> Any:
         raise BadInputError(f"{path}: not JSON: {error}") from error
 
 
-def has_none_policy(name: str, data: bytes) -> bool:
-    found = view(guess_manager(name, data), data)
+def has_none_policy(file_name: str, data: bytes) -> bool:
+    found = view(guess_manager(file_name, data), data)
     return found.state is not None and str(found.state.get("policyName", "")).lower() == "none"
 
 
@@ -438,6 +441,4 @@ def write_file_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     try:
         replace_file(FileOps(), path, data, mode)
     except OSError as error:
-        raise AgentError(
-            f"{path}: cannot write: {error.strerror}", hint="specify a directory that root can write to"
-        ) from error
+        raise AgentError(f"{path}: cannot write: {error.strerror}", hint="specify a writable directory") from error

@@ -105,7 +105,7 @@ def export_command(
     minor = parse_minor_version(kubelet_version) or 0
     kubelet, theirs = Kubelet(Path()), dict[str, Any]()
     if mode is not None:
-        kubelet, stopped = discover_kubelet(values), locate_kubelet(values, stopped=True).settings
+        kubelet, stopped = discover_kubelet(values), locate_kubelet(values, ignore_process=True).settings
         theirs.update(stopped.values if stopped is not None else {})
         target = target or kubelet.directory
         pod_level_managers = pod_level_managers or needs_pod_level_feature_gate(values, theirs, minor)
@@ -126,7 +126,7 @@ def export_command(
     if target is None or (made.refused and not force):
         _print_file_sizes("not written: ", files)
     elif mode == "plan":
-        _print_file_sizes(f"to write: {target}/", files)
+        _print_file_sizes(f"would write: {target}/", files)
         _reset_cgroups_for_kubelet(values, state, kubelet, apply_=False)
         _print_kubelet_settings("after the export, the kubelet needs these settings:", settings)
     elif mode == "apply":
@@ -135,7 +135,7 @@ def export_command(
                 f"no kubelet was found that uses {target}: {kubelet.problem}",
                 hint="set node.kubeletRoot to the kubelet's --root-dir, or add --force",
             )
-        _write_checkpoints(target, files, force=force, hands_back=True)
+        _write_checkpoints(target, files, force=force, is_rollback=True)
         _reset_cgroups_for_kubelet(values, state, kubelet, apply_=True)
         if state_path is None:
             write_file_atomically(Path(values.state.directory) / HANDED_BACK, encode_export_marker(state))
@@ -143,14 +143,15 @@ def export_command(
             "next: set the kubelet's cpuManagerPolicy and the other keys below, then start the kubelet:", settings
         )
     else:
-        _write_checkpoints(target, files, force=force, hands_back=False)
+        _write_checkpoints(target, files, force=force, is_rollback=False)
     return 1 if made.refused else 0
 
 
 def export_state_to_kubelet(config: Config, kubelet: Kubelet, version: str) -> None:
-    """Export pinfold's allocations to a stopped kubelet whose config already enables its static policies.
+    """Export pinfold's allocations to the kubelet's checkpoint files.
 
-    This is idempotent. Raises AgentError.
+    The kubelet must be stopped, and its config must already enable the static policies. The export is idempotent.
+    Raises AgentError.
     """
     own = Path(config.state.directory)
     state, theirs = read_state(own), kubelet.settings.values if kubelet.settings is not None else {}
@@ -167,7 +168,7 @@ def export_state_to_kubelet(config: Config, kubelet: Kubelet, version: str) -> N
     _reset_cgroups_for_kubelet(config, state, kubelet, apply_=True)
     write_file_atomically(own / HANDED_BACK, encode_export_marker(state))
     _write_checkpoints(
-        kubelet.directory, _select_files_to_export(made.files, state, kubelet.directory), force=False, hands_back=True
+        kubelet.directory, _select_files_to_export(made.files, state, kubelet.directory), force=False, is_rollback=True
     )
 
 
@@ -181,10 +182,17 @@ def compute_rollback_kubelet_settings(config: Config, kubelet: Kubelet, version:
     )
 
 
-def _select_files_to_export(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:
-    """Return the checkpoint files to write. The allocated pods file is omitted if the kubelet maintains it itself."""
+def _select_files_to_export(
+    files: Mapping[str, bytes], state: State, target_directory: Path | None
+) -> Mapping[str, bytes]:
+    """Return the checkpoint files to write.
+
+    The checkpoint of allocated pods (ALLOCATED_FILE) is omitted if the kubelet already maintains that file.
+    """
     theirs = any(admitted_by_kubelet(record.source) for record in state.pods.values())
-    if ALLOCATED_FILE in files and (theirs or (target is not None and (target / ALLOCATED_FILE).exists())):
+    if ALLOCATED_FILE in files and (
+        theirs or (target_directory is not None and (target_directory / ALLOCATED_FILE).exists())
+    ):
         click.echo(f"skipped: {ALLOCATED_FILE}, which the kubelet maintains itself")
         return {name: data for name, data in files.items() if name != ALLOCATED_FILE}
     return files
@@ -202,31 +210,33 @@ def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
     ):
         return config
     click.echo(
-        f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} readmits running pods, and would terminate "
+        f"warning: with {FULL_PCPUS_ONLY}, the kubelet would reject running pods at startup, and would terminate "
         f"{visible(', '.join(ended))}. Omit that option until the node is drained"
     )
     options = {name: text for name, text in config.cpuManagerPolicyOptions.items() if name != FULL_PCPUS_ONLY}
     return config.model_copy(update={"cpuManagerPolicyOptions": options})
 
 
-def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
+def _write_checkpoints(target_directory: Path, files: Mapping[str, bytes], *, force: bool, is_rollback: bool) -> None:
     """Write checkpoint files. Raises BadInputError if that would overwrite a file that contains allocations.
 
-    hands_back: skip files that are already up to date, so that `export --apply` is idempotent.
+    is_rollback: skip files that are already up to date, so that `export --apply` is idempotent.
     """
     to_write = {
-        name: data for name, data in files.items() if not (hands_back and _file_content_equals(target / name, data))
+        name: data
+        for name, data in files.items()
+        if not (is_rollback and _file_content_equals(target_directory / name, data))
     }
     for name in to_write:
-        if not force and not _is_safe_to_overwrite(target / name):
+        if not force and not _is_safe_to_overwrite(target_directory / name):
             hint = "move or delete the file, or add --force"
-            if hands_back:
+            if is_rollback:
                 hint = "if the kubelet wrote this file after an earlier export, the rollback is complete: start the kubelet"
-            raise BadInputError(f"{target / name} already exists", hint=hint)
+            raise BadInputError(f"{target_directory / name} already exists", hint=hint)
     for name, data in files.items():
         if name in to_write:
-            write_file_atomically(target / name, data)
-        click.echo(f"{'written' if name in to_write else 'unchanged'}: {target / name}, {len(data)} bytes")
+            write_file_atomically(target_directory / name, data)
+        click.echo(f"{'written' if name in to_write else 'unchanged'}: {target_directory / name}, {len(data)} bytes")
 
 
 def _file_content_equals(path: Path, data: bytes) -> bool:
@@ -245,12 +255,12 @@ def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *
 
     host = restore_host(config, apply=apply_)
     for change in host.changes:
-        click.echo(f"{'restored' if apply_ else 'to restore'}: {visible(change['setting'])}: cpus {change['cpus']}")
+        click.echo(f"{'restored' if apply_ else 'would restore'}: {visible(change['setting'])}: cpus {change['cpus']}")
     for setting, why in host.failed.items():
         click.echo(f"warning: not restored: {visible(setting)}: {visible(why)}")
     groups = reset_parent_cpusets(config, state, read_machine(config).topology.all, apply=apply_)
     for group in groups:
-        click.echo(f"{'reset to all CPUs' if apply_ else 'to reset to all CPUs'}: {visible(str(group))}")
+        click.echo(f"{'reset' if apply_ else 'would reset'} the cpuset to all CPUs: {visible(str(group))}")
     try:
         if apply_:
             clear_runtime_cpu_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime_endpoint)

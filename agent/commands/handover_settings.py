@@ -50,14 +50,14 @@ _MANAGER_GATES = {
 
 
 def select_settings_to_import(
-    loaded: LoadedConfig, kubelet: Kubelet, imported: Imported, drop_in: Path
+    loaded_config: LoadedConfig, kubelet: Kubelet, imported: Imported, drop_in: Path
 ) -> dict[str, Any]:
     """Return the kubelet settings to import. Keys that are already set in pinfold's configuration are skipped.
 
     imported: the kubelet's checkpoints, which record the policies and reserved memory that are actually in effect.
     drop_in: the configuration file written by an earlier import. Keys set in this file are imported again.
     """
-    config, kubelet_values = loaded.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
+    config, kubelet_values = loaded_config.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
     if imported.cpu_policy == "static":
         kubelet_values["cpuManagerPolicy"] = imported.cpu_policy
     if imported.memory_policy == "Static":
@@ -66,7 +66,7 @@ def select_settings_to_import(
     # If `kubeletConfig` is set, pinfold keeps reading reservations from the kubelet config. The resource manager keys
     # are always copied, because the administrator may remove them from that file.
     keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *RESERVATION_KEYS)
-    own = {key for key in loaded.own if not loaded.find_key_origin(key).startswith(f"{drop_in}:")}
+    own = {key for key in loaded_config.own if not loaded_config.find_key_origin(key).startswith(f"{drop_in}:")}
     adopted = {key: kubelet_values[key] for key in keys if kubelet_values.get(key) and key not in own}
     ours = config.featureGates if _GATES in own else {}
     if (gates := {**_select_feature_gates_to_import(kubelet_values, imported, config), **ours}) != ours:
@@ -82,16 +82,16 @@ def select_settings_to_import(
 
 
 def find_missing_kubelet_settings(
-    config: Config, kubelet: Kubelet, imported: Imported, reserved: CPUSet, *, pod_level_pods: bool
+    config: Config, kubelet: Kubelet, imported: Imported, reserved_cpus: CPUSet, *, has_pod_level_resources: bool
 ) -> dict[str, Any]:
     """Return the settings that must be added to pinfold's configuration to match the kubelet's behavior.
 
-    reserved: the CPUs that pinfold reserves.
-    pod_level_pods: whether a pod on the node has pod-level resources. By default, pinfold pins such pods but most kubelets do
-        not.
+    reserved_cpus: the CPUs that pinfold reserves.
+    has_pod_level_resources: whether a pod on the node has pod-level resources. By default, pinfold pins such pods but
+        most kubelets do not.
     """
     kubelet_values, ours = (kubelet.settings or _NO_SETTINGS).values, config.model_dump()
-    ours["reservedSystemCPUs"] = str(reserved)
+    ours["reservedSystemCPUs"] = str(reserved_cpus)
     missing = {
         key: kubelet_values[key]
         for key in MANAGER_KEYS
@@ -100,12 +100,12 @@ def find_missing_kubelet_settings(
         and _normalize_setting(key, kubelet_values[key]) != _normalize_setting(key, ours[key])
     }
     reserves_more = not kubelet_values.get("reservedSystemCPUs") and (count_reserved_cpus(kubelet_values) or 0) > len(
-        reserved
+        reserved_cpus
     )
     if reserves_more or missing.keys() & {"memoryManagerPolicy", "reservedMemory"}:
         missing |= {key: kubelet_values[key] for key in RESERVATION_KEYS if kubelet_values.get(key)}
     gates, effective = _select_feature_gates_to_import(kubelet_values, imported, config), feature_gates(config)
-    if not pod_level_pods:
+    if not has_pod_level_resources:
         del gates[POD_LEVEL_MANAGERS]
     relevant = (*_MANAGER_GATES, *_ALPHA_GATES.values(), POD_LEVEL_MANAGERS)
     if differing := {name: on for name, on in gates.items() if name in relevant and effective.get(name) != on}:
@@ -130,9 +130,9 @@ def _get_dict_setting(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
     return dict(found) if isinstance(found := settings.get(key), Mapping) else {}
 
 
-def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> list[str]:
+def find_unpersisted_kubelet_settings(running_kubelet: Kubelet, installed_kubelet: Kubelet) -> list[str]:
     """Return the keys for which the running kubelet's value differs from the value on disk (config files and systemd unit)."""
-    now, later = ((each.settings or _NO_SETTINGS).values for each in (running, stopped))
+    now, later = ((each.settings or _NO_SETTINGS).values for each in (running_kubelet, installed_kubelet))
 
     def normalize_effective_value(settings: Mapping[str, Any], key: str) -> str:
         found = settings.get(key) or Config.model_fields[key].default
@@ -145,25 +145,28 @@ def find_unpersisted_kubelet_settings(running: Kubelet, stopped: Kubelet) -> lis
     return [
         key
         for key in keys
-        if running.settings is not None and normalize_effective_value(now, key) != normalize_effective_value(later, key)
+        if running_kubelet.settings is not None
+        and normalize_effective_value(now, key) != normalize_effective_value(later, key)
     ]
 
 
-def list_migration_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:
+def list_migration_warnings(
+    loaded_config: LoadedConfig, kubelet: Kubelet, imported_settings: Mapping[str, Any]
+) -> Iterator[str]:
     """Yield a warning for each setting that would make pinfold behave differently from the kubelet after the migration."""
-    config = loaded.config
+    config = loaded_config.config
     ours, kubelet_values = config.model_dump(), (kubelet.on_disk or _NO_SETTINGS).values
     for key in MANAGER_KEYS:
         # the administrator may already have set the kubelet's policy to none
         is_off = str(kubelet_values.get(key)).lower() == "none"
         if (
-            key not in adopted
+            key not in imported_settings
             and kubelet_values.get(key)
             and not is_off
             and _normalize_setting(key, ours[key]) != _normalize_setting(key, kubelet_values[key])
         ):
             yield (
-                f"{loaded.find_key_origin(key)}: {key} is {ours[key]}, but the kubelet has {kubelet_values[key]}; "
+                f"{loaded_config.find_key_origin(key)}: {key} is {ours[key]}, but the kubelet has {kubelet_values[key]}; "
                 "pinfold's value takes precedence; to keep the current behavior, set this key to the kubelet's value"
             )
     if not config.sources.has_kubelet_source:
@@ -205,8 +208,8 @@ class RequiredKubeletSettings:
 def needs_pod_level_feature_gate(config: Config, kubelet_values: Mapping[str, Any], minor: int) -> bool:
     """Return whether the kubelet needs the feature gate PodLevelResourceManagers.
 
-    The gate is alpha in 1.36, so that version needs it only if pinfold's configuration or the kubelet config enables it
-    explicitly.
+    In 1.36 the gate is alpha, so a 1.36 kubelet needs it only if it is explicitly enabled in pinfold's configuration or
+    the kubelet config.
     """
     if minor < 36:
         return False
@@ -245,8 +248,9 @@ def build_kubelet_settings(
 
 
 def adopt_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
-    """Return the configuration with the kubelet's CPU reservation in place of pinfold's, if both round up to the same count.
+    """Return a copy of the configuration that uses the kubelet's CPU reservation instead of pinfold's.
 
+    The configuration is returned unchanged unless both reservations round up to the same number of CPUs.
     For example, the kubelet's 500m and pinfold's 1 both reserve one CPU. Raising the kubelet's value to 1 in a rollback would
     lower the node's allocatable CPU, and the restarted kubelet would reject running pods that no longer fit.
     """
@@ -263,7 +267,7 @@ def adopt_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, A
 
 
 def _compute_reservation_changes(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the changes to the kubelet's resource reservations that its static policies require.
+    """Return the reservation settings that must change before the kubelet can use the static CPU and memory policies.
 
     The static CPU policy needs a CPU reservation. The static memory policy needs the memory reservations to add up
     to `reservedMemory`.
@@ -271,8 +275,12 @@ def _compute_reservation_changes(config: Config, kubelet_values: Mapping[str, An
     counts_cpus = config.cpuManagerPolicy == "static" and not config.reservedSystemCPUs
     counts_memory = config.memoryManagerPolicy == "Static"
 
-    def is_checked_by_static_policy(name: str) -> bool:
-        return counts_cpus if name == CPU else counts_memory and (is_memory(name) or name == "memory.available")
+    def is_checked_by_static_policy(resource: str) -> bool:
+        return (
+            counts_cpus
+            if resource == CPU
+            else counts_memory and (is_memory(resource) or resource == "memory.available")
+        )
 
     changed: dict[str, Any] = {}
     for key in RESERVATION_KEYS:
@@ -287,10 +295,10 @@ def _compute_reservation_changes(config: Config, kubelet_values: Mapping[str, An
     return changed
 
 
-def format_settings_yaml(settings: Mapping[str, Any], header: str = _HEADER, *, flow: bool = False) -> str:
-    """Format the settings as a YAML configuration file, or as a single line if `flow` is set."""
+def format_settings_yaml(settings: Mapping[str, Any], header: str = _HEADER, *, single_line: bool = False) -> str:
+    """Format the settings as a YAML configuration file, or as a single line if `single_line` is set."""
     plain = dict(settings)
     if RUNTIME in plain:
         section, _, key = RUNTIME.partition(".")
         plain[section] = {**(plain.get(section) or {}), key: plain.pop(RUNTIME)}
-    return header + str(yaml.safe_dump(plain, sort_keys=False, default_flow_style=flow, width=1 << 20))
+    return header + str(yaml.safe_dump(plain, sort_keys=False, default_flow_style=single_line, width=1 << 20))

@@ -82,8 +82,8 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
     notes: list[str] = []
     wanted: Mapping[PurePosixPath, str] = {}
     if mode != "remove":
-        _reject_pod_cgroups_in_host_slices(loaded)
-        cpus, notes = select_host_service_cpus(loaded, shared=shared)
+        _require_pod_cgroups_outside_host_slices(loaded)
+        cpus, notes = select_host_service_cpus(loaded, include_shared_pool=shared)
         wanted = drop_ins(cpus, detect_hierarchy(Path(loaded.enforcement.cgroupRoot)).version)
     changes = drop_in_files.plan_drop_in_changes(directory, wanted, every_path(), MARK)
     done = mode != "plan"
@@ -96,11 +96,11 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
         return 0
     for note in notes:
         click.echo(f"warning: {note}", err=True)
-    click.echo("\n".join(format_drop_in_changes(changes, after, done=done)))
+    click.echo("\n".join(format_drop_in_changes(changes, after, applied=done)))
     return 0
 
 
-def select_host_service_cpus(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
+def select_host_service_cpus(config: Config, *, include_shared_pool: bool) -> tuple[CPUSet, list[str]]:
     """Return the CPUs that host services may use, and a list of warnings. Raises ConfigError if the CPU set is empty."""
     machine = policy_machine(read_topology(Path(config.node.root)))
     managers = start(machine, manager_config(machine, config))
@@ -111,7 +111,7 @@ def select_host_service_cpus(config: Config, *, shared: bool) -> tuple[CPUSet, l
             f"reservedSystemCPUs is empty, so pinfold reserved CPUs {cpus} based on systemReserved and kubeReserved. "
             f"To keep this choice, set reservedSystemCPUs: {str(cpus)!r}"
         )
-    if shared:
+    if include_shared_pool:
         status = ControlClient(Path(config.control.socket)).call("status", {})
         cpus |= CPUSet.parse(status["cpus"]["shared"])
         notes.append(
@@ -148,10 +148,12 @@ def _is_cgroup_v1_drop_in(change: FileChange) -> bool:
     return change.path.parent.name == "system.conf.d"
 
 
-def format_drop_in_changes(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -> Iterator[str]:
+def format_drop_in_changes(
+    changes: Sequence[FileChange], reload_commands: Sequence[str], *, applied: bool
+) -> Iterator[str]:
     """Format the changes to systemd drop-ins as lines of text, including the contents of each file.
 
-    after: the shell commands that the user must run to apply the changes.
+    reload_commands: the shell commands that the user must run to apply the changes.
     """
     count = sum(change.verb is not FileAction.KEEP for change in changes)
     for change in changes:
@@ -159,22 +161,22 @@ def format_drop_in_changes(changes: Sequence[FileChange], after: Sequence[str], 
         yield from (f"         | {line}" for line in change.content.splitlines() if not line.startswith("#"))
     if not count:
         yield "nothing to change"
-    elif done:
+    elif applied:
         yield f"{format_count(count, 'file')} changed"
         yield (
             _NEXT_STEP_V1
             if any(map(_is_cgroup_v1_drop_in, changes))
             else _NEXT_STEP_V2_REMOVED
-            if len(after) > 1
+            if len(reload_commands) > 1
             else _NEXT_STEP_V2
         )
-        yield from (f"  {each}" for each in after)
+        yield from (f"  {each}" for each in reload_commands)
     else:
         hint = hint_for_deployment(on_host="add --apply to write the files", in_pod=_IN_POD_HINT)
         yield f"{format_count(count, 'file')} to change; nothing was changed ({hint})"
 
 
-def _reject_pod_cgroups_in_host_slices(config: Config) -> None:
+def _require_pod_cgroups_outside_host_slices(config: Config) -> None:
     """Raise ConfigError if container cgroups are nested in a host unit such as system.slice.
 
     Such containers would be restricted to the reserved CPUs along with the host services.

@@ -102,18 +102,18 @@ class NodeInfo:
 class MigrationController:
     """Watches the node's kubelet, and migrates the allocations when its policies change.
 
-    read_facts: queries the API server; may raise AgentError.
+    fetch_node_info: queries the API server; may raise AgentError.
     clock: returns monotonic time in seconds.
     """
 
     def __init__(
-        self, config: Config, read_facts: Callable[[], NodeInfo], clock: Callable[[], float] = time.monotonic
+        self, config: Config, fetch_node_info: Callable[[], NodeInfo], clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._config = config
-        self._read_facts = read_facts
+        self._fetch_node_info = fetch_node_info
         self._clock = clock
-        self._facts: NodeInfo | None = None
-        self._start: KubeletCommandLine | None = None  # from the last poll that found the kubelet running
+        self._node_info: NodeInfo | None = None
+        self._command_line: KubeletCommandLine | None = None  # from the last poll that found the kubelet running
         self._next_check = -inf
         self._is_ready = False
         self._logged = ""
@@ -124,11 +124,11 @@ class MigrationController:
         Return whether the node is ready for a migration, and log the reason.
         """
         try:
-            kubelet = locate_kubelet(self._config, earlier=self._start)
+            kubelet = locate_kubelet(self._config, previous_command_line=self._command_line)
             if not kubelet.is_running:
                 self._import_or_export_state(kubelet, *_read_kubelet_policies(kubelet))
-            elif kubelet.start != self._start or self._clock() >= self._next_check:
-                self._start, self._next_check = kubelet.start, self._clock() + _RETRY_SECONDS
+            elif kubelet.start != self._command_line or self._clock() >= self._next_check:
+                self._command_line, self._next_check = kubelet.start, self._clock() + _RETRY_SECONDS
                 self._check_migration_readiness(kubelet, *_read_kubelet_policies(kubelet))
         except (AgentError, OSError) as error:
             self._is_ready = False
@@ -136,14 +136,14 @@ class MigrationController:
         return self._is_ready
 
     def _check_migration_readiness(
-        self, kubelet: Kubelet, written: StaticPolicyFlags, configured: StaticPolicyFlags
+        self, kubelet: Kubelet, checkpoint_policies: StaticPolicyFlags, configured_policies: StaticPolicyFlags
     ) -> None:
         """Check that the node can be migrated, and log the administrator's next step.
 
         Raises AgentError if a migration would change how the node behaves.
         """
         config, facts = self._config, self._get_node_info()
-        if any(written):
+        if any(checkpoint_policies):
             _check_import_preconditions(config, kubelet, facts)
             text = f"ready to import: restart the kubelet with {_OFF}, and without cpuManagerPolicyOptions"
         else:
@@ -151,25 +151,29 @@ class MigrationController:
             text = f"pinfold manages this node; to roll back, restart the kubelet with {_format_settings_inline(needed.values)}"
             text = "; ".join((text, *needed.warnings))
         self._log_if_changed(
-            logging.INFO, text if written == configured else f"waiting for the kubelet to restart with {configured}"
+            logging.INFO,
+            text
+            if checkpoint_policies == configured_policies
+            else f"waiting for the kubelet to restart with {configured_policies}",
         )
         self._is_ready, self._next_check = True, self._clock() + _CHECK_SECONDS
 
     def _import_or_export_state(
-        self, kubelet: Kubelet, written: StaticPolicyFlags, configured: StaticPolicyFlags
+        self, kubelet: Kubelet, checkpoint_policies: StaticPolicyFlags, configured_policies: StaticPolicyFlags
     ) -> None:
         config = self._config
         own = _detect_static_policies(config.model_dump())
-        step = decide_migration(written, configured, own)
+        step = decide_migration(checkpoint_policies, configured_policies, own)
         if step is MigrationStep.UNSUPPORTED:
             raise MigrationError(
-                f"the kubelet is configured with {configured}, but its state files were written with {written}",
+                f"the kubelet is configured with {configured_policies}, "
+                f"but its state files were written with {checkpoint_policies}",
                 hint=f"to import, set {_OFF}; to roll back, set {own}; or undo the change",
             )
         if step is MigrationStep.IMPORT:
             rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
             with self._stop_agent_and_lock_state() as store:
-                save_imported_state(store, rules, theirs, replace_any=True)
+                save_imported_state(store, rules, theirs, overwrite=True)
                 replace_kubelet_checkpoints(Path(config.state.directory), kubelet.directory, theirs.files)
             self._log_if_changed(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
         elif step is MigrationStep.EXPORT:
@@ -186,12 +190,12 @@ class MigrationController:
 
     def _get_node_info(self) -> NodeInfo:
         try:
-            self._facts = self._read_facts()
+            self._node_info = self._fetch_node_info()
         except AgentError:
             # fall back to the cached values, because the API server may be down while this kubelet is stopped
-            if self._facts is None:
+            if self._node_info is None:
                 raise
-        return self._facts
+        return self._node_info
 
     def _log_if_changed(self, level: int, text: str, hint: str = "") -> None:
         if text != self._logged:
@@ -227,11 +231,11 @@ def _detect_static_policies(settings: Mapping[str, Any]) -> StaticPolicyFlags:
     )
 
 
-def _check_import_preconditions(config: Config, kubelet: Kubelet, facts: NodeInfo) -> None:
+def _check_import_preconditions(config: Config, kubelet: Kubelet, node_info: NodeInfo) -> None:
     rules, theirs = build_local_rules(config, None), read_kubelet_state(config, kubelet.directory)
     reserved = rules.managers.cpu.reserved if rules.managers.cpu is not None else CPUSet()
     if missing := find_missing_kubelet_settings(
-        config, kubelet, theirs.imported, reserved, pod_level_pods=facts.pod_level_pods
+        config, kubelet, theirs.imported, reserved, has_pod_level_resources=node_info.pod_level_pods
     ):
         raise MigrationError(
             "some kubelet settings are missing from pinfold's configuration",
@@ -248,7 +252,7 @@ def _check_import_preconditions(config: Config, kubelet: Kubelet, facts: NodeInf
 
 
 def _format_settings_inline(settings: Mapping[str, Any]) -> str:
-    return format_settings_yaml(settings, header="", flow=True).strip()
+    return format_settings_yaml(settings, header="", single_line=True).strip()
 
 
 def _fetch_node_info(config: Config) -> NodeInfo:

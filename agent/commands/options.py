@@ -24,7 +24,10 @@ def add_config_options(function: _F) -> _F:
 
 
 def add_socket_option(function: _F) -> _F:
-    """Add the option `--socket PATH` to a command, as the parameter `socket`. Permissions are checked when connecting."""
+    """Add the option `--socket PATH` to a command, as the parameter `socket`.
+
+    The option does not check access to the socket; a permission error is reported when the command connects.
+    """
     return click.option(
         "--socket",
         type=click.Path(path_type=Path, readable=False),

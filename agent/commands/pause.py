@@ -18,8 +18,8 @@ from agent.serve.control_client import ControlClient
 def command(off: bool, socket: Path) -> int:
     """Pause the allocation of exclusive CPUs and memory. Existing allocations are not affected.
 
-    The pause persists across agent restarts. During the pause, pods from manifest files wait if they request exclusive CPUs.
-    Kubernetes pods that request exclusive CPUs run in the shared pool and are reported as unplaced.
+    The pause persists across agent restarts. During the pause, new pods that request exclusive CPUs do not get them: pods
+    from manifest files wait, and Kubernetes pods run in the shared pool and are reported as unplaced.
 
     \b
     Examples:

@@ -34,7 +34,7 @@ _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value us
 
 @dataclass(frozen=True, slots=True)
 class HostClients:
-    """The agent client, systemd client and drop-in directory that `pinfold pin` uses."""
+    """The dependencies of `pinfold pin`: clients for the agent and systemd, and the directory for systemd drop-ins."""
 
     agent: ControlClient
     systemd: SystemdBus
@@ -112,45 +112,51 @@ def _create_host_clients(socket: Path) -> HostClients:
     return HostClients(ControlClient(socket), SystemdBus(timeout_seconds=_SYSTEMD_TIMEOUT_SECONDS))
 
 
-def pin_workload(host: HostClients, name: str, sizes: Mapping[str, Quantity], *, container: bool) -> list[str]:
+def pin_workload(
+    clients: HostClients, name: str, resource_limits: Mapping[str, Quantity], *, container: bool
+) -> list[str]:
     """Pin or resize a workload, and return the lines to print.
 
     Raises AgentError on failure, after rolling back the changed files.
     """
-    host.agent.call("pin-slice", {})  # fail early if the node does not support pinning
-    service = "" if container else services.resolve_service_alias(host.systemd, services.normalize_service_name(name))
+    clients.agent.call("pin-slice", {})  # fail early if the node does not support pinning
+    service = (
+        "" if container else services.resolve_service_alias(clients.systemd, services.normalize_service_name(name))
+    )
     pod = pod_name(service or name)
-    unit = str(host.agent.call("pin-slice", {"uid": pod_uid(pod)})["slice"])
+    unit = str(clients.agent.call("pin-slice", {"uid": pod_uid(pod)})["slice"])
     if service:
-        services.check_pinnable(host.systemd, service, unit)
-    path = _resolve_manifest_path(host, pod)
+        services.check_pinnable(clients.systemd, service, unit)
+    path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
-    text = _build_pod_manifest(pod, service, {**(before.containers[0].resources.limits if before else {}), **sizes})
-    if _fetch_pod_status(host, pod) is None:
-        _check_admission(host, pod, text)
+    text = _build_pod_manifest(
+        pod, service, {**(before.containers[0].resources.limits if before else {}), **resource_limits}
+    )
+    if _fetch_pod_status(clients, pod) is None:
+        _check_admission(clients, pod, text)
     with ExitStack() as undo:
-        undo.callback(_request_reconcile, host)
+        undo.callback(_request_reconcile, clients)
         _replace_file_with_rollback(path, text, undo)
-        host.agent.call("pin-confirm", {"manifest": text})
+        clients.agent.call("pin-confirm", {"manifest": text})
         # Move the service only after the agent confirms the allocation, so that it cannot start in a slice without
         # CPUs.
         if service:
-            _set_service_slice(host, service, unit, undo)
-            host.agent.call("pin-confirm", {"manifest": text})
-        status = _fetch_pod_status(host, pod)
+            _set_service_slice(clients, service, unit, undo)
+            clients.agent.call("pin-confirm", {"manifest": text})
+        status = _fetch_pod_status(clients, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
         undo.pop_all()
     return list(_format_pin_result(service or f"container {name}", service, unit, status))
 
 
-def unpin_workload(host: HostClients, name: str, *, container: bool) -> list[str]:
+def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[str]:
     """Unpin a workload, with or without a running agent, and return the lines to print. Raises AgentError."""
     service = "" if container else services.normalize_service_name(name)
-    if service and host.systemd.is_listening():
-        service = services.resolve_service_alias(host.systemd, service)
+    if service and clients.systemd.is_listening():
+        service = services.resolve_service_alias(clients.systemd, service)
     pod, subject = pod_name(service or name), service or f"container {name}"
-    path, drop_in = _resolve_manifest_path(host, pod), host.units / services.drop_in_path(service)
+    path, drop_in = _resolve_manifest_path(clients, pod), clients.units / services.drop_in_path(service)
     has_drop_in = bool(service) and drop_in.exists()
     if _read_pinned_pod(path, service) is None and not has_drop_in:
         raise BadInputError(
@@ -159,12 +165,12 @@ def unpin_workload(host: HostClients, name: str, *, container: bool) -> list[str
         )
     if service:  # remove the drop-in first, because the service must not start in the slice once its CPUs are released
         _write_or_remove_file(drop_in, None)
-        if host.systemd.is_listening():
-            host.systemd.reload()
+        if clients.systemd.is_listening():
+            clients.systemd.reload()
     _write_or_remove_file(path, None)
     with suppress(AgentNotRunningError):
-        host.agent.call("look", {})
-        if _fetch_pod_status(host, pod) is None:
+        clients.agent.call("look", {})
+        if _fetch_pod_status(clients, pod) is None:
             return [f"{subject} is unpinned, and its CPUs are released"]
     step = (
         f"run `systemctl restart {shlex.quote(service)}`"
@@ -174,9 +180,9 @@ def unpin_workload(host: HostClients, name: str, *, container: bool) -> list[str
     return [f"{subject} is unpinned, but keeps its CPUs while it runs", f"To release the CPUs, {step}"]
 
 
-def _resolve_manifest_path(host: HostClients, pod: str) -> Path:
+def _resolve_manifest_path(clients: HostClients, pod: str) -> Path:
     try:
-        directory = host.agent.call("manifests", {})["directory"]
+        directory = clients.agent.call("manifests", {})["directory"]
     except AgentNotRunningError:
         from agent.config.load import load  # slow to import
 
@@ -198,14 +204,14 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
     return pods[0].pod if pods else None
 
 
-def _build_pod_manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -> str:
-    if missing := [f"--{resource}" for resource in (CPU, MEMORY) if resource not in sizes]:
+def _build_pod_manifest(pod: str, service: str, resource_limits: Mapping[str, Quantity]) -> str:
+    if missing := [f"--{resource}" for resource in (CPU, MEMORY) if resource not in resource_limits]:
         raise BadInputError(
             f"missing {' and '.join(missing)}",
             hint="the first `pinfold pin` of a workload needs both --cpu and --memory",
         )
     annotations = {"annotations": {UNIT_ANNOTATION: service}} if service else {}
-    limits = {resource: str(amount) for resource, amount in sizes.items()}
+    limits = {resource: str(amount) for resource, amount in resource_limits.items()}
     manifest = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -215,9 +221,9 @@ def _build_pod_manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -
     return f"{MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
 
 
-def _fetch_pod_status(host: HostClients, pod: str) -> Mapping[str, Any] | None:
+def _fetch_pod_status(clients: HostClients, pod: str) -> Mapping[str, Any] | None:
     """Return the pod's status, or None if it is not admitted. Raises BadInputError if another pod has the same name."""
-    status = host.agent.call("status", {})
+    status = clients.agent.call("status", {})
     for each in (*status["pods"], *status["refused"]):
         if (each["namespace"], each["name"]) == ("default", pod) and each["uid"] != pod_uid(pod):
             raise BadInputError(
@@ -226,21 +232,24 @@ def _fetch_pod_status(host: HostClients, pod: str) -> Mapping[str, Any] | None:
     return next((each for each in status["pods"] if each["uid"] == pod_uid(pod)), None)
 
 
-def _check_admission(host: HostClients, pod: str, manifest: str) -> None:
-    result = host.agent.call("explain", {"manifest": manifest})["pods"][0]["json"]
+def _check_admission(clients: HostClients, pod: str, manifest: str) -> None:
+    result = clients.agent.call("explain", {"manifest": manifest})["pods"][0]["json"]
     if not result["admitted"]:
         raise PinRejectedError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"] or None)
 
 
-def _set_service_slice(host: HostClients, service: str, unit: str, undo: ExitStack) -> None:
-    """Configure the service to start in the slice `unit`. Raises ServiceError if another drop-in overrides the setting."""
-    path, text = host.units / services.drop_in_path(service), f"{MARK}\n[Service]\nSlice={unit}\n"
-    if services.get_service_slice(host.systemd, service) == unit and path.exists():
+def _set_service_slice(clients: HostClients, service: str, slice_name: str, undo: ExitStack) -> None:
+    """Configure the service to start in the given systemd slice.
+
+    Raises ServiceError if another drop-in overrides the setting.
+    """
+    path, text = clients.units / services.drop_in_path(service), f"{MARK}\n[Service]\nSlice={slice_name}\n"
+    if services.get_service_slice(clients.systemd, service) == slice_name and path.exists():
         return
-    undo.callback(host.systemd.reload)
+    undo.callback(clients.systemd.reload)
     _replace_file_with_rollback(path, text, undo)
-    host.systemd.reload()
-    if (actual := services.get_service_slice(host.systemd, service)) != unit:
+    clients.systemd.reload()
+    if (actual := services.get_service_slice(clients.systemd, service)) != slice_name:
         hint = f"find the drop-in with `systemctl cat {shlex.quote(service)}`, and remove its Slice= line"
         raise services.ServiceError(
             f"{service}: another drop-in overrides {path.name} and sets Slice={actual}", hint=hint
@@ -263,12 +272,12 @@ def _write_or_remove_file(path: Path, text: str | None) -> None:
     host_services.apply_drop_in_changes(changes, prune=path.suffix == ".conf")  # never remove the manifest directory
 
 
-def _request_reconcile(host: HostClients) -> None:
+def _request_reconcile(clients: HostClients) -> None:
     with suppress(AgentError):  # do not mask the error that caused the rollback
-        host.agent.call("look", {})
+        clients.agent.call("look", {})
 
 
-def _format_pin_result(subject: str, service: str, unit: str, status: Mapping[str, Any]) -> Iterator[str]:
+def _format_pin_result(subject: str, service: str, slice_name: str, status: Mapping[str, Any]) -> Iterator[str]:
     container = status["containers"][0]
     kind = "shared" if container["isolation"] == "host" else "exclusive"
     yield f"{subject}: {kind} {format_cpus(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"
@@ -281,4 +290,4 @@ def _format_pin_result(subject: str, service: str, unit: str, status: Mapping[st
     elif service:
         yield f"The service has no running process; to start it, run `systemctl restart {shlex.quote(service)}`"
     else:
-        yield f"Start the container with --cgroup-parent={unit}"
+        yield f"Start the container with --cgroup-parent={slice_name}"

@@ -74,22 +74,22 @@ def check(pod: str | None, namespace: str | None, path: Path, output: str, timeo
     print_result(output, {"socket": str(path), **_encode_responses(seen)}, _format_resources_text(path, seen))
 
 
-def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: float) -> PodResourcesResponses:
+def _query_pods(socket_path: Path, pod: str | None, namespace: str | None, timeout: float) -> PodResourcesResponses:
     """Query one pod, the pods of one namespace, or all pods."""
     if pod is None:
-        seen = query(path, None, timeout)
+        seen = query(socket_path, None, timeout)
         found = tuple(each for each in seen.found if namespace in (None, each.namespace))
         return replace(seen, found=found)
     *others, last = (name.partition("/") for name in full_names(pod, namespace))
     for space, _, name in others:
         with contextlib.suppress(PodNotFoundError):
-            return query(path, (space, name), timeout)
-    return query(path, (last[0], last[2]), timeout)
+            return query(socket_path, (space, name), timeout)
+    return query(socket_path, (last[0], last[2]), timeout)
 
 
-def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[str]:
-    allocatable = seen.allocatable
-    yield f"{path}: connected"
+def _format_resources_text(socket_path: Path, responses: PodResourcesResponses) -> Iterator[str]:
+    allocatable = responses.allocatable
+    yield f"{socket_path}: connected"
     rows = [("CPUs", str(parse_cpu_ids(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
     rows += [(each.memory_type, _format_size(each.size), str(memory_numa_nodes(each))) for each in allocatable.memory]
     rows += [
@@ -97,10 +97,10 @@ def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[
     ]
     yield from table_lines(("ALLOCATABLE", "AMOUNT", "NUMA"), rows)
     yield ""
-    if not seen.found:
+    if not responses.found:
         yield "no active pods"
         return
-    parts = [(pod, part) for pod in seen.found for part in _list_pod_and_container_resources(pod)]
+    parts = [(pod, part) for pod in responses.found for part in _list_pod_and_container_resources(pod)]
     yield from table_lines(
         ("POD", "CONTAINER", "CPUS", "MEMORY", "DEVICES"),
         [
@@ -114,7 +114,7 @@ def _format_resources_text(path: Path, seen: PodResourcesResponses) -> Iterator[
             for pod, part in parts
         ],
     )
-    yield from _explain_empty_fields(seen)
+    yield from _explain_empty_fields(responses)
 
 
 def _list_pod_and_container_resources(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
@@ -124,14 +124,14 @@ def _list_pod_and_container_resources(pod: v1.PodResources) -> Iterator[v1.Conta
     yield from pod.containers or [v1.ContainerResources(name="none")]
 
 
-def _explain_empty_fields(seen: PodResourcesResponses) -> Iterator[str]:
+def _explain_empty_fields(responses: PodResourcesResponses) -> Iterator[str]:
     """Explain why the response has no CPUs or memory for some containers. Yield one line per reason, with the container names."""
     reasons: dict[str, list[str]] = {}
-    for pod in seen.found:
+    for pod in responses.found:
         for container in pod.containers:
             for reason in (
-                explain_missing_cpus(pod, container, seen.allocatable),
-                explain_missing_memory(pod, container, seen.allocatable),
+                explain_missing_cpus(pod, container, responses.allocatable),
+                explain_missing_memory(pod, container, responses.allocatable),
             ):
                 if reason:
                     reasons.setdefault(reason, []).append(f"{pod.namespace}/{pod.name} {container.name}")
@@ -161,12 +161,12 @@ def _format_size(size: int) -> str:
     return f"{size} B"
 
 
-def _encode_responses(seen: PodResourcesResponses) -> Mapping[str, Any]:
+def _encode_responses(responses: PodResourcesResponses) -> Mapping[str, Any]:
     return {
         "allocatable": {
-            "cpus": str(parse_cpu_ids(seen.allocatable.cpu_ids)),
-            "memory": list(map(_encode_memory_block, seen.allocatable.memory)),
-            "devices": list(map(_encode_device, seen.allocatable.devices)),
+            "cpus": str(parse_cpu_ids(responses.allocatable.cpu_ids)),
+            "memory": list(map(_encode_memory_block, responses.allocatable.memory)),
+            "devices": list(map(_encode_device, responses.allocatable.devices)),
         },
         "pods": [
             {
@@ -174,22 +174,22 @@ def _encode_responses(seen: PodResourcesResponses) -> Mapping[str, Any]:
                 "name": pod.name,
                 "cpus": str(parse_cpu_ids(pod.cpu_ids)),
                 "memory": list(map(_encode_memory_block, pod.memory)),
-                "containers": [_encode_container(pod, container, seen) for container in pod.containers],
+                "containers": [_encode_container(pod, container, responses) for container in pod.containers],
             }
-            for pod in seen.found
+            for pod in responses.found
         ],
     }
 
 
 def _encode_container(
-    pod: v1.PodResources, container: v1.ContainerResources, seen: PodResourcesResponses
+    pod: v1.PodResources, container: v1.ContainerResources, responses: PodResourcesResponses
 ) -> Mapping[str, Any]:
     return {
         "name": container.name,
         "cpus": str(parse_cpu_ids(container.cpu_ids)),
-        "why_no_cpus": explain_missing_cpus(pod, container, seen.allocatable),
+        "why_no_cpus": explain_missing_cpus(pod, container, responses.allocatable),
         "memory": list(map(_encode_memory_block, container.memory)),
-        "why_no_memory": explain_missing_memory(pod, container, seen.allocatable),
+        "why_no_memory": explain_missing_memory(pod, container, responses.allocatable),
         "devices": list(map(_encode_device, container.devices)),
     }
 

@@ -117,8 +117,8 @@ _RECLAIM = (
         "--saturation-multiplier",
         type=float,
         default=1.0,
-        help="Multiplier for the reclaiming queue's ratio of allocation to fair share. Higher values allow less reclaim "
-        "(KAI's relcaimerSaturationMultiplier).",
+        help="Multiplier for the saturation (allocation divided by fair share) of the reclaiming queue. "
+        "Higher values allow less reclaim (KAI's relcaimerSaturationMultiplier).",
     ),
     click.option(
         "--forbid-take-back",
@@ -150,9 +150,9 @@ def add_server_options(function: _F) -> _F:
     return found
 
 
-def parse_server_options(values: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
+def parse_server_options(parameters: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
     """Return the `--server` address (None if the option is absent) and the command's remaining parameters."""
-    left = dict(values)
+    left = dict(parameters)
     server, *files = (left.pop(name) for name in ("server", "server_ca", "client_cert", "client_key", "token_file"))
     return None if server is None else ServerAddress(server, *files), left
 
@@ -232,16 +232,18 @@ class QueueCommandContext:
         }
         return {name: given for name, given in flags.items() if given}
 
-    def print_shard_result(self, part: Part, encoded: Callable[[], object], lines: Callable[[], Iterable[str]]) -> None:
+    def print_shard_result(
+        self, shard: Part, build_document: Callable[[], object], build_lines: Callable[[], Iterable[str]]
+    ) -> None:
         """Print a result in the requested output format.
 
-        part: the shard that the result applies to.
+        shard: the scheduling shard that the result applies to.
         """
         if self.output == "text":
-            print_result(self.output, None, map(visible, (*part_lines(part), *lines())))
+            print_result(self.output, None, map(visible, (*part_lines(shard), *build_lines())))
             return
-        document = encoded()
-        print_result(self.output, {**encode_part(part), **document} if isinstance(document, dict) else document, ())
+        document = build_document()
+        print_result(self.output, {**encode_part(shard), **document} if isinstance(document, dict) else document, ())
 
     def print_server_response(self, text: str) -> dict[str, Any]:
         """Print an accountant's response in the requested output format, and return its JSON document."""
@@ -269,15 +271,17 @@ def print_snapshot_warnings(snapshot: Snapshot) -> None:
         click.echo(visible(f"note: {remark}"), err=True)
 
 
-def add_common_queue_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
+def add_common_queue_options(
+    *, reclaim: bool = False, local_only_parameters: tuple[str, ...] = ("files",)
+) -> Callable[[_F], _F]:
     """Add the options that all queue commands share, and pass them to the command as `context`.
 
     reclaim: also add the options of the reclaim rules.
-    only_files: the command's own parameters that cannot be combined with --server.
+    local_only_parameters: the command's own parameters that cannot be combined with --server.
     """
-    if "files" in only_files:
-        only_files = (*only_files, "more")
-    local_only = (*only_files, "kubeconfig", "total", "profile", "k_value", "saturation_multiplier")
+    if "files" in local_only_parameters:
+        local_only_parameters = (*local_only_parameters, "more")
+    local_only = (*local_only_parameters, "kubeconfig", "total", "profile", "k_value", "saturation_multiplier")
     local_only += ("usage", "quota_by_priority")
 
     def decorate(function: _F) -> _F:
@@ -357,15 +361,15 @@ def _parse_total_capacity(text: str | None) -> ResourceQuantities | None:
         raise click.BadParameter(str(error), param_hint="--total") from error
 
 
-def _read_queue_objects(name: str) -> Iterator[QueueObjects]:
+def _read_queue_objects(file_name: str) -> Iterator[QueueObjects]:
     """Yield the objects in a file, a directory tree or standard input. Errors are annotated with their file and line."""
-    if name == "-":
+    if file_name == "-":
         text = read_text(sys.stdin.buffer, "standard input")
         yield _add_error_locations(
             _decode_documents(read_objects(text, "standard input")), "standard input", lambda: text
         )
         return
-    for path, objects in ObjectFiles([Path(name)], deep=True).decode_each_file(_decode_documents):
+    for path, objects in ObjectFiles([Path(file_name)], deep=True).decode_each_file(_decode_documents):
         yield _add_error_locations(objects, str(path), partial(_read_file_text, path))
 
 
@@ -398,26 +402,26 @@ def _read_file_text(path: Path) -> str:
         return read_text(stream, str(path))
 
 
-def _add_error_locations(objects: QueueObjects | None, name: str, read: Callable[[], str]) -> QueueObjects:
+def _add_error_locations(objects: QueueObjects | None, file_name: str, read_file: Callable[[], str]) -> QueueObjects:
     """Add the file name and line number to each error in `objects`, and return the result.
 
-    read: returns the text of the file; called only if there are errors.
+    read_file: returns the text of the file; called only if there are errors.
     """
     if objects is None:
-        return replace(decode_objects([]), others=(f"{name} is empty; check the command that wrote it",))
+        return replace(decode_objects([]), others=(f"{file_name} is empty; check the command that wrote it",))
     if not objects.problems and not objects.unknown_keys:
         return objects
     names = {each.name for each in objects.problems if isinstance(each, QueueObjectError)}
-    places = LineIndex(read(), names | {each.name for each in objects.unknown_keys})
+    places = LineIndex(read_file(), names | {each.name for each in objects.unknown_keys})
 
-    def format_source_location(kind: str, owner: str, key: str) -> str:
-        line = places.find_object_line(kind, owner, key)
-        return name if line is None else f"{name}:{line}"
+    def format_source_location(kind: str, object_name: str, key: str) -> str:
+        line = places.find_object_line(kind, object_name, key)
+        return file_name if line is None else f"{file_name}:{line}"
 
     problems = [
         QueueObjectError(each.kind, each.name, each.error, format_source_location(each.kind, each.name, each.key))
         if isinstance(each, QueueObjectError)
-        else BadInputError(f"{name}: {each}", hint=each.hint)
+        else BadInputError(f"{file_name}: {each}", hint=each.hint)
         for each in objects.problems
     ]
     keys = [
@@ -456,7 +460,7 @@ def command() -> None:
 
 
 @command.command()
-@add_common_queue_options(only_files=("files", "order", "in_quota_priority"))
+@add_common_queue_options(local_only_parameters=("files", "order", "in_quota_priority"))
 @click.option("--queue", "name", help="Show how the fair share of this queue is derived.")
 @click.option(
     "--order", is_flag=True, help="Show the order in which queues are scheduled, and the reason for that order."
@@ -506,7 +510,7 @@ def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
 
 
 @command.command("check-resize")
-@add_common_queue_options(only_files=("strict", "scheduler_name"))
+@add_common_queue_options(local_only_parameters=("strict", "scheduler_name"))
 @click.option("--pod", "name", required=True, metavar="[NAMESPACE/]NAME", help="Pod to resize.")
 @click.option(
     "--set",
@@ -657,12 +661,12 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
     return found
 
 
-def _find_job(reading: ParsedQueueInput, name: str) -> Job:
-    wanted, part = _add_default_namespace(name), reading.snapshot.part
-    found = job_named(reading.snapshot.jobs, wanted) or find_job_without_pods(reading.objects, wanted)
+def _find_job(queue_input: ParsedQueueInput, name: str) -> Job:
+    wanted, part = _add_default_namespace(name), queue_input.snapshot.part
+    found = job_named(queue_input.snapshot.jobs, wanted) or find_job_without_pods(queue_input.objects, wanted)
     if found is not None:
         return found
-    if part.shard is not None and (shard := shard_of_job(reading.objects, wanted)) not in ("", part.name):
+    if part.shard is not None and (shard := shard_of_job(queue_input.objects, wanted)) not in ("", part.name):
         raise BadInputError(f"{wanted} belongs to shard {shard}, not to {part.name}", hint=f"use --shard {shard}")
     raise BadInputError(
         f"{wanted} has no pending or running pods",
@@ -670,10 +674,10 @@ def _find_job(reading: ParsedQueueInput, name: str) -> Job:
     )
 
 
-def _parse_resize_requests(texts: Sequence[str]) -> dict[str, str]:
+def _parse_resize_requests(arguments: Sequence[str]) -> dict[str, str]:
     """Parse CONTAINER.RESOURCE=AMOUNT arguments into amounts by CONTAINER.RESOURCE."""
-    pairs = [text.partition("=") for text in texts]
-    for text, (target, equals, _) in zip(texts, pairs, strict=True):
+    pairs = [text.partition("=") for text in arguments]
+    for text, (target, equals, _) in zip(arguments, pairs, strict=True):
         if not equals or target.rpartition(".")[2] not in ("cpu", "memory"):
             raise click.BadParameter(
                 f"{text!r} is not CONTAINER.cpu=AMOUNT or CONTAINER.memory=AMOUNT", param_hint="--set"

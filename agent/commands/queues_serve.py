@@ -60,7 +60,7 @@ def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
 
 
 def serve(config: Config) -> None:
-    """Serve until SIGTERM or SIGINT."""
+    """Run the queue accountant until the process receives SIGTERM or SIGINT."""
     section = config.queues
     cluster = None
     if section.apiserver:
@@ -101,7 +101,10 @@ def serve(config: Config) -> None:
 
 
 def _log_sighup() -> None:
-    """Log that SIGHUP is ignored. By default it would terminate the process, which systemd treats as a clean exit."""
+    """Log that SIGHUP is ignored.
+
+    Without this handler, SIGHUP would terminate the process, and systemd would treat that as a clean exit.
+    """
     log_event(_log, logging.WARNING, "SIGHUP changes nothing here: restart it to apply a new configuration")
 
 
@@ -127,9 +130,9 @@ def build_lease_candidate(config: Config) -> LeaseCandidate | None:
     return LeaseCandidate(resolve_apiserver_connection(config), name, options)
 
 
-def _resolve_advertised_address(configured: str, port: int) -> str:
+def _resolve_advertised_address(configured_address: str, port: int) -> str:
     """Return the HOST:PORT at which other replicas reach this one. Raises ConfigError."""
-    if not (host := configured or os.environ.get("POD_IP", "")):
+    if not (host := configured_address or os.environ.get("POD_IP", "")):
         hint = "set queues.lease.forward.address, or set the environment variable POD_IP from status.podIP"
         raise ConfigError("queues.lease.forward.address: this replica's address is unknown", hint=hint)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -64,12 +64,12 @@ def command(
     return 0
 
 
-def _run_agent_with_fallback_config(config: Path | None, values: dict[str, Any], fallback: Path | None) -> None:
+def _run_agent_with_fallback_config(config: Path | None, overrides: dict[str, Any], fallback: Path | None) -> None:
     from agent.config.load import DEFAULT_PATH, load
     from agent.daemon.run import run
 
     try:
-        run(load(config, values), config, values, started=_resume_garbage_collection)
+        run(load(config, overrides), config, overrides, started=_resume_garbage_collection)
     except AgentError as error:
         has_started = gc.isenabled()
         if (
@@ -86,7 +86,7 @@ def _run_agent_with_fallback_config(config: Path | None, values: dict[str, Any],
             why=error,
             hint=error.hint,
         )
-        run(load(fallback, values), config, values, started=_resume_garbage_collection)
+        run(load(fallback, overrides), config, overrides, started=_resume_garbage_collection)
 
 
 def _read_file_or_empty(path: Path) -> bytes:

@@ -69,7 +69,7 @@ def build_directory_settings(directory: Path) -> dict[str, Any]:
     }
 
 
-def prepare_directory(directory: Path, online: CPUSet) -> Path:
+def prepare_directory(directory: Path, online_cpus: CPUSet) -> Path:
     """Create any missing files that an agent needs in this directory, and return the path of the configuration file.
 
     Raises BadInputError if the path is too long or the directory is not writable.
@@ -79,7 +79,7 @@ def prepare_directory(directory: Path, online: CPUSet) -> Path:
             f"{directory}: the path is too long for a Unix socket", hint="choose a directory with a shorter path"
         )
     files = {
-        CONFIG_NAME: CONFIG.format(reserved=next(iter(online))),
+        CONFIG_NAME: CONFIG.format(reserved=next(iter(online_cpus))),
         "example.yaml": EXAMPLE,
     }
     try:
@@ -103,12 +103,12 @@ def find_free_port() -> int:
     return usual
 
 
-def find_writable_cgroup_hierarchy(probe: str) -> Hierarchy | None:
+def find_writable_cgroup_hierarchy(probe_cgroup_name: str) -> Hierarchy | None:
     """Return the cgroup hierarchy if this user can create cgroups in it, otherwise None.
 
-    probe: the name of a temporary cgroup that is created as a test.
+    probe_cgroup_name: the name of a temporary cgroup that is created as a test.
     """
-    group = PurePosixPath(probe)
+    group = PurePosixPath(probe_cgroup_name)
     try:
         hierarchy = detect_hierarchy(CGROUP_ROOT)
         hierarchy.create(group)
@@ -119,7 +119,7 @@ def find_writable_cgroup_hierarchy(probe: str) -> Hierarchy | None:
     return hierarchy
 
 
-def format_startup_message(directory: Path, page: str, *, enforces: bool) -> Iterator[str]:
+def format_startup_message(directory: Path, status_page: str, *, is_enforcing: bool) -> Iterator[str]:
     """Yield the startup message, which suggests commands to try in another terminal."""
     example = shlex.quote(str(directory / "example.yaml"))
     yield ""
@@ -131,9 +131,9 @@ def format_startup_message(directory: Path, page: str, *, enforces: bool) -> Ite
     yield f"  pinfold explain {example}"
     yield f"  cp {example} {shlex.quote(str(directory / 'manifests'))}"
     yield ""
-    if page:
-        yield f"Status page: {page}"
-    if not enforces:
+    if status_page:
+        yield f"Status page: {status_page}"
+    if not is_enforcing:
         yield "Allocations are not enforced: this user cannot write cgroups, or enforcement.backend is none."
     yield ""
 
@@ -171,8 +171,8 @@ def _has_dotted_key(document: object, key: str) -> bool:
     return True
 
 
-def run_agent_in_directory(directory: Path, config: Path | None, values: dict[str, Any]) -> None:
-    """Run an agent in this directory. On exit, remove its cgroup unless processes are still running in it."""
+def run_agent_in_directory(directory: Path, config: Path | None, overrides: dict[str, Any]) -> None:
+    """Run an agent in this directory. On exit, remove the agent's cgroup if it has no running processes."""
     own = prepare_directory(directory, read_topology(Path("/")).lists.online)
     # the cgroup name must be stable across restarts, because processes may still be running in that cgroup
     parent = f"pinfold-{crc32(os.fsencode(directory)):08x}"
@@ -187,16 +187,16 @@ def run_agent_in_directory(directory: Path, config: Path | None, values: dict[st
     if config is None:
         write_settings(directory, settings)
     else:
-        values = {**settings, **values}
-    loaded = load(path, values)
+        overrides = {**settings, **overrides}
+    loaded = load(path, overrides)
     enforces = loaded.config.enforcement.backend_traits.enforces_allocations
 
     def show_next_steps() -> None:
-        click.echo("\n".join(format_startup_message(directory, status_page_url(loaded.config), enforces=enforces)))
+        click.echo("\n".join(format_startup_message(directory, status_page_url(loaded.config), is_enforcing=enforces)))
 
     try:
         with register_agent_directory(directory):
-            run(loaded, path, values, show_next_steps)
+            run(loaded, path, overrides, show_next_steps)
     finally:
         if hierarchy is not None:
             with contextlib.suppress(AgentError):

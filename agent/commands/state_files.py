@@ -39,7 +39,10 @@ def read_state(path: Path) -> State:
 
 
 def lock_state(directory: Path, timeout_seconds: float) -> StateStore:
-    """Lock the state directory, waiting for a terminating agent to unlock it. Raises StateLockedError on timeout."""
+    """Lock the state directory. If an agent still holds the lock, wait for that agent to exit.
+
+    Raises StateLockedError on timeout.
+    """
     deadline = time.monotonic() + timeout_seconds
     while True:
         try:

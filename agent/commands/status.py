@@ -103,7 +103,7 @@ def command(
             if shown is not None:
                 click.echo()
             whole = not (names or namespace or exclusive or refused)
-            print_result(output, chosen, _format_status_lines(chosen, output, whole=whole))
+            print_result(output, chosen, _format_status_lines(chosen, output, include_node_summary=whole))
             shown = current
         if not watch:
             return 0 if status["ready"] else 1
@@ -111,7 +111,10 @@ def command(
 
 
 def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Remove the interference percentages from a status, because they change with every sample. The levels are kept."""
+    """Return a copy of the status with each interference measurement reduced to its level, such as "quiet".
+
+    The percentages change with every sample, so --watch must not treat them as a status change.
+    """
     return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
 
 
@@ -147,13 +150,13 @@ def filter_status(
     }
 
 
-def _resolve_pod_name(name: str, namespace: str | None, known: set[str]) -> str:
+def _resolve_pod_name(name: str, namespace: str | None, known_names: set[str]) -> str:
     candidates = full_names(name, namespace)
     for each in candidates:
-        if each in known:
+        if each in known_names:
             return each
     raise NoSuchPodError(
-        f"pod {visible(candidates[-1])} not found on this node", hint=similar_pod(candidates[-1], known) or None
+        f"pod {visible(candidates[-1])} not found on this node", hint=similar_pod(candidates[-1], known_names) or None
     )
 
 
@@ -205,10 +208,10 @@ def format_node_status(status: Mapping[str, Any], now: float | None = None, *, w
         yield from format_pod_table(status, now, wide=wide)
 
 
-def _format_status_lines(status: Mapping[str, Any], output: str, *, whole: bool) -> Iterator[str]:
+def _format_status_lines(status: Mapping[str, Any], output: str, *, include_node_summary: bool) -> Iterator[str]:
     if output == "name":
         yield from (_format_namespaced_name(pod) for pod in (*status["pods"], *status["refused"]))
-    elif whole:
+    elif include_node_summary:
         yield from format_node_status(status, time.time(), wide=output == "wide")
     elif status["pods"] or status["refused"]:
         yield from format_pod_table(status, time.time(), wide=output == "wide", all_reasons=True)
@@ -262,8 +265,8 @@ def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iter
     )
 
 
-def _format_free_memory(table: Mapping[str, Any]) -> str:
-    return f"{format_bytes(table['free'])} of {format_bytes(table['allocatable'])}"
+def _format_free_memory(memory_state: Mapping[str, Any]) -> str:
+    return f"{format_bytes(memory_state['free'])} of {format_bytes(memory_state['allocatable'])}"
 
 
 def format_pod_table(
@@ -296,7 +299,7 @@ def format_pod_table(
                 yield f"{_format_namespaced_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
         if pod.get("resizeHint"):
             yield f"  hint: {visible(pod['resizeHint'])}"
-        for reason in _list_shared_pool_reasons(pod, every=wide or all_reasons):
+        for reason in _list_shared_pool_reasons(pod, per_container=wide or all_reasons):
             yield f"{_format_namespaced_name(pod)} shares CPUs: {visible(reason)}"
         if has_interference(pod):
             name = visible(_format_namespaced_name(pod))
@@ -310,12 +313,12 @@ def format_pod_table(
         yield "rejected pods are retried automatically when resources are released"
 
 
-def _list_shared_pool_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
+def _list_shared_pool_reasons(pod: Mapping[str, Any], *, per_container: bool) -> list[str]:
     """Return the reasons why a pod uses the shared pool. Reasons already shown as pod warnings are omitted.
 
-    every: return one reason per container instead of one for the whole pod.
+    per_container: return one reason per container instead of one for the whole pod.
     """
-    reasons = dict.fromkeys(each.get("whyShared", "") for each in (pod["containers"] if every else [pod]))
+    reasons = dict.fromkeys(each.get("whyShared", "") for each in (pod["containers"] if per_container else [pod]))
     return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]
 
 
@@ -326,7 +329,7 @@ def _list_pod_and_container_allocations(pod: Mapping[str, Any]) -> Sequence[Mapp
 
 
 def _build_pod_table_rows(
-    pod: Mapping[str, Any], nodes: Mapping[int, CPUSet], now: float | None
+    pod: Mapping[str, Any], cpus_by_numa_node: Mapping[int, CPUSet], now: float | None
 ) -> Iterator[dict[str, str | Cell]]:
     """Yield the table rows of a pod, each as a mapping from column name to cell."""
     marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark) and mark not in _KERNEL_MARKS), "")
@@ -340,7 +343,7 @@ def _build_pod_table_rows(
             "QOS": pod["qos"],
             "CPUS": part["cpus"],
             "KIND": kind if cpus else "",
-            "NUMA": ",".join(str(node) for node, own in nodes.items() if own & cpus),
+            "NUMA": ",".join(str(node) for node, own in cpus_by_numa_node.items() if own & cpus),
             "MEMORY": ", ".join(format_memory_block(block) for block in part["memory"]),
             "KERNEL": Cell(outcome, _OUTCOME_TONES.get(outcome, Tone.WARNING)) if outcome else "",
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],
@@ -350,11 +353,11 @@ def _build_pod_table_rows(
         }
 
 
-def _format_interference_columns(reading: Mapping[str, Any] | None) -> Mapping[str, str | Cell]:
-    if reading is None:
+def _format_interference_columns(measurement: Mapping[str, Any] | None) -> Mapping[str, str | Cell]:
+    if measurement is None:
         return {}
-    level = Cell(summarize_measurement(reading), _LEVEL_TONES.get(reading["level"], Tone.WARNING))
-    return {"INTERFERENCE": level, **{name.upper(): format_percent(reading[name]) for name in MEASURES}}
+    level = Cell(summarize_measurement(measurement), _LEVEL_TONES.get(measurement["level"], Tone.WARNING))
+    return {"INTERFERENCE": level, **{name.upper(): format_percent(measurement[name]) for name in MEASURES}}
 
 
 def format_memory_block(block: Mapping[str, Any]) -> str:

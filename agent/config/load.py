@@ -42,7 +42,10 @@ class LoadedConfig:
     own: frozenset[str] = frozenset()
 
     def find_key_origin(self, key: str) -> str:
-        """Return where a key was set. If it has no origin, return that of its nearest parent key, or else "default"."""
+        """Return where a key was set: "FILE:LINE", "flag" or "default".
+
+        A key with no recorded origin inherits the origin of its nearest parent key.
+        """
         while key:
             if key in self.origins:
                 return self.origins[key]
@@ -82,7 +85,7 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
         below = read_kubelet_config(kubelet_file, kubelet_directory, start)
         values, origins = (
             {**below.values, **values},
-            {**_select_origins_of_set_keys(below.origins, below.values), **origins},
+            {**_filter_origins_to_present_keys(below.origins, below.values), **origins},
         )
         warnings += below.warnings
     for key, value in (flags or {}).items():
@@ -94,7 +97,7 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
         raise ConfigError(_format_errors(error, origins), hint=_suggest_key_spelling(error)) from error
 
 
-def _select_origins_of_set_keys(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
+def _filter_origins_to_present_keys(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
     return {key: where for key, where in origins.items() if key.partition(".")[0] in values}
 
 
@@ -177,8 +180,8 @@ def _suggest_key_spelling(error: ValidationError) -> str | None:
     return f"did you mean {', '.join(meant)}? see `pinfold docs configuration` for all keys" if meant else None
 
 
-def _format_error_key(fault: ErrorDetails) -> str:
-    return ".".join(str(part) for part in fault["loc"])
+def _format_error_key(error_details: ErrorDetails) -> str:
+    return ".".join(str(part) for part in error_details["loc"])
 
 
 _ERRORS_WITHOUT_VALUE = ("extra_forbidden", "missing")
@@ -194,9 +197,9 @@ _MESSAGES = {
 }
 
 
-def _format_value_as_written(value: object, where: str) -> str:
+def _format_value_as_written(value: object, origin: str) -> str:
     """Return a value as it is spelled in its file, for example 0660 instead of the parsed 432."""
-    file, _, line = where.rpartition(":")
+    file, _, line = origin.rpartition(":")
     if isinstance(value, int) and not isinstance(value, bool) and file:
         with suppress(OSError, ValueError, IndexError):
             words = re.findall(r"\b0o?[0-7]+\b", Path(file).read_text(encoding="utf-8").splitlines()[int(line) - 1])
@@ -210,7 +213,7 @@ def _truncate_repr(value: object) -> str:
 
 
 def resolve_dotted_key(key: str) -> tuple[tuple[str, ...], bool]:
-    """Split a dotted key into its path, and return the path and whether the value is a string.
+    """Return the path components of a dotted key, and whether the schema declares that key as a string.
 
     Map keys may contain dots: `evictionHard.memory.available` has two components. An unknown key is split at every dot.
     """
@@ -234,7 +237,7 @@ def resolve_dotted_key(key: str) -> tuple[tuple[str, ...], bool]:
 def _find_enclosing_collection_path(key: str) -> tuple[str, ...]:
     """Return the path of the map or list that contains a key, such as `systemReserved` for `systemReserved.cpu`.
 
-    A configuration file replaces such a value as a whole.
+    A later configuration file replaces the whole map or list instead of merging into it.
     """
     steps: list[str] = []
     schema: Any = Config
@@ -261,10 +264,13 @@ def _find_most_similar_key(key: str) -> str:
     return ".".join([*sections, known[found[0]]]) if found else ""
 
 
-def _merge_sections(below: Mapping[str, Any], above: Mapping[str, Any], schema: Any = Config) -> dict[str, Any]:
-    """Merge the configuration `above` into `below`. Sections are merged by key; other values, including maps, are replaced."""
-    result = dict(below)
-    for key, value in above.items():
+def _merge_sections(base: Mapping[str, Any], overrides: Mapping[str, Any], schema: Any = Config) -> dict[str, Any]:
+    """Return a copy of the `base` configuration with `overrides` applied.
+
+    Sections are merged by key; other values, including maps, are replaced.
+    """
+    result = dict(base)
+    for key, value in overrides.items():
         field = schema.model_fields.get(key)
         inner = _unwrap_type_annotation(field.annotation) if field is not None else None
         here = result.get(key)

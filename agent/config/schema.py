@@ -133,8 +133,8 @@ class QueuesGRPCSection(Section):
 class QueuesAuthSection(Section):
     """Authentication and authorization for `queues.api` and `queues.grpc`.
 
-    If this section is omitted, all client certificates signed by `clientCA` have all permissions, except those named
-    `system:node:NAME`.
+    If this section is omitted, every client certificate signed by `clientCA` has all permissions, except for node
+    certificates (`system:node:NAME`).
     """
 
     kubernetes: bool = False
@@ -260,9 +260,11 @@ class QueuesSection(Section):
     silentSeconds: Annotated[float, Field(gt=0, le=86400)] = 120.0
     """How long a node may go without reporting before it is considered stale."""
     settleSeconds: Annotated[float, Field(ge=0, le=3600)] = 30.0
-    """How long the accountant waits after startup for nodes to report, if it has no Node objects that list the nodes."""
+    """How long the accountant waits for node reports after startup. Applies only if there are no Node objects to tell it
+    which nodes exist."""
     patienceSeconds: Annotated[float, Field(ge=0, le=3600)] = 60.0
-    """How long two sources may report different sizes for a pod before the larger size counts toward its queue's allocation."""
+    """How long two sources may disagree about a pod's requests. After this time, the larger requests count toward the
+    queue's allocation."""
     webhook: QueuesWebhookSection = QueuesWebhookSection()
     api: QueuesAPISection = QueuesAPISection()
     grpc: QueuesGRPCSection = QueuesGRPCSection()
@@ -279,7 +281,7 @@ class QueuesSection(Section):
         if self.webhook.port and not self.webhook.certificate:
             raise ValueError("webhook: the API server calls webhooks over https only: set certificate and key")
         if self.ledger and not self.stateDirectory:
-            raise ValueError("ledger: reservations must survive a restart: set stateDirectory")
+            raise ValueError("ledger: requires a directory in which to persist quota reservations: set stateDirectory")
         if self.lease is not None and not self.ledger:
             raise ValueError("lease: leader election is needed only if ledger is enabled: remove lease, or set ledger")
         if self.lease is not None and self.enabled:
@@ -296,7 +298,7 @@ class QueuesSection(Section):
 
     @property
     def accepts_remote_reports(self) -> bool:
-        """Whether the `api` port authenticates its clients, and therefore accepts node reports."""
+        """Whether the `api` listener accepts node reports, which requires client authentication."""
         return bool(self.api.port and self.api.certificate and (self.api.clientCA or self.accepts_tokens))
 
     @model_validator(mode="after")
@@ -372,8 +374,9 @@ class PodResourcesSection(Section):
     burst: Annotated[int, Field(ge=1)] = 10
     """The burst size of the rate limit."""
     shape: Literal["1.36", "1.37"] | None = None
-    """The kubelet version whose response format is used; `"1.37"` if unset. `"1.36"` lists a pod shared pool under each
-    container that uses it, so the sum over containers exceeds the pod's allocation."""
+    """The kubelet version whose response format is used; `"1.37"` if unset. With `"1.36"`, CPUs that a pod's
+    containers share (the pod shared pool) are listed under each of them, so the sum over containers exceeds the pod's
+    allocation."""
     clients: Annotated[
         dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]{0,31}$")], ClientGroup], Field(max_length=16)
     ] = {}
@@ -589,8 +592,8 @@ class NRISection(Section):
     """How long the agent waits for its first NRI connection before it reports readiness to systemd. The kubelet's start
     is delayed during this wait."""
     required: bool = False
-    """Set this to true if the container runtime requires pinfold's NRI plugin. Exclusive CPUs are then also written to the
-    container's spec."""
+    """Set this to true if the container runtime is configured to require pinfold's NRI plugin. The plugin then also writes
+    a container's exclusive CPUs to the container's spec."""
 
 
 class HostIsolationSection(Section):
@@ -605,7 +608,7 @@ class HostIsolationSection(Section):
 
 
 class BackendTraits(NamedTuple):
-    """The capabilities of an enforcement backend. Code checks these instead of the backend's name."""
+    """The capabilities of an enforcement backend, so that callers need not compare backend names."""
 
     writes_directly: bool = False  # pinfold writes the containers' cgroups, itself or through systemd
     through_runtime: bool = False  # the container runtime writes the containers' cgroups
@@ -675,7 +678,9 @@ class EnforcementSection(Section):
         if self.unplaced == "wait" and (self.nri is None or not self.backend_traits.enforces_allocations):
             raise ValueError("unplaced: wait requires NRI: set nri: {} and a backend other than none")
         if self.restartUnpinned and (self.nri is None or not self.runtimeEndpoint):
-            raise ValueError("restartUnpinned stops containers through the runtime: set runtimeEndpoint and nri: {}")
+            raise ValueError(
+                "restartUnpinned requires access to the container runtime: set runtimeEndpoint and nri: {}"
+            )
         return self
 
     @property
@@ -735,14 +740,15 @@ class KubernetesReportsSection(Section):
     """Publish the node's health, a heartbeat and the state of each pod as annotations for `kubectl pinfold`. Requires
     `nodeResourceTopology`."""
     events: bool = True
-    """Create Events for pods that run without the CPUs or memory that they requested or were allocated."""
+    """Create Events for pods that run without their requested or allocated CPUs or memory."""
     podsFingerprint: bool = True
     """Publish the pod fingerprint in the NodeResourceTopology object, which the scheduler's cache requires."""
     informerMode: Literal["Dedicated", "Shared"] = "Dedicated"
-    """The `informerMode` of the scheduler's cache. With `Shared`, the fingerprint covers only running pods."""
+    """The `informerMode` of the scheduler's NodeResourceTopology cache. With `Shared`, the pod fingerprint covers only
+    running pods."""
     sparseNUMAIds: bool = False
-    """Publish the NodeResourceTopology object even if the machine has gaps in its NUMA IDs, NUMA ID 64, or more than 16
-    NUMA nodes. Some schedulers crash or hang on such objects."""
+    """Publish the NodeResourceTopology object even if the machine has gaps in its NUMA node IDs, a NUMA node with ID
+    64, or more than 16 NUMA nodes. Some schedulers crash or hang on such objects."""
     force: bool = False
     """Publish the NodeResourceTopology object even if another exporter also writes it."""
     resyncSeconds: Annotated[float, Field(ge=0, le=86_400)] = 0.0
@@ -785,7 +791,8 @@ class Config(Section):
     """The configuration of the pinfold agent and the queue accountant."""
 
     kubeletConfig: str | None = None
-    """The kubelet config from which the resource manager keys are read: the `--config` file, or else the `--config-dir`."""
+    """The path of the kubelet's `--config` file, from which the resource manager settings are read. If the kubelet has no
+    such file, use the path of its `--config-dir`."""
     kubeletConfigDir: str | None = None
     """The kubelet's `--config-dir`."""
     kubeletVersion: str = "1.36"

@@ -46,7 +46,7 @@ def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], 
     return value, dict(_list_key_line_numbers(document.lines, ""))
 
 
-def _list_key_line_numbers(places: Lines, prefix: str) -> Iterator[tuple[str, int]]:
-    for key, inner in places.members.items():
+def _list_key_line_numbers(lines: Lines, prefix: str) -> Iterator[tuple[str, int]]:
+    for key, inner in lines.members.items():
         yield f"{prefix}{key}", inner.line
         yield from _list_key_line_numbers(inner, f"{prefix}{key}.")

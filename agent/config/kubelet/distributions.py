@@ -25,7 +25,7 @@ class KubeletLaunchMethod(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KubernetesDistribution:
-    """The kubelet defaults of one Kubernetes distribution. Paths refer to the host, and kubelet flags override them."""
+    """The kubelet defaults of one Kubernetes distribution. Its paths are host paths, which kubelet flags can override."""
 
     name: str
     source: str

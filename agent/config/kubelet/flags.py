@@ -78,10 +78,10 @@ def _split_flags(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
             yield name, text if given else next(left, "")
 
 
-def _parse_map(text: str, between: str = "=") -> dict[str, str]:
-    pairs = [part.partition(between) for part in text.split(",") if part]
+def _parse_map(text: str, separator: str = "=") -> dict[str, str]:
+    pairs = [part.partition(separator) for part in text.split(",") if part]
     if any(not found for _, found, _ in pairs):
-        raise ValueError(f"expected name{between}value")
+        raise ValueError(f"expected name{separator}value")
     return {name.strip(): value.strip() for name, _, value in pairs}
 
 
@@ -90,7 +90,10 @@ def _parse_eviction_thresholds(text: str) -> dict[str, str]:
 
 
 def _parse_key_value(text: str) -> dict[str, str]:
-    """Parse a single name=value pair. CPU Manager options use one flag each, because their values may contain commas."""
+    """Parse a single name=value pair, as in --cpu-manager-policy-options.
+
+    The text is not split at commas, because the value of an option may contain them.
+    """
     name, found, value = text.partition("=")
     if not found:
         raise ValueError("expected name=value")

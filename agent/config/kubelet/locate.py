@@ -53,7 +53,10 @@ class Kubelet:
 
     @property
     def runtime_endpoint(self) -> str:
-        """The container runtime socket that the kubelet uses, by default that of its distribution. Empty if unknown."""
+        """The container runtime socket that the kubelet uses; empty if unknown.
+
+        If the kubelet's settings name no socket, this is the default socket of its Kubernetes distribution.
+        """
         found = self.live or self.on_disk
         configured = str(found.node.get("containerRuntimeEndpoint", "")) if found is not None else ""
         distribution = self.start.distribution if self.start is not None else None
@@ -71,76 +74,99 @@ class Kubelet:
 
 
 def locate_kubelet(
-    config: Config, configz: bytes = b"", *, stopped: bool = False, earlier: KubeletCommandLine | None = None
+    config: Config,
+    configz: bytes = b"",
+    *,
+    ignore_process: bool = False,
+    previous_command_line: KubeletCommandLine | None = None,
 ) -> Kubelet:
     """Discover this node's kubelet. Errors are reported in `Kubelet.problem` instead of being raised.
 
     configz: the kubelet's response to GET /configz, which takes precedence over its files.
-    stopped: ignore the kubelet's process, and use only its systemd unit and files.
-    earlier: the kubelet command line found by a previous call. In a container, a stopped kubelet cannot be found without it.
+    ignore_process: ignore the kubelet's process, and use only its systemd unit and files.
+    previous_command_line: the command line found by an earlier call. When pinfold runs in a container, this is the only
+        way to find a stopped kubelet.
     """
     root = Path(config.node.root)
     configured = root / config.node.kubeletRoot.lstrip("/")
-    start = (find_installed_kubelet if stopped else find_kubelet)(root, configured)
-    if start is None and earlier is not None:
-        start = find_installed_kubelet(earlier.root, configured) or replace(earlier, runs=False)
-    directory = _resolve_root_directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
-    file, drop_ins = _resolve_config_paths(config, directory, start)
-    problem = _explain_missing_flags(start) if start is not None and not config.has_kubelet_config else ""
+    command_line = (find_installed_kubelet if ignore_process else find_kubelet)(root, configured)
+    if command_line is None and previous_command_line is not None:
+        command_line = find_installed_kubelet(previous_command_line.root, configured) or replace(
+            previous_command_line, runs=False
+        )
+    directory = _resolve_root_directory(
+        configured, command_line, is_explicit="kubeletRoot" in config.node.model_fields_set
+    )
+    file, drop_ins = _resolve_config_paths(config, directory, command_line)
+    problem = _explain_missing_flags(command_line) if command_line is not None and not config.has_kubelet_config else ""
     try:
-        on_disk = read_kubelet_config(file, drop_ins, start)
+        on_disk = read_kubelet_config(file, drop_ins, command_line)
     except ConfigError as error:
         on_disk = None
-        problem = str(error) if start is not None else f"no kubelet process or systemd unit was found, and {error}"
-    return Kubelet(directory, start, file, on_disk, decode_configz(configz), problem, _find_runtime_socket(root, start))
+        problem = (
+            str(error) if command_line is not None else f"no kubelet process or systemd unit was found, and {error}"
+        )
+    return Kubelet(
+        directory,
+        command_line,
+        file,
+        on_disk,
+        decode_configz(configz),
+        problem,
+        _find_runtime_socket(root, command_line),
+    )
 
 
-def _explain_missing_flags(start: KubeletCommandLine) -> str:
+def _explain_missing_flags(command_line: KubeletCommandLine) -> str:
     """Return why the kubelet's flags or drop-ins may be incomplete, or "" if they are complete."""
-    if start.gap or start.flags is None:
-        return start.gap or f"the command line of {start.origin} cannot be read"
-    if start.flags.config_dir and not path_exists(drop_ins := start.resolve_path(start.flags.config_dir)):
+    if command_line.gap or command_line.flags is None:
+        return command_line.gap or f"the command line of {command_line.origin} cannot be read"
+    if command_line.flags.config_dir and not path_exists(
+        drop_ins := command_line.resolve_path(command_line.flags.config_dir)
+    ):
         return f"the kubelet's --config-dir {drop_ins} cannot be read"
     return ""
 
 
-def _resolve_root_directory(configured: Path, start: KubeletCommandLine | None, *, is_explicit: bool) -> Path:
+def _resolve_root_directory(
+    configured_root: Path, command_line: KubeletCommandLine | None, *, is_explicit: bool
+) -> Path:
     """Return the kubelet's root directory.
 
-    This is normally the kubelet's --root-dir. The `configured` path is used instead if it is a mount of the same
+    This is normally the kubelet's --root-dir. `configured_root` is used instead if it is a mount of the same
     directory, or if the user set it explicitly.
     """
-    if start is None or start.flags is None:
-        return configured
-    own = start.resolve_path(start.root_dir)
-    if path_exists(own) and path_exists(configured) and own.samefile(configured):
-        return configured
+    if command_line is None or command_line.flags is None:
+        return configured_root
+    own = command_line.resolve_path(command_line.root_dir)
+    if path_exists(own) and path_exists(configured_root) and own.samefile(configured_root):
+        return configured_root
     if not path_exists(own) or (
-        is_explicit and (path_exists(configured / _STATE_FILE) or not path_exists(own / _STATE_FILE))
+        is_explicit and (path_exists(configured_root / _STATE_FILE) or not path_exists(own / _STATE_FILE))
     ):
-        return configured
+        return configured_root
     return own
 
 
 def _resolve_config_paths(
-    config: Config, directory: Path, start: KubeletCommandLine | None
+    config: Config, directory: Path, command_line: KubeletCommandLine | None
 ) -> tuple[Path | None, Path | None]:
-    """Return the path of the kubelet's config file, and the directory to use instead of its --config-dir, if any."""
-    flags, usual = start.flags if start is not None else None, directory / "config.yaml"
+    """Return the paths of the kubelet's config file and of the `kubeletConfigDir` override. Either may be None."""
+    flags, usual = command_line.flags if command_line is not None else None, directory / "config.yaml"
     file, drop_ins = (None if each is None else Path(each) for each in (config.kubeletConfig, config.kubeletConfigDir))
-    if start is not None and flags is not None and flags.config:
-        named = start.resolve_path(flags.config)
+    if command_line is not None and flags is not None and flags.config:
+        named = command_line.resolve_path(flags.config)
         if path_exists(named):
             return named, drop_ins
         # a file in the kubelet's root directory is accessible under `directory`
-        is_mounted = flags.config == f"{start.root_dir}/config.yaml"
+        is_mounted = flags.config == f"{command_line.root_dir}/config.yaml"
         return file or (usual if is_mounted else named), drop_ins
     if config.has_kubelet_config:
         return file, drop_ins
     return (None if flags is not None else usual), None
 
 
-def _find_runtime_socket(root: Path, start: KubeletCommandLine | None) -> str:
-    own = () if start is None or start.distribution is None else (start.distribution.runtime,)
+def _find_runtime_socket(root: Path, command_line: KubeletCommandLine | None) -> str:
+    own = () if command_line is None or command_line.distribution is None else (command_line.distribution.runtime,)
     paths = dict.fromkeys((*own, *(each.runtime for each in DISTRIBUTIONS), *_CRI_O))
     return next((path for path in paths if path_exists(root / path.lstrip("/"))), "")

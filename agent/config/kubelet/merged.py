@@ -63,41 +63,47 @@ def decode_configz(body: bytes) -> KubeletConfig | None:
 
 
 def read_kubelet_config(
-    file: Path | None, directory: Path | None, start: KubeletCommandLine | None = None
+    file: Path | None, directory: Path | None, command_line: KubeletCommandLine | None = None
 ) -> KubeletConfig:
     """Merge the kubelet's --config file, --config-dir and flags.
 
     The default eviction thresholds apply only if there is a --config file. Drop-ins can override them.
 
     file: the --config file. If this is a directory, it is used as --config-dir instead.
-    directory: the --config-dir; by default taken from `start`.
-    start: the kubelet's command line; None to read only the files.
+    directory: the --config-dir; by default taken from `command_line`.
+    command_line: the kubelet's command line; None to read only the files.
 
     Raises ConfigError if a file is unreadable or invalid.
     """
     if file is not None and directory is None and path_exists(file) and file.is_dir():
         file, directory = None, file
-    directory = directory or _find_config_dir(start)
+    directory = directory or _find_config_dir(command_line)
     document, origins = _read_main_config(file)
-    for drop_in in _find_drop_ins(directory, _resolve_drop_in_sources(start)) if directory is not None else ():
+    for drop_in in _find_drop_ins(directory, _resolve_drop_in_sources(command_line)) if directory is not None else ():
         document, origins = _apply_drop_in(document, origins, drop_in)
     warnings = list(_warn_about_misspelled_keys(document, origins, file or directory))
-    if start is not None and start.flags is not None:
-        document, origins = _apply_flags(document, origins, start.flags, start.origin)
-        warnings += [f"{start.origin}: {each}: the kubelet rejects this flag" for each in start.flags.malformed]
+    if command_line is not None and command_line.flags is not None:
+        document, origins = _apply_flags(document, origins, command_line.flags, command_line.origin)
+        warnings += [
+            f"{command_line.origin}: {each}: the kubelet rejects this flag" for each in command_line.flags.malformed
+        ]
     return _select_used_keys(document, origins, warnings)
 
 
-def _find_config_dir(start: KubeletCommandLine | None) -> Path | None:
+def _find_config_dir(command_line: KubeletCommandLine | None) -> Path | None:
     """Return the kubelet's --config-dir, if it exists."""
-    if start is None or start.flags is None or not start.flags.config_dir:
+    if command_line is None or command_line.flags is None or not command_line.flags.config_dir:
         return None
-    named = start.resolve_path(start.flags.config_dir)
+    named = command_line.resolve_path(command_line.flags.config_dir)
     return named if path_exists(named) and named.is_dir() else None
 
 
-def _resolve_drop_in_sources(start: KubeletCommandLine | None) -> Mapping[str, Path]:
-    return {} if start is None else {name: start.resolve_path(text) for name, text in start.originals.items()}
+def _resolve_drop_in_sources(command_line: KubeletCommandLine | None) -> Mapping[str, Path]:
+    return (
+        {}
+        if command_line is None
+        else {name: command_line.resolve_path(text) for name, text in command_line.originals.items()}
+    )
 
 
 def _read_main_config(file: Path | None) -> _Merged:
@@ -148,7 +154,10 @@ def _select_used_keys(document: Mapping[str, Any], origins: Mapping[str, str], w
 
 
 def _stringify_memory_quantities(reservations: Any) -> Any:
-    """Convert the amounts in reservedMemory to strings. No other kubelet key accepts amounts as plain numbers."""
+    """Convert the quantities in reservedMemory to strings, because the kubelet also accepts plain numbers there.
+
+    No other kubelet key needs this conversion.
+    """
     if not isinstance(reservations, list):
         return reservations
     return [
@@ -159,9 +168,9 @@ def _stringify_memory_quantities(reservations: Any) -> Any:
     ]
 
 
-def _remove_overridden_key_origins(origins: Mapping[str, str], replaced: list[str]) -> dict[str, str]:
-    """Return a copy of `origins` without the keys that are nested under a key in `replaced`."""
-    inside = tuple(f"{key}." for key in replaced)
+def _remove_overridden_key_origins(origins: Mapping[str, str], replaced_keys: list[str]) -> dict[str, str]:
+    """Return a copy of `origins` without the keys that are nested under a key in `replaced_keys`."""
+    inside = tuple(f"{key}." for key in replaced_keys)
     return {key: where for key, where in origins.items() if not key.startswith(inside)}
 
 
@@ -181,14 +190,14 @@ def _read_config_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
     return document, lines
 
 
-def _find_drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
+def _find_drop_ins(directory: Path, source_paths: Mapping[str, Path] | None = None) -> Iterator[Path]:
     """Yield every *.conf file under the directory, recursively and in lexical order, as the kubelet does.
 
-    originals: the source paths of drop-ins that a distribution copies into the directory, by file name. The source file is
-        yielded instead of the copy.
+    source_paths: the source paths of drop-ins that a distribution copies into the directory, by file name. The source
+        file is yielded instead of the copy.
     """
     try:
-        entries = {entry.name: entry for entry in directory.iterdir()} | dict(originals or {})
+        entries = {entry.name: entry for entry in directory.iterdir()} | dict(source_paths or {})
     except OSError as error:
         raise ConfigError(f"{directory}: {error.strerror}", hint="check the path and its permissions") from error
     for name, entry in sorted(entries.items()):
@@ -198,9 +207,9 @@ def _find_drop_ins(directory: Path, originals: Mapping[str, Path] | None = None)
             yield entry
 
 
-def _apply_merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
+def _apply_merge_patch(document: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
     """Apply a JSON Merge Patch (RFC 7386): maps are merged, other values are replaced, and null removes a key."""
-    merged = dict(below)
+    merged = dict(document)
     for key, value in patch.items():
         if value is None:
             merged.pop(key, None)

@@ -43,52 +43,52 @@ class KubeletCommandLine:
         """The kubelet's --root-dir."""
         return (self.flags.root_dir if self.flags is not None else "") or DEFAULT_ROOT
 
-    def resolve_path(self, text: str) -> Path:
+    def resolve_path(self, path: str) -> Path:
         """Translate a path from the kubelet's command line into one that this process can open."""
-        return self.root / text.lstrip("/") if text.startswith("/") else self.cwd / text
+        return self.root / path.lstrip("/") if path.startswith("/") else self.cwd / path
 
 
-def find_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
+def find_kubelet(root: Path, kubelet_root: Path) -> KubeletCommandLine | None:
     """Return the kubelet's command line from its process or systemd unit, or None if neither exists.
 
     root: the directory with proc/ and etc/.
-    directory: the expected --root-dir, used to choose among several kubelets.
+    kubelet_root: the expected --root-dir, used to choose among several kubelets.
     """
-    return find_running_kubelet(root / "proc", directory) or find_installed_kubelet(root, directory)
+    return find_running_kubelet(root / "proc", kubelet_root) or find_installed_kubelet(root, kubelet_root)
 
 
-def find_running_kubelet(proc: Path, directory: Path) -> KubeletCommandLine | None:
-    """Return the command line of the running kubelet that uses `directory` as its root directory.
+def find_running_kubelet(proc: Path, kubelet_root: Path) -> KubeletCommandLine | None:
+    """Return the command line of the running kubelet whose root directory is `kubelet_root`.
 
     If there is none, fall back to the kubelet in the host's PID namespace. Kubelets in other PID namespaces may belong to
     other nodes on the same machine, such as kind nodes.
     """
     of_host = None
     for process, name in _list_kubelet_processes(proc):
-        start, is_nested = _read_process_command_line(process, name), _is_in_nested_pid_namespace(process)
-        uses_it = _is_same_file(process / "root" / start.root_dir.lstrip("/"), directory)
+        command_line, is_nested = _read_process_command_line(process, name), _is_in_nested_pid_namespace(process)
+        uses_it = _is_same_file(process / "root" / command_line.root_dir.lstrip("/"), kubelet_root)
         if uses_it:
-            return start
+            return command_line
         if of_host is None and (is_nested is False or (is_nested is None and uses_it is None)):
-            of_host = start
+            of_host = command_line
     return of_host
 
 
-def find_installed_kubelet(root: Path, directory: Path) -> KubeletCommandLine | None:
+def find_installed_kubelet(root: Path, kubelet_root: Path) -> KubeletCommandLine | None:
     """Return the kubelet command line from a systemd unit; None if there is no kubelet unit.
 
-    Prefer enabled units, then units whose --root-dir is `directory`.
+    Prefer enabled units, then units whose --root-dir is `kubelet_root`.
     """
     found = [
-        start
+        command_line
         for distribution in _deduplicate_distributions_by_unit()
-        for start in _read_unit_command_lines(distribution, root)
+        for command_line in _read_unit_command_lines(distribution, root)
     ]
     return min(
         found,
-        key=lambda start: (
-            not is_unit_enabled(root, start.origin),
-            not _is_same_file(start.resolve_path(start.root_dir), directory),
+        key=lambda command_line: (
+            not is_unit_enabled(root, command_line.origin),
+            not _is_same_file(command_line.resolve_path(command_line.root_dir), kubelet_root),
         ),
         default=None,
     )
@@ -112,10 +112,10 @@ def _is_in_nested_pid_namespace(process: Path) -> bool | None:
     return None
 
 
-def _is_same_file(one: Path, other: Path) -> bool | None:
+def _is_same_file(path: Path, other_path: Path) -> bool | None:
     """Return whether two paths refer to the same file, or None if either path is inaccessible."""
     try:
-        return one.samefile(other)
+        return path.samefile(other_path)
     except OSError:
         return None
 
@@ -126,55 +126,64 @@ def _read_process_command_line(process: Path, name: str) -> KubeletCommandLine:
     # fallback paths also stay valid after the process exits.
     root, cwd = (each if path_exists(each) else proc.parent for each in (process / "root", process / "cwd"))
     root = next((each for each in (proc.parent, proc / "1/root") if _is_same_file(each, root)), root)
-    start = KubeletCommandLine(f"process {process.name}", root, cwd, True)
+    command_line = KubeletCommandLine(f"process {process.name}", root, cwd, True)
     if name == _KUBELET:
         flags = parse_kubelet_flags(command[1:]) if any(command) else None
-        return replace(start, flags=flags, distribution=_detect_distribution(flags) if flags is not None else None)
+        return replace(
+            command_line, flags=flags, distribution=_detect_distribution(flags) if flags is not None else None
+        )
     distribution = _EMBEDDING_PROCESSES[name]
     if distribution.launcher is KubeletLaunchMethod.RANCHER:  # k3s overwrites its command line, to hide the token
         units = sorted(
             _read_unit_command_lines(distribution, root), key=lambda each: not is_unit_enabled(root, each.origin)
         )
         if units:
-            return replace(units[0], origin=f"{start.origin}, {units[0].origin}", runs=True)
-        start = replace(start, gap=f"{distribution.name} hides its command line, and no systemd unit was found")
-    return _add_distribution_flags(start, distribution, command, {}) or start
+            return replace(units[0], origin=f"{command_line.origin}, {units[0].origin}", runs=True)
+        command_line = replace(
+            command_line, gap=f"{distribution.name} hides its command line, and no systemd unit was found"
+        )
+    return _add_distribution_flags(command_line, distribution, command, {}) or command_line
 
 
 def _deduplicate_distributions_by_unit() -> Iterator[KubernetesDistribution]:
-    """Yield one distribution for each distinct set of systemd unit names. Many distributions use kubelet.service."""
+    """Yield one distribution for each distinct set of systemd unit names.
+
+    This avoids reading the same unit repeatedly, because many distributions use kubelet.service.
+    """
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 
 def _read_unit_command_lines(distribution: KubernetesDistribution, root: Path) -> Iterator[KubeletCommandLine]:
     for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
-        start = KubeletCommandLine(unit.name, root, root, False)
+        command_line = KubeletCommandLine(unit.name, root, root, False)
         if distribution.launcher is not KubeletLaunchMethod.DIRECT:
             program = distribution.data.rpartition("/")[2]
             if any(program in word.rpartition("/")[2] for word in unit.command):
-                yield from filter(None, [_add_distribution_flags(start, distribution, unit.command, unit.environment)])
+                yield from filter(
+                    None, [_add_distribution_flags(command_line, distribution, unit.command, unit.environment)]
+                )
         elif (
-            found := _add_distribution_flags(start, distribution, unit.command, {})
+            found := _add_distribution_flags(command_line, distribution, unit.command, {})
         ) is not None and found.flags is not None:
             yield replace(found, distribution=_detect_distribution(found.flags))
         elif unit.command:
-            yield replace(start, gap=f"{unit.name} starts the kubelet through {unit.command[0]}")
+            yield replace(command_line, gap=f"{unit.name} starts the kubelet through {unit.command[0]}")
 
 
 def _add_distribution_flags(
-    start: KubeletCommandLine,
+    command_line: KubeletCommandLine,
     distribution: KubernetesDistribution,
     command: Sequence[str],
     environment: Mapping[str, str],
 ) -> KubeletCommandLine | None:
     try:
-        launch = resolve_kubelet_arguments(distribution, start.root, command, environment)
+        launch = resolve_kubelet_arguments(distribution, command_line.root, command, environment)
     except ConfigError as error:
-        return replace(start, gap=str(error), distribution=distribution)
+        return replace(command_line, gap=str(error), distribution=distribution)
     if launch is None:
         return None
     flags = parse_kubelet_flags(launch.arguments)
-    return replace(start, flags=flags, distribution=distribution, originals=launch.originals)
+    return replace(command_line, flags=flags, distribution=distribution, originals=launch.originals)
 
 
 def _detect_distribution(flags: KubeletFlags) -> KubernetesDistribution | None:

@@ -1,4 +1,4 @@
-"""Preflight checks of a node: pinfold's requirements, and software that conflicts with it. Nothing is modified.
+"""Read-only preflight checks that a node meets pinfold's requirements and runs no conflicting software.
 
 Each check yields `CheckResult`s. `agent.commands.doctor` runs them and prints the results.
 """
@@ -97,7 +97,7 @@ def check_kernel_version(root: Path) -> Iterator[CheckResult]:
         yield CheckResult("kernel", Severity.OK, text)
 
 
-def check_cgroup_hierarchy(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
+def check_cgroup_hierarchy(mount: Path, parent_cgroup: PurePosixPath) -> Iterator[CheckResult]:
     """Check the cgroup hierarchy, its controllers, and the permission to create cgroups."""
     try:
         hierarchy = detect_hierarchy(mount)
@@ -114,9 +114,9 @@ def check_cgroup_hierarchy(mount: Path, parent: PurePosixPath) -> Iterator[Check
             "cgroup",
             Severity.WARNING,
             text,
-            "limits are not enforced without these controllers; enable them, on the kernel command line if necessary",
+            "enable these controllers (on the kernel command line, if necessary); without them, limits are not enforced",
         )
-    where = parent if hierarchy.exists(parent) else PurePosixPath()
+    where = parent_cgroup if hierarchy.exists(parent_cgroup) else PurePosixPath()
     for directory in hierarchy.directories(where):
         if not os.access(directory, os.W_OK):
             hint = "run as root with /sys/fs/cgroup writable; under systemd, set Delegate=yes"
@@ -125,18 +125,18 @@ def check_cgroup_hierarchy(mount: Path, parent: PurePosixPath) -> Iterator[Check
     yield CheckResult("delegation", Severity.OK, f"{mount / where}: cgroups can be created")
 
 
-def check_systemd_integration(manager: SystemdDetection) -> Iterator[CheckResult]:
+def check_systemd_integration(systemd: SystemdDetection) -> Iterator[CheckResult]:
     """Check whether cgroup settings are stored in systemd, so that they survive a daemon-reload."""
-    if manager.bus is not None:
-        text = f"cgroup settings are stored as unit properties in {manager.text}; pinfold exec creates scopes"
+    if systemd.bus is not None:
+        text = f"cgroup settings are stored as unit properties in {systemd.text}; pinfold exec creates scopes"
         yield CheckResult("systemd", Severity.OK, text)
         return
-    text = f"cgroups are written directly: {manager.text}"
+    text = f"cgroups are written directly: {systemd.text}"
     hint = (
         "a daemon-reload unpins containers until the agent repairs them; check that systemd responds and that the agent's pod "
         "mounts /run/systemd, or set enforcement.systemd: none"
     )
-    yield CheckResult("systemd", Severity.WARNING if manager.odd else Severity.OK, text, hint if manager.odd else "")
+    yield CheckResult("systemd", Severity.WARNING if systemd.odd else Severity.OK, text, hint if systemd.odd else "")
 
 
 def check_unit_enabled(root: Path) -> Iterator[CheckResult]:
@@ -153,15 +153,15 @@ def check_unit_enabled(root: Path) -> Iterator[CheckResult]:
         yield CheckResult("unit", Severity.WARNING, text, "systemctl enable --now pinfold")
 
 
-def check_container_runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
+def check_container_runtime(endpoint: str, detected_endpoint: str) -> Iterator[CheckResult]:
     """Check the container runtime's socket.
 
-    found: the socket that was detected automatically, if any.
+    detected_endpoint: the socket that was detected automatically, if any.
     """
     if not endpoint:
         text = (
-            f"no runtime socket is configured; detected {found}"
-            if found
+            f"no runtime socket is configured; detected {detected_endpoint}"
+            if detected_endpoint
             else "no runtime socket is configured or detected"
         )
         yield CheckResult("runtime", Severity.OK, text)
@@ -175,14 +175,14 @@ def check_container_runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
         client.close()
 
 
-def check_conflicting_services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
+def check_conflicting_services(root: Path, agent_pids: Collection[int] = ()) -> Iterator[CheckResult]:
     """Check for processes that are known to interfere with CPU pinning.
 
-    own: the PIDs of the agent that is being checked.
+    agent_pids: the PIDs of the agent that is being checked.
     """
     seen = {_read_text(path) for path in (root / "proc").glob("[0-9]*/comm")}
     here = [name for name in _SERVICES if name in seen]
-    others = list(find_conflicting_programs(root / "proc", own))
+    others = list(find_conflicting_programs(root / "proc", agent_pids))
     for other in others:
         yield CheckResult("services", Severity.WARNING, str(other), other.hint)
     for name in here:
@@ -229,18 +229,18 @@ def check_reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[Che
 
 
 def check_host_processes(
-    mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, others: CPUSet
+    cgroup_mount: Path, container_cgroups: Iterable[PurePosixPath], exclusive: CPUSet, non_exclusive: CPUSet
 ) -> Iterator[CheckResult]:
     """Check for host processes that are allowed to run on exclusive CPUs.
 
-    groups: the cgroups that contain the containers' processes.
-    others: the non-exclusive CPUs, which any process may use.
+    container_cgroups: the cgroups that contain the containers' processes.
+    non_exclusive: the non-exclusive CPUs, which any process may use.
     """
     if not exclusive:
         return
     try:
-        hierarchy = detect_hierarchy(mount)
-        owners = {pid for group in groups if hierarchy.exists(group) for pid in hierarchy.list_pids(group)}
+        hierarchy = detect_hierarchy(cgroup_mount)
+        owners = {pid for group in container_cgroups if hierarchy.exists(group) for pid in hierarchy.list_pids(group)}
         found = [process.info["name"] for process in find_host_processes_on_cpus(exclusive, owners)]
     except (AgentError, OSError) as error:
         yield CheckResult("strangers", Severity.WARNING, f"cannot list processes: {error}", "run as root")
@@ -255,7 +255,8 @@ def check_host_processes(
     hint = hint_for_deployment(
         on_host="run `pinfold host-services --apply` to confine host services to the reserved CPUs; "
         "as a temporary fix on cgroup v2, run "
-        f"`systemctl set-property --runtime system.slice AllowedCPUs={others}`, and the same for user.slice and init.scope",
+        f"`systemctl set-property --runtime system.slice AllowedCPUs={non_exclusive}`, "
+        "and the same for user.slice and init.scope",
         in_pod="add the systemd drop-ins that `pinfold host-services` prints to the node's image",
     )
     yield CheckResult(
@@ -266,10 +267,10 @@ def check_host_processes(
     )
 
 
-def check_system_clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[CheckResult]:
+def check_system_clock(root: Path, now_seconds: float, state_files: Iterable[Path]) -> Iterator[CheckResult]:
     """Check that the clock is set, has not gone backwards, and uses a fast clock source.
 
-    written: the state files, whose modification times must not be in the future.
+    state_files: the state files, whose modification times must not be in the future.
     """
     source = _read_text(root / "sys/devices/system/clocksource/clocksource0/current_clocksource")
     if now_seconds < _EARLIEST_SECONDS:
@@ -280,7 +281,7 @@ def check_system_clock(root: Path, now_seconds: float, written: Iterable[Path]) 
             "set the clock, or start time synchronization before the agent",
         )
         return
-    for path in written:
+    for path in state_files:
         try:
             ahead = path.stat().st_mtime - now_seconds
         except OSError:
@@ -291,7 +292,7 @@ def check_system_clock(root: Path, now_seconds: float, written: Iterable[Path]) 
                 "clock",
                 Severity.WARNING,
                 text,
-                "check time synchronization; the order of pinfold's reports is not affected",
+                "check time synchronization; pinfold's occupancy reports stay in order regardless",
             )
     if source in ("acpi_pm", "jiffies", "hpet"):
         text = f"clock source {source} is slow, which adds latency to workloads that read the time"

@@ -2,7 +2,8 @@
 
 There are three processes:
 
-- The caller stays in its original cgroup, forwards signals, and waits. The agent needs an init container's exit code.
+- The caller stays in its original cgroup, forwards signals, and waits for the exit code, which the agent needs for
+  init containers.
 - The guard, a child of the caller, joins the cgroups. It is forked first, because a systemd scope needs a process.
 - The command is a child of the guard.
 
@@ -46,14 +47,16 @@ _POLL_SECONDS = 0.05
 class CommandNotStartedError(AgentError):
     """The command cannot be executed. As in a shell, the exit status is 127 (not found) or 126 (not executable)."""
 
-    def __init__(self, command: str, number: int) -> None:
-        super().__init__(f"{command}: {os.strerror(number)}", hint="specify a command that exists and is executable")
-        self.exit_status = 127 if number in (errno.ENOENT, errno.ENOTDIR) else 126
+    def __init__(self, command: str, error_number: int) -> None:
+        super().__init__(
+            f"{command}: {os.strerror(error_number)}", hint="specify a command that exists and is executable"
+        )
+        self.exit_status = 127 if error_number in (errno.ENOENT, errno.ENOTDIR) else 126
 
 
 @dataclass(frozen=True, slots=True)
 class ExitStatus:
-    """The exit code of a command, or the signal that killed it. The other field is None."""
+    """How a command ended: with an exit code, or killed by a signal. Exactly one of the two fields is set."""
 
     exit_code: int | None
     signal: int | None = None
@@ -76,16 +79,16 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # some callers ignore SIGCHLD, which would make waitpid fail
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _WAITED)
     try:
-        where, going = os.pipe2(os.O_CLOEXEC)
+        cgroups_read_fd, cgroups_write_fd = os.pipe2(os.O_CLOEXEC)
         reading, writing = os.pipe2(os.O_CLOEXEC)
         caller, pid = os.getpid(), os.fork()
         if pid == 0:
-            os.close(going)  # otherwise the guard would not notice that its parent has exited
-            _join_cgroups_and_run_command(caller, where, command, before, writing)
-        os.close(where)
+            os.close(cgroups_write_fd)  # otherwise the guard would not notice that its parent has exited
+            _join_cgroups_and_run_command(caller, cgroups_read_fd, command, before, writing)
+        os.close(cgroups_read_fd)
         os.close(writing)
         with os.fdopen(reading, "rb") as results:
-            directories = _prepare_and_send_cgroups(prepare, pid, going, before)
+            directories = _prepare_and_send_cgroups(prepare, pid, cgroups_write_fd, before)
             status = _forward_signals_until_exit(pid)
             match results.readline().decode().split():
                 case ["failed", step, number]:
@@ -99,37 +102,44 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
 
 
 def _prepare_and_send_cgroups(
-    prepare: Callable[[int], Sequence[Path]], pid: int, going: int, mask: set[int | signal.Signals]
+    prepare: Callable[[int], Sequence[Path]],
+    guard_pid: int,
+    cgroups_write_fd: int,
+    signal_mask: set[int | signal.Signals],
 ) -> Sequence[Path]:
-    """Prepare the cgroups and send their directories to the waiting guard process.
+    """Prepare the cgroups and send their paths to the guard, the child process that will run the command.
 
     A signal that arrives during this step terminates both the caller and the guard.
     """
     try:
-        with os.fdopen(going, "wb") as go:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        with os.fdopen(cgroups_write_fd, "wb") as go:
+            signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
             try:
-                directories = prepare(pid)
+                directories = prepare(guard_pid)
             finally:
                 signal.pthread_sigmask(signal.SIG_BLOCK, _WAITED)
             go.write(b"\0".join(os.fsencode(path) for path in directories))
     except BaseException:
-        os.waitpid(pid, 0)
+        os.waitpid(guard_pid, 0)
         raise
     return directories
 
 
 def _join_cgroups_and_run_command(
-    caller: int, where: int, command: Sequence[str], mask: set[int | signal.Signals], results: int
+    caller_pid: int,
+    cgroups_read_fd: int,
+    command: Sequence[str],
+    signal_mask: set[int | signal.Signals],
+    result_fd: int,
 ) -> NoReturn:
-    """Run the guard process: join the cgroups, run the command, and write the result to `results`.
+    """Run the guard process: join the cgroups, run the command, and write the result to `result_fd`.
 
     The result is "ended <wait status>", or "failed <index of the directory, or -1 for the command> <errno>".
     """
     joining = 0
     try:
-        with os.fdopen(where, "rb") as told:
-            directories = told.read()
+        with os.fdopen(cgroups_read_fd, "rb") as pipe:
+            directories = pipe.read()
         if not directories:
             os._exit(127)  # the request was rejected, or the parent has exited
         for joining, directory in enumerate(directories.split(b"\0")):  # noqa: B007 - used in the error report below
@@ -144,66 +154,66 @@ def _join_cgroups_and_run_command(
         _prctl(_PR_SET_CHILD_SUBREAPER, 1)
         _prctl(_PR_SET_NAME, b"exec-guard")  # renamed so that the guard survives `killall -9 pinfold`
         if (pid := os.fork()) == 0:
-            _exec_command(command, mask)
+            _exec_command(command, signal_mask)
         os.setsid()
         with suppress(OSError):  # keep the OOM killer from choosing the guard because of its inherited memory
             Path("/proc/self/oom_score_adj").write_text("-1000")
-        os.write(results, f"ended {_supervise_command(caller, pid)}\n".encode())
+        os.write(result_fd, f"ended {_supervise_command(caller_pid, pid)}\n".encode())
     except OSError as error:
-        os.write(results, f"failed {joining} {error.errno}\n".encode())
+        os.write(result_fd, f"failed {joining} {error.errno}\n".encode())
     finally:
         os._exit(127)
 
 
-def _exec_command(command: Sequence[str], mask: set[int | signal.Signals]) -> NoReturn:
+def _exec_command(command: Sequence[str], signal_mask: set[int | signal.Signals]) -> NoReturn:
     """Replace this process with the command. Raises OSError."""
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # in case the guard is killed too
     for number in _RESTORED:
         signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
     os.execvp(command[0], list(command))
 
 
-def _supervise_command(caller: int, pid: int) -> int:
+def _supervise_command(caller_pid: int, command_pid: int) -> int:
     """Forward signals to the command until it exits or the caller dies, and return the command's wait status.
 
     If the command was terminated by a signal, its descendants are terminated too. After a normal exit, they keep running.
     """
     is_terminated = False
-    while os.getppid() == caller:
+    while os.getppid() == caller_pid:
         ended, status = os.waitpid(-1, os.WNOHANG)
-        if ended == pid:
+        if ended == command_pid:
             if is_terminated or os.WIFSIGNALED(status):
-                _terminate_descendants(caller)
+                _terminate_descendants(caller_pid)
             return status
         if not ended and (number := signal.sigwait({*_WAITED, _CALLER_DIED})) in _FORWARDED:
             is_terminated |= number in _TERMINATING
-            os.kill(pid, number)
+            os.kill(command_pid, number)
     _kill_descendants()
     return signal.SIGKILL
 
 
-def _terminate_descendants(caller: int) -> None:
+def _terminate_descendants(caller_pid: int) -> None:
     _signal_descendants(signal.SIGTERM)
     deadline = time.monotonic() + _GRACE_SECONDS
-    while _has_children() and os.getppid() == caller and time.monotonic() < deadline:
+    while _reap_and_check_for_children() and os.getppid() == caller_pid and time.monotonic() < deadline:
         signal.sigtimedwait({signal.SIGCHLD}, _POLL_SECONDS)
     _kill_descendants()
 
 
 def _kill_descendants() -> None:
-    while _has_children():  # repeat, since descendants may fork meanwhile
+    while _reap_and_check_for_children():  # repeat, since descendants may fork meanwhile
         _signal_descendants(signal.SIGKILL)
         signal.sigtimedwait({signal.SIGCHLD}, _POLL_SECONDS)
 
 
-def _signal_descendants(number: int) -> None:
+def _signal_descendants(signal_number: int) -> None:
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
-            process.send_signal(number)
+            process.send_signal(signal_number)
 
 
-def _has_children() -> bool:
+def _reap_and_check_for_children() -> bool:
     """Reap the child processes that have exited, and return whether any child is still running."""
     try:
         while os.waitpid(-1, os.WNOHANG)[0]:
@@ -220,21 +230,23 @@ def _prctl(option: int, value: int | bytes) -> None:
         raise OSError(ctypes.get_errno(), "prctl failed")
 
 
-def _build_startup_error(joining: int, number: int, directories: Sequence[Path], command: Sequence[str]) -> AgentError:
-    if joining < 0:
-        return CommandNotStartedError(command[0], number)
-    directory = directories[joining]
+def _build_startup_error(
+    directory_index: int, error_number: int, directories: Sequence[Path], command: Sequence[str]
+) -> AgentError:
+    if directory_index < 0:
+        return CommandNotStartedError(command[0], error_number)
+    directory = directories[directory_index]
     version = 2 if (directory / "cgroup.controllers").exists() else 1
-    return translate_os_error(version, CgroupAction.ATTACH, directory, OSError(number, os.strerror(number)))
+    return translate_os_error(version, CgroupAction.ATTACH, directory, OSError(error_number, os.strerror(error_number)))
 
 
-def _forward_signals_until_exit(pid: int) -> int:
+def _forward_signals_until_exit(guard_pid: int) -> int:
     """Forward signals to the guard until it exits, and return its wait status."""
     while True:
-        ended, status = os.waitpid(pid, os.WNOHANG)
+        ended, status = os.waitpid(guard_pid, os.WNOHANG)
         if ended:
             return status
         info = signal.sigwaitinfo(_WAITED)
         # A keyboard signal (si_code > 0) has also reached the command, which is in the same process group.
         if info.si_signo != signal.SIGCHLD and info.si_code <= 0:
-            os.kill(pid, info.si_signo)
+            os.kill(guard_pid, info.si_signo)

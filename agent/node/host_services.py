@@ -104,19 +104,19 @@ class FileChange:
 
 
 def plan_drop_in_changes(
-    directory: Path, wanted: Mapping[PurePosixPath, str], every_path: Iterable[PurePosixPath], mark: str
+    directory: Path, desired: Mapping[PurePosixPath, str], managed_paths: Iterable[PurePosixPath], marker: str
 ) -> tuple[FileChange, ...]:
-    """Return the changes that install the `wanted` drop-ins and remove every other file in `every_path`.
+    """Return the changes that install the `desired` drop-ins and remove all other files in `managed_paths`.
 
     directory: /etc/systemd.
-    mark: the header line that identifies pinfold's files. Only files that start with it are replaced or removed.
+    marker: the header line that identifies pinfold's files. Only files that start with it are replaced or removed.
 
     Raises DropInError.
     """
     changes: list[FileChange] = []
-    for name in sorted({*every_path, *wanted}):
+    for name in sorted({*managed_paths, *desired}):
         path = directory / name
-        here, content = _read_drop_in(path, mark), wanted.get(name)
+        here, content = _read_drop_in(path, marker), desired.get(name)
         if content is None:
             if here is not None:
                 changes.append(FileChange(path, FileAction.REMOVE))
@@ -128,7 +128,7 @@ def plan_drop_in_changes(
 
 
 def apply_drop_in_changes(changes: Iterable[FileChange], files: FileOps | None = None, *, prune: bool = True) -> None:
-    """Apply the changes durably. An interrupted call can be repeated.
+    """Write or remove the drop-in files, and flush the changes to disk. Safe to retry after an interruption.
 
     prune: also remove directories that become empty.
 
@@ -145,7 +145,7 @@ def apply_drop_in_changes(changes: Iterable[FileChange], files: FileOps | None =
             raise DropInError(f"{change.path}: {error.strerror}") from error
 
 
-def _read_drop_in(path: Path, mark: str) -> str | None:
+def _read_drop_in(path: Path, marker: str) -> str | None:
     try:
         text = read_first_bytes(FileOps(), path, _MAX_BYTES).decode("utf-8", "replace")
     except FileNotFoundError:
@@ -154,7 +154,7 @@ def _read_drop_in(path: Path, mark: str) -> str | None:
         raise DropInError(
             f"{path}: {error.strerror}", hint="remove the path, or replace it with a regular file"
         ) from error
-    if not text.startswith(mark):
+    if not text.startswith(marker):
         raise DropInError(f"{path}: not written by pinfold", hint="move or rename the file first")
     return text
 

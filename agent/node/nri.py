@@ -195,7 +195,7 @@ class _Session:
 
 
 def check_socket(path: Path) -> NRIError | None:
-    """Try to connect to the NRI socket, and return the error or None. Nothing is sent."""
+    """Connect to the NRI socket without sending anything. Return the error, or None on success."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as connection:
         connection.settimeout(_TIMEOUT_SECONDS)
         try:

@@ -50,12 +50,12 @@ _SECOND_AGENT = (
 )
 
 
-def find_conflicting_programs(proc: Path, own: Collection[int] = ()) -> Iterator[ConflictingProgram]:
+def find_conflicting_programs(proc: Path, agent_pids: Collection[int] = ()) -> Iterator[ConflictingProgram]:
     """Yield the running programs that conflict with pinfold.
 
     Agents in other PID namespaces belong to other nodes, as with kind, and are ignored.
 
-    own: the PIDs of this node's own agent.
+    agent_pids: the PIDs of this node's own agent.
     """
     here = _read_pid_namespace(proc / "self")
     for process in sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name)):
@@ -63,24 +63,24 @@ def find_conflicting_programs(proc: Path, own: Collection[int] = ()) -> Iterator
         if name in PINNING_PROGRAMS:
             yield ConflictingProgram(name, pid, *PINNING_PROGRAMS[name])
         elif (
-            pid not in own
+            pid not in agent_pids
             and _is_agent_command_line(_read_text(process / "cmdline").split("\0"))
             and _read_pid_namespace(process) in ("", here)
         ):
             yield ConflictingProgram("pinfold", pid, *_SECOND_AGENT)
 
 
-def _is_agent_command_line(words: Sequence[str]) -> bool:
+def _is_agent_command_line(argv: Sequence[str]) -> bool:
     """Return whether a command line is `pinfold run` or `python -m agent run`, with a backend that writes cgroups."""
-    names = [word.rpartition("/")[2] for word in words[:4]]
+    names = [word.rpartition("/")[2] for word in argv[:4]]
     if names[0].startswith("python"):
         names = names[2:] if names[1:2] == ["-m"] and names[2:3] == ["agent"] else names[1:]
-    return names[:1] in (["pinfold"], ["agent"]) and names[1:2] == ["run"] and "enforcement.backend=none" not in words
+    return names[:1] in (["pinfold"], ["agent"]) and names[1:2] == ["run"] and "enforcement.backend=none" not in argv
 
 
-def _read_pid_namespace(process: Path) -> str:
+def _read_pid_namespace(process_directory: Path) -> str:
     try:
-        return str((process / "ns/pid").readlink())
+        return str((process_directory / "ns/pid").readlink())
     except OSError:
         return ""
 

@@ -1,4 +1,4 @@
-"""Checks whether `pinfold pin` can pin a systemd service, and locates the drop-in that moves it into its slice."""
+"""Checks whether `pinfold pin` can pin a systemd service, and locates the drop-in that sets the service's slice."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def normalize_service_name(text: str) -> str:
 
 
 def resolve_service_alias(bus: SystemdBus, name: str) -> str:
-    """Return the primary name of a service, which may be given by an alias. Raises SystemdError."""
+    """Resolve a service name or alias to the service's primary name. Raises SystemdError."""
     return str(bus.get_unit_property(name, "Unit", "Id"))
 
 
-def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
+def check_pinnable(bus: SystemdBus, service: str, target_slice: str) -> None:
     """Raise ServiceError if the service does not exist, or has settings that conflict with pinning."""
     quoted = shlex.quote(service)
     if (state := bus.get_unit_property(service, "Unit", "LoadState")) == "not-found":
@@ -59,7 +59,7 @@ def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
         if any(bus.get_unit_property(service, "Service", setting)):
             hint = f"to reset the setting, add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
             raise ServiceError(f"{service} sets {setting}=, which conflicts with pinning", hint=hint)
-    if (own := get_service_slice(bus, service)) not in ("system.slice", _default_template_slice(service), wanted_slice):
+    if (own := get_service_slice(bus, service)) not in ("system.slice", _default_template_slice(service), target_slice):
         hint = f"to move the service out of its slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
         raise ServiceError(
             f"{service} sets Slice={own}; pinning would move the service out of that slice and bypass the slice's limits",
@@ -72,7 +72,7 @@ def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
 
 
 def get_service_slice(bus: SystemdBus, service: str) -> str:
-    """Return the slice in which the service will start next. Raises SystemdError."""
+    """Return the systemd slice that the service will use at its next start. Raises SystemdError."""
     return str(bus.get_unit_property(service, "Service", "Slice"))
 
 
@@ -82,7 +82,10 @@ def drop_in_path(service: str) -> PurePosixPath:
 
 
 def _default_template_slice(service: str) -> str:
-    """Return the default slice of a template's instance (systemd.service(5), "Default Dependencies")."""
+    """Return the default slice of a service that is instantiated from a template, or "" for any other service.
+
+    See "Default Dependencies" in systemd.service(5).
+    """
     prefix, is_instance, _ = service.partition("@")
     escaped = re.sub(r"^\.|[\\-]", lambda found: f"\\x{ord(found[0]):02x}", prefix)
     return f"system-{escaped}.slice" if is_instance else ""

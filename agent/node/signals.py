@@ -27,7 +27,10 @@ def handle_signals(actions: Mapping[signal.Signals, Callable[[], None]]) -> None
 def _dispatch_signals(
     read_end: socket.socket, _write_end: socket.socket, actions: Mapping[int, Callable[[], None]]
 ) -> None:
-    """Run the action of each signal received. The unused argument keeps the wakeup socket's write end open."""
+    """Run the action of each signal that arrives on the wakeup socket.
+
+    _write_end: unused; holding this reference keeps the socket open.
+    """
     while numbers := read_end.recv(64):
         for number in numbers:
             if number in actions:

@@ -37,24 +37,29 @@ class ConnectionBudget:
 
     share: Fraction = Fraction(1)
 
-    def scale_limit(self, usual: int) -> int:
-        """Return a listener's default connection limit (`usual`) multiplied by the scale factor, but at least 1."""
-        return max(1, int(usual * self.share))
+    def scale_limit(self, default_limit: int) -> int:
+        """Return a listener's default connection limit multiplied by the scale factor. The result is at least 1."""
+        return max(1, int(default_limit * self.share))
 
 
-def compute_connection_budget(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
+def compute_connection_budget(listener_limits: Sequence[int], descriptor_limit: int) -> ConnectionBudget:
     """Return the factor by which all connection limits must be scaled to fit the file descriptor limit.
 
     Raises DescriptorLimitError if the limit is too low.
     """
-    available = descriptors - count_reserved_descriptors(listeners)
+    reserved = count_reserved_descriptors(listener_limits)
+    available = descriptor_limit - reserved
     if available < 0:
         raise DescriptorLimitError(
-            f"the limit of {descriptors} open files is too low: at least {count_reserved_descriptors(listeners)} are needed"
+            f"the limit of {descriptor_limit} open files is too low: at least {reserved} are needed"
         )
-    return ConnectionBudget(Fraction(available, sum(listeners))) if available < sum(listeners) else ConnectionBudget()
+    return (
+        ConnectionBudget(Fraction(available, sum(listener_limits)))
+        if available < sum(listener_limits)
+        else ConnectionBudget()
+    )
 
 
-def count_reserved_descriptors(listeners: Sequence[int]) -> int:
+def count_reserved_descriptors(listener_limits: Sequence[int]) -> int:
     """Return the number of file descriptors that are reserved and not available to clients."""
-    return RESERVED + _PER_LISTENER * len(listeners)
+    return RESERVED + _PER_LISTENER * len(listener_limits)

@@ -117,10 +117,10 @@ class ControlServer:
     ) -> None:
         self.stop()
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, listening_socket: socket.socket) -> None:
         while True:
             try:
-                client, _ = listening.accept()
+                client, _ = listening_socket.accept()
             except OSError as error:
                 if error.errno in (errno.EINVAL, errno.EBADF):
                     return  # stopped

@@ -1,4 +1,4 @@
-"""The CLI's client for the control socket (`agent.serve.control`), and the messages of `pinfold exec`.
+"""The CLI's client for the control socket (`agent.serve.control`), with the request types that `pinfold exec` uses.
 
 exec-prepare takes an ExecRequest and returns an ExecGrant once the cgroups exist and the allocation is applied. A client
 omits `pid` and `started` if systemd cannot move its process into the cgroup.

@@ -24,33 +24,33 @@ def count_decision(counters: Counters, decision: Decision, managers: Managers, g
 
     grants: the allocations in effect after the decision.
     """
-    requested = exclusive_requests(decision.pod, managers.gates)
+    requests = exclusive_requests(decision.pod, managers.gates)
     match decision.event:
         case DecisionKind.ADMITTED:
             counters.add("pinfold_decisions_total", outcome="granted")
-            _count_requests(counters, managers, requested)
-            _count_admission(counters, decision, managers, grants, requested)
+            _count_requests(counters, managers, requests)
+            _count_admission(counters, decision, managers, grants, requests)
         case DecisionKind.REFUSED:
             counters.add("pinfold_decisions_total", outcome="refused")
             counters.add("kubelet_admission_rejections_total", reason=decision.reason)
             counters.add("pinfold_admission_rejections_total", reason=decision.reason)
-            _count_requests(counters, managers, requested)
-            _count_rejection(counters, decision, managers, requested)
+            _count_requests(counters, managers, requests)
+            _count_rejection(counters, decision, managers, requests)
         case DecisionKind.RELEASED:
             counters.add("pinfold_decisions_total", outcome="released")
 
 
-def _count_requests(counters: Counters, managers: Managers, requested: ExclusiveRequests) -> None:
+def _count_requests(counters: Counters, managers: Managers, requests: ExclusiveRequests) -> None:
     if managers.cpu is not None:
-        counters.add("kubelet_cpu_manager_pinning_requests_total", len(requested.cpus))
+        counters.add("kubelet_cpu_manager_pinning_requests_total", len(requests.cpus))
     if managers.memory is not None:
-        counters.add("kubelet_memory_manager_pinning_requests_total", len(requested.memory))
+        counters.add("kubelet_memory_manager_pinning_requests_total", len(requests.memory))
     if managers.aligned:
         counters.add("kubelet_topology_manager_admission_requests_total")
 
 
-def _count_rejection(counters: Counters, decision: Decision, managers: Managers, requested: ExclusiveRequests) -> None:
-    source = "pod" if requested.pod_level and managers.effective_scope is TopologyScope.POD else "node"
+def _count_rejection(counters: Counters, decision: Decision, managers: Managers, requests: ExclusiveRequests) -> None:
+    source = "pod" if requests.pod_level and managers.effective_scope is TopologyScope.POD else "node"
     if decision.reason == "EmptyPodSharedPoolError":
         resource = "cpu" if " cpu" in decision.message else "memory"
         counters.add("resource_manager_allocation_errors_total", resource_name=resource, source=source)
@@ -68,7 +68,7 @@ def _count_rejection(counters: Counters, decision: Decision, managers: Managers,
 
 
 def _count_admission(
-    counters: Counters, decision: Decision, managers: Managers, grants: Grants, requested: ExclusiveRequests
+    counters: Counters, decision: Decision, managers: Managers, grants: Grants, requests: ExclusiveRequests
 ) -> None:
     uid = decision.pod.uid
     pod_level = uid in grants.cpu.pod_entries or uid in grants.memory.pod_entries
@@ -77,7 +77,7 @@ def _count_admission(
         if placed.assigned is not None:
             _count_cpu_assignment(counters, managers, placed.assigned, placed.isolation, source)
         if placed.memory:
-            own = not pod_level or placed.container in requested.memory
+            own = not pod_level or placed.container in requests.memory
             kind = ("pod_exclusive" if pod_level else "node_exclusive") if own else "pod_shared"
             counters.add("resource_manager_container_assignments", resource_name="memory", assignment_type=kind)
             if own:
@@ -97,15 +97,15 @@ def _count_cpu_assignment(
         _count_alignment(
             counters,
             "physical_cpu",
-            aligned=_count_topology_units(topology, cpus, "core") * topology.cpus_per_core <= len(cpus),
+            aligned=_count_spanned_topology_units(topology, cpus, "core") * topology.cpus_per_core <= len(cpus),
         )
     if managers.topology.name in _GUARANTEED:
-        _count_alignment(counters, "numa_node", aligned=_count_topology_units(topology, cpus, "numa") == 1)
+        _count_alignment(counters, "numa_node", aligned=_count_spanned_topology_units(topology, cpus, "numa") == 1)
     if managers.cpu.options.prefer_uncore:
-        _count_alignment(counters, "uncore_cache", aligned=_count_topology_units(topology, cpus, "uncore") == 1)
+        _count_alignment(counters, "uncore_cache", aligned=_count_spanned_topology_units(topology, cpus, "uncore") == 1)
 
 
-def _count_topology_units(topology: CPUTopology, cpus: CPUSet, level: str) -> int:
+def _count_spanned_topology_units(topology: CPUTopology, cpus: CPUSet, level: str) -> int:
     """Return the number of cores, NUMA nodes or uncore caches that the CPUs span."""
     return len({getattr(topology.by_id[cpu], level) for cpu in cpus})
 
@@ -116,7 +116,7 @@ def _count_alignment(counters: Counters, boundary: str, *, aligned: bool) -> Non
 
 
 class ResizeMetrics:
-    """The resize metrics, with the start times of the resizes in progress."""
+    """Updates the pod resize metrics. Tracks when each resize started, in order to measure its duration."""
 
     def __init__(self, counters: Counters) -> None:
         self._counters = counters

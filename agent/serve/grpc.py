@@ -47,25 +47,25 @@ class GRPCServerLimits:
 
 
 def create_limited_server(
-    bounds: GRPCServerLimits, budget: ConnectionBudget, options: Sequence[tuple[str, int]] = ()
+    server_limits: GRPCServerLimits, budget: ConnectionBudget, options: Sequence[tuple[str, int]] = ()
 ) -> grpc.aio.Server:
     """Create a gRPC server with the given limits.
 
     options: additional gRPC channel arguments.
     """
     limits = (
-        ("grpc.max_allowed_incoming_connections", budget.scale_limit(bounds.connections)),
-        ("grpc.max_concurrent_streams", bounds.streams),
-        ("grpc.max_receive_message_length", bounds.request_bytes),
+        ("grpc.max_allowed_incoming_connections", budget.scale_limit(server_limits.connections)),
+        ("grpc.max_concurrent_streams", server_limits.streams),
+        ("grpc.max_receive_message_length", server_limits.request_bytes),
     )
-    return grpc.aio.server(options=(*_OPTIONS, *limits, *options), maximum_concurrent_rpcs=bounds.calls)
+    return grpc.aio.server(options=(*_OPTIONS, *limits, *options), maximum_concurrent_rpcs=server_limits.calls)
 
 
 class UnreadResponseLimiter:
     """Limits the total size of the responses that clients have not read yet. Used only on the event loop."""
 
-    def __init__(self, most_bytes: int) -> None:
-        self._max_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._bytes = 0
 
     def try_reserve(self, size: int, call: Context) -> bool:

@@ -191,11 +191,11 @@ def is_loopback(address: str) -> bool:
 class _Connection:
     """One client connection, whose requests are served sequentially."""
 
-    def __init__(self, stream: Stream, site: _Router) -> None:
+    def __init__(self, stream: Stream, router: _Router) -> None:
         self._stream = stream
         self._method = b""  # the HTTP method of the current request
-        self._site = site
-        self._limits = site.limits
+        self._site = router
+        self._limits = router.limits
         self._http = h11.Connection(h11.SERVER, self._limits.head_bytes)
         certificate = stream.peer_certificate()
         self._peer, self._groups = peer_name(certificate), peer_groups(certificate)
@@ -211,7 +211,7 @@ class _Connection:
     async def _serve_one_request(self) -> bool:
         """Serve one request, and return whether to keep the connection alive.
 
-        An idle connection retains no data from earlier requests.
+        The request's data is freed on return, so an idle connection does not retain it.
         """
         try:
             if (head := await self._read_request_head()) is None:
@@ -226,7 +226,9 @@ class _Connection:
         except _RequestRejectedError as rejection:
             await self._reject(rejection.response)
             return False
-        await self._send(response, last=response.last or self._site.draining, with_body=request.method != "HEAD")
+        await self._send(
+            response, close_connection=response.last or self._site.draining, with_body=request.method != "HEAD"
+        )
         return self._http.our_state is h11.DONE
 
     async def _read_request_head(self) -> h11.Request | None:
@@ -283,7 +285,7 @@ class _Connection:
 
         Closing with unread input would send a TCP reset, and the client could lose the response (RFC 9112).
         """
-        await self._send(response, last=True, with_body=self._method != b"HEAD")
+        await self._send(response, close_connection=True, with_body=self._method != b"HEAD")
         self._stream.half_close()
         with suppress(TimeoutError):
             async with asyncio.timeout(_LINGER_SECONDS):
@@ -291,7 +293,7 @@ class _Connection:
                 while left > 0 and (passed := await self._stream.read(_LARGE_BODY)):
                     left -= len(passed)
 
-    async def _send(self, response: Response, *, last: bool, with_body: bool = True) -> None:
+    async def _send(self, response: Response, *, close_connection: bool, with_body: bool = True) -> None:
         body = response.body.encode() if isinstance(response.body, str) else response.body
         headers = {
             "Date": formatdate(usegmt=True),
@@ -299,7 +301,7 @@ class _Connection:
             "Content-Length": str(len(body)),
             "Cache-Control": "no-store",
             "X-Content-Type-Options": "nosniff",
-            **({"Connection": "close"} if last else {}),
+            **({"Connection": "close"} if close_connection else {}),
             **response.headers,
         }
         if response.status == HTTPStatus.NO_CONTENT:
@@ -326,17 +328,17 @@ def bind_socket(address: str, port: int) -> socket.socket:
     """
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
-        held = socket.socket(family, kind, protocol)
+        bound_socket = socket.socket(family, kind, protocol)
         try:
             # ignore lingering connections of an agent that has just exited
-            held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            held.bind(place)
+            bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            bound_socket.bind(place)
         except OSError:
-            held.close()
+            bound_socket.close()
             raise
     except OSError as error:
         raise _address_error(address, port, error) from error
-    return held
+    return bound_socket
 
 
 def _address_error(address: str, port: int, error: OSError) -> HTTPAddressError:
@@ -347,14 +349,14 @@ def _address_error(address: str, port: int, error: OSError) -> HTTPAddressError:
 
 
 class HTTPServer:
-    """An HTTP server that serves `routes` and `posts` between `start` and `stop`.
+    """An HTTP server for GET handlers (`routes`) and POST handlers (`posts`). It runs from `start` until `stop`.
 
     address: a loopback address, or any address with `tls`.
     port: 0 selects a free port, which is then stored in the `port` attribute.
     routes: the handler for each path; called in a worker thread.
     open_paths: paths that need no client certificate even if `tls` requests one.
     socket: a unix socket to listen on instead of the address and port.
-    held: a socket that is already bound to the address.
+    bound_socket: a socket that is already bound to the address.
     guard: authorizes requests, instead of the client certificate check.
     public: whether the routes contain nothing private, so that they can be served on any address without TLS.
     """
@@ -371,13 +373,13 @@ class HTTPServer:
         tls: ServerTLS | None = None,
         open_paths: Collection[str] = (),
         socket: SocketAccess | None = None,
-        held: socket.socket | None = None,
+        bound_socket: socket.socket | None = None,
         guard: Guard | None = None,
         public: bool = False,
     ) -> None:
         self.address = address
         self.port = port
-        self._held = held
+        self._held = bound_socket
         self._loop = loop
         self._site = _Router(routes, posts or {}, limits or HTTPLimits(), tls, frozenset(open_paths), guard, public)
         self._public = public

@@ -30,9 +30,9 @@ class Listener:
         self._limit = limit
         self._serve = serve
         self._connections: dict[asyncio.Task[None], None] = {}  # oldest first
-        for listening in sockets:
-            listening.setblocking(False)
-            self._watch_for_connections(listening)
+        for listening_socket in sockets:
+            listening_socket.setblocking(False)
+            self._watch_for_connections(listening_socket)
 
     async def close(self) -> None:
         """Close the sockets and every connection."""
@@ -44,22 +44,22 @@ class Listener:
             task.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
-    def _watch_for_connections(self, listening: socket.socket) -> None:
-        if listening in self._sockets:
-            self._loop.add_reader(listening, self._accept, listening)
+    def _watch_for_connections(self, listening_socket: socket.socket) -> None:
+        if listening_socket in self._sockets:
+            self._loop.add_reader(listening_socket, self._accept, listening_socket)
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, listening_socket: socket.socket) -> None:
         if len(self._connections) >= self._limit:
             next(iter(self._connections)).cancel()
             return  # the socket stays readable, so the loop calls again
         while len(self._connections) < self._limit:
             try:
-                client, _ = listening.accept()
+                client, _ = listening_socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError:  # out of descriptors or memory
-                self._loop.remove_reader(listening)
-                self._loop.call_later(_RETRY_SECONDS, self._watch_for_connections, listening)
+                self._loop.remove_reader(listening_socket)
+                self._loop.call_later(_RETRY_SECONDS, self._watch_for_connections, listening_socket)
                 return
             task = self._loop.create_task(self._serve(client))
             self._connections[task] = None

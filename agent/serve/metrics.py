@@ -61,9 +61,9 @@ class NodeMetricsInput:
     interference: NodeInterference = field(default_factory=NodeInterference)
 
 
-def _kubelet_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
+def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     """Yield the kubelet's CPU Manager and pod resize gauges."""
-    state, machine = observed.state, observed.machine
+    state, machine = snapshot.state, snapshot.machine
     static = state.policy.cpu_policy == "static"
     held = state.grants.cpu.held
     pool = len(state.grants.cpu.default - state.policy.reserved_cpus) if static else 0
@@ -99,9 +99,9 @@ def _kubelet_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     )
 
 
-def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
+def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     """Yield the `pinfold_*` gauges, except those for interference."""
-    state = observed.state
+    state = snapshot.state
     grants, records = state.grants, state.pods.values()
     phases = Counter(record.phase for record in records)
     held = state.grants.cpu.held
@@ -111,7 +111,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         [({"version": __version__}, 1)],
     )
     yield build_gauge_family(
-        "pinfold_ready", "1 if all readiness checks pass, otherwise 0.", [({}, int(observed.ready))]
+        "pinfold_ready", "1 if all readiness checks pass, otherwise 0.", [({}, int(snapshot.ready))]
     )
     yield build_gauge_family(
         "pinfold_state_generation",
@@ -126,7 +126,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     marked = [
         ({"mark": "unplaced"}, sum(record.unplaced is not None for record in records)),
         ({"mark": "degraded"}, sum(record.degraded is not None for record in records)),
-        ({"mark": "misaligned"}, observed.misaligned),
+        ({"mark": "misaligned"}, snapshot.misaligned),
     ]
     yield build_gauge_family(
         "pinfold_marked_pods",
@@ -134,7 +134,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         "or are not NUMA-aligned with their devices (misaligned).",
         marked,
     )
-    yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, observed.refused)])
+    yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, snapshot.refused)])
     resizes = Counter(record.resize.state for record in records)
     yield build_gauge_family(
         "pinfold_resizes",
@@ -144,29 +144,29 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     yield build_gauge_family(
         "pinfold_mispinned_cgroups",
         "Cgroups whose settings did not match their allocation at the last check.",
-        [({}, observed.mispinned)],
+        [({}, snapshot.mispinned)],
     )
     yield build_gauge_family(
-        "pinfold_node_service_watchers", "Open watch streams of the node service.", [({}, observed.watchers)]
+        "pinfold_node_service_watchers", "Open watch streams of the node service.", [({}, snapshot.watchers)]
     )
-    yield from _source_gauges(observed.sources)
+    yield from _source_gauges(snapshot.sources)
     yield build_gauge_family(
-        "pinfold_nri_enabled", "1 if enforcement.nri is configured, otherwise 0.", [({}, int(observed.nri_enabled))]
+        "pinfold_nri_enabled", "1 if enforcement.nri is configured, otherwise 0.", [({}, int(snapshot.nri_enabled))]
     )
     text = "1 if the agent is connected to the runtime through NRI, so that containers start only after their cpuset is applied."
-    yield build_gauge_family("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
+    yield build_gauge_family("pinfold_nri_connected", text, [({}, int(snapshot.nri_connected))])
     text = "Running exclusive containers that started before their cpuset was applied."
-    yield build_gauge_family("pinfold_containers_started_unpinned", text, [({}, observed.started_unpinned)])
-    counts = observed.verification.count_by_outcome(observed.state)
+    yield build_gauge_family("pinfold_containers_started_unpinned", text, [({}, snapshot.started_unpinned)])
+    counts = snapshot.verification.count_by_outcome(snapshot.state)
     yield build_gauge_family(
         "pinfold_containers",
         "Running containers, by whether the kernel enforces their allocation.",
         [({"enforcement": each.name.lower()}, counts[each]) for each in EnforcementStatus],
     )
     reasons = {
-        "no_backend": bool(observed.verification.disabled),
-        "paused": observed.paused and not observed.released,
-        "released": observed.released,
+        "no_backend": bool(snapshot.verification.disabled),
+        "paused": snapshot.paused and not snapshot.released,
+        "released": snapshot.released,
     }
     text = "1 if pinning is disabled for all containers (no_backend, released) or for new pods (paused)."
     yield build_gauge_family(
@@ -186,7 +186,7 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
     yield build_gauge_family(
         "pinfold_numa_cpus",
         "Online CPUs per NUMA node, by state: held (exclusively allocated), reserved or free.",
-        _numa_cpu_samples(observed, held),
+        _numa_cpu_samples(snapshot, held),
     )
     yield build_gauge_family(
         "pinfold_numa_memory_bytes",
@@ -198,8 +198,8 @@ def _pinfold_gauges(observed: NodeMetricsInput) -> Iterator[Metric]:
         "CPUs that are allocated at the pod level but that none of the pod's containers can use.",
         [({}, _count_idle_pod_level_cpus(state))],
     )
-    leaked = observed.machine.topology.all - grants.cpu.default - held - state.policy.reserved_cpus
-    leaks = len(leaked - observed.machine.isolated) if state.policy.cpu_policy == "static" else 0
+    leaked = snapshot.machine.topology.all - grants.cpu.default - held - state.policy.reserved_cpus
+    leaks = len(leaked - snapshot.machine.isolated) if state.policy.cpu_policy == "static" else 0
     yield build_gauge_family(
         "pinfold_leaked_cpus",
         "CPUs that are not shared, reserved or allocated. Any value above 0 indicates a bug.",
@@ -214,11 +214,11 @@ _INTERFERENCE_HELP = {
 }
 
 
-def _interference_metrics(observed: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:
+def _interference_metrics(snapshot: NodeMetricsInput, *, pod_names: bool) -> Iterator[Metric]:
     """Yield the interference metrics of running containers and pods with exclusive CPUs. Unknown values are omitted."""
     owners: dict[tuple[tuple[str, str], ...], InterferenceReading] = {}  # keyed by label set, which must be unique
-    if not observed.released:
-        for pod, name, reading in observed.interference.iter_readings(observed.state, observed.verification):
+    if not snapshot.released:
+        for pod, name, reading in snapshot.interference.iter_readings(snapshot.state, snapshot.verification):
             labels = {"cpus": str(reading.cpus), "level": "pod" if name == WHOLE_POD else "container"}
             if pod_names:  # Prometheus uses `namespace`, `pod` and `container` for the agent's own pod
                 labels |= {"pod_namespace": pod.namespace, "pod_name": pod.name, "container_name": name}
@@ -259,11 +259,11 @@ def _source_gauges(sources: Mapping[str, SourceHealth]) -> Iterator[Metric]:
     )
 
 
-def _numa_cpu_samples(observed: NodeMetricsInput, held: CPUSet) -> Iterator[tuple[Labels, float]]:
-    reserved = observed.state.policy.reserved_cpus - held
-    for node, mask in observed.machine.topology.numa_masks.items():
+def _numa_cpu_samples(snapshot: NodeMetricsInput, allocated: CPUSet) -> Iterator[tuple[Labels, float]]:
+    reserved = snapshot.state.policy.reserved_cpus - allocated
+    for node, mask in snapshot.machine.topology.numa_masks.items():
         cpus = CPUSet(mask)
-        parts = {"held": cpus & held, "reserved": cpus & reserved, "free": cpus - held - reserved}
+        parts = {"held": cpus & allocated, "reserved": cpus & reserved, "free": cpus - allocated - reserved}
         for part, ids in parts.items():
             yield {"numa_node": str(node), "state": part}, len(ids)
 
@@ -286,9 +286,9 @@ def _count_idle_pod_level_cpus(state: State) -> int:
     return len(idle)
 
 
-def build_gauge_family(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
+def build_gauge_family(name: str, help_text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
     """Build a gauge family from (labels, value) pairs."""
-    family = GaugeMetricFamily(name, text)
+    family = GaugeMetricFamily(name, help_text)
     for labels, value in samples:
         family.add_sample(name, dict(labels), value)
     return family
@@ -297,40 +297,40 @@ def build_gauge_family(name: str, text: str, samples: Iterable[tuple[Labels, flo
 class NodeCollector(Collector):
     """The Prometheus collector of the agent's metrics.
 
-    observe: returns a snapshot of the node; called at every scrape, from another thread.
-    calls: returns the call counts of the PodResources server.
+    get_snapshot: returns a snapshot of the node; called at every scrape, from another thread.
+    get_call_counts: returns the call counts of the PodResources server.
     kubelet_names: include the metrics that have the kubelet's names.
     pod_names: add pod name labels to the interference metrics.
     """
 
     def __init__(
         self,
-        observe: Callable[[], NodeMetricsInput],
+        get_snapshot: Callable[[], NodeMetricsInput],
         counters: Counters,
-        calls: Callable[[], Mapping[PodResourcesCallLabels, int]],
+        get_call_counts: Callable[[], Mapping[PodResourcesCallLabels, int]],
         *,
         kubelet_names: bool,
         pod_names: bool = False,
     ) -> None:
-        self._observe = observe
+        self._observe = get_snapshot
         self._counters = counters
-        self._calls = calls
+        self._calls = get_call_counts
         self._kubelet_names = kubelet_names
         self._pod_names = pod_names
 
     def collect(self) -> Iterator[Metric]:
-        observed, calls = self._observe(), self._calls()
-        yield from _pinfold_gauges(observed)
-        yield from _interference_metrics(observed, pod_names=self._pod_names)
+        snapshot, calls = self._observe(), self._calls()
+        yield from _pinfold_gauges(snapshot)
+        yield from _interference_metrics(snapshot, pod_names=self._pod_names)
         yield _podresources_calls_counter(calls)
         yield from (family for family in counter_families(self._counters) if family.name.startswith("pinfold_"))
         if self._kubelet_names:
-            yield from _kubelet_gauges(observed)
+            yield from _kubelet_gauges(snapshot)
             yield from _kubelet_podresources_counters(calls)
             yield from (family for family in counter_families(self._counters) if not family.name.startswith("pinfold_"))
 
 
-def _podresources_calls_counter(calls: Mapping[PodResourcesCallLabels, int]) -> Metric:
+def _podresources_calls_counter(call_counts: Mapping[PodResourcesCallLabels, int]) -> Metric:
     samples = [
         (
             {
@@ -341,7 +341,7 @@ def _podresources_calls_counter(calls: Mapping[PodResourcesCallLabels, int]) -> 
             },
             count,
         )
-        for kind, count in calls.items()
+        for kind, count in call_counts.items()
     ]
     return build_counter_family(
         "pinfold_podresources_calls_total",
@@ -350,9 +350,9 @@ def _podresources_calls_counter(calls: Mapping[PodResourcesCallLabels, int]) -> 
     )
 
 
-def _kubelet_podresources_counters(calls: Mapping[PodResourcesCallLabels, int]) -> Iterator[Metric]:
+def _kubelet_podresources_counters(call_counts: Mapping[PodResourcesCallLabels, int]) -> Iterator[Metric]:
     """Yield the kubelet's PodResources counters. As in the kubelet, rate-limited calls are not counted."""
-    served = [(kind, count) for kind, count in calls.items() if kind.code != "RESOURCE_EXHAUSTED"]
+    served = [(kind, count) for kind, count in call_counts.items() if kind.code != "RESOURCE_EXHAUSTED"]
 
     def count_calls(version: str, method: str = "", *, errors: bool = False) -> int:
         return sum(
@@ -381,19 +381,19 @@ def counter_families(counters: Counters) -> Iterator[Metric]:
     for series, values in counters.totals():
         for name in filter(None, (series.name, series.alias)):
             yield build_counter_family(
-                name, series.help, [(_zip_labels(series, key), count) for key, count in values.items()]
+                name, series.help, [(_label_names_to_values(series, key), count) for key, count in values.items()]
             )
     for series, histograms in counters.histograms():
         yield _build_histogram_family(series, histograms)
 
 
-def _zip_labels(series: MetricDefinition, values: LabelValues) -> Labels:
-    return dict(zip(series.labels, values, strict=True))
+def _label_names_to_values(definition: MetricDefinition, values: LabelValues) -> Labels:
+    return dict(zip(definition.labels, values, strict=True))
 
 
-def _build_histogram_family(series: MetricDefinition, values: Mapping[LabelValues, Histogram]) -> Metric:
-    family = HistogramMetricFamily(series.name, series.help, labels=list(series.labels))
-    bounds = [f"{bound:g}" for bound in series.buckets] + ["+Inf"]
+def _build_histogram_family(definition: MetricDefinition, values: Mapping[LabelValues, Histogram]) -> Metric:
+    family = HistogramMetricFamily(definition.name, definition.help, labels=list(definition.labels))
+    bounds = [f"{bound:g}" for bound in definition.buckets] + ["+Inf"]
     for key, histogram in values.items():
         below, buckets = 0, []
         for bound, count in zip(bounds, histogram.counts, strict=True):
@@ -403,9 +403,9 @@ def _build_histogram_family(series: MetricDefinition, values: Mapping[LabelValue
     return family
 
 
-def build_counter_family(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
-    """Build a counter metric family without changing its name. prometheus-client's own class would append `_total`."""
-    family = Metric(name, text, "counter")
+def build_counter_family(name: str, help_text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
+    """Build a counter metric family with exactly this name; prometheus-client's own class would append `_total`."""
+    family = Metric(name, help_text, "counter")
     for labels, value in samples:
         family.add_sample(name, dict(labels), value)
     return family
@@ -437,16 +437,16 @@ def _format_family_lines(family: Metric) -> Iterator[str]:
             yield f"{sample.name}{_format_sample_labels(sample)} {_format_number(sample.value)}"
 
 
-def format_metric_family(name: str, kind: str, text: str, samples: Iterable[tuple[str, float]]) -> str:
+def format_metric_family(name: str, metric_type: str, help_text: str, samples: Iterable[tuple[str, float]]) -> str:
     """Format a metric family from (formatted labels, value) pairs, without building an object per sample."""
-    return format_family_header(name, kind, text) + "".join(
+    return format_family_header(name, metric_type, help_text) + "".join(
         [format_sample_line(name, labels, value) for labels, value in samples]
     )
 
 
-def format_family_header(name: str, kind: str, text: str) -> str:
+def format_family_header(name: str, metric_type: str, help_text: str) -> str:
     """Format the HELP and TYPE lines of a metric family."""
-    return f"# HELP {name} {_escape_text(text)}\n# TYPE {name} {kind}\n"
+    return f"# HELP {name} {_escape_text(help_text)}\n# TYPE {name} {metric_type}\n"
 
 
 def format_sample_line(name: str, labels: str, value: float) -> str:

@@ -49,7 +49,7 @@ KEPT_BYTES = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class _RetainedChange:
+class _BufferedChange:
     """A node change event, buffered for watchers that have not read it yet."""
 
     number: int  # counts from 1 in this process
@@ -66,16 +66,16 @@ class _CachedPod:
 
 
 class NodeFeed:
-    """A feed of node changes for watchers. Used on one event loop; call `set_view` before any other method.
+    """A feed of node changes for watchers. Not thread-safe. Call `set_view` before any other method.
 
     Events are built lazily when a watcher reads, so all changes between two reads are merged into one event.
 
     name: the node's name.
     """
 
-    def __init__(self, name: str, kept: int = KEPT_CHANGES) -> None:
+    def __init__(self, name: str, max_changes: int = KEPT_CHANGES) -> None:
         self._name = name
-        self._changes: deque[_RetainedChange] = deque(maxlen=kept)
+        self._changes: deque[_BufferedChange] = deque(maxlen=max_changes)
         self._bytes = 0  # total size of the retained events
         self._pods: dict[str, _CachedPod] = {}
         self._node = v1.NodeState()
@@ -112,9 +112,9 @@ class NodeFeed:
             order=list(self._pods) if moved else (),
         )
         self._number += 1
-        self._retain_change(_RetainedChange(self._number, self.position, event.SerializeToString()))
+        self._buffer_change(_BufferedChange(self._number, self.position, event.SerializeToString()))
 
-    def _retain_change(self, change: _RetainedChange) -> None:
+    def _buffer_change(self, change: _BufferedChange) -> None:
         """Append a change, and drop the oldest ones if the count or size limit is exceeded."""
         changes = self._changes
         self._bytes += len(change.event)
@@ -155,39 +155,39 @@ class NodeFeed:
         self._build_pending_event()
         return next((change.number for change in self._changes if change.position == position), None)
 
-    def next_change_after(self, number: int) -> _RetainedChange | None:
-        """Return the change after sequence number `number`; None if that change was dropped from the buffer.
+    def next_change_after(self, sequence_number: int) -> _BufferedChange | None:
+        """Return the change that follows `sequence_number`; None if that change was dropped from the buffer.
 
-        `number` must be lower than the newest sequence number.
+        `sequence_number` must be lower than that of the newest change.
         """
         self._build_pending_event()
         first = self._changes[0].number
-        return self._changes[number + 1 - first] if number + 1 >= first else None
+        return self._changes[sequence_number + 1 - first] if sequence_number + 1 >= first else None
 
-    async def wait_for_change(self, number: int, seconds: float) -> bool:
-        """Wait up to `seconds` for a change after `number`; return whether there is one."""
-        if self.sequence_number > number:
+    async def wait_for_change(self, sequence_number: int, timeout_seconds: float) -> bool:
+        """Wait up to `timeout_seconds` for a change after `sequence_number`; return whether there is one."""
+        if self.sequence_number > sequence_number:
             return True
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(timeout_seconds):
                 await self._updated.wait()
         except TimeoutError:
             return False
         return True
 
 
-def _is_same_message(before: _CachedPod | None, now: _CachedPod) -> bool:
-    return before is not None and before.message is now.message
+def _is_same_message(previous: _CachedPod | None, current: _CachedPod) -> bool:
+    return previous is not None and previous.message is current.message
 
 
-def _build_pod_messages(view: NodeView, known: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
+def _build_pod_messages(view: NodeView, cache: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
     """Return the protobuf message of every pod, reusing the cached messages of unchanged pods."""
     pods: dict[str, _CachedPod] = {}
     state, gates = view.state, view.managers.gates
     for uid, record in state.pods.items():
         misaligned_devices, verdicts = view.misaligned.get(uid), view.verification.verdicts_for_pod(record.pod)
         sources = (*_pod_message_inputs(uid, record, state.grants), gates, misaligned_devices, verdicts)
-        cached = known.get(uid)
+        cached = cache.get(uid)
         if cached is None or cached.sources != sources:
             message = pod_message(record, state.grants, gates, misaligned_devices, verdicts)
             cached = (
@@ -209,21 +209,23 @@ KEPT_REPORTS = 32  # a full report of 250 pods uses about 400 kB of memory
 
 
 class OccupancyFeed:
-    """Builds occupancy reports and retains recent ones to compute deltas. Used on one event loop.
+    """Builds occupancy reports and retains recent ones to compute deltas. Not thread-safe.
 
     now: returns Unix time in seconds.
     """
 
-    def __init__(self, origin: NodeIdentity, kept: int = KEPT_REPORTS, now: Callable[[], float] = time.time) -> None:
-        self._maker = OccupancyMaker(origin)
+    def __init__(
+        self, identity: NodeIdentity, max_reports: int = KEPT_REPORTS, now: Callable[[], float] = time.time
+    ) -> None:
+        self._maker = OccupancyMaker(identity)
         self._encoder = OccupancyEncoder()
         self._now = now
-        self._reports: deque[Occupancy] = deque(maxlen=kept)
+        self._reports: deque[Occupancy] = deque(maxlen=max_reports)
         self._last_view: NodeView | None = None
         self._text: tuple[Occupancy, str] | None = None
 
     def get_report(self, view: NodeView) -> Occupancy:
-        """Return the occupancy report for a view, building it only if its inputs have changed."""
+        """Return the occupancy report for a node snapshot, building it only if its inputs have changed."""
         before = self._last_view
         if before is None or before.report_stamp != view.report_stamp or not view.has_same_report_as(before):
             self._reports.append(view.build_report(self._maker, self._now()))
@@ -275,10 +277,10 @@ _M = TypeVar("_M", bound=Message)
 
 
 class NodeService:
-    """Serves the node service between `start` and `stop`. A view must be published before `start`.
+    """The gRPC server of the Node service. Publish a node snapshot to `snapshots` before calling `start`.
 
     name: the node's name.
-    origin: the node's identity in occupancy reports; defaults to its name.
+    identity: the node's identity in occupancy reports; defaults to its name.
     """
 
     def __init__(
@@ -287,14 +289,14 @@ class NodeService:
         access: SocketAccess,
         snapshots: NodeSnapshots,
         name: str,
-        origin: NodeIdentity | None = None,
+        identity: NodeIdentity | None = None,
     ) -> None:
         self._loop = loop
         self._file = SocketFile(access)
         self._is_subscribed = False  # whether the service has subscribed to the snapshots
         self._snapshots = snapshots
         self._feed = NodeFeed(name)
-        self._occupancy = OccupancyFeed(origin or NodeIdentity(name))
+        self._occupancy = OccupancyFeed(identity or NodeIdentity(name))
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
         self._watchers = 0
@@ -463,7 +465,7 @@ class NodeService:
         return await self._serialize_response(v1.ExplainResponse(explanations=messages), context)
 
     async def _serialize_response(self, message: Message, context: Context) -> bytes:
-        """Serialize a response. Abort the call if the responses that clients have not read yet exceed the size limit."""
+        """Serialize a response, or abort the call if the total size of unread responses would exceed the limit."""
         response = message.SerializeToString()
         if not self._unread.try_reserve(len(response), context):
             del message, response  # otherwise the error's traceback retains both until the client disconnects
@@ -471,17 +473,17 @@ class NodeService:
         return response
 
 
-async def _decode_request(kind: type[_M], data: bytes, context: Context) -> _M:
+async def _decode_request(message_type: type[_M], data: bytes, context: Context) -> _M:
     """Decode a request message. Aborts the call if it is malformed."""
     try:
-        return kind.FromString(data)
+        return message_type.FromString(data)
     except DecodeError as error:
         await context.abort(grpc.StatusCode.INTERNAL, f"grpc: error unmarshalling request: {error}")
         raise AssertionError from error  # abort has raised
 
 
-def _encode_full_state_event(feed: NodeFeed, lost: int) -> bytes:
-    event = v1.WatchEvent(kind=v1.WatchEvent.WHOLE, state=feed.full_state(), lost_changes=lost)
+def _encode_full_state_event(feed: NodeFeed, lost_changes: int) -> bytes:
+    event = v1.WatchEvent(kind=v1.WatchEvent.WHOLE, state=feed.full_state(), lost_changes=lost_changes)
     return event.SerializeToString()
 
 

@@ -48,7 +48,7 @@ class NodeView:
     verification: NodeVerification = field(default_factory=NodeVerification)
 
     def status(self, *, pods: bool = True, interference: NodeInterference | None = None) -> dict[str, Any]:
-        """Return the view in the format of `pinfold status -o json`.
+        """Return the node's status in the format of `pinfold status -o json`.
 
         pods: whether to include the pods.
         """
@@ -69,21 +69,21 @@ class NodeView:
         return {**status, "drift": list(self.drift)}
 
     def explain(self, pod: Pod) -> Explanation:
-        """Explain the decision for an admitted or rejected pod."""
+        """Explain why a pod was admitted or rejected."""
         notes = self.verification.enforcement_notes(pod, paused=self.paused, released=self.released)
         return explain(self.managers, self.capacity, self.state, pod, self.devices, enforcement=notes)
 
     def build_report(
-        self, maker: OccupancyMaker, now_seconds: float, bound: tuple[BoundPod, ...] | None = None
+        self, maker: OccupancyMaker, now_seconds: float, bound_pods: tuple[BoundPod, ...] | None = None
     ) -> Occupancy:
-        """Build the occupancy report of this view."""
+        """Build the occupancy report for this snapshot of the node."""
         report = maker.report(
             self.state,
             self.managers,
             self.capacity,
             now_seconds,
             pinning=self.pinning,
-            bound=bound,
+            bound=bound_pods,
             devices=self.devices,
             hugepages=self.hugepages,
         )
@@ -91,7 +91,7 @@ class NodeView:
         return replace(report, epoch=epoch, generation=generation)
 
     def has_same_report_as(self, other: NodeView) -> bool:
-        """Return whether both views would produce the same occupancy report, apart from its epoch and generation."""
+        """Return whether both snapshots would produce the same occupancy report, apart from its epoch and generation."""
         return (
             self.state is other.state
             and self.managers is other.managers
@@ -101,7 +101,7 @@ class NodeView:
         )
 
     def is_same_as(self, other: NodeView) -> bool:
-        """Return whether two views are equal. Large values are compared by identity."""
+        """Return whether two node snapshots are equal. For speed, large fields are compared by object identity."""
         return (
             self.has_same_report_as(other)
             and (self.refused is other.refused or self.refused == other.refused)
@@ -122,7 +122,7 @@ def find_pod(view: NodeView, name: str) -> Pod | None:
 
 
 class NodeSnapshots:
-    """Stores the newest view of the node. One thread calls `publish`; any thread may call the other methods."""
+    """Stores the newest snapshot of the node. One thread calls `publish`; any thread may call the other methods."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -131,7 +131,7 @@ class NodeSnapshots:
         self._listeners: list[Callable[[NodeView], None]] = []
 
     def publish(self, view: NodeView) -> None:
-        """Store a view and notify the listeners, unless it equals the previous one."""
+        """Store a node snapshot and notify the listeners. Does nothing if the snapshot equals the previous one."""
         with self._lock:
             if self._view is not None and view.is_same_as(self._view):
                 return
@@ -142,13 +142,13 @@ class NodeSnapshots:
             listener(view)
 
     def read(self) -> tuple[int, NodeView]:
-        """Return the newest view with its sequence number. Raises LookupError if no view has been published yet."""
+        """Return the sequence number and the newest node snapshot. Raises LookupError if none has been published yet."""
         with self._lock:
             if self._view is None:
-                raise LookupError("no view has been published yet")
+                raise LookupError("no node snapshot has been published yet")
             return self._number, self._view
 
     def add_listener(self, listener: Callable[[NodeView], None]) -> None:
-        """Register a listener for new views. It is called in the publisher's thread and must not block."""
+        """Register a callback for new node snapshots. The callback runs in the publisher's thread and must not block."""
         with self._lock:
             self._listeners.append(listener)

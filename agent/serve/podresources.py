@@ -1,4 +1,4 @@
-"""Serves the PodResources API on unix sockets, from responses that are serialized when the node changes.
+"""Serves the PodResources API on unix sockets. Responses are serialized in advance, whenever the node changes.
 
 Each configured client group has its own socket and rate limit, so that a busy group cannot starve the others. The kubelet
 has one socket and one limit. Source: kubelet apis/podresources/server_v1.go, server_v1alpha1.go, grpc/ratelimit.go.
@@ -112,9 +112,9 @@ class RPCMethod:
     response: Callable[[Answers, Message], bytes]  # returns the serialized response, or raises _CallRejectedError
 
 
-def _get_pod_response(answers: Answers, request: Message) -> bytes:
+def _get_pod_response(responses: Answers, request: Message) -> bytes:
     assert isinstance(request, v1.GetPodResourcesRequest)
-    response = answers.get.get((request.pod_namespace, request.pod_name))
+    response = responses.get.get((request.pod_namespace, request.pod_name))
     if response is None:
         # The kubelet returns a plain Go error here, which gRPC sends as UNKNOWN.
         text = f"pod {request.pod_name} in namespace {request.pod_namespace} not found"
@@ -131,7 +131,7 @@ METHODS = (
 
 
 class PodResourcesServer:
-    """Serves PodResources on every endpoint between `start` and `stop`. `publish` may be called from any thread."""
+    """Serves the PodResources API on each endpoint's socket. `publish` may be called from any thread."""
 
     def __init__(self, loop: ServingLoop, endpoints: Sequence[Endpoint]) -> None:
         self._loop = loop
@@ -143,12 +143,12 @@ class PodResourcesServer:
         """Whether any socket file was removed. `stop` followed by `start` recreates it."""
         return any(serving.is_socket_missing for serving in self._servers)
 
-    def start(self, answers: Answers | None = None) -> None:
-        """Start serving the responses in `answers`. If `answers` is None, serve the previous responses.
+    def start(self, responses: Answers | None = None) -> None:
+        """Start serving `responses`, or the most recently published responses if it is None.
 
         Raises SocketInUseError or SocketPathError, in which case no socket is served.
         """
-        self.publish(answers or self._responses)
+        self.publish(responses or self._responses)
         try:
             for serving in self._servers:
                 self._loop.run(serving.start(self._loop.budget))
@@ -156,9 +156,9 @@ class PodResourcesServer:
             self.stop()
             raise
 
-    def publish(self, answers: Answers) -> None:
+    def publish(self, responses: Answers) -> None:
         """Replace the PodResources responses that clients receive."""
-        self._responses = answers
+        self._responses = responses
 
     def stop(self) -> None:
         """Remove the socket files, let calls in progress finish, and stop the servers."""
@@ -177,9 +177,9 @@ class PodResourcesServer:
 class _EndpointServer:
     """The socket, gRPC server, limits and counters of one endpoint. Used only on the event loop."""
 
-    def __init__(self, endpoint: Endpoint, answers: Callable[[], Answers]) -> None:
+    def __init__(self, endpoint: Endpoint, get_responses: Callable[[], Answers]) -> None:
         self._endpoint = endpoint
-        self._responses = answers
+        self._responses = get_responses
         self._file = SocketFile(endpoint.access)
         self._bucket = TokenBucket(endpoint.limit) if endpoint.limit else None
         self._unread = UnreadResponseLimiter(endpoint.unread_bytes)

@@ -96,14 +96,17 @@ def parse_cpu_ids(ids: Iterable[int]) -> CPUSet:
 
 
 def memory_numa_nodes(memory: v1.ContainerMemory) -> CPUSet:
-    """Return the NUMA nodes of a memory entry, as a set that prints in cpuset list format. Raises PodResourcesCallError."""
+    """Return the NUMA node IDs of a memory entry. Raises PodResourcesCallError.
+
+    The IDs are returned as a CPUSet, so that they print in list format, such as "0-1".
+    """
     return CPUSet(node_mask(parse_cpu_ids(node.ID for node in memory.topology.nodes)))
 
 
 def explain_missing_cpus(
     pod: v1.PodResources, container: v1.ContainerResources, allocatable: v1.AllocatableResourcesResponse
 ) -> str:
-    """Explain why a container has no CPUs in the response; empty if it has some."""
+    """Explain why the PodResources response lists no CPUs for a container. Return "" if it does list CPUs."""
     if container.cpu_ids:
         return ""
     if pod.cpu_ids:
@@ -119,7 +122,7 @@ def explain_missing_cpus(
 def explain_missing_memory(
     pod: v1.PodResources, container: v1.ContainerResources, allocatable: v1.AllocatableResourcesResponse
 ) -> str:
-    """Explain why a container has no memory blocks in the response; empty if it has some."""
+    """Explain why the PodResources response lists no memory for a container. Return "" if it does list memory."""
     if container.memory:
         return ""
     if pod.memory:
@@ -164,8 +167,10 @@ def _describe_file_ownership(path: Path) -> str:
     return f" (owner {owner}, group {group}, mode {stat.S_IMODE(found.st_mode):04o})"
 
 
-def _pod_not_found_error(path: Path, namespace: str, name: str, listed: Iterable[v1.PodResources]) -> PodNotFoundError:
-    elsewhere = sorted(pod.namespace for pod in listed if pod.name == name)
+def _pod_not_found_error(
+    path: Path, namespace: str, name: str, listed_pods: Iterable[v1.PodResources]
+) -> PodNotFoundError:
+    elsewhere = sorted(pod.namespace for pod in listed_pods if pod.name == name)
     hint = "only active pods are listed, not rejected, terminated or pending ones; see `pinfold status`"
     if elsewhere:
         hint = f"a pod with that name exists in namespace {', '.join(elsewhere)}; specify {elsewhere[0]}/{name}"

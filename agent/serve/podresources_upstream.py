@@ -50,34 +50,34 @@ class UpstreamAccess:
 
 
 class UpstreamPoller:
-    """Polls the upstream PodResources server between `start` and `stop`.
+    """Polls the upstream PodResources server (the kubelet's) in the background.
 
     The server is polled immediately when the set of pods changes. Further polls follow after 1 s, 2 s, 4 s and so on, up to
     the period, because the kubelet prepares dynamic resources after admission. The backoff saves CPU time: every call wakes
     gRPC's threads dozens of times.
 
-    uids: returns the UIDs of the pods on the node.
-    changed: called after a response that differs from the previous one.
-    awaited: returns whether a pod is waiting for its devices. If so, polling is faster and `changed` is called after
+    get_pod_uids: returns the UIDs of the pods on the node.
+    on_change: called after a response that differs from the previous one.
+    is_pod_waiting: returns whether a pod is waiting for its devices. If so, polling is faster and `on_change` is called after
         each poll.
-    machine_nodes: returns the machine's NUMA nodes.
+    get_numa_nodes: returns the machine's NUMA nodes.
     """
 
     def __init__(
         self,
         loop: ServingLoop,
         access: UpstreamAccess,
-        uids: Callable[[], frozenset[str]],
-        changed: Callable[[], None],
-        awaited: Callable[[], bool] = lambda: False,
-        machine_nodes: Callable[[], NodeMask] = lambda: -1,
+        get_pod_uids: Callable[[], frozenset[str]],
+        on_change: Callable[[], None],
+        is_pod_waiting: Callable[[], bool] = lambda: False,
+        get_numa_nodes: Callable[[], NodeMask] = lambda: -1,
     ) -> None:
         self._loop = loop
         self._access = access
-        self._uids = uids
-        self._changed = changed
-        self._awaited = awaited
-        self._machine_nodes = machine_nodes
+        self._uids = get_pod_uids
+        self._changed = on_change
+        self._awaited = is_pod_waiting
+        self._machine_nodes = get_numa_nodes
         self._unknown_nodes = 0  # NUMA node IDs in the last response that the machine does not have
         self._task: asyncio.Task[None] | None = None
         self._due = asyncio.Event()
@@ -196,14 +196,14 @@ class UpstreamPoller:
         self._changed()
         return True
 
-    def _record_failure(self, why: str) -> None:
+    def _record_failure(self, reason: str) -> None:
         if not self._last_error:  # logged once; the age metric shows how long the failure lasts
-            facts = {"socket": self._access.path, "error": why}
+            facts = {"socket": self._access.path, "error": reason}
             _log.warning("upstream PodResources does not answer", extra={"facts": facts})
-        self._last_error = why
+        self._last_error = reason
 
 
-def remove_unknown_numa_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> int:
+def remove_unknown_numa_nodes(devices: Iterable[v1.ContainerDevices], machine_nodes: NodeMask) -> int:
     """Remove duplicate and nonexistent NUMA nodes from the devices' topology; return the number of IDs removed.
 
     Some device plugins report -1 for "no node", or a node that does not exist.
@@ -211,7 +211,7 @@ def remove_unknown_numa_nodes(devices: Iterable[v1.ContainerDevices], machine: N
     left_out = 0
     for each in devices:
         stated = [node.ID for node in each.topology.nodes]
-        kept = sorted({node for node in stated if 0 <= node < MAX_NODES and machine >> node & 1})
+        kept = sorted({node for node in stated if 0 <= node < MAX_NODES and machine_nodes >> node & 1})
         if kept != stated:
             left_out += len(stated) - len(kept)
             del each.topology.nodes[:]
@@ -220,12 +220,12 @@ def remove_unknown_numa_nodes(devices: Iterable[v1.ContainerDevices], machine: N
 
 
 def extract_devices(
-    listed: v1.ListPodResourcesResponse, allocatable: v1.AllocatableResourcesResponse, uids: frozenset[str]
+    list_response: v1.ListPodResourcesResponse, allocatable: v1.AllocatableResourcesResponse, pod_uids: frozenset[str]
 ) -> PassedDevices:
     """Extract the devices and dynamic resources from upstream responses, dropping their CPUs and memory."""
     pods: dict[tuple[str, str], Mapping[str, Passed]] = {}
     nodes: dict[tuple[str, str], Mapping[str, DeviceNodes]] = {}
-    for pod in listed.pod_resources:
+    for pod in list_response.pod_resources:
         key = pod.namespace, pod.name
         containers = {
             each.name: _serialize_devices(each) for each in pod.containers if each.devices or each.dynamic_resources
@@ -236,7 +236,7 @@ def extract_devices(
             nodes[key] = held
     kept = v1.AllocatableResourcesResponse(devices=allocatable.devices)
     return PassedDevices(
-        pods, kept.SerializeToString(deterministic=True), uids, nodes, _device_numa_nodes(allocatable.devices)
+        pods, kept.SerializeToString(deterministic=True), pod_uids, nodes, _device_numa_nodes(allocatable.devices)
     )
 
 

@@ -57,7 +57,7 @@ class PooledRoute:
 
 @dataclass(frozen=True, slots=True)
 class InlineRoute:
-    """A route that never blocks. It runs on the event loop, so it responds while all worker threads are busy."""
+    """A route that never blocks. It runs on the event loop, so it responds even if all worker threads are busy."""
 
     route: Route
 

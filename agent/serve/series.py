@@ -133,7 +133,8 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_admission_rejections_total",
-        "Pod admission rejections, by reason. Distinguishes the reasons that the kubelet's metric groups as Other.",
+        "Pod admission rejections, by reason. "
+        "Also lists SMTAlignmentError and EmptyPodSharedPoolError, which the kubelet's metric counts as Other.",
         {"reason": _PINFOLD_REASONS},
     ),
     MetricDefinition(
@@ -156,13 +157,13 @@ SERIES = (
     ),
     MetricDefinition(
         "pinfold_drift_repairs_total",
-        "Cgroup settings restored after another program changed them, by the program that probably did so.",
+        "Cgroup settings restored after another program changed them, by the program suspected of making the change.",
         {"writer": ("systemd", "kubelet", "kernel", "unknown")},
     ),
     MetricDefinition(
         "pinfold_container_starts_total",
-        "Container starts seen through NRI, by outcome. `held`: the CreateContainer call was rejected (counted per call). "
-        "`unknown` (no source reported the pod), `late` and `failed`: the container started unpinned.",
+        "Container starts seen through NRI, by outcome. `held` counts each rejected CreateContainer call. "
+        "`unknown` (no pod source reported the pod), `late` and `failed` count containers that started unpinned.",
         {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
     MetricDefinition(
@@ -206,12 +207,12 @@ class Histogram:
 class Counters:
     """The values of counters and histograms since the process started. Thread-safe."""
 
-    def __init__(self, series: Sequence[MetricDefinition] = SERIES) -> None:
+    def __init__(self, definitions: Sequence[MetricDefinition] = SERIES) -> None:
         self._lock = threading.Lock()
-        self._series = {each.name: each for each in series}
+        self._series = {each.name: each for each in definitions}
         self._counters: dict[str, dict[LabelValues, int]] = {}
         self._histograms: dict[str, dict[LabelValues, Histogram]] = {}
-        for each in series:
+        for each in definitions:
             label_sets = list(product(*each.labels.values()))
             if each.buckets:
                 empty = Histogram((0,) * (len(each.buckets) + 1))
@@ -229,7 +230,7 @@ class Counters:
             self._counters[name][key] += count
 
     def observe(self, name: str, value: float, /, **labels: str) -> None:
-        """Record a value in a histogram, in the unit that the metric's name states.
+        """Record a value in a histogram. The value must use the unit in the metric's name, such as seconds.
 
         Raises KeyError if the metric, a label or a label value is not defined.
         """

@@ -41,8 +41,8 @@ class SocketInUseError(AgentError):
 class SocketPathError(AgentError):
     """A socket cannot be created at the configured path."""
 
-    def __init__(self, path: Path, why: str, hint: str) -> None:
-        super().__init__(f"{path}: {why}", hint=hint)
+    def __init__(self, path: Path, reason: str, hint: str) -> None:
+        super().__init__(f"{path}: {reason}", hint=hint)
 
 
 @dataclass(frozen=True, slots=True)

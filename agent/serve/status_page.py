@@ -75,8 +75,8 @@ class StatusPage:
                 self._explaining.release()
         return Response(render_explanation(self._name, name, text), HTML, status, HEADERS)
 
-    def _format_version_tag(self, number: int) -> str:
-        return f"{self._process_id}-{number}"
+    def _format_version_tag(self, version: int) -> str:
+        return f"{self._process_id}-{version}"
 
     def _get_cached_body(self) -> tuple[int, str]:
         with self._lock:

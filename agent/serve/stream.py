@@ -1,4 +1,4 @@
-"""One client's socket on the event loop, with or without TLS.
+"""Asynchronous I/O on a client's socket, with or without TLS.
 
 asyncio's own TLS transport allocates 256 KiB for each connection and runs handshakes on the loop. The accountant keeps a
 connection for each of thousands of nodes, and must stay responsive while they all reconnect.
@@ -30,7 +30,7 @@ class Stream:
         self._handshake: Future[None] | None = None
 
     async def start(self, tls: ssl.SSLContext | None, threads: Executor, timeout_seconds: float) -> None:
-        """Prepare the socket, and run the TLS handshake in `threads`.
+        """Make the socket non-blocking and, if `tls` is set, run the TLS handshake in the thread pool `threads`.
 
         timeout_seconds: the limit on the total time spent waiting for the client.
         """
@@ -101,7 +101,7 @@ class Stream:
         loop, descriptor = self._loop, self._socket.fileno()
         ready: asyncio.Future[None] = loop.create_future()
         add, remove = (loop.add_writer, loop.remove_writer) if writing else (loop.add_reader, loop.remove_reader)
-        add(descriptor, _wake, ready)
+        add(descriptor, _mark_ready, ready)
         try:
             await ready
         finally:
@@ -109,6 +109,6 @@ class Stream:
         self._reads = 0
 
 
-def _wake(ready: asyncio.Future[None]) -> None:
+def _mark_ready(ready: asyncio.Future[None]) -> None:
     if not ready.done():
         ready.set_result(None)

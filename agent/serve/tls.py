@@ -59,11 +59,13 @@ class ServerTLS:
         self._signature = self._file_signature()
         self._current = self._load_context()
         outer = self._load_context()
-        outer.sni_callback = self._select_context
+        outer.sni_callback = self._use_current_certificate
         return outer
 
-    def _select_context(self, connection: ssl.SSLObject | ssl.SSLSocket, _: str | None, __: ssl.SSLContext) -> None:
-        """Switch a connection to the current certificate. Called at every handshake, with or without SNI."""
+    def _use_current_certificate(
+        self, connection: ssl.SSLObject | ssl.SSLSocket, _: str | None, __: ssl.SSLContext
+    ) -> None:
+        """Make a connection use the most recently loaded certificate. Called at every handshake, with or without SNI."""
         self.refresh()
         if self._current is not None:
             connection.context = self._current
@@ -144,8 +146,8 @@ def peer_groups(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
     return tuple(_get_subject_values(certificate, "organizationName"))
 
 
-def _get_subject_values(certificate: Mapping[str, Any] | None, wanted: str) -> Iterator[str]:
-    return (str(value) for part in (certificate or {}).get("subject", ()) for name, value in part if name == wanted)
+def _get_subject_values(certificate: Mapping[str, Any] | None, attribute: str) -> Iterator[str]:
+    return (str(value) for part in (certificate or {}).get("subject", ()) for name, value in part if name == attribute)
 
 
 class GRPCCertificates:
@@ -176,11 +178,11 @@ class GRPCCertificates:
         self._tls.context()
         return grpc.dynamic_ssl_server_credentials(
             self._read_certificates(),
-            self._fetch_if_changed,  # type: ignore[arg-type] # the stubs do not know that it may return None
+            self._fetch_certificates_if_changed,  # type: ignore[arg-type] # the stubs do not know that it may return None
             require_client_authentication=self.requests_client_certificates,
         )
 
-    def _fetch_if_changed(self) -> grpc.ServerCertificateConfiguration | None:
+    def _fetch_certificates_if_changed(self) -> grpc.ServerCertificateConfiguration | None:
         """Return the reloaded certificates, or None to keep the current ones. Called at every handshake."""
         with self._lock:
             self._tls.refresh()

@@ -72,7 +72,7 @@ def read_allocated_pods(data: bytes) -> Reading:
 
 
 def allocations(reading: Reading) -> dict[str, PodAllocation]:
-    """Return the allocated resources in a parsed checkpoint, keyed by pod UID.
+    """Return the allocated resources of each pod in a parsed `allocated_pods_state`, keyed by pod UID.
 
     Raises CheckpointError if the checkpoint has no content or an amount is not a valid quantity.
     """
@@ -95,12 +95,12 @@ def _decode_requirements(fields: Mapping[str, Any]) -> ResourceRequirements:
     )
 
 
-def _parse_quantities(texts: Mapping[str, str] | None) -> ResourceList:
-    return {name: Quantity.parse(text) for name, text in (texts or {}).items()}
+def _parse_quantities(quantity_strings: Mapping[str, str] | None) -> ResourceList:
+    return {name: Quantity.parse(text) for name, text in (quantity_strings or {}).items()}
 
 
 def write_allocated_pods(pods: Mapping[str, PodAllocation]) -> bytes:
-    """Encode the checkpoint file, including its checksum. Quantities are written in canonical form."""
+    """Encode an `allocated_pods_state` file, including its checksum. Quantities are written in canonical form."""
     entries = {
         uid: {
             "ContainerResources": {name: _encode_requirements(each) for name, each in pod.containers.items()},

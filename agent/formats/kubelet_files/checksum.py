@@ -79,7 +79,7 @@ def read_object(data: bytes) -> Members:
 
 
 def matching_form(forms: Iterable[Form], fields: Mapping[str, Any]) -> Form | None:
-    """Return the first layout whose computed checksum matches the file's, or None."""
+    """Return the first file layout (Form) under which the fields hash to their stored checksum, or None."""
     for form in forms:
         try:
             dumped = dump(form.type, {**fields, "checksum": 0})
@@ -105,7 +105,7 @@ def data_matches(fields: Mapping[str, Any]) -> bool | None:
 
 
 def seal(form: Form, content: GoFields) -> GoFields:
-    """Return the checkpoint fields with the checksum that the kubelet expects for this file version."""
+    """Return a copy of `content` with the `checksum` field that the kubelet expects for the file layout `form`."""
     return {**content, "checksum": checksum(form.names[0], dump(form.type, {**content, "checksum": 0}))}
 
 

@@ -95,7 +95,7 @@ def read_cpu_checkpoint(data: bytes) -> Reading:
             ChecksumResult.DAMAGED, version, why=f"dataChecksum {fields['dataChecksum']} does not match data"
         )
     try:
-        newest = read_data(_DATA, fields["data"], dict(_EMPTY)) if fields["data"] else _select_inline_fields(fields)
+        newest = read_data(_DATA, fields["data"], dict(_EMPTY)) if fields["data"] else _select_top_level_fields(fields)
     except GoJSONError as error:
         return Reading(ChecksumResult.UNREADABLE, why=str(error))
     try:
@@ -104,7 +104,7 @@ def read_cpu_checkpoint(data: bytes) -> Reading:
     except GoCPUSetError as error:
         return Reading(ChecksumResult.DAMAGED, version, why=str(error))
     verdict = ChecksumResult.VALID if matched or data_ok else ChecksumResult.UNVERIFIED
-    return Reading(verdict, version, newest, inline_differs=_inline_fields_differ_from_data(newest, fields))
+    return Reading(verdict, version, newest, inline_differs=_top_level_fields_differ_from_data(newest, fields))
 
 
 def _decode_checkpoint_fields(members: Members) -> tuple[bool, GoFields]:
@@ -118,26 +118,29 @@ def _decode_checkpoint_fields(members: Members) -> tuple[bool, GoFields]:
             raise error from None
 
 
-def _detect_version(fields: Mapping[str, Any], matched: Form | None, by_id: bool) -> str:
+def _detect_version(fields: Mapping[str, Any], matched_layout: Form | None, keyed_by_container_id: bool) -> str:
     if fields["data"]:
         return "v4"
-    if by_id:
+    if keyed_by_container_id:
         return "v1"
     if fields["podEntries"]:
         return "v3"
-    return matched.version if matched else "v2"
+    return matched_layout.version if matched_layout else "v2"
 
 
-def _select_inline_fields(fields: Mapping[str, Any]) -> GoFields:
+def _select_top_level_fields(fields: Mapping[str, Any]) -> GoFields:
     return {name: fields[name] for name in _EMPTY}
 
 
-def _inline_fields_differ_from_data(newest: Mapping[str, Any], fields: Mapping[str, Any]) -> bool:
+def _top_level_fields_differ_from_data(data_fields: Mapping[str, Any], file_fields: Mapping[str, Any]) -> bool:
     """Return whether the top-level fields of a V4 checkpoint differ from their copies in its `data` field.
 
     Pod-level entries are not compared.
     """
-    return any((newest[name] or None) != (fields[name] or None) for name in ("policyName", "defaultCpuSet", "entries"))
+    return any(
+        (data_fields[name] or None) != (file_fields[name] or None)
+        for name in ("policyName", "defaultCpuSet", "entries")
+    )
 
 
 def _iter_cpu_set_strings(fields: Mapping[str, Any]) -> Iterator[str]:
@@ -214,9 +217,9 @@ def write_cpu_checkpoint(
 
 
 def _key_entries_by_container_id(
-    entries: Mapping[str, Mapping[str, str]], ids: Mapping[ContainerKey, str]
+    entries: Mapping[str, Mapping[str, str]], container_ids: Mapping[ContainerKey, str]
 ) -> dict[str, str]:
     try:
-        return {ids[uid, name]: text for uid, sets in entries.items() for name, text in sets.items()}
+        return {container_ids[uid, name]: text for uid, sets in entries.items() for name, text in sets.items()}
     except KeyError as error:
         raise CheckpointError(f"container {'/'.join(error.args[0])} has no ID, which V1 requires") from None

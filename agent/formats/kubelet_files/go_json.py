@@ -44,7 +44,7 @@ class GoJSONError(BadInputError):
 
 
 class Number(str):
-    """A JSON number in its original spelling."""
+    """A JSON number, stored as its original text."""
 
     __slots__ = ()
 
@@ -75,8 +75,8 @@ def parse(data: bytes) -> Members:
     return parsed
 
 
-def _reject_non_finite_number(name: str) -> None:
-    raise ValueError(f"{name} is not JSON")
+def _reject_non_finite_number(literal: str) -> None:
+    raise ValueError(f"{literal} is not JSON")
 
 
 def has_key(members: Members, name: str) -> bool:
@@ -98,9 +98,9 @@ def decode(kind: GoStruct, members: Members, into: GoFields) -> GoFields:
     return _decode_struct(kind, members, into, "")
 
 
-def _decode_struct(kind: GoStruct, members: Members, old: GoFields, path: str) -> GoFields:
-    by_name = {field.json.lower(): field for field in kind.fields}
-    value = dict(old)
+def _decode_struct(go_type: GoStruct, members: Members, initial: GoFields, path: str) -> GoFields:
+    by_name = {field.json.lower(): field for field in go_type.fields}
+    value = dict(initial)
     for key, item in members:
         field = _find_field(by_name, key)
         if field is not None:
@@ -108,53 +108,53 @@ def _decode_struct(kind: GoStruct, members: Members, old: GoFields, path: str) -
     return value
 
 
-def _find_field(by_name: dict[str, GoField], key: str) -> GoField | None:
-    return by_name.get(_fold_case(key))
+def _find_field(fields_by_name: dict[str, GoField], key: str) -> GoField | None:
+    return fields_by_name.get(_fold_case(key))
 
 
-def _decode_value(kind: GoType, item: Any, old: Any, path: str) -> Any:
-    if item is None:
-        return None if isinstance(kind, GoMap | GoSlice | GoPointer) else old
-    match kind:
-        case GoString() | GoCPUSet() if type(item) is str:
-            return as_text(item)
-        case GoInteger() if isinstance(item, Number):
-            return _decode_integer(kind, item, path)
-        case GoSlice() if type(item) is list:
-            before = old or []
+def _decode_value(go_type: GoType, json_value: Any, initial: Any, path: str) -> Any:
+    if json_value is None:
+        return None if isinstance(go_type, GoMap | GoSlice | GoPointer) else initial
+    match go_type:
+        case GoString() | GoCPUSet() if type(json_value) is str:
+            return as_text(json_value)
+        case GoInteger() if isinstance(json_value, Number):
+            return _decode_integer(go_type, json_value, path)
+        case GoSlice() if type(json_value) is list:
+            before = initial or []
             return [
                 _decode_value(
-                    kind.item, each, before[index] if index < len(before) else zero(kind.item), f"{path}[{index}]"
+                    go_type.item, each, before[index] if index < len(before) else zero(go_type.item), f"{path}[{index}]"
                 )
-                for index, each in enumerate(item)
+                for index, each in enumerate(json_value)
             ]
-        case GoMap() if isinstance(item, Members):
-            return {**(old or {}), **_decode_map(kind, item, path)}
-        case GoPointer() if isinstance(item, Members):
-            return _decode_struct(kind.target, item, old or zero(kind.target), path)
-        case GoStruct() if isinstance(item, Members):
-            return _decode_struct(kind, item, old, path)
+        case GoMap() if isinstance(json_value, Members):
+            return {**(initial or {}), **_decode_map(go_type, json_value, path)}
+        case GoPointer() if isinstance(json_value, Members):
+            return _decode_struct(go_type.target, json_value, initial or zero(go_type.target), path)
+        case GoStruct() if isinstance(json_value, Members):
+            return _decode_struct(go_type, json_value, initial, path)
         case _:
             raise GoJSONError(f"{path} has the wrong JSON type")
 
 
-def _decode_map(kind: GoMap, members: Members, path: str) -> dict[Any, Any]:
+def _decode_map(go_type: GoMap, members: Members, path: str) -> dict[Any, Any]:
     found: dict[Any, Any] = {}
     for key, item in members:
         name: str | int = as_text(key)
-        if kind.int_keys:
+        if go_type.int_keys:
             if not _INTEGER.fullmatch(key) or len(key) > 20 or int(key) not in range(-(1 << 63), 1 << 63):
                 raise GoJSONError(f"{path}: the key {key[:30]!r} is not an integer")
             name = int(key)
-        found[name] = _decode_value(kind.value, item, zero(kind.value), f"{path}.{name}")
+        found[name] = _decode_value(go_type.value, item, zero(go_type.value), f"{path}.{name}")
     return found
 
 
-def _decode_integer(kind: GoInteger, number: Number, path: str) -> int:
-    sign_allowed = kind.signed or not number.startswith("-")
-    if _INTEGER.fullmatch(number) and len(number) <= 20 and sign_allowed and (value := int(number)) in kind.range:
+def _decode_integer(go_type: GoInteger, number: Number, path: str) -> int:
+    sign_allowed = go_type.signed or not number.startswith("-")
+    if _INTEGER.fullmatch(number) and len(number) <= 20 and sign_allowed and (value := int(number)) in go_type.range:
         return value
-    raise GoJSONError(f"{path}: the number {number[:30]} does not fit into {kind.name}")
+    raise GoJSONError(f"{path}: the number {number[:30]} does not fit into {go_type.name}")
 
 
 def as_text(item: str) -> str:

@@ -82,7 +82,7 @@ class GoField:
 
 @dataclass(frozen=True, slots=True)
 class GoStruct:
-    """A Go struct type. `fields` is in declaration order, the order in which they are encoded and checksummed."""
+    """A Go struct type. Its fields are encoded and checksummed in declaration order, as listed in `fields`."""
 
     name: str
     fields: tuple[GoField, ...]
@@ -117,8 +117,8 @@ _MAX_INT = (1 << 63) - 1
 class GoCPUSetError(BadInputError):
     """A CPU set that the kubelet cannot parse, or that contains an out-of-range CPU ID."""
 
-    def __init__(self, text: str, why: str) -> None:
-        super().__init__(f"CPU set {text[:80]!r}: {why}")
+    def __init__(self, text: str, reason: str) -> None:
+        super().__init__(f"CPU set {text[:80]!r}: {reason}")
 
 
 def parse_ranges(text: str) -> list[tuple[int, int]]:
@@ -164,7 +164,7 @@ def string_checksum(text: str) -> int:
 
 
 def dump(kind: GoStruct, value: GoFields) -> str:
-    """Return the spew dump of a pointer to this struct, without the leading type name.
+    """Format a pointer to this struct as the go-spew library does, but without the leading type name.
 
     Raises GoCPUSetError if a pod's CPU set is invalid.
     """
@@ -172,7 +172,7 @@ def dump(kind: GoStruct, value: GoFields) -> str:
 
 
 def checksum(type_name: str, dumped: str) -> int:
-    """Return the kubelet's checksum of a Go struct pointer, given the struct's type name and its spew dump."""
+    """Return the kubelet's checksum of a Go struct pointer, given the struct's type name and the output of `dump`."""
     return fnv1a(f"(*{type_name}){dumped}")
 
 
@@ -181,59 +181,59 @@ class _GoValueDumper:
         self._parts: list[str] = []
         self._type_known = True  # the caller writes the top-level type name
 
-    def dump_struct(self, kind: GoStruct, value: GoFields) -> str:
-        self._write_value(kind, value)
+    def dump_struct(self, go_type: GoStruct, value: GoFields) -> str:
+        self._write_value(go_type, value)
         return "".join(self._parts)
 
-    def _write_value(self, kind: GoType, value: Any) -> None:
+    def _write_value(self, go_type: GoType, value: Any) -> None:
         write = self._parts.append
-        if isinstance(kind, GoPointer):
+        if isinstance(go_type, GoPointer):
             if value is None:
                 write("<nil>")  # like spew, this omits the type of the next value
                 return
             write("<*>")
             self._type_known = True
-            self._write_value(kind.target, value)
+            self._write_value(go_type.target, value)
             return
         if not self._type_known:
-            write(f"({kind.name})")
+            write(f"({go_type.name})")
         self._type_known = False
-        match kind:
+        match go_type:
             case GoString() | GoInteger():
                 write(str(value))
             case GoCPUSet():
                 ids = " ".join(f"{cpu}:{{}}" for cpu in parse_cpuset(value))
                 write(f"{{elems:(map[int]struct {{}})map[{ids}]}}")
             case GoStruct():
-                self._write_struct(kind, value)
+                self._write_struct(go_type, value)
             case GoSlice() | GoMap() if value is None:
                 write("<nil>")
             case GoSlice():
-                self._write_slice(kind, value)
+                self._write_slice(go_type, value)
             case GoMap():
-                self._write_map(kind, value)
+                self._write_map(go_type, value)
 
-    def _write_struct(self, kind: GoStruct, value: GoFields) -> None:
+    def _write_struct(self, go_type: GoStruct, value: GoFields) -> None:
         before = "{"
-        for field in kind.fields:
+        for field in go_type.fields:
             self._parts.append(f"{before}{field.name}:")
             self._write_value(field.type, value[field.json])
             before = " "
         self._parts.append("}")
 
-    def _write_slice(self, kind: GoSlice, value: list[Any]) -> None:
+    def _write_slice(self, go_type: GoSlice, value: list[Any]) -> None:
         self._parts.append("[")
         for index, item in enumerate(value):
             if index:
                 self._parts.append(" ")
             self._type_known = True
-            self._write_value(kind.item, item)
+            self._write_value(go_type.item, item)
         self._parts.append("]")
 
-    def _write_map(self, kind: GoMap, value: dict[Any, Any]) -> None:
+    def _write_map(self, go_type: GoMap, value: dict[Any, Any]) -> None:
         self._parts.append("map[")
         for index, key in enumerate(sorted(value)):
             self._parts.append(f" {key}:" if index else f"{key}:")
             self._type_known = True
-            self._write_value(kind.value, value[key])
+            self._write_value(go_type.value, value[key])
         self._parts.append("]")

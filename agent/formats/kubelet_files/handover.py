@@ -70,7 +70,7 @@ def forms_for(kubelet_version: str, *, pod_level_managers: bool) -> Forms:
     """Return the newest checkpoint formats that a kubelet version reads.
 
     kubelet_version: such as "1.36" or "v1.36.2".
-    pod_level_managers: whether PodLevelResourceManagers is enabled; 1.36 reads only the formats that match this gate.
+    pod_level_managers: whether PodLevelResourceManagers is enabled; in 1.36, this feature gate selects the formats.
 
     Raises CheckpointError for an invalid version, and for 1.17 and older, which identify containers only by ID.
     """
@@ -82,7 +82,7 @@ def forms_for(kubelet_version: str, *, pod_level_managers: bool) -> Forms:
     if minor < 18:
         raise CheckpointError(
             f"kubelet {kubelet_version} identifies containers by ID in its checkpoint, and pinfold does not store container IDs",
-            hint="drain the node and start that kubelet with an empty state",
+            hint="drain the node and start that kubelet without checkpoint files",
         )
     if minor >= 37:
         return Forms(CPUVersion.V4, MemoryVersion.V3, True)
@@ -141,13 +141,15 @@ def add_isolated_cpus_to_shared_pool(state: State) -> State:
     return replace(state, grants=replace(state.grants, cpu=cpu))
 
 
-def _drop_pod_level_cpus(cpu: CPUState) -> CPUState:
+def _drop_pod_level_cpus(cpu_allocations: CPUState) -> CPUState:
     """Return the CPU state without pod-level allocations.
 
     Pod-level CPUs that no container uses move to the shared pool, so that the checkpoint still lists every CPU.
     """
-    kept = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
-    return CPUState(cpu.default | (union(cpu.pod_entries.values()) - kept), cpu.entries)
+    kept = union(cpus for sets in cpu_allocations.entries.values() for cpus in sets.values())
+    return CPUState(
+        cpu_allocations.default | (union(cpu_allocations.pod_entries.values()) - kept), cpu_allocations.entries
+    )
 
 
 def _drop_pod_level_memory(memory: MemoryState) -> MemoryState:
@@ -168,12 +170,12 @@ def _clear_memory_allocations(machine: MachineState) -> MachineState:
     }
 
 
-def _describe_export_losses(state: State, forms: Forms) -> Iterator[str]:
+def _describe_export_losses(state: State, formats: Forms) -> Iterator[str]:
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
-    if not forms.pod_entries:
+    if not formats.pod_entries:
         for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
             yield f"pod-level allocation of pod {names.get(uid, uid)}: the target kubelet supports only container allocations"
-    if forms.memory is None and state.grants.memory.entries:
+    if formats.memory is None and state.grants.memory.entries:
         yield "all memory allocations: the target kubelet has no memory manager"
     for uid, record in state.pods.items():
         if record.resize.state is not ResizeState.NONE:
@@ -207,27 +209,27 @@ def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
             yield state.pods[uid].pod.namespaced_name if uid in state.pods else uid
 
 
-def _predict_kubelet_startup_failures(state: State, cpu: CPUState) -> Iterator[str]:
-    """Yield the predictable reasons why the kubelet would reject this state at startup."""
+def _predict_kubelet_startup_failures(state: State, cpu_checkpoint: CPUState) -> Iterator[str]:
+    """Yield the known reasons why the kubelet would reject the exported CPU checkpoint at startup."""
     if state.policy.cpu_policy != "static":
         return
-    held = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
-    if not cpu.default and held:
+    held = union(cpus for sets in cpu_checkpoint.entries.values() for cpus in sets.values())
+    if not cpu_checkpoint.default and held:
         yield "the shared pool is empty"
-    if cpu.default & held:
-        yield f"CPUs {cpu.default & held} are both in the shared pool and allocated to a pod"
+    if cpu_checkpoint.default & held:
+        yield f"CPUs {cpu_checkpoint.default & held} are both in the shared pool and allocated to a pod"
     strict = parse_bool(state.policy.cpu_options.get(STRICT_RESERVATION, "false"))
     reserved = state.policy.reserved_cpus
-    if not strict and not reserved <= cpu.default:
-        yield f"reserved CPUs {reserved - cpu.default} are not in the shared pool"
+    if not strict and not reserved <= cpu_checkpoint.default:
+        yield f"reserved CPUs {reserved - cpu_checkpoint.default} are not in the shared pool"
     expected = state.policy.online - reserved if strict else state.policy.online
-    known = cpu.default | held | union(cpu.pod_entries.values())
+    known = cpu_checkpoint.default | held | union(cpu_checkpoint.pod_entries.values())
     if known != expected:
         yield f"the checkpoint's CPUs and the online CPUs differ in {format_cpus(_symmetric_difference(known, expected))}"
 
 
-def _symmetric_difference(one: CPUSet, other: CPUSet) -> CPUSet:
-    return (one - other) | (other - one)
+def _symmetric_difference(left: CPUSet, right: CPUSet) -> CPUSet:
+    return (left - right) | (right - left)
 
 
 _READERS = {CPU_FILE: read_cpu_checkpoint, MEMORY_FILE: read_memory_checkpoint, ALLOCATED_FILE: read_allocated_pods}
@@ -285,7 +287,7 @@ _KNOWN_FIELDS = {
 }
 _DAMAGED_FILE_HINT = (
     "nothing was imported. To diagnose the file, run `pinfold checkpoint verify`. To continue without the file, "
-    "set the kubelet's policies to none, move the file away and start pinfold. The agent then recovers the "
+    "set the kubelet's policies to none, rename or delete the file, and start pinfold. The agent then recovers the "
     "allocations from the cgroups of running containers"
 )
 
@@ -318,8 +320,8 @@ def _read_verified_checkpoint(name: str, data: bytes, *, accept_unverified: bool
     return reading
 
 
-def _collect_file_warnings(readings: Mapping[str, Reading]) -> Iterator[str]:
-    for name, reading in readings.items():
+def _collect_file_warnings(checkpoints: Mapping[str, Reading]) -> Iterator[str]:
+    for name, reading in checkpoints.items():
         if reading.verdict is ChecksumResult.UNVERIFIED:
             yield f"{name}: imported without a checksum"
         if reading.inline_differs:
@@ -342,7 +344,7 @@ def _find_checkpoint_mismatches(grants: Grants, cpu_policy: str, memory_policy: 
 
 
 def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return empty checkpoints with CPU and memory manager policy none, in the same format versions as `files`.
+    """Return empty CPU and memory checkpoints whose policy is `none`, in the same format versions as `files`.
 
     A kubelet that still has its old policies rejects these checkpoints and fails to start, instead of reallocating
     the CPUs of running pods.
@@ -386,7 +388,7 @@ def record_pods(
 
 
 def _with_allocated_resources(pod: Pod, allocation: PodAllocation | None) -> Pod:
-    """Return the pod with the requests and limits of its spec replaced by those that the kubelet allocated."""
+    """Return a copy of the pod whose requests and limits are the ones that the kubelet allocated."""
     if allocation is None:
         return pod
     containers = tuple(

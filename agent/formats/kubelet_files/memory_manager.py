@@ -158,10 +158,10 @@ def memory_state(reading: Reading) -> MemoryState:
     )
 
 
-def _validate_numa_id(node: int) -> int:
-    if not 0 <= node < MAX_NODES:
-        raise CheckpointError(f"NUMA node {node} is not between 0 and {MAX_NODES - 1}")
-    return node
+def _validate_numa_id(numa_id: int) -> int:
+    if not 0 <= numa_id < MAX_NODES:
+        raise CheckpointError(f"NUMA node {numa_id} is not between 0 and {MAX_NODES - 1}")
+    return numa_id
 
 
 def _decode_node_mask(nodes: Iterable[int] | None) -> NodeMask:
@@ -170,7 +170,7 @@ def _decode_node_mask(nodes: Iterable[int] | None) -> NodeMask:
 
 def _decode_numa_node(node: int, state: Mapping[str, Any] | None) -> NUMANodeState:
     if state is None or None in (state["memoryMap"] or {}).values():
-        raise CheckpointError(f"machineState of NUMA node {node} is null or has a null table")
+        raise CheckpointError(f"machineState of NUMA node {node} is null or has a null memoryMap entry")
     tables = {
         kind: MemoryTable(
             total=table["total"],

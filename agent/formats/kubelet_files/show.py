@@ -45,11 +45,11 @@ class CheckpointView:
 
     @property
     def usable(self) -> bool:
-        """Whether the file can be used, which means that its checksum matches or that it has no checksum."""
+        """Whether the file is usable: it has either a matching checksum or no checksum."""
         return self.verdict in (ChecksumResult.VALID, ChecksumResult.UNVERIFIED)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the object for `-o json`. Its format is stable."""
+        """Return the state file's details in the stable format that `-o json` prints."""
         return {
             "manager": self.manager,
             "version": self.version,
@@ -95,14 +95,14 @@ def _parse_pinfold_state(data: bytes) -> CheckpointView:
 
 
 def verdict_line(name: str, found: CheckpointView) -> str:
-    """Return a one-line summary with the file name, the verdict and its reason."""
+    """Return a one-line summary of a state file: its name, its verification result and the reason."""
     version = f" ({found.manager} {found.version})" if found.version else f" ({found.manager})"
     rest = "; ".join(part for part in (found.why, found.note) if part)
     return f"{name}: {found.verdict}{version}{': ' if rest else ''}{rest}"
 
 
 def render(name: str, found: CheckpointView) -> str:
-    """Render a state file as text: the verdict, then the content."""
+    """Render a state file as text: its verification result, followed by its content."""
     lines = [verdict_line(name, found)]
     if found.state is not None:
         lines += [f"  {line}" for line in _RENDERERS[found.manager](found.state)]

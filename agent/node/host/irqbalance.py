@@ -75,7 +75,7 @@ class IrqbalanceClient:
         raise HostSettingError(f"{self._socket_path(pid)}: unexpected response {response[:80]!r}")
 
     def set_banned_cpus(self, pid: int, cpus: CPUSet) -> None:
-        """Replace the banned CPUs. An empty set restores irqbalance's own configuration. Raises HostSettingError."""
+        """Replace the banned CPUs. An empty cpuset restores irqbalance's configured list. Raises HostSettingError."""
         request = f"settings cpus {cpus or 'NULL'}"
         if len(request) > _MAX_REQUEST_BYTES:
             hint = (

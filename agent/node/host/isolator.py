@@ -28,7 +28,7 @@ IRQBALANCE, RECORD = "irqbalance", "record"  # the keys of failures that concern
 
 
 @dataclass(slots=True)
-class HostPartResult:
+class TargetIsolationResult:
     """The isolation status of the host's services, IRQs or workqueues after their CPU settings were written."""
 
     isolated: list[AffinitySetting] = field(default_factory=list)  # the settings without exclusive CPUs
@@ -41,7 +41,7 @@ class HostPartResult:
 class IsolationResult:
     """The outcome of one host isolation pass."""
 
-    parts: Mapping[IsolationTarget, HostPartResult] = field(
+    parts: Mapping[IsolationTarget, TargetIsolationResult] = field(
         default_factory=dict
     )  # the parts that were isolated or restored
     written: Sequence[AffinityWrite] = ()
@@ -51,28 +51,28 @@ class IsolationResult:
 class Isolator:
     """Keeps host tasks off exclusive CPUs. Not thread-safe; the caller must hold the state directory's lock."""
 
-    def __init__(self, settings: HostSettings, file: HostRecordFile) -> None:
+    def __init__(self, settings: HostSettings, record_file: HostRecordFile) -> None:
         self.settings = settings
-        self.file = file
+        self.file = record_file
         self.irqbalance = IrqbalanceClient(settings.host_path("run") / "irqbalance", settings.root / "proc")
         self._record: OriginalHostAffinities | None = None  # the saved record; None until it is loaded
         self._damage: DamagedHostRecordError | None = None
         self._unmovable: set[tuple[Key, tuple[str, ...]]] = set()
         self._sent: dict[int, CPUSet] = {}  # the banned CPUs last sent, by irqbalance's PID
 
-    def apply(self, goal: DesiredIsolation, *, dry_run: bool = False) -> IsolationResult:
-        """Write the host CPU settings that differ from `goal`. Failures are returned in the result, not raised."""
+    def apply(self, desired: DesiredIsolation, *, dry_run: bool = False) -> IsolationResult:
+        """Write the host CPU settings that differ from `desired`. Failures are returned in the result, not raised."""
         try:
-            record = self._load_record()
+            record = self._load_original_settings()
         except HostRecordError as error:
             return IsolationResult(
-                {part: HostPartResult(failed={RECORD: error}) for part in goal.parts}, record_error=error
+                {part: TargetIsolationResult(failed={RECORD: error}) for part in desired.parts}, record_error=error
             )
-        parts, settings, unknown = self._read_settings(record, goal)
-        planned, writes = plan_affinity_writes(record, list(settings.values()), goal, unknown)
+        parts, settings, unknown = self._read_settings(record, desired)
+        planned, writes = plan_affinity_writes(record, list(settings.values()), desired, unknown)
         if dry_run:
             return IsolationResult(parts, writes, self._damage)
-        unsaved = self._save_record(planned)
+        unsaved = self._save_original_settings(planned)
         written = []
         for write in writes:
             try:
@@ -84,17 +84,17 @@ class Isolator:
                 parts[write.setting.key[0]].failed[str(write.setting)] = error
         if writes and unsaved is None:  # forget the replaced values, which an administrator may set later
             current = [each for each in settings.values() if not self._is_unmovable_irq(each)]
-            unsaved = self._save_record(plan_affinity_writes(planned, current, goal, unknown)[0])
+            unsaved = self._save_original_settings(plan_affinity_writes(planned, current, desired, unknown)[0])
         for setting in settings.values():
-            if setting.key[0] in goal.parts:
-                self._record_isolation_status(setting, goal, parts[setting.key[0]])
+            if setting.key[0] in desired.parts:
+                self._record_isolation_status(setting, desired, parts[setting.key[0]])
         return IsolationResult(parts, written, unsaved or self._damage)
 
-    def update_irqbalance_bans(self, goal: DesiredIsolation) -> AgentError | None:
-        """Add the exclusive CPUs to the CPUs that irqbalance's configuration already bans. Return the error, if any."""
-        exclusive = goal.exclusive if IsolationTarget.INTERRUPTS in goal.parts else CPUSet()
+    def update_irqbalance_bans(self, desired: DesiredIsolation) -> AgentError | None:
+        """Make irqbalance ban the exclusive CPUs in addition to its configured banned CPUs. Return the error, if any."""
+        exclusive = desired.exclusive if IsolationTarget.INTERRUPTS in desired.parts else CPUSet()
         try:
-            for pid in {*self._load_record().bans, *(self.irqbalance.list_pids() if exclusive else ())}:
+            for pid in {*self._load_original_settings().bans, *(self.irqbalance.list_pids() if exclusive else ())}:
                 self._update_banned_cpus(pid, exclusive)
         except AgentError as error:
             return error
@@ -106,20 +106,22 @@ class Isolator:
         irqbalance's original list is read only once, and saved. A later read could return the list that pinfold set,
         which irqbalance keeps reporting until its next balancing round.
         """
-        record, is_running = self._load_record(), self.irqbalance.is_running(pid)
+        record, is_running = self._load_original_settings(), self.irqbalance.is_running(pid)
         if is_running and pid not in record.bans:
             record = replace(record, bans={**record.bans, pid: self.irqbalance.get_banned_cpus(pid)})
-            if error := self._save_record(record):
+            if error := self._save_original_settings(record):
                 raise error
         if is_running and self._sent.get(pid) != (wanted := record.bans[pid] | exclusive):
             self.irqbalance.set_banned_cpus(pid, wanted)
             self._sent[pid] = wanted
         if not (is_running and exclusive):
             self._sent.pop(pid, None)
-            if error := self._save_record(replace(record, bans={k: v for k, v in record.bans.items() if k != pid})):
+            if error := self._save_original_settings(
+                replace(record, bans={k: v for k, v in record.bans.items() if k != pid})
+            ):
                 raise error
 
-    def _load_record(self) -> OriginalHostAffinities:
+    def _load_original_settings(self) -> OriginalHostAffinities:
         if self._record is None:
             try:
                 self._record = self.file.load()
@@ -127,54 +129,57 @@ class Isolator:
                 self._record, self._damage = OriginalHostAffinities(), error
         return self._record
 
-    def _save_record(self, record: OriginalHostAffinities) -> HostRecordError | None:
+    def _save_original_settings(self, originals: OriginalHostAffinities) -> HostRecordError | None:
         """Save the host's original CPU settings, unless the file is already up to date. Return the error, if any.
 
         The file may be out of date because it was deleted or was written before the last boot.
         """
-        if record != self._record or self.file.exists() != (record != OriginalHostAffinities()):
+        if originals != self._record or self.file.exists() != (originals != OriginalHostAffinities()):
             try:
-                self.file.save(record)
+                self.file.save(originals)
             except HostRecordError as error:
                 return error
-            self._record = record
+            self._record = originals
         return None
 
     def _read_settings(
-        self, record: OriginalHostAffinities, goal: DesiredIsolation
-    ) -> tuple[dict[IsolationTarget, HostPartResult], dict[Key, AffinitySetting], list[Key]]:
+        self, originals: OriginalHostAffinities, desired: DesiredIsolation
+    ) -> tuple[dict[IsolationTarget, TargetIsolationResult], dict[Key, AffinitySetting], list[Key]]:
         """Read the host's current CPU settings.
 
         Return the read errors for each part of the host, the settings by key, and the keys that could not be read.
         """
-        parts: dict[IsolationTarget, HostPartResult] = {}
+        parts: dict[IsolationTarget, TargetIsolationResult] = {}
         settings: dict[Key, AffinitySetting] = {}
         unknown: list[Key] = []
         for part in IsolationTarget:
-            saved = [name for each, name in record.saved if each is part]
-            if part not in goal.parts and not saved:
+            saved = [name for each, name in originals.saved if each is part]
+            if part not in desired.parts and not saved:
                 continue
-            reading = self.settings.read(part, goal.workloads, saved)
-            parts[part] = HostPartResult()
+            reading = self.settings.read(part, desired.workloads, saved)
+            parts[part] = TargetIsolationResult()
             if reading.error is not None:
                 parts[part].failed[part] = reading.error
                 unknown += [
-                    (part, name) for name in (*saved, *(record.irqs if part is IsolationTarget.INTERRUPTS else ()))
+                    (part, name) for name in (*saved, *(originals.irqs if part is IsolationTarget.INTERRUPTS else ()))
                 ]
             for key, error in reading.unreadable.items():
                 if may_be_restricted := not isinstance(error, NoCpusetError):
                     unknown.append(key)
-                if part in goal.parts or (may_be_restricted and key in record.saved):
+                if part in desired.parts or (may_be_restricted and key in originals.saved):
                     parts[part].failed[affinity_setting_name(key)] = error
             for each in reading.settings:
                 if not self._is_unmovable_irq(each):
                     settings[each.key] = each
-                elif part in goal.parts:
-                    self._record_isolation_status(each, goal, parts[part])
+                elif part in desired.parts:
+                    self._record_isolation_status(each, desired, parts[part])
         return parts, settings, unknown
 
     def _write_setting(self, write: AffinityWrite, settings: dict[Key, AffinitySetting]) -> bool:
-        """Write one setting and read it back into `settings`; return whether it changed. Raises HostSettingError."""
+        """Write one CPU affinity, and update `settings` with the value read back.
+
+        Return whether the affinity changed. Raises HostSettingError.
+        """
         setting = write.setting
         try:
             self.settings.write(setting, write.cpus)
@@ -195,14 +200,14 @@ class Isolator:
         return (setting.key, setting.handlers) in self._unmovable
 
     def _record_isolation_status(
-        self, setting: AffinitySetting, goal: DesiredIsolation, result: HostPartResult
+        self, setting: AffinitySetting, desired: DesiredIsolation, result: TargetIsolationResult
     ) -> None:
-        if not (shared := setting.effective & goal.exclusive):
+        if not (shared := setting.effective & desired.exclusive):
             result.isolated.append(setting)
         elif setting.exempt or self._is_unmovable_irq(setting):
             result.exempt.append(setting)
         elif str(setting) not in result.failed:
-            hint = "add non-exclusive CPUs to the affinity, or add the affinity's CPUs to reservedSystemCPUs"
+            hint = "add non-exclusive CPUs to this CPU affinity, or reserve its current CPUs in reservedSystemCPUs"
             result.failed[str(setting)] = HostSettingError(
                 f"the CPU affinity is restricted to exclusive CPUs ({shared})", hint=hint
             )

@@ -1,4 +1,4 @@
-"""Reads and writes the CPUs of the host's cgroups, IRQs and unbound workqueues.
+"""Reads and writes the CPU affinity of the host's cgroups, IRQs and unbound workqueues.
 
 Cgroups are written directly rather than through systemd's `AllowedCPUs=`. Setting that property would interfere with the
 administrator's own value, and undoing it would require a daemon-reload.
@@ -51,7 +51,10 @@ class NoCpusetError(HostSettingError):
 
 
 class HostFiles(KernelCgroupFiles):
-    """File operations on the host's CPU settings. Writes truncate the file, so they also work on a copy of sysfs or procfs."""
+    """Reads and writes the host's CPU setting files.
+
+    Each write truncates the file first, so that it also works on the regular files in a copy of sysfs or procfs.
+    """
 
     def write(self, path: str, text: str) -> None:
         fd = os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -62,7 +65,7 @@ class HostFiles(KernelCgroupFiles):
 
 
 @dataclass(slots=True)
-class HostPartSettings:
+class TargetSettings:
     """The current settings of one part of the host (services, IRQs or workqueues)."""
 
     settings: list[AffinitySetting] = field(default_factory=list)
@@ -74,12 +77,12 @@ class HostSettings:
     """Reads and writes the CPU settings of the host.
 
     root: the directory that contains proc/, sys/ and run/.
-    cgroups: the cgroup mount point.
+    cgroup_mount: the cgroup mount point.
     """
 
-    def __init__(self, root: Path, cgroups: Path, files: CgroupFiles | None = None) -> None:
+    def __init__(self, root: Path, cgroup_mount: Path, files: CgroupFiles | None = None) -> None:
         self.root = root
-        self._cgroups = cgroups
+        self._cgroups = cgroup_mount
         self._files = files or HostFiles()
         self._irqs, self._workqueues = self.host_path(_IRQS), self.host_path(_WORKQUEUES)
 
@@ -92,26 +95,29 @@ class HostSettings:
         return self.root / name
 
     def read(
-        self, part: IsolationTarget, workloads: Collection[PurePosixPath], saved: Collection[str]
-    ) -> HostPartSettings:
+        self, target: IsolationTarget, workload_cgroups: Collection[PurePosixPath], saved_cgroups: Collection[str]
+    ) -> TargetSettings:
         """Read all CPU settings of the host's services, IRQs or workqueues.
 
-        saved: the cgroups whose original settings were saved. They are read even if pods now run in them.
+        saved_cgroups: the cgroups whose original settings were saved. They are read even if pods now run in them.
         """
-        reading = HostPartSettings()
+        reading = TargetSettings()
         try:
-            for name, exempt in self._list_setting_names(part, workloads, saved).items():
+            for name, exempt in self._list_setting_names(target, workload_cgroups, saved_cgroups).items():
                 try:
-                    if (setting := self.read_setting((part, name))) is not None:
+                    if (setting := self.read_setting((target, name))) is not None:
                         reading.settings.append(replace(setting, exempt=True) if exempt else setting)
                 except HostSettingError as error:
-                    reading.unreadable[part, name] = error
+                    reading.unreadable[target, name] = error
         except HostSettingError as error:
             reading.error = error
         return reading
 
     def read_setting(self, key: Key) -> AffinitySetting | None:
-        """Read one setting; None if its cgroup or IRQ no longer exists. Raises HostSettingError."""
+        """Read the CPU affinity of one cgroup, IRQ or workqueue.
+
+        Return None if its cgroup or IRQ no longer exists. Raises HostSettingError.
+        """
         part, path = key[0], self._setting_path(key)
         if part is IsolationTarget.WORKQUEUES or key == (IsolationTarget.INTERRUPTS, DEFAULT_IRQ):
             # Since Linux 6.8, the workqueues' `cpumask` lacks the CPUs of isolated partitions, whatever was written.
@@ -133,7 +139,7 @@ class HostSettings:
             raise
 
     def write(self, setting: AffinitySetting, cpus: CPUSet) -> None:
-        """Write one setting, unless it no longer exists. Raises HostSettingError."""
+        """Set the CPU affinity of one cgroup, IRQ or workqueue, if it still exists. Raises HostSettingError."""
         part, name = setting.key
         path, is_irq = self._setting_path(setting.key), part is IsolationTarget.INTERRUPTS and name != DEFAULT_IRQ
         try:
@@ -148,13 +154,13 @@ class HostSettings:
             elif error.errno not in _GONE:
                 raise _to_setting_error(path, error) from error
 
-    def read_raw_cpusets(self, names: Collection[str]) -> dict[str, str]:
+    def read_raw_cpusets(self, cgroup_names: Collection[str]) -> dict[str, str]:
         """Return the raw `cpuset.cpus` text of the named cgroups and of all top-level cgroups.
 
         The text is not parsed, so that checking for changes is cheap.
         """
         values = {}
-        for name in {*names, *self._list_child_cgroups(PurePosixPath())}:
+        for name in {*cgroup_names, *self._list_child_cgroups(PurePosixPath())}:
             with suppress(OSError):
                 values[name] = self._files.read(f"{self._cgroups}/{name}/cpuset.cpus")
         return values
@@ -168,35 +174,35 @@ class HostSettings:
         return self._irqs / ("default_smp_affinity" if name == DEFAULT_IRQ else f"{name}/smp_affinity_list")
 
     def _list_setting_names(
-        self, part: IsolationTarget, workloads: Collection[PurePosixPath], saved: Collection[str]
+        self, target: IsolationTarget, workload_cgroups: Collection[PurePosixPath], saved_cgroups: Collection[str]
     ) -> dict[str, bool]:
         """List the CPU settings of the host's services, IRQs or workqueues.
 
         The result maps each setting's name to True if the setting is exempt from isolation.
         """
-        if part is IsolationTarget.WORKQUEUES:
+        if target is IsolationTarget.WORKQUEUES:
             return {"": False}
-        if part is IsolationTarget.INTERRUPTS:
+        if target is IsolationTarget.INTERRUPTS:
             with _translate_read_errors(self._irqs):
                 numbers = [name for name in self._files.children(str(self._irqs)) if name.isdecimal()]
             return dict.fromkeys((DEFAULT_IRQ, *sorted(numbers, key=int)), False)
         if (error := check_service_isolation_support(self._cgroups)) is not None:
             raise error
         top = PurePosixPath()
-        found = {*workloads, *self._find_workload_cgroups(top, workloads)}
-        return dict.fromkeys(saved, True) | dict(self._find_host_cgroups(top, found))
+        found = {*workload_cgroups, *self._find_workload_cgroups(top, workload_cgroups)}
+        return dict.fromkeys(saved_cgroups, True) | dict(self._find_host_cgroups(top, found))
 
     def _find_workload_cgroups(
-        self, parent: PurePosixPath, known: Collection[PurePosixPath]
+        self, parent: PurePosixPath, known_workloads: Collection[PurePosixPath]
     ) -> Iterator[PurePosixPath]:
         for name in self._list_child_cgroups(parent):
-            if is_workload_cgroup(group := parent / name, known):
+            if is_workload_cgroup(group := parent / name, known_workloads):
                 yield group
             elif len(group.parts) < _SEARCH_DEPTH:
-                yield from self._find_workload_cgroups(group, known)
+                yield from self._find_workload_cgroups(group, known_workloads)
 
     def _find_host_cgroups(
-        self, parent: PurePosixPath, workloads: Collection[PurePosixPath]
+        self, parent: PurePosixPath, workload_cgroups: Collection[PurePosixPath]
     ) -> Iterator[tuple[str, bool]]:
         """Yield (name, exempt) for each cgroup subtree that belongs to the host.
 
@@ -204,16 +210,16 @@ class HostSettings:
         manages its own subtree, so it is not isolated.
         """
         for name in self._list_child_cgroups(parent):
-            if (group := parent / name) in workloads:
+            if (group := parent / name) in workload_cgroups:
                 continue
-            holds_pods = contains_workload_cgroup(group, workloads)
+            holds_pods = contains_workload_cgroup(group, workload_cgroups)
             if holds_pods and group.suffix not in (".service", ".scope"):
-                yield from self._find_host_cgroups(group, workloads)
+                yield from self._find_host_cgroups(group, workload_cgroups)
             else:
                 yield str(group), holds_pods
 
-    def _list_child_cgroups(self, group: PurePosixPath) -> list[str]:
-        path = self._cgroups / group
+    def _list_child_cgroups(self, cgroup: PurePosixPath) -> list[str]:
+        path = self._cgroups / cgroup
         try:
             return self._files.children(str(path))
         except OSError as error:
@@ -253,12 +259,12 @@ class HostSettings:
             return parse(self._files.read(str(path)))
 
 
-def check_service_isolation_support(cgroups: Path) -> HostSettingError | None:
-    """Return an error if this cgroup mount does not support isolating services, as on cgroup v1. Otherwise return None."""
-    if (cgroups / "cpuset.cpus.effective").exists():
+def check_service_isolation_support(cgroup_mount: Path) -> HostSettingError | None:
+    """Return an error if host services cannot be isolated on this cgroup mount (such as cgroup v1), or else None."""
+    if (cgroup_mount / "cpuset.cpus.effective").exists():
         return None
     return HostSettingError(
-        f"{cgroups} is not a cgroup v2 hierarchy with the cpuset controller",
+        f"{cgroup_mount} is not a cgroup v2 hierarchy with the cpuset controller",
         hint="on cgroup v1, use `pinfold host-services` and set enforcement.hostIsolation.services: false",
     )
 
@@ -283,7 +289,8 @@ def host_mounts_hint() -> str:
     """Return a hint on how to mount the host files that this process cannot access."""
     return hint_for_deployment(
         on_host="install the current pinfold.service, which mounts these files with BindPaths=, and restart the service",
-        in_pod="set config.enforcement.hostIsolation to true or false so that the chart mounts these files, or reboot the node",
+        in_pod="set the Helm value config.enforcement.hostIsolation explicitly (true or false) "
+        "so that the chart mounts these files, or reboot the node",
     )
 
 

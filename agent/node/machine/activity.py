@@ -47,7 +47,7 @@ def read_cpu_times(root: Path, *, virtual: bool) -> Mapping[int, CPUTimes]:
 
 
 def read_threads(root: Path) -> Mapping[int, ThreadSnapshot]:
-    """Return every thread that can be read, by thread id."""
+    """Return a snapshot of every thread that is readable in /proc, keyed by thread ID."""
     threads = {}
     for pid in _list_numeric_entries(root / "proc"):
         tasks = root / f"proc/{pid}/task"
@@ -67,7 +67,10 @@ def read_threads(root: Path) -> Mapping[int, ThreadSnapshot]:
 
 
 def read_process_cgroup(root: Path, pid: int) -> str:
-    """Return a process's cgroup in systemd's hierarchy, relative to the caller's cgroup namespace; "" if it has exited."""
+    """Return a process's cgroup path in systemd's hierarchy, or "" if the process has exited.
+
+    The path is relative to the caller's cgroup namespace.
+    """
     try:
         lines = (root / f"proc/{pid}/cgroup").read_text(errors="replace").splitlines()
     except OSError:
@@ -101,9 +104,9 @@ def read_interrupts(root: Path) -> Mapping[int, InterruptSnapshot]:
     return found
 
 
-def _has_writable_affinity(root: Path, number: int) -> bool | None:
+def _has_writable_affinity(root: Path, irq: int) -> bool | None:
     try:
-        return bool((root / f"proc/irq/{number}/smp_affinity_list").stat().st_mode & stat.S_IWUSR)
+        return bool((root / f"proc/irq/{irq}/smp_affinity_list").stat().st_mode & stat.S_IWUSR)
     except OSError:
         return None
 

@@ -23,7 +23,7 @@ _KIB = {"K": 1, "M": 1 << 10, "G": 1 << 20}
 
 @dataclass(frozen=True, slots=True)
 class _CacheEntry:
-    """One Data or Unified cache of one CPU."""
+    """The sysfs entry of one of a CPU's data or unified caches."""
 
     directory: str
     level: int
@@ -53,7 +53,7 @@ def read_last_level_caches(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUS
 
 
 def _read_cpu_caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
-    """Return the CPU's Data or Unified cache at each level."""
+    """Return the CPU's data or unified cache at each cache level. Instruction caches are skipped."""
     directory = f"{CPU_DIR}/cpu{cpu}/cache"
     caches: dict[int, _CacheEntry] = {}
     for index in sysfs.list_numbered_entries(directory, "index"):
@@ -68,20 +68,20 @@ def _read_cpu_caches(sysfs: Sysfs, cpu: int) -> dict[int, _CacheEntry]:
 
 
 def _group_by_shared_cache(
-    sysfs: Sysfs, name: str, indexes: Mapping[int, _CacheEntry], rest: CPUSet, online: CPUSet
+    sysfs: Sysfs, file_name: str, caches_by_cpu: Mapping[int, _CacheEntry], ungrouped: CPUSet, online: CPUSet
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
-    """Group the CPUs by shared cache, using the sysfs file `name`. Return the groups and the ungrouped CPUs."""
-    sets = {cpu: sysfs.read_cpu_set(f"{index.directory}/{name}") for cpu, index in indexes.items()}
+    """Group the CPUs by shared cache, using the sysfs file `file_name`. Return the groups and the ungrouped CPUs."""
+    sets = {cpu: sysfs.read_cpu_set(f"{index.directory}/{file_name}") for cpu, index in caches_by_cpu.items()}
     claims = {cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}
-    groups, left = build_sibling_groups(claims, rest)
+    groups, left = build_sibling_groups(claims, ungrouped)
     if inconsistent := left & CPUSet.of(claims):
-        level = indexes[min(inconsistent)].level
-        sysfs.notes.add(f"{name} of the level {level} cache is inconsistent and was ignored", inconsistent)
+        level = caches_by_cpu[min(inconsistent)].level
+        sysfs.notes.add(f"{file_name} of the level {level} cache is inconsistent and was ignored", inconsistent)
     return groups, left
 
 
-def _read_cache(sysfs: Sysfs, cpus: CPUSet, indexes: Mapping[int, _CacheEntry]) -> Cache:
-    found = next(indexes[cpu] for cpu in cpus if cpu in indexes)
+def _read_cache(sysfs: Sysfs, cpus: CPUSet, caches_by_cpu: Mapping[int, _CacheEntry]) -> Cache:
+    found = next(caches_by_cpu[cpu] for cpu in cpus if cpu in caches_by_cpu)
     return Cache(
         key=min(cpus),
         cpus=cpus,
@@ -92,12 +92,12 @@ def _read_cache(sysfs: Sysfs, cpus: CPUSet, indexes: Mapping[int, _CacheEntry]) 
     )
 
 
-def _read_size_kib(sysfs: Sysfs, name: str) -> int | None:
-    text = sysfs.read(name)
+def _read_size_kib(sysfs: Sysfs, file_name: str) -> int | None:
+    text = sysfs.read(file_name)
     if not text:
         return None
     match = _SIZE.fullmatch(text)
     if match is None:
-        sysfs.warn_invalid_file(name, "is not a cache size")
+        sysfs.warn_invalid_file(file_name, "is not a cache size")
         return None
     return int(match[1]) * _KIB[match[2]]

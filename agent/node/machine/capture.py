@@ -96,26 +96,29 @@ def _unpack_archive(path: Path, directory: Path) -> None:
             _extract_member(tar, member, directory / match["name"], path)
 
 
-def _extract_member(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path, path: Path) -> None:
+def _extract_member(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path, archive_path: Path) -> None:
     if member.isdir():
         target.mkdir(parents=True, exist_ok=True)
         return
     content = b""
     if member.isfile():
         if member.size > MAX_FILE_BYTES:
-            raise ArchiveError(f"{path}: member {member.name!r} has {member.size} bytes, too many for a sysfs file")
+            raise ArchiveError(
+                f"{archive_path}: member {member.name!r} has {member.size} bytes, too many for a sysfs file"
+            )
         file = tar.extractfile(member)
         content = file.read() if file is not None else b""
     elif member.islnk():
         raise ArchiveError(
-            f"{path}: member {member.name!r} is a hard link", hint="recreate the archive with tar --hard-dereference"
+            f"{archive_path}: member {member.name!r} is a hard link",
+            hint="recreate the archive with tar --hard-dereference",
         )
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_bytes(content)
 
 
-def _open_tar(stream: IO[bytes], path: Path) -> tarfile.TarFile:
-    return tarfile.open(fileobj=cast("IO[bytes]", _SizeLimitedStream(stream, path)), mode="r|")
+def _open_tar(stream: IO[bytes], archive_path: Path) -> tarfile.TarFile:
+    return tarfile.open(fileobj=cast("IO[bytes]", _SizeLimitedStream(stream, archive_path)), mode="r|")
 
 
 def _open_decompressed(path: Path) -> IO[bytes]:

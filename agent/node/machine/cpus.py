@@ -57,7 +57,7 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
     offline_file = sysfs.read_cpu_list(f"{CPU_DIR}/offline")
     online = sysfs.read_cpu_list(f"{CPU_DIR}/online")
     if online:
-        _check_online_list(sysfs, online, directories)
+        _validate_online_cpu_list(sysfs, online, directories)
     else:
         if online is not None and directories:
             sysfs.notes.add(f"{CPU_DIR}/online is empty; using the per-CPU files instead")
@@ -77,11 +77,11 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
     )
 
 
-def _check_online_list(sysfs: Sysfs, online: CPUSet, directories: CPUSet) -> None:
+def _validate_online_cpu_list(sysfs: Sysfs, online: CPUSet, cpus_with_directory: CPUSet) -> None:
     name = f"{CPU_DIR}/online"
-    if missing := online - directories:
+    if missing := online - cpus_with_directory:
         sysfs.notes.add(f"{name} lists CPUs that have no sysfs directory; they are treated as online", missing)
-    running = CPUSet.of(cpu for cpu in directories - online if sysfs.read(f"{CPU_DIR}/cpu{cpu}/online") == "1")
+    running = CPUSet.of(cpu for cpu in cpus_with_directory - online if sysfs.read(f"{CPU_DIR}/cpu{cpu}/online") == "1")
     if running and name in sysfs.unterminated:
         raise SysfsError(
             f"{sysfs.root}/{name}: truncated: it ends after {online}, but cpu{min(running)}/online is 1",
@@ -91,17 +91,19 @@ def _check_online_list(sysfs: Sysfs, online: CPUSet, directories: CPUSet) -> Non
         sysfs.notes.add(f"{name} omits CPUs whose cpuN/online file contains 1; they are treated as offline", running)
 
 
-def _read_per_cpu_online_files(sysfs: Sysfs, directories: CPUSet) -> CPUSet:
+def _read_per_cpu_online_files(sysfs: Sysfs, cpus_with_directory: CPUSet) -> CPUSet:
     """Return the online CPUs from the per-CPU files, for kernels before 2.6.29 and snapshots without `cpu/online`.
 
     Only hot-pluggable CPUs have an `online` file. Only CPUs that have been started have a topology directory.
     """
-    flags = {cpu: sysfs.read_int(f"{CPU_DIR}/cpu{cpu}/online") for cpu in directories}
+    flags = {cpu: sysfs.read_int(f"{CPU_DIR}/cpu{cpu}/online") for cpu in cpus_with_directory}
     started = CPUSet.of(
-        cpu for cpu in directories if flags[cpu] is None and sysfs.list_directory(f"{CPU_DIR}/cpu{cpu}/topology")
+        cpu
+        for cpu in cpus_with_directory
+        if flags[cpu] is None and sysfs.list_directory(f"{CPU_DIR}/cpu{cpu}/topology")
     )
-    without_file = CPUSet.of(cpu for cpu in directories if flags[cpu] is None)
-    return CPUSet.of(cpu for cpu in directories if flags[cpu]) | (started or without_file)
+    without_file = CPUSet.of(cpu for cpu in cpus_with_directory if flags[cpu] is None)
+    return CPUSet.of(cpu for cpu in cpus_with_directory if flags[cpu]) | (started or without_file)
 
 
 def read_topology_ids(sysfs: Sysfs, cpu: int) -> TopologyIds:
@@ -125,19 +127,19 @@ def read_topology_ids(sysfs: Sysfs, cpu: int) -> TopologyIds:
 
 
 def read_sibling_groups(
-    sysfs: Sysfs, stated: Mapping[int, TopologyIds], names: tuple[str, ...]
+    sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds], file_names: tuple[str, ...]
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Group the CPUs by the sibling sets in their topology files. Return the groups and the ungrouped CPUs.
 
     `agent.node.machine.partition` decides which sets are consistent enough to use.
 
-    names: the file names to try, in order. Each is read only for the CPUs that are still ungrouped.
+    file_names: the file names to try, in order. Each is read only for the CPUs that are still ungrouped.
     """
-    online = CPUSet.of(stated)
+    online = CPUSet.of(ids_by_cpu)
     rest = online
     groups: list[CPUSet] = []
-    for name in names:
-        asked = [cpu for cpu in rest if name in stated[cpu].names]
+    for name in file_names:
+        asked = [cpu for cpu in rest if name in ids_by_cpu[cpu].names]
         if not asked:
             continue
         sets = {cpu: sysfs.read_cpu_set(f"{CPU_DIR}/cpu{cpu}/topology/{name}") for cpu in asked}
@@ -149,9 +151,12 @@ def read_sibling_groups(
     return tuple(sorted(groups, key=min)), rest
 
 
-def detect_hybrid_cores(sysfs: Sysfs, stated: Mapping[int, TopologyIds]) -> Hybrid | None:
-    """Detect hybrid cores from CPU capacities (arm64) or PMU groups (x86); None if all CPUs are the same."""
-    capacities = sorted({facts.capacity for facts in stated.values() if facts.capacity is not None})
+def detect_hybrid_cores(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds]) -> Hybrid | None:
+    """Detect different core types (such as P-cores and E-cores); return None if all CPUs are the same.
+
+    The types are derived from the CPU capacities on arm64, and from the PMU devices on x86.
+    """
+    capacities = sorted({facts.capacity for facts in ids_by_cpu.values() if facts.capacity is not None})
     groups = tuple(
         (name, cpus)
         for name in ("cpu_core", "cpu_atom", "cpu_lowpower")
@@ -176,37 +181,39 @@ class CPUGroups:
     clusters: Groups | None
 
 
-def read_cpu_groups(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequence[CPUSet]) -> CPUGroups:
-    """Return the packages, cores, dies and clusters.
+def read_cpu_groups(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds], numa_nodes: Sequence[CPUSet]) -> CPUGroups:
+    """Group the online CPUs by package, core, die and cluster.
 
-    nodes: the CPUs of each NUMA node.
+    numa_nodes: the CPUs of each NUMA node.
     """
-    packages = _group_by_package(sysfs, stated, nodes)
-    cores = _group_by_core(sysfs, stated, packages)
-    return CPUGroups(packages, cores, _group_by_die(sysfs, stated, packages), _group_by_cluster(sysfs, stated, cores))
+    packages = _group_by_package(sysfs, ids_by_cpu, numa_nodes)
+    cores = _group_by_core(sysfs, ids_by_cpu, packages)
+    return CPUGroups(
+        packages, cores, _group_by_die(sysfs, ids_by_cpu, packages), _group_by_cluster(sysfs, ids_by_cpu, cores)
+    )
 
 
-def _package_key(facts: TopologyIds) -> tuple[int | None, int | None, int] | None:
+def _package_key(ids: TopologyIds) -> tuple[int | None, int | None, int] | None:
     """Return the (drawer, book, package) IDs that identify a CPU's package; None if it has no package ID.
 
     On s390, package IDs repeat across books and drawers.
     """
-    if facts.package_id is None or facts.package_id in _NO_ID:
+    if ids.package_id is None or ids.package_id in _NO_ID:
         return None
-    return (facts.drawer_id, facts.book_id, facts.package_id)
+    return (ids.drawer_id, ids.book_id, ids.package_id)
 
 
-def _group_by_package(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequence[CPUSet]) -> Groups:
-    online = CPUSet.of(stated)
-    names = {cpu: name for cpu, facts in stated.items() if (name := _package_key(facts)) is not None}
+def _group_by_package(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds], numa_nodes: Sequence[CPUSet]) -> Groups:
+    online = CPUSet.of(ids_by_cpu)
+    names = {cpu: name for cpu, facts in ids_by_cpu.items() if (name := _package_key(facts)) is not None}
     by_id = split_groups_by_key([CPUSet.of(names)], names) if names else ()
-    by_siblings, unknown = read_sibling_groups(sysfs, stated, PACKAGE_SETS)
+    by_siblings, unknown = read_sibling_groups(sysfs, ids_by_cpu, PACKAGE_SETS)
     if not names:
         return _sort_groups([*by_siblings, *([unknown] if unknown else [])])
     groups: list[CPUSet] = []
     for group in by_id:
         parts = [part for part in by_siblings if part <= group]
-        if _is_per_node_package_id(group, parts, nodes, stated):
+        if _is_per_node_package_id(group, parts, numa_nodes, ids_by_cpu):
             sysfs.notes.add(
                 "physical_package_id is the same for several sockets of a NUMA node; using core_siblings instead", group
             )
@@ -217,54 +224,64 @@ def _group_by_package(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Se
 
 
 def _is_per_node_package_id(
-    group: CPUSet, parts: Sequence[CPUSet], nodes: Sequence[CPUSet], stated: Mapping[int, TopologyIds]
+    package_cpus: CPUSet,
+    sibling_groups: Sequence[CPUSet],
+    numa_nodes: Sequence[CPUSet],
+    ids_by_cpu: Mapping[int, TopologyIds],
 ) -> bool:
     """Return whether a package ID actually identifies a NUMA node, as on some ia64 kernels.
 
     This is assumed if the package has exactly the CPUs of one NUMA node, and consists of several sibling sets with
     duplicate core IDs.
     """
-    if len(parts) < 2 or union(parts) != group or len(nodes) < 2 or group not in nodes:
+    if (
+        len(sibling_groups) < 2
+        or union(sibling_groups) != package_cpus
+        or len(numa_nodes) < 2
+        or package_cpus not in numa_nodes
+    ):
         return False
-    core_ids = [{stated[cpu].core_id for cpu in part} for part in parts]
+    core_ids = [{ids_by_cpu[cpu].core_id for cpu in part} for part in sibling_groups]
     return any(first & second for first, second in pairwise(core_ids))
 
 
-def _assign_cpus_without_package_id(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblings: Groups) -> Groups:
+def _assign_cpus_without_package_id(
+    sysfs: Sysfs, packages: list[CPUSet], unassigned: CPUSet, sibling_groups: Groups
+) -> Groups:
     """Assign each CPU without a package ID to the package of its sibling CPUs.
 
     If its siblings are unknown and the machine has only one package, the CPU is assigned to that package.
     """
-    if not unnamed:
-        return _sort_groups(groups)
-    sysfs.notes.add("physical_package_id is missing for some CPUs; using core_siblings instead", unnamed)
-    for siblings in by_siblings:
-        part = siblings & unnamed
-        hosts = [index for index, group in enumerate(groups) if group & siblings]
+    if not unassigned:
+        return _sort_groups(packages)
+    sysfs.notes.add("physical_package_id is missing for some CPUs; using core_siblings instead", unassigned)
+    for siblings in sibling_groups:
+        part = siblings & unassigned
+        hosts = [index for index, group in enumerate(packages) if group & siblings]
         if part and len(hosts) == 1:
-            groups[hosts[0]] |= part
+            packages[hosts[0]] |= part
         elif part:
-            groups.append(part)
-    if rest := unnamed - union(groups):
-        if len(groups) == 1:
-            groups[0] |= rest
+            packages.append(part)
+    if rest := unassigned - union(packages):
+        if len(packages) == 1:
+            packages[0] |= rest
         else:
-            groups.append(rest)
-    return _sort_groups(groups)
+            packages.append(rest)
+    return _sort_groups(packages)
 
 
-def _group_by_core(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups:
+def _group_by_core(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds], packages: Groups) -> Groups:
     """Group the CPUs into cores by their sibling sets, falling back to the package and core IDs.
 
     The fallback may treat two cores as one. This is safe, because both cores are then allocated to the same container.
     """
-    cores, rest = read_sibling_groups(sysfs, stated, CORE_SETS)
+    cores, rest = read_sibling_groups(sysfs, ids_by_cpu, CORE_SETS)
     if not rest:
         return cores
     package = map_to_lowest_cpu(packages)
     keys: dict[int, object] = {}
     for cpu in rest:
-        core_id = stated[cpu].core_id
+        core_id = ids_by_cpu[cpu].core_id
         keys[cpu] = f"cpu{cpu}" if core_id in _NO_ID else (package[cpu], core_id)
     guessed = split_groups_by_key([rest], keys)
     if any(len(core) > 1 for core in guessed):
@@ -274,26 +291,26 @@ def _group_by_core(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Gr
     return _sort_groups([*cores, *guessed])
 
 
-def _group_by_die(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups | None:
+def _group_by_die(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds], packages: Groups) -> Groups | None:
     """Group the CPUs into dies by package ID and die ID, falling back to each die's CPU list.
 
     Both IDs are needed, because die IDs repeat across packages.
     """
-    ids = {cpu: facts.die_id for cpu, facts in stated.items()}
+    ids = {cpu: facts.die_id for cpu, facts in ids_by_cpu.items()}
     if all(die_id is None for die_id in ids.values()):
         return None
     if _NO_ID.isdisjoint(ids.values()):
         return split_groups_by_key(packages, ids)
-    dies, rest = read_sibling_groups(sysfs, stated, DIE_SETS)
+    dies, rest = read_sibling_groups(sysfs, ids_by_cpu, DIE_SETS)
     return _sort_groups([*dies, *split_groups_by_key([rest], map_to_lowest_cpu(packages))]) if dies else None
 
 
-def _group_by_cluster(sysfs: Sysfs, stated: Mapping[int, TopologyIds], cores: Groups) -> Groups | None:
+def _group_by_cluster(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds], cores: Groups) -> Groups | None:
     """Group the CPUs into clusters; None if there are no clusters or each is a single core.
 
     The CPU lists are used, because cluster IDs repeat across packages.
     """
-    clusters, rest = read_sibling_groups(sysfs, stated, CLUSTER_SETS)
+    clusters, rest = read_sibling_groups(sysfs, ids_by_cpu, CLUSTER_SETS)
     if not clusters or rest or clusters == cores:
         return None
     return clusters

@@ -33,7 +33,7 @@ class HotplugEventSource(Protocol):
     """A source of hotplug events."""
 
     def next(self, timeout_seconds: float | None) -> str | None:
-        """Return a description of the next event, such as "offline cpu1"; None after a timeout or `wake`.
+        """Wait for the next event and describe it, such as "offline cpu1". Return None on timeout or after `wake`.
 
         timeout_seconds: None to wait indefinitely.
 
@@ -83,11 +83,11 @@ class KernelEventSource:
 
 
 class HotplugWatcher:
-    """A thread that calls `changed` once for each burst of hotplug events, passing a summary of the events."""
+    """A thread that calls `on_change` once for each burst of hotplug events, passing a summary of the events."""
 
-    def __init__(self, events: HotplugEventSource, changed: Callable[[str], None]) -> None:
+    def __init__(self, events: HotplugEventSource, on_change: Callable[[str], None]) -> None:
         self._events = events
-        self._changed = changed
+        self._changed = on_change
         self._worker = Worker("hotplug", self._run)
 
     def start(self) -> None:

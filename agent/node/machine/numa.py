@@ -80,7 +80,7 @@ def map_cpus_to_numa_nodes(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUS
 
 
 def read_node_states(sysfs: Sysfs) -> tuple[tuple[str, NodeMask], ...] | None:
-    """Return the NUMA nodes that each sysfs state file (online, has_memory, ...) lists, as masks.
+    """Return the name and the NUMA node mask of each node state file in sysfs, such as `online` or `has_memory`.
 
     Return None if sysfs has no NUMA node directories.
     """
@@ -128,23 +128,23 @@ def _classify_node(cpus: CPUSet, memory_bytes: int | None) -> NodeKind:
     return NodeKind.CPU_AND_MEMORY if memory_bytes else NodeKind.CPU_ONLY
 
 
-def _read_memory_bytes(sysfs: Sysfs, name: str) -> int | None:
-    text = sysfs.read(name)
+def _read_memory_bytes(sysfs: Sysfs, file_name: str) -> int | None:
+    text = sysfs.read(file_name)
     if text is None:
         return None
     match = _MEM_TOTAL.search(text)
     if match is None:
-        sysfs.warn_invalid_file(name, "has no MemTotal line; the memory size is unknown")
+        sysfs.warn_invalid_file(file_name, "has no MemTotal line; the memory size is unknown")
         return None
     return int(match[1]) * 1024
 
 
-def _read_distances(sysfs: Sysfs, name: str) -> tuple[int, ...] | None:
-    text = sysfs.read(name)
+def _read_distances(sysfs: Sysfs, file_name: str) -> tuple[int, ...] | None:
+    text = sysfs.read(file_name)
     if not text:
         return None
     if not re.fullmatch(r"\d{1,9}( +\d{1,9})*", text, re.ASCII):
-        sysfs.warn_invalid_file(name, "is not a row of distances")
+        sysfs.warn_invalid_file(file_name, "is not a row of distances")
         return None
     return tuple(int(column) for column in text.split())
 

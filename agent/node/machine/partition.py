@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from agent.model.cpuset import CPUSet
 
 
-def build_sibling_groups(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet, ...], CPUSet]:
+def build_sibling_groups(siblings_by_cpu: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet, ...], CPUSet]:
     """Split `cpus` into disjoint sibling groups. Return the groups, ordered by lowest CPU, and the ungrouped CPUs.
 
     Kernels and edited dumps can report inconsistent sibling sets, so sets are accepted in two passes:
@@ -15,10 +15,10 @@ def build_sibling_groups(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tu
     1. Sets on which all reporting members agree.
     2. Sets that more than half of their members report, so that one corrupt mask does not split a group.
 
-    claims: the sibling set that each CPU reports. A set must contain the reporting CPU and lie within `cpus`.
+    siblings_by_cpu: the sibling set that each CPU reports. A set must contain the reporting CPU and lie within `cpus`.
     """
     claimants: dict[int, int] = {}
-    for cpu, claim in claims.items():
+    for cpu, claim in siblings_by_cpu.items():
         if cpu in claim:
             claimants[claim.mask] = claimants.get(claim.mask, 0) | 1 << cpu
     reporting = 0
@@ -37,8 +37,8 @@ def build_sibling_groups(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tu
     return tuple(sorted(groups, key=min)), CPUSet(rest)
 
 
-def _is_reported_by_majority(some: int, mask: int) -> bool:
-    return 2 * some.bit_count() > mask.bit_count()
+def _is_reported_by_majority(reporters_mask: int, group_mask: int) -> bool:
+    return 2 * reporters_mask.bit_count() > group_mask.bit_count()
 
 
 def map_to_lowest_cpu(groups: Iterable[CPUSet]) -> dict[int, int]:

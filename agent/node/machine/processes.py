@@ -58,15 +58,15 @@ def read_cpu_affinity(pid: int) -> CPUSet:
         raise TaskError(f"process {pid}: {error}") from error
 
 
-def find_host_processes_on_cpus(exclusive: CPUSet, owners: Collection[int]) -> Iterator[psutil.Process]:
+def find_host_processes_on_cpus(exclusive: CPUSet, container_pids: Collection[int]) -> Iterator[psutil.Process]:
     """Yield the non-container processes whose affinity includes an exclusive CPU.
 
     Kernel threads are skipped, because most are bound to their CPU and cannot be moved.
 
-    owners: the PIDs of the containers' processes.
+    container_pids: the PIDs of the containers' processes.
     """
     for process in psutil.process_iter(["name", "ppid"]):
-        if process.pid in owners or _KTHREADD in (process.pid, process.info["ppid"]):
+        if process.pid in container_pids or _KTHREADD in (process.pid, process.info["ppid"]):
             continue
         with contextlib.suppress(TaskError):  # the process has exited
             if read_cpu_affinity(process.pid) & exclusive:

@@ -109,7 +109,7 @@ class Sysfs:
             raise SysfsError(f"{path}: {error.strerror}") from error
 
     def list_numbered_entries(self, directory: str, prefix: str) -> tuple[int, ...]:
-        """Return the numbers n of a directory's entries named `<prefix>n`, in numeric order."""
+        """Return the sorted numeric suffixes of the directory entries that start with `prefix`, such as 3 for `cpu3`."""
         rests = (name[len(prefix) :] for name in self.list_directory(directory) if name.startswith(prefix))
         return tuple(sorted({int(rest) for rest in rests if rest.isascii() and rest.isdigit() and len(rest) < 10}))
 
@@ -135,13 +135,13 @@ class Sysfs:
         """Read a CPU set: in list format if the file name ends with "list", otherwise in mask format."""
         return self.read_cpu_list(name) if name.endswith("list") else self.read_cpu_mask(name)
 
-    def warn_invalid_file(self, name: str, what: str) -> None:
-        """Add a warning about an invalid file, merged with the same warning for other CPUs."""
+    def warn_invalid_file(self, name: str, problem: str) -> None:
+        """Add a warning about an invalid file. Identical warnings for different CPUs are merged into one."""
         match = _CPU_IN_PATH.search(name)
         if match and int(match[1]) < MAX_CPUS:
-            self.notes.add(f"{_CPU_IN_PATH.sub('cpuN', name, count=1)} {what}", CPUSet.of([int(match[1])]))
+            self.notes.add(f"{_CPU_IN_PATH.sub('cpuN', name, count=1)} {problem}", CPUSet.of([int(match[1])]))
         else:
-            self.notes.add(f"{name} {what}")
+            self.notes.add(f"{name} {problem}")
 
     def _read_cpu_set(self, name: str, parse: Callable[[str], CPUSet]) -> CPUSet | None:
         text = self.read(name)

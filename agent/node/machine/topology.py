@@ -59,31 +59,34 @@ def _read_online_files(root: Path) -> tuple[str | None, str | None]:
 
 def _read_topology_once(sysfs: Sysfs) -> Topology:
     lists = read_cpu_lists(sysfs)
-    stated = {cpu: read_topology_ids(sysfs, cpu) for cpu in lists.online}
+    ids_by_cpu = {cpu: read_topology_ids(sysfs, cpu) for cpu in lists.online}
     numa = read_numa_nodes(sysfs, lists.online)
-    groups = read_cpu_groups(sysfs, stated, [node.cpus for node in numa if node.cpus])
+    groups = read_cpu_groups(sysfs, ids_by_cpu, [node.cpus for node in numa if node.cpus])
     llc = read_last_level_caches(sysfs, lists.online, groups.packages)
     node_of = map_cpus_to_numa_nodes(sysfs, numa, lists.online)
     _warn_about_cross_socket_caches(sysfs, llc, groups)
     memory = read_total_memory(sysfs, numa)
     return Topology(
         lists=lists,
-        cpus=_build_cpu_records(stated, groups, llc, node_of),
-        packages=tuple(Package(min(cpus), stated[min(cpus)].package_id, cpus) for cpus in groups.packages),
+        cpus=_build_cpu_records(ids_by_cpu, groups, llc, node_of),
+        packages=tuple(Package(min(cpus), ids_by_cpu[min(cpus)].package_id, cpus) for cpus in groups.packages),
         cores=groups.cores,
         llc=llc,
         numa=numa,
         dies=groups.dies,
         clusters=groups.clusters,
         node_states=read_node_states(sysfs),
-        hybrid=detect_hybrid_cores(sysfs, stated),
+        hybrid=detect_hybrid_cores(sysfs, ids_by_cpu),
         notes=sysfs.notes.lines(),
         memory_bytes=memory,
     )
 
 
 def _build_cpu_records(
-    stated: Mapping[int, TopologyIds], groups: CPUGroups, llc: tuple[Cache, ...], node_of: Mapping[int, int]
+    ids_by_cpu: Mapping[int, TopologyIds],
+    groups: CPUGroups,
+    llc: tuple[Cache, ...],
+    numa_node_by_cpu: Mapping[int, int],
 ) -> tuple[CPU, ...]:
     package, core = map_to_lowest_cpu(groups.packages), map_to_lowest_cpu(groups.cores)
     die, cluster = map_to_lowest_cpu(groups.dies or ()), map_to_lowest_cpu(groups.clusters or ())
@@ -94,7 +97,7 @@ def _build_cpu_records(
             package=package[cpu],
             core=core[cpu],
             llc=cache[cpu],
-            node=node_of.get(cpu),
+            node=numa_node_by_cpu.get(cpu),
             die=die.get(cpu),
             cluster=cluster.get(cpu),
             package_id=facts.package_id,
@@ -105,12 +108,15 @@ def _build_cpu_records(
             drawer_id=facts.drawer_id,
             capacity=facts.capacity,
         )
-        for cpu, facts in stated.items()
+        for cpu, facts in ids_by_cpu.items()
     )
 
 
 def _warn_about_cross_socket_caches(sysfs: Sysfs, llc: tuple[Cache, ...], groups: CPUGroups) -> None:
-    """Warn about each last-level cache that spans sockets. The kernel reports this if the device tree describes no caches."""
+    """Warn about each last-level cache that appears to span sockets.
+
+    The kernel reports such a cache if the device tree describes no caches.
+    """
     package = map_to_lowest_cpu(groups.packages)
     for cache in llc:
         if len({package[cpu] for cpu in cache.cpus}) > 1:

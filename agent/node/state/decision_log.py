@@ -1,4 +1,4 @@
-"""The log of the daemon's recent decisions, for `pinfold gather` and `pinfold replay`: two rotating files.
+"""Logs the daemon's recent decisions to two rotating files, for `pinfold gather` and `pinfold replay`.
 
 The log is only for troubleshooting, and the daemon never reads it. A failed write is reported and has no other effect.
 """
@@ -51,9 +51,9 @@ class DecisionLog:
         self.problem = ""
 
     def record(
-        self, before: State, after: State, decisions: Sequence[Decision], managers: Managers, node: NodeCapacity
+        self, before: State, after: State, decisions: Sequence[Decision], managers: Managers, capacity: NodeCapacity
     ) -> None:
-        """Log the decisions of one iteration, which changed the state from `before` to `after`."""
+        """Log the decisions of one reconcile iteration, which changed the state from `before` to `after`."""
         if not can_follow(decisions):
             self._last = None
             return
@@ -65,10 +65,10 @@ class DecisionLog:
                 self._truncate_partial_line()
             if self._written >= self._max_file:
                 self._rotate()
-            lines = self._encode_records(ident, before, after, decisions, managers, node)
+            lines = self._encode_records(ident, before, after, decisions, managers, capacity)
             if lines:
                 self._append(lines)
-                self._last = (after, managers, node, ident) if is_complete(before, after, decisions) else None
+                self._last = (after, managers, capacity, ident) if is_complete(before, after, decisions) else None
         except OSError as error:
             self.problem = f"{self._directory / CURRENT}: {error.strerror}"
             self._known = False
@@ -77,35 +77,38 @@ class DecisionLog:
 
     def _encode_records(
         self,
-        ident: str,
+        record_id: str,
         before: State,
         after: State,
         decisions: Sequence[Decision],
         managers: Managers,
-        node: NodeCapacity,
+        capacity: NodeCapacity,
     ) -> list[str]:
         lines, machine = [], self._machine
         if machine is None or machine[0] is not managers.machine:
             topology = topology_record(managers.machine)
             lines.append(compact(topology))
             machine, self._last = (managers.machine, str(topology["id"])), None
-        follows = self._preceding_record_id(before, managers, node)
-        record = decision_record(ident, machine[1], managers.config, node, follows, after, decisions)
+        follows = self._preceding_record_id(before, managers, capacity)
+        record = decision_record(record_id, machine[1], managers.config, capacity, follows, after, decisions)
         if record is None:
             return []
         self._machine = machine
         return [*lines, compact(record) if follows else self._snapshots.encode(record, before)]
 
-    def _preceding_record_id(self, before: State, managers: Managers, node: NodeCapacity) -> str:
-        """Return the ID of the last logged record if its resulting state equals `before`. Otherwise return ""."""
+    def _preceding_record_id(self, state_before: State, managers: Managers, capacity: NodeCapacity) -> str:
+        """Return the ID of the last logged record if its resulting state equals `state_before`. Otherwise return ""."""
         if self._last is None:
             return ""
         state, last_managers, last_node, ident = self._last
-        same = last_managers is managers and last_node == node and state.grants == before.grants
-        return ident if same and not find_pods_with_changed_records(state, before) else ""
+        same = last_managers is managers and last_node == capacity and state.grants == state_before.grants
+        return ident if same and not find_pods_with_changed_records(state, state_before) else ""
 
     def _truncate_partial_line(self) -> None:
-        """Truncate the log after its last complete line, and make the next record include the topology and the state again."""
+        """Remove a partially written last line from the log.
+
+        The next record is then self-contained: it includes the topology and the full state.
+        """
         path = self._directory / CURRENT
         self._written, self._machine, self._last = 0, None, None
         with contextlib.suppress(FileNotFoundError), path.open("r+b") as stream:

@@ -81,16 +81,16 @@ class HostRecordFile:
         return {"schema": _SCHEMA, "bootId": self._boot_id, "saved": saved, "irqs": record.irqs, "bans": bans}
 
 
-def _decode_record(found: Any) -> OriginalHostAffinities:
+def _decode_record(document: Any) -> OriginalHostAffinities:
     return OriginalHostAffinities(
         {
             _decode_key(each): SavedAffinity(
                 CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"]))
             )
-            for each in found["saved"]
+            for each in document["saved"]
         },
-        {name: tuple(map(str, handlers)) for name, handlers in found["irqs"].items()},
-        {int(pid): CPUSet.parse(cpus) for pid, cpus in found["bans"].items()},
+        {name: tuple(map(str, handlers)) for name, handlers in document["irqs"].items()},
+        {int(pid): CPUSet.parse(cpus) for pid, cpus in document["bans"].items()},
     )
 
 

@@ -53,12 +53,12 @@ class LateStartsFile:
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             raise LateStartsError(f"{self.path}: file is damaged") from error
 
-    def save(self, late: LatePinnedContainers) -> None:
+    def save(self, containers: LatePinnedContainers) -> None:
         """Replace the file atomically. Raises OSError."""
         content = {
             "schema": _SCHEMA,
             "bootId": self._boot_id,
-            "running": sorted((key.pod, key.container, key.instance) for key in late.running),
-            "restarted": sorted((key.pod, key.container) for key in late.restarted),
+            "running": sorted((key.pod, key.container, key.instance) for key in containers.running),
+            "restarted": sorted((key.pod, key.container) for key in containers.restarted),
         }
         replace_file(self._files, self.path, json.dumps(content).encode())

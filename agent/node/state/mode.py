@@ -18,13 +18,13 @@ class Mode(StrEnum):
 
 
 class ModeFileError(AgentError):
-    """The mode cannot be saved."""
+    """The agent's operating mode (running, paused or released) cannot be saved."""
 
     hint = "check the state directory's permissions and free space, then repeat the command"
 
 
 class ModeFile:
-    """The file in the state directory that contains the mode. It does not exist in mode `running`."""
+    """The file in the state directory that stores the agent's operating mode. The file is absent in mode `running`."""
 
     def __init__(self, path: Path, files: FileOps | None = None) -> None:
         self.path = path

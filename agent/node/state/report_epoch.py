@@ -19,7 +19,10 @@ from agent.node.state.files import FileOps, read_first_bytes, sync_directory, wr
 
 
 class ReportEpoch:
-    """The report epoch of this agent process. It is greater than `state_epoch` and the epoch saved in `directory`."""
+    """The epoch of this agent process's occupancy reports.
+
+    The epoch is greater than both `state_epoch` and the previous process's epoch, which is saved in `directory`.
+    """
 
     def __init__(self, directory: Path, files: FileOps, state_epoch: Epoch, now_seconds: float) -> None:
         self._path = directory / "report_epoch"

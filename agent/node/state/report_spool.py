@@ -25,11 +25,11 @@ class ReportSpoolError(AgentError):
 
 
 class ReportSpool:
-    """The writer of the report spool.
+    """Writes occupancy reports as files to a spool directory, from which another program reads them.
 
     directory: created if it is missing.
     keep: the maximum number of unread files.
-    dropped: called with the number of unread reports that were deleted.
+    on_dropped: called with the number of unread reports that were deleted.
     """
 
     def __init__(
@@ -37,12 +37,12 @@ class ReportSpool:
         directory: Path,
         keep: int,
         files: FileOps | None = None,
-        dropped: Callable[[int], None] = lambda count: None,
+        on_dropped: Callable[[int], None] = lambda count: None,
     ) -> None:
         self.directory = directory
         self._keep = keep
         self._files = files or FileOps()
-        self._dropped = dropped
+        self._dropped = on_dropped
         self._calls = BoundedCalls()
 
     def put(self, name: str, report: bytes) -> Path:

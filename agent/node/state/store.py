@@ -62,9 +62,9 @@ class StateWriteError(AgentError):
     undone: False only if the rollback failed too. The next start may then find the new state on disk.
     """
 
-    def __init__(self, path: Path, doing: str, error: OSError) -> None:
+    def __init__(self, path: Path, action: str, error: OSError) -> None:
         name = errno.errorcode.get(error.errno or 0, "unknown error")
-        super().__init__(f"{path}: cannot {doing}: {error.strerror} ({name})", hint=_hint_for_os_error(error))
+        super().__init__(f"{path}: cannot {action}: {error.strerror} ({name})", hint=_hint_for_os_error(error))
         self.path = path
         self.errno = error.errno
         self.undone = True
@@ -94,20 +94,20 @@ class NewerStateFileError(AgentError):
     state: the part that this version can read, or None.
     """
 
-    def __init__(self, path: Path, newer: NewerStateError) -> None:
-        super().__init__(f"{path}: {newer}", hint=newer.hint)
+    def __init__(self, path: Path, error: NewerStateError) -> None:
+        super().__init__(f"{path}: {error}", hint=error.hint)
         self.path = path
-        self.schema = newer.schema
-        self.state = newer.state
+        self.schema = error.schema
+        self.state = error.state
 
 
 @contextlib.contextmanager
-def translate_write_errors(path: Path, doing: str) -> Iterator[None]:
-    """Convert an OSError in the block into a StateWriteError. `doing` describes the step in the error message."""
+def translate_write_errors(path: Path, action: str) -> Iterator[None]:
+    """Convert an OSError in the block into a StateWriteError. `action` names the failed step in the message."""
     try:
         yield
     except OSError as error:
-        raise StateWriteError(path, doing, error) from error
+        raise StateWriteError(path, action, error) from error
 
 
 NAME = "pinfold_state"
@@ -161,7 +161,7 @@ def check_directory(directory: Path) -> None:
 
 
 def detect_storage_problem(directory: Path) -> str:
-    """Return why the next save in this directory is likely to fail, or "". Writes nothing."""
+    """Return why saving the state in this directory would probably fail, or "". Nothing is written."""
     try:
         free, files = _read_free_space(directory)
     except OSError as error:
@@ -188,7 +188,7 @@ def needs_saving(path: Path) -> bool:
 
 
 class StateStore:
-    """The state directory, which this process keeps locked while the store is open.
+    """Loads and saves the agent's state, and keeps the state directory locked until it is closed.
 
     Not thread-safe. State files are accessed through `files`, which tests can replace.
     """
@@ -250,7 +250,7 @@ class StateStore:
         return self._directory / f"{NAME}.previous"
 
     def load(self, now: datetime) -> LoadedState:
-        """Return the newest valid state. Corrupt files are renamed, with the timestamp `now` in the new name.
+        """Load the newest valid state. Each corrupt file is renamed to `pinfold_state.damaged-<now>`.
 
         Raises NewerStateFileError if a newer version wrote the file. Later calls of `save` then raise it too.
         Raises StateReadError if access is denied.
@@ -325,21 +325,21 @@ class StateStore:
             pid_file.write_text(f"{os.getpid()}\n", encoding="ascii")
         return fd
 
-    def _relock_if_recreated(self, directory: int) -> None:
+    def _relock_if_recreated(self, directory_fd: int) -> None:
         """Lock the directory again if it was deleted and recreated."""
-        if self._lock is not None and os.path.samestat(os.fstat(self._lock), os.fstat(directory)):
+        if self._lock is not None and os.path.samestat(os.fstat(self._lock), os.fstat(directory_fd)):
             return
         self._unlock()
         with translate_write_errors(self._directory, "lock the state directory"):
             self._lock = self._acquire_lock()
 
-    def _quarantine_damaged_file(self, path: Path, why: str, now: datetime) -> DamagedFile:
+    def _quarantine_damaged_file(self, path: Path, reason: str, now: datetime) -> DamagedFile:
         try:
-            return DamagedFile(path, self._rename_as_damaged(path, now), why)
+            return DamagedFile(path, self._rename_as_damaged(path, now), reason)
         except OSError:
             # the disk is read-only; `save` moves the corrupt file later, so it never becomes `previous`
             self._damaged[path] = now
-            return DamagedFile(path, path, why)
+            return DamagedFile(path, path, reason)
 
     def _rename_as_damaged(self, path: Path, now: datetime) -> Path:
         stem = f"{NAME}.damaged-{now.astimezone(UTC):%Y%m%dT%H%M%SZ}"
@@ -363,7 +363,7 @@ class StateStore:
             finally:
                 self._files.close(fd)
 
-    def _replace_state_file(self, directory: int) -> None:
+    def _replace_state_file(self, directory_fd: int) -> None:
         for path, time in list(self._damaged.items()):
             with translate_write_errors(path, "move the damaged state aside"), contextlib.suppress(FileNotFoundError):
                 self._rename_as_damaged(path, time)
@@ -374,7 +374,7 @@ class StateStore:
             with translate_write_errors(self.path, "rename the new state file"):
                 self._files.rename(self._temporary_path, self.path)
             with translate_write_errors(self._directory, "flush the state directory"):
-                self._files.fsync(directory)
+                self._files.fsync(directory_fd)
         except StateWriteError as error:
             error.undone = self._roll_back(had_current)
             raise
@@ -399,10 +399,10 @@ class StateStore:
         self._files.rename(link, self.previous_path)
         return True
 
-    def _roll_back(self, had_current: bool) -> bool:
+    def _roll_back(self, had_state_file: bool) -> bool:
         """Restore the old state file after a failed rename or fsync, and return whether that succeeded."""
         try:
-            if had_current:
+            if had_state_file:
                 self._files.rename(self.previous_path, self.path)
             elif self._files.exists(self.path):
                 self._files.unlink(self.path)

@@ -58,20 +58,20 @@ class SupportArchive:
         return self._left
 
     def add(self, name: str, content: bytes) -> None:
-        """Add a member, or record it as omitted if it exceeds the size limit."""
+        """Add a file to the archive. If the file would exceed the size limit, list it as omitted instead."""
         if len(content) > self._left:
             self.left_out[name] = f"{len(content)} bytes would exceed the archive's size limit"
             return
         self._left -= len(content)
         self._members[name] = content
 
-    def write(self, path: Path, about: Mapping[str, object], now_seconds: int) -> Mapping[str, object]:
+    def write(self, path: Path, metadata: Mapping[str, object], now_seconds: int) -> Mapping[str, object]:
         """Write the archive with mode 0600, and return its table of contents. Raises AgentError."""
         files = {
             name: {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
             for name, content in self._members.items()
         }
-        contents = {"layout": LAYOUT, **about, "files": files, "leftOut": self.left_out}
+        contents = {"layout": LAYOUT, **metadata, "files": files, "leftOut": self.left_out}
         try:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError as error:
@@ -93,7 +93,7 @@ class SupportArchive:
 
 
 def is_support_archive(path: Path) -> bool:
-    """Return whether the file starts like an archive of `pinfold gather`."""
+    """Return whether the file's first bytes identify it as an archive written by `pinfold gather`."""
     try:
         with gzip.open(path) as stream:
             return stream.read(len(TOP) + 1 + len(CONTENTS)) == f"{TOP}/{CONTENTS}".encode()

@@ -50,9 +50,10 @@ _UNAVAILABLE = (StandbyError, NotInSyncError, BusyError)
 class QueueAPI:
     """The HTTP routes of one accountant.
 
-    Queries run in one thread and node reports in two. More threads would compete with admission reviews for the GIL.
+    One thread handles queries, and two threads handle node reports. More threads would slow down admission reviews,
+    because all threads compete for the GIL.
 
-    forward: sends a standby's request to the Lease holder; None if forwarding is disabled.
+    forward: forwards a request from a standby replica to the leader; None if forwarding is disabled.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class QueueAPI:
         self._reports = ThreadPoolExecutor(2, "reports")
 
     def close(self) -> None:
-        """Cancel the requests that have not started."""
+        """Shut down the thread pools, and cancel the requests that are still queued."""
         for threads in (self.reads, self._reports):
             threads.shutdown(cancel_futures=True)
 
@@ -90,11 +91,11 @@ class QueueAPI:
     def query_routes(self) -> Mapping[str, PostRoute]:
         """Return the read-only POST routes, which take a query in the request body."""
 
-        def build_post_route(run_query: Callable[[object], QueryResult], threads: Executor | None = None) -> PostRoute:
+        def build_post_route(run_query: Callable[[object], QueryResult], executor: Executor | None = None) -> PostRoute:
             route = self._wrap_with_leader_forwarding(
                 _build_query_route(lambda request: run_query(parse_question(request.body)))
             )
-            return PostRoute(route, MAX_QUESTION_BYTES, threads)
+            return PostRoute(route, MAX_QUESTION_BYTES, executor)
 
         queries = self._queries
         return {
@@ -115,23 +116,26 @@ class QueueAPI:
             lambda request: self._forward_to_leader(request, WAIT_SECONDS, QUERY_SECONDS) or route(request)
         )
 
-    def _forward_to_leader(self, request: Request, wait_seconds: float, timeout_seconds: float) -> Response | None:
+    def _forward_to_leader(
+        self, request: Request, leader_wait_seconds: float, timeout_seconds: float
+    ) -> Response | None:
         """Forward a request and return the Lease holder's response, or None if this replica must handle it.
 
         Raises StandbyError if no replica is the leader.
         """
         if self._forward is None or request.forwarded:
             return None
-        return self._forward(request, time.monotonic() + wait_seconds, timeout_seconds)
+        return self._forward(request, time.monotonic() + leader_wait_seconds, timeout_seconds)
 
     def _handle_queue_page(self, request: Request) -> Response:
         self._queries.require_leader()
         return Response(render_page(self._service.get_shard_view(_requested_shard(request))), HTML, headers=HEADERS)
 
     async def _handle_report(self, request: Request) -> Response:
-        """Handle a node report, and respond with {"taken": "applied" | "old" | "gap"}.
+        """Handle a node report, and respond with the result in the `taken` field.
 
-        After "gap", the node sends a full report. Heartbeats are handled on the event loop to avoid waking a thread.
+        The result is "applied", "old" (already applied) or "gap" (an earlier report was missed, so the node must send a
+        full report). Heartbeats are handled on the event loop to avoid waking a thread.
         """
         if len(request.body) <= _MAX_HEARTBEAT_BYTES:
             with suppress(ReportError, StandbyError):
@@ -164,10 +168,10 @@ class QueueAPI:
         self._queries.require_leader()
         return self._acknowledge_report(report, self._service.apply_node_report(report))
 
-    def _acknowledge_report(self, report: NodeReport, taken: Taken) -> Response:
-        self._counters.add(REPORTS, taken=taken.value)
-        document: dict[str, object] = {"taken": taken.value}
-        if taken is not Taken.GAP:
+    def _acknowledge_report(self, report: NodeReport, result: Taken) -> Response:
+        self._counters.add(REPORTS, taken=result.value)
+        document: dict[str, object] = {"taken": result.value}
+        if result is not Taken.GAP:
             document |= {"epoch": str(report.stamp[0]), "generation": report.stamp[1]}
         if (seconds := int(self._service.heartbeat_seconds())) > 0:
             document["beatSeconds"] = seconds
@@ -189,12 +193,12 @@ def _requested_shard(request: Request) -> str:
     return request.query.get("shard", "")
 
 
-def _can_report_for_node(peer: str, node: str) -> bool:
+def _can_report_for_node(client_name: str, node: str) -> bool:
     """Return whether a client may report for a node.
 
-    peer: the client's name as set by `Authorizer.authorize_request`; empty on the Unix socket.
+    client_name: the client's name as set by `Authorizer.authorize_request`; empty on the Unix socket.
     """
-    return not peer.startswith(NODE_PREFIX) or peer == f"{NODE_PREFIX}{node}"
+    return not client_name.startswith(NODE_PREFIX) or client_name == f"{NODE_PREFIX}{node}"
 
 
 def convert_errors_to_responses(route: Route) -> Route:
@@ -242,6 +246,6 @@ def _json_response(document: object, status: int = 200) -> Response:
     return Response(json.dumps(document, separators=(",", ":")) + "\n", JSON, status)
 
 
-def error_response(text: str, status: int, hint: str = "") -> Response:
-    """Return an error in the API's JSON form."""
-    return _json_response({"error": text, **({"hint": hint} if hint else {})}, status)
+def error_response(message: str, status: int, hint: str = "") -> Response:
+    """Return an HTTP error response whose JSON body contains the message and an optional hint."""
+    return _json_response({"error": message, **({"hint": hint} if hint else {})}, status)

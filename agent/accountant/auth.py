@@ -33,26 +33,26 @@ class AuthError(AgentError):
     status: 401, 403, or 503 if the API server is unreachable.
     """
 
-    def __init__(self, status: HTTPStatus, text: str, hint: str) -> None:
-        super().__init__(text, hint=hint)
+    def __init__(self, status: HTTPStatus, message: str, hint: str) -> None:
+        super().__init__(message, hint=hint)
         self.status = status
 
 
 class Authorizer:
     """The authenticator and authorizer of API requests.
 
-    section: the `auth` configuration, or None if it is absent.
-    reviews: the TokenReview and SubjectAccessReview client, or None unless `auth.kubernetes` is set.
+    auth_config: the `auth` configuration, or None if it is absent.
+    review_client: the TokenReview and SubjectAccessReview client, or None unless `auth.kubernetes` is set.
     """
 
-    def __init__(self, section: QueuesAuthSection | None, reviews: AccessReviewClient | None) -> None:
-        self._section = section
-        self._reviews = reviews
+    def __init__(self, auth_config: QueuesAuthSection | None, review_client: AccessReviewClient | None) -> None:
+        self._section = auth_config
+        self._reviews = review_client
 
     async def authorize_request(self, request: Request) -> Request | Response:
         """Authorize an HTTP request, and return either the request or an error response.
 
-        If the caller is restricted to one node, the returned request's `peer` names that node.
+        If the caller may report for only one node, the returned request's `peer` is set to that node's user name.
         """
         protected = self._section is not None and self._section.protectMetrics
         if request.path in PROBES or (request.path == "/metrics" and not protected):
@@ -100,7 +100,9 @@ class Authorizer:
             if request.token and (user := await self._reviews.authenticate_token(request.token, accepted)) is not None:
                 return user
         text = (
-            f"the token is invalid, expired, or not for the audience {audience}" if request.token else "no credentials"
+            f"the token is invalid, has expired, or was not issued for the audience {audience}"
+            if request.token
+            else "no credentials"
         )
         hint = f"send a token from `kubectl create token SERVICEACCOUNT --audience={audience}`"
         raise AuthError(HTTPStatus.UNAUTHORIZED, text, hint)

@@ -21,7 +21,7 @@ _MAX_BYTES = 256 * 1024 * 1024
 class QueueServerError(AgentError):
     """The accountant is unreachable or returned an unexpected response."""
 
-    hint = "check that `pinfold queues serve` is running at that address, as set by queues.api or queues.socket; see its log"
+    hint = "check that `pinfold queues serve` is running and listens on this address (queues.api or queues.socket); see its log"
 
 
 class QueueRequestError(AgentError):
@@ -56,12 +56,12 @@ class QueueClient:
         """Send a POST request with a JSON body and return the response body. Raises the same errors as `get`."""
         return self._request("POST", f"{path}?{urlencode(query)}" if query else path, json.dumps(document).encode())
 
-    def _request(self, method: str, target: str, body: bytes | None) -> str:
+    def _request(self, method: str, path_and_query: str, body: bytes | None) -> str:
         headers = {**({"Content-Type": "application/json"} if body else {}), **self._authorization_headers()}
         try:
             connection = self._connect()
             try:
-                connection.request(method, target, body, headers)
+                connection.request(method, path_and_query, body, headers)
                 response = connection.getresponse()
                 text = response.read(_MAX_BYTES).decode("utf-8", errors="replace")
             finally:
@@ -110,9 +110,9 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def _parse_error_response(text: str) -> dict[str, Any]:
+def _parse_error_response(body: str) -> dict[str, Any]:
     try:
-        document = json.loads(text)
+        document = json.loads(body)
     except ValueError:
         document = None
-    return document if isinstance(document, dict) and "error" in document else {"error": text.strip()[:500]}
+    return document if isinstance(document, dict) and "error" in document else {"error": body.strip()[:500]}

@@ -1,4 +1,4 @@
-"""Listing of a live cluster's queue-related objects through a kubeconfig, without watching them."""
+"""Lists the queue-related objects of a live cluster once, using a kubeconfig."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from agent.kube.objects import decode_json, get_metadata_string
 def list_cluster_objects(kubeconfig: Path) -> QueueObjects:
     """List every kind of object that queue accounting needs.
 
-    Queue owners often lack permission to list some kinds. The result contains a note for each forbidden kind.
+    Kinds that the user is not allowed to list are skipped, and the result contains a note for each of them.
     Raises AccessError if the Queues cannot be listed.
     """
     access = read_kubeconfig(kubeconfig)
     return joined([_list_objects_of_kind(access, kind) for kind in KINDS])
 
 
-def _list_objects_of_kind(access: ConnectionSettings, kind: WatchedKind) -> QueueObjects:
+def _list_objects_of_kind(connection: ConnectionSettings, kind: WatchedKind) -> QueueObjects:
     try:
-        return decode_objects(list(_list_pages(access, kind)))
+        return decode_objects(list(_list_pages(connection, kind)))
     except StatusError as error:
         if kind.optional and error.status == HTTPStatus.NOT_FOUND:
             return QueueObjects()
@@ -36,9 +36,9 @@ def _list_objects_of_kind(access: ConnectionSettings, kind: WatchedKind) -> Queu
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))
 
 
-def _list_pages(access: ConnectionSettings, kind: WatchedKind) -> Iterator[object]:
+def _list_pages(connection: ConnectionSettings, kind: WatchedKind) -> Iterator[object]:
     """Yield all objects of a kind, as one List document per page."""
-    server, more = HTTPClient(access), ""
+    server, more = HTTPClient(connection), ""
     while True:
         query = {"limit": str(LIST_BOUNDS.page), **({"continue": more} if more else {})}
         page = decode_json(server.get(kind.path, query, limit=LIST_BOUNDS.page_bytes), kind.path)

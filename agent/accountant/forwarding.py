@@ -40,23 +40,25 @@ Forward = Callable[[Request, float, float], Response | None]
 class Forwarder:
     """A thread-safe client that forwards requests to the leader. Each thread has its own connection.
 
-    access: the credentials and the CA; the URL is replaced with the leader's.
+    connection: the credentials and the CA to use. Its URL is replaced with the leader's URL.
     """
 
-    def __init__(self, access: ConnectionSettings, lease: LeaseCandidate) -> None:
-        self._access = replace(access, proxy="", headers=(("Via", VIA),))
+    def __init__(self, connection: ConnectionSettings, lease: LeaseCandidate) -> None:
+        self._access = replace(connection, proxy="", headers=(("Via", VIA),))
         self._lease = lease
         self._local = threading.local()
         self.problem = ""  # why the last forwarded request failed
 
-    def forward(self, request: Request, standby: Standby, deadline: float, timeout_seconds: float) -> Response | None:
+    def forward(
+        self, request: Request, standby_reason: Standby, deadline: float, timeout_seconds: float
+    ) -> Response | None:
         """Forward a request and return the leader's response, or None if this replica is the leader.
 
-        deadline: how long to wait for a leader, as a `time.monotonic` value.
+        deadline: the `time.monotonic` value at which to stop waiting for a leader.
 
         Raises StandbyError if no leader is available by the deadline.
         """
-        while why := standby():
+        while why := standby_reason():
             if holder := self._lease.observed_holder():
                 try:
                     reply = self._send_to_replica(holder, request, timeout_seconds)
@@ -74,11 +76,11 @@ class Forwarder:
         self.problem = ""
         return None
 
-    def fetch_ledger(self, identity: str) -> LedgerHandover:
-        """Fetch the ledger from a previous leader. Raises AgentError on failure."""
-        reply = self._send_to_replica(identity, Request(LEDGER_PATH), WAIT_SECONDS)
+    def fetch_ledger(self, leader_identity: str) -> LedgerHandover:
+        """Fetch the reservation ledger from a previous leader. Raises AgentError on failure."""
+        reply = self._send_to_replica(leader_identity, Request(LEDGER_PATH), WAIT_SECONDS)
         if reply.status != HTTPStatus.OK:
-            raise _unexpected_reply_error(identity, reply)
+            raise _unexpected_reply_error(leader_identity, reply)
         return decode_handover(reply.body)
 
     def _send_to_replica(self, identity: str, request: Request, timeout_seconds: float) -> Reply:
@@ -96,10 +98,10 @@ class Forwarder:
             raise _unexpected_reply_error(identity, reply)
         return reply
 
-    def _record_forwarding_error(self, problem: str) -> None:
-        if problem and not self.problem:
-            log_event(log, logging.WARNING, "forwarding to the lease holder failed", error=problem)
-        self.problem = problem
+    def _record_forwarding_error(self, message: str) -> None:
+        if message and not self.problem:
+            log_event(log, logging.WARNING, "forwarding to the lease holder failed", error=message)
+        self.problem = message
 
 
 def _unexpected_reply_error(identity: str, reply: Reply) -> AccessError:

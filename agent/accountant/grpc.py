@@ -1,8 +1,8 @@
 """The accountant's read-only gRPC API, `pinfold.queues.v1.Queues`, with health checking and reflection.
 
 Each gRPC message is converted to or from the JSON of the HTTP API, so the two APIs cannot diverge.
-`message_from_json` replaces `google.protobuf.json_format.ParseDict` and is seven times faster for the queue list. It
-caches the field conversions of each message type and lets the constructor validate the values.
+`message_from_json` is used instead of `google.protobuf.json_format.ParseDict` because it is seven times faster for the
+queue list. It caches the field conversions of each message type and lets the constructor validate the values.
 """
 
 from __future__ import annotations
@@ -90,15 +90,15 @@ Context = grpc.aio.ServicerContext[bytes, bytes]
 Handler = Callable[[Any], QueryResult]  # takes the request in its JSON form
 
 
-def message_from_json(document: Mapping[str, Any], kind: type[M]) -> M:
+def message_from_json(document: Mapping[str, Any], message_type: type[M]) -> M:
     """Build a protobuf message from its JSON form.
 
     document: fields by JSON name, with integers as numbers and null for absent fields.
 
     Raises KeyError, TypeError, ValueError or ParseError if the document does not match the message type.
     """
-    descriptor: Descriptor = kind.DESCRIPTOR  # type: ignore[assignment] # the stubs also allow the equivalent C class
-    return kind(**_json_to_constructor_kwargs(document, descriptor))
+    descriptor: Descriptor = message_type.DESCRIPTOR  # type: ignore[assignment] # the stubs also allow the equivalent C class
+    return message_type(**_json_to_constructor_kwargs(document, descriptor))
 
 
 def _json_to_constructor_kwargs(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str, Any]:
@@ -146,12 +146,12 @@ def _build_message(value: Any, descriptor: Descriptor) -> Message:
 
 
 class QueueGRPCServer:
-    """The gRPC server, which listens on a unix socket, a TCP port or both between `start` and `stop`.
+    """The accountant's gRPC server. It listens on a unix socket, a TCP port, or both.
 
-    access: the path and permissions of the unix socket, or None for no socket.
-    port: the TCP port. With a unix socket, 0 disables TCP. Without one, 0 selects a free port, which is stored in `port`.
+    socket_access: the path and permissions of the unix socket, or None for no socket.
+    port: the TCP port. 0 disables TCP if there is a unix socket. Otherwise, 0 selects a free port and stores it in `self.port`.
     tls: required for a non-loopback address, together with a client CA or `authorizer`.
-    authorizer: checks the callers of the TCP port.
+    authorizer: authenticates and authorizes the clients of the TCP port.
     forward: forwards a standby's requests to the leader's HTTP API.
     """
 
@@ -159,7 +159,7 @@ class QueueGRPCServer:
         self,
         loop: ServingLoop,
         queries: QueueQueries,
-        access: SocketAccess | None = None,
+        socket_access: SocketAccess | None = None,
         address: str = "127.0.0.1",
         port: int = 0,
         tls: GRPCCertificates | None = None,
@@ -172,7 +172,7 @@ class QueueGRPCServer:
         self.port = port
         self._loop = loop
         self._queries = queries
-        self._file = None if access is None else SocketFile(access)
+        self._file = None if socket_access is None else SocketFile(socket_access)
         self._tls = tls
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
@@ -232,7 +232,7 @@ class QueueGRPCServer:
         ):
             raise HTTPAddressError(
                 f"queues.grpc: {self.address} is not a loopback address, so TLS with client authentication is required",
-                hint="set certificate, key and clientCA",
+                hint="set certificate, key and clientCA in queues.grpc",
             )
         target = f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
         try:
@@ -258,17 +258,17 @@ class QueueGRPCServer:
             "ListQueues": (
                 v1.ListQueuesRequest,
                 v1.ListQueuesResponse,
-                lambda question: queries.list_queues(_requested_shard(question)),
+                lambda request_json: queries.list_queues(_requested_shard(request_json)),
             ),
             "GetQueue": (
                 v1.GetQueueRequest,
                 v1.GetQueueResponse,
-                lambda question: queries.get_queue(question.get("name", ""), _requested_shard(question)),
+                lambda request_json: queries.get_queue(request_json.get("name", ""), _requested_shard(request_json)),
             ),
             "GetFairShares": (
                 v1.GetFairSharesRequest,
                 v1.GetFairSharesResponse,
-                lambda question: queries.get_fair_shares(_requested_shard(question)),
+                lambda request_json: queries.get_fair_shares(_requested_shard(request_json)),
             ),
             "ListReservations": (
                 v1.ListReservationsRequest,
@@ -288,15 +288,15 @@ class QueueGRPCServer:
         }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
-    def _handle_or_forward(self, name: str, handler: Handler, question: Mapping[str, Any]) -> QueryResult:
+    def _handle_or_forward(self, rpc_name: str, handler: Handler, request_json: Mapping[str, Any]) -> QueryResult:
         """Handle a request locally if this replica is the leader; otherwise forward it to the leader over HTTP."""
         if self._forward is None:
-            return handler(question)
-        method, path = _HTTP[name]
-        query, body = (question, b"") if method == "GET" else ({}, json.dumps(question).encode())
+            return handler(request_json)
+        method, path = _HTTP[rpc_name]
+        query, body = (request_json, b"") if method == "GET" else ({}, json.dumps(request_json).encode())
         response = self._forward(Request(path, query, method, body), time.monotonic() + WAIT_SECONDS, QUERY_SECONDS)
         if response is None:
-            return handler(question)
+            return handler(request_json)
         if response.content_type != JSON:
             raise StandbyError(f"the lease holder responded with HTTP {response.status}", hint="try again")
         document = json.loads(response.body)
@@ -317,7 +317,7 @@ class QueueGRPCServer:
             await context.abort(_CALLER_CODES[error.status], f"{error} ({error.hint})")
 
     def _build_rpc_method(
-        self, request: type[Message], response: type[Message], handler: Handler
+        self, request_type: type[Message], response_type: type[Message], handler: Handler
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
         # Without serializers, the methods receive raw bytes, so malformed messages do not fill the log.
         async def handle_rpc(data: bytes, context: Context) -> bytes:
@@ -327,9 +327,11 @@ class QueueGRPCServer:
             self._in_flight += 1
             try:
                 here = asyncio.get_running_loop()
-                answer = await here.run_in_executor(self._threads, _handle_request, data, request, response, handler)
+                answer = await here.run_in_executor(
+                    self._threads, _handle_request, data, request_type, response_type, handler
+                )
             except DecodeError as error:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"not a {request.DESCRIPTOR.name}: {error}")
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"not a {request_type.DESCRIPTOR.name}: {error}")
             except AgentError as error:
                 code = next((code for kind, code in _CODES.items() if isinstance(error, kind)), None)
                 text = f"{error} ({error.hint})" if error.hint else str(error)
@@ -344,11 +346,11 @@ class QueueGRPCServer:
         return handle_rpc
 
 
-def _requested_shard(question: Mapping[str, Any]) -> str:
-    return str(question.get("shard", ""))
+def _requested_shard(request_json: Mapping[str, Any]) -> str:
+    return str(request_json.get("shard", ""))
 
 
-def _handle_request(data: bytes, request: type[Message], response: type[Message], handler: Handler) -> bytes:
+def _handle_request(data: bytes, request_type: type[Message], response_type: type[Message], handler: Handler) -> bytes:
     """Decode a request, run its handler and encode the response. Raises DecodeError or AgentError."""
-    question = MessageToDict(request.FromString(data))
-    return message_from_json(handler(question).encoded(), response).SerializeToString()
+    request_json = MessageToDict(request_type.FromString(data))
+    return message_from_json(handler(request_json).encoded(), response_type).SerializeToString()

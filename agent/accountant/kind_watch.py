@@ -75,26 +75,26 @@ _Decoded = QueueObjects | Pod | PodGroup
 class KindWatch:
     """A cache of the objects of one kind by UID, updated by the `worker` thread.
 
-    labels: the label keys to retain on pods and pod groups.
-    notify: called after each change.
+    label_keys: the label keys to retain on pods and pod groups.
+    on_change: called after each change.
     """
 
     def __init__(
         self,
-        access: ConnectionSettings,
+        connection: ConnectionSettings,
         kind: WatchedKind,
-        labels: Collection[str] = LABELS,
-        notify: Callable[[], None] = lambda: None,
+        label_keys: Collection[str] = LABELS,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.kind = kind
-        self._labels = labels
-        self._notify = notify
-        self._pods = WatchedPodDecoder(labels)
+        self._labels = label_keys
+        self._notify = on_change
+        self._pods = WatchedPodDecoder(label_keys)
         self._joined = (-1, QueueObjects())  # cached result of `cached_objects`, with its change count
         self.last_event = 0  # the resourceVersion of the last event; 0 if there was none or it is not a number
         self.problem = _NOT_LISTED
-        server = HTTPClient(access)
-        self._where = f"{access.url.rstrip('/')}{kind.path}"
+        server = HTTPClient(connection)
+        self._where = f"{connection.url.rstrip('/')}{kind.path}"
         self._source = ListWatch(
             server,
             self._where,
@@ -134,10 +134,9 @@ class KindWatch:
         return max(self.last_event, _parse_resource_version(self._source.resource_version))
 
     def cached_objects(self) -> QueueObjects:
-        """Return the cached objects.
+        """Return the cached objects. The same instance is returned until the cache changes.
 
-        A pod watch returns only its decoding errors; use `pop_pod_changes` to get the pods. The same instance is returned
-        until the cache changes.
+        For the Pod kind, the result contains only the decoding errors. Use `pop_pod_changes` to get the pods.
         """
         with self._lock:
             if (changes := self._changes) == self._joined[0]:
@@ -194,16 +193,16 @@ class KindWatch:
         self._notify()
 
     def _extract_page_items(self, page: Mapping[str, object]) -> list[object]:
-        """Return the items of a list page. Go encodes an empty list as null."""
+        """Return the items in one page of a List response. Null, which is how Go encodes an empty list, means no items."""
         items = page.get("items")
         if page.get("kind") != f"{self.kind.name}List" or not isinstance(items, list | None):
             raise AccessError(f"{self._where}: not a {self.kind.name}List")
         return items or []
 
-    def _apply_watch_event(self, kind: str, obj: Mapping[str, object]) -> None:
+    def _apply_watch_event(self, event_type: str, obj: Mapping[str, object]) -> None:
         uid, decoded = self._decode_with_cache_fallback(obj)
         with self._lock:
-            changed = self._store_or_delete(uid, None if kind == "DELETED" else decoded)
+            changed = self._store_or_delete(uid, None if event_type == "DELETED" else decoded)
             self._changes += changed
             self.last_event = _parse_resource_version(get_metadata_string(obj, "resourceVersion"))
         if changed:
@@ -242,7 +241,7 @@ class KindWatch:
     def _store_or_delete(self, uid: str, decoded: _Decoded | None) -> bool:
         """Store an object, or delete it if `decoded` is None.
 
-        Returns whether the cache changed. Most events change nothing that queue accounting uses.
+        Returns whether the cache changed. Usually it does not, because most events affect only fields that are not cached.
         """
         if decoded == self._objects.get(uid):
             return False

@@ -62,19 +62,19 @@ class LeaseName:
 
 
 class LeaseCandidate:
-    """A candidate in the leader election, active between `start` and `stop`."""
+    """A leader election candidate, which acquires and renews a Lease in a background thread."""
 
     def __init__(
         self,
-        access: ConnectionSettings,
-        name: LeaseName,
+        connection: ConnectionSettings,
+        lease_name: LeaseName,
         options: ElectionOptions,
         clock: Callable[[], float] = seconds_since_boot,
     ) -> None:
         # One read and one write must fit into the renew deadline, or a slow API server would make every renewal fail.
-        self._access = replace(access, timeout_seconds=min(access.timeout_seconds, options.renew_seconds / 3))
+        self._access = replace(connection, timeout_seconds=min(connection.timeout_seconds, options.renew_seconds / 3))
         self._server = HTTPClient(self._access)
-        self.name = name
+        self.name = lease_name
         self.identity = options.identity
         self._options = options
         self._clock = clock
@@ -94,13 +94,15 @@ class LeaseCandidate:
         """This candidate's identity and election timing."""
         return self._options
 
-    def start(self, began: Callable[[], None] = lambda: None, eligible: Callable[[], bool] = lambda: True) -> None:
+    def start(
+        self, on_started_leading: Callable[[], None] = lambda: None, is_eligible: Callable[[], bool] = lambda: True
+    ) -> None:
         """Start leader election.
 
-        began: called from the election thread at the start of each term.
-        eligible: while it returns False, the candidate releases the Lease and only observes the leader.
+        on_started_leading: called from the election thread each time this candidate becomes the leader.
+        is_eligible: while it returns False, the candidate releases the Lease and only observes the leader.
         """
-        self._on_term_start, self._eligible = began, eligible
+        self._on_term_start, self._eligible = on_started_leading, is_eligible
         self._worker.start()
 
     def poll_now(self) -> None:
@@ -112,12 +114,15 @@ class LeaseCandidate:
         self._server.abort()
 
     def observed_holder(self) -> str:
-        """Return the last observed Lease holder; empty if the Lease is unheld or held by this replica."""
+        """Return the last observed Lease holder; "" if the Lease has no holder or this replica holds it."""
         found = self._standing.seen
         return "" if found is None or found.holder == self.identity else found.holder
 
     def stop(self) -> None:
-        """Release the Lease so that another replica can acquire it immediately. Stop serving requests first."""
+        """Stop leader election, and release the Lease so that another replica can acquire it immediately.
+
+        The caller must stop serving requests before calling this.
+        """
         self._worker.stop()
         if not self._standing.term:
             return
@@ -128,11 +133,11 @@ class LeaseCandidate:
         except AgentError as error:
             log_event(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
 
-    def _release(self, server: HTTPClient, document: dict[str, object] | None) -> None:
+    def _release(self, client: HTTPClient, lease_object: dict[str, object] | None) -> None:
         """Step down as leader, then release the Lease if this candidate holds it. Raises AgentError on failure."""
         self._standing, self._held = replace(self._standing, held_until=-inf), False
         if (record := release(self._standing, self._options, time.time())) is not None:
-            self._observe_lease(self._write_lease(server, record, document))
+            self._observe_lease(self._write_lease(client, record, lease_object))
             log_event(log, logging.INFO, "lease released", lease=self.name)
 
     def leadership_term(self) -> int:
@@ -212,10 +217,10 @@ class LeaseCandidate:
             self.predecessor = None
             self._announced_term = self._standing.term  # set last, so that a restarted worker calls the callback again
 
-    def _read_lease(self, server: HTTPClient) -> dict[str, object] | None:
+    def _read_lease(self, client: HTTPClient) -> dict[str, object] | None:
         """Read the Lease and return the full object, or None if it does not exist."""
         try:
-            record, document = decode_lease(server.get(self.name.path, limit=MAX_BYTES))
+            record, document = decode_lease(client.get(self.name.path, limit=MAX_BYTES))
         except StatusError as error:
             if error.status != 404:
                 raise
@@ -229,11 +234,13 @@ class LeaseCandidate:
         if record is not None and record.holder:
             self._last_held = record
 
-    def _write_lease(self, server: HTTPClient, record: LeaseRecord, document: dict[str, object] | None) -> LeaseRecord:
+    def _write_lease(
+        self, client: HTTPClient, record: LeaseRecord, current_object: dict[str, object] | None
+    ) -> LeaseRecord:
         """Create or update the Lease, and return the stored record with its version. Raises AgentError on failure."""
-        body = encode_lease(record, self.name.namespace, self.name.name, document)
-        method, path = ("POST", self.name.collection_path) if document is None else ("PUT", self.name.path)
-        return decode_lease(server.send(method, path, body, "application/json", limit=MAX_BYTES))[0]
+        body = encode_lease(record, self.name.namespace, self.name.name, current_object)
+        method, path = ("POST", self.name.collection_path) if current_object is None else ("PUT", self.name.path)
+        return decode_lease(client.send(method, path, body, "application/json", limit=MAX_BYTES))[0]
 
     def _log_leadership_loss(self) -> None:
         """Log that this replica has lost the Lease, once per loss."""

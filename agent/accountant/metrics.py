@@ -2,7 +2,7 @@
 
 CPU is in cores, memory is in bytes, and -1 means unlimited.
 
-A thousand queues produce 31,000 samples. For speed, samples are written directly as text, which is ten times cheaper
+A thousand queues produce 31,000 samples. For speed, samples are written directly as text, which is ten times faster
 than building an object for each. A queue's text is cached until the queue changes.
 """
 
@@ -47,7 +47,7 @@ _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.
 QUEUE_SERIES = (
     MetricDefinition(
         REVIEWS,
-        "Resize admission reviews, by result and reason. UNREADY, STANDBY, LEDGER_WRITE and UNREADABLE "
+        "Resize admission reviews, by result and reason. The reasons UNREADY, STANDBY, LEDGER_WRITE and UNREADABLE "
         "mean that the resize could not be checked or recorded.",
         {
             "answer": ("admitted", "rejected"),
@@ -57,7 +57,8 @@ QUEUE_SERIES = (
     MetricDefinition(REVIEW_SECONDS, "Time from receiving an admission review to responding.", buckets=_SECONDS),
     MetricDefinition(
         REPORTS,
-        "Node reports received, by result: applied, old (already known), gap (a full report is needed) or refused (rejected).",
+        "Node reports received, by result: applied, old (already applied), gap (an earlier report was missed) "
+        "or refused (invalid or unauthorized).",
         {"taken": (*(each.value for each in Taken), REFUSED)},
     ),
 )
@@ -90,12 +91,12 @@ class _GaugeFamily:
     cells: dict[str, str] = field(default_factory=dict)  # formatted samples by queue name
     text: bytes = b""  # the whole formatted family
 
-    def format_queue_samples(self, labels: _QueueLabels, row: _QueueValues) -> bool:
+    def format_queue_samples(self, labels: _QueueLabels, values: _QueueValues) -> bool:
         """Format the samples of one queue, and return whether they changed."""
         of = (labels.kai,) if self.kai else labels.ours
-        samples = zip(of, self.amounts(row), strict=False)  # some gauges have fewer resources, or none
+        samples = zip(of, self.amounts(values), strict=False)  # some gauges have fewer resources, or none
         cell = "".join([format_sample_line(self.name, label, amount) for label, amount in samples])
-        queue = row.share.queue.name
+        queue = values.share.queue.name
         if self.cells.get(queue) == cell:
             return False
         self.cells[queue] = cell
@@ -109,9 +110,9 @@ class _GaugeFamily:
 class QueueGauges:
     """The per-queue gauges, formatted incrementally. Not thread-safe."""
 
-    def __init__(self, namespace: str = "kai") -> None:
-        self.namespace = namespace
-        prefix = f"{namespace}_" if namespace else ""
+    def __init__(self, metrics_namespace: str = "kai") -> None:
+        self.namespace = metrics_namespace
+        prefix = f"{metrics_namespace}_" if metrics_namespace else ""
         # The queue controller's metrics are also exported without the prefix, for dashboards that use those names.
         plain = [each for each in _build_kai_gauges("") if not each.scheduler] if prefix else []
         self._gauges = (*_build_kai_gauges(prefix), *plain, *_build_pinfold_gauges())
@@ -152,12 +153,12 @@ class QueueGauges:
         return labels
 
 
-def _collect_queue_values(view: AccountantView, name: str) -> _QueueValues:
-    return _QueueValues(view.shares[name], view.reserved.get(name, NOTHING), view.stale.get(name))
+def _collect_queue_values(view: AccountantView, queue_name: str) -> _QueueValues:
+    return _QueueValues(view.shares[queue_name], view.reserved.get(queue_name, NOTHING), view.stale.get(queue_name))
 
 
-def _changed_keys(before: Mapping[str, object], now: Mapping[str, object]) -> set[str]:
-    return {name for name in before.keys() | now.keys() if before.get(name) != now.get(name)}
+def _changed_keys(previous: Mapping[str, object], current: Mapping[str, object]) -> set[str]:
+    return {name for name in previous.keys() | current.keys() if previous.get(name) != current.get(name)}
 
 
 def _format_queue_labels(queue: Queue) -> _QueueLabels:
@@ -172,9 +173,11 @@ def _format_queue_labels(queue: Queue) -> _QueueLabels:
 
 def _build_kai_gauges(prefix: str) -> Iterator[_GaugeFamily]:
     def build_gauge(
-        name: str, text: str, value: Callable[[QueueShare], float], *, scheduler: bool = False
+        name: str, help_text: str, get_value: Callable[[QueueShare], float], *, is_scheduler_metric: bool = False
     ) -> _GaugeFamily:
-        return _GaugeFamily(prefix + name, text, lambda row: (value(row.share),), kai=True, scheduler=scheduler)
+        return _GaugeFamily(
+            prefix + name, help_text, lambda row: (get_value(row.share),), kai=True, scheduler=is_scheduler_metric
+        )
 
     quota = "Deserved quota of {}; -1 means unlimited."
     yield build_gauge("queue_info", "Always 1 for each existing queue.", lambda _: 1.0)
@@ -192,23 +195,31 @@ def _build_kai_gauges(prefix: str) -> Iterator[_GaugeFamily]:
     yield build_gauge("queue_allocated_memory_bytes", "Allocated memory in bytes.", lambda each: each.allocated.memory)
     fair_share_help = "Fair share of {}."
     yield build_gauge(
-        "queue_fair_share_gpu", fair_share_help.format("GPUs"), lambda each: each.fair_share.gpu, scheduler=True
+        "queue_fair_share_gpu",
+        fair_share_help.format("GPUs"),
+        lambda each: each.fair_share.gpu,
+        is_scheduler_metric=True,
     )
     cores = fair_share_help.format("CPU in cores")
-    yield build_gauge("queue_fair_share_cpu_cores", cores, lambda each: _to_cores(each.fair_share.cpu), scheduler=True)
+    yield build_gauge(
+        "queue_fair_share_cpu_cores", cores, lambda each: _to_cores(each.fair_share.cpu), is_scheduler_metric=True
+    )
     gigabytes = fair_share_help.format("memory in gigabytes (10^9 bytes)")
     yield build_gauge(
-        "queue_fair_share_memory_gb", gigabytes, lambda each: _to_gigabytes(each.fair_share.memory), scheduler=True
+        "queue_fair_share_memory_gb",
+        gigabytes,
+        lambda each: _to_gigabytes(each.fair_share.memory),
+        is_scheduler_metric=True,
     )
 
 
 def _build_pinfold_gauges() -> Iterator[_GaugeFamily]:
-    def build_gauge(name: str, text: str, amounts: Callable[[_QueueValues], Sequence[float]]) -> _GaugeFamily:
-        def amounts_with_cpu_in_cores(row: _QueueValues) -> Sequence[float]:
-            found = amounts(row)
+    def build_gauge(name: str, help_text: str, get_amounts: Callable[[_QueueValues], Sequence[float]]) -> _GaugeFamily:
+        def amounts_with_cpu_in_cores(values: _QueueValues) -> Sequence[float]:
+            found = get_amounts(values)
             return (_to_cores(found[0]), *found[1:]) if found else ()  # CPU is the first resource
 
-        return _GaugeFamily(f"pinfold_queue_{name}", f"{text}, in {_UNIT}.", amounts_with_cpu_in_cores)
+        return _GaugeFamily(f"pinfold_queue_{name}", f"{help_text}, in {_UNIT}.", amounts_with_cpu_in_cores)
 
     yield build_gauge(
         "allocated", "Resources allocated to the queue and its descendants", lambda row: row.share.allocated
@@ -229,34 +240,34 @@ def _build_pinfold_gauges() -> Iterator[_GaugeFamily]:
     )
 
 
-def _to_gigabytes(amount: float) -> float:
-    return amount if amount == UNLIMITED else amount / 1e9
+def _to_gigabytes(size_bytes: float) -> float:
+    return size_bytes if size_bytes == UNLIMITED else size_bytes / 1e9
 
 
-def _to_cores(millis: float) -> float:
-    return millis if millis == UNLIMITED else millis / 1000
+def _to_cores(millicores: float) -> float:
+    return millicores if millicores == UNLIMITED else millicores / 1000
 
 
 class QueueMetrics:
     """The accountant's /metrics endpoint. The formatted gauges are cached until the accountant's view changes.
 
-    standby: returns why this replica is not the leader, or "" if it is. A standby has incomplete data, so it exports no
-        queue gauges.
+    standby_reason: returns why this replica is not the leader, or "" if it is. A standby has incomplete data, so it
+        exports no queue gauges.
     """
 
     def __init__(
         self,
         service: AccountantService,
         counters: Counters,
-        standby: Callable[[], str] = lambda: "",
-        namespace: str = "kai",
+        standby_reason: Callable[[], str] = lambda: "",
+        metrics_namespace: str = "kai",
     ) -> None:
         self._service = service
         self._counters = counters
-        self._standby = standby
+        self._standby = standby_reason
         self._writing = threading.Lock()
-        self._namespace = namespace
-        self._gauges = QueueGauges(namespace)
+        self._namespace = metrics_namespace
+        self._gauges = QueueGauges(metrics_namespace)
         self._written: tuple[tuple[AccountantView, ...], Sequence[bytes]] | None = None
 
     def handle_scrape(self, _: Request) -> Response:
@@ -264,7 +275,7 @@ class QueueMetrics:
         return Response(self.render_metrics(), CONTENT_TYPE)
 
     def render_metrics(self) -> bytes:
-        """Return all metrics. They can be megabytes of text, so they are encoded in the worker thread."""
+        """Return all metrics as Prometheus text. The text can be megabytes long, so it is encoded here, off the event loop."""
         is_leader = not self._standby()
         help_text = "1 if this replica is the leader or runs without a Lease, 0 if it is a standby."
         head = format_metric_family("pinfold_queue_answers", _GAUGE, help_text, [("", float(is_leader))])
@@ -318,7 +329,7 @@ def _format_status_gauges(view: AccountantView) -> Iterator[str]:
     )
     yield _format_unlabeled_gauge(
         "disagreements",
-        "Pods for which two sources report conflicting data.",
+        "Pods for which the node report and the API server disagree.",
         sum(map(len, taken.disagreements.values())),
     )
     yield _format_unlabeled_gauge(
@@ -328,5 +339,5 @@ def _format_status_gauges(view: AccountantView) -> Iterator[str]:
     yield _format_unlabeled_gauge("uncharged_pods", "Pods whose queue is not specified or does not exist.", unknown)
 
 
-def _format_unlabeled_gauge(name: str, text: str, value: float) -> str:
-    return format_metric_family(f"pinfold_queue_{name}", _GAUGE, text, [("", float(value))])
+def _format_unlabeled_gauge(name: str, help_text: str, value: float) -> str:
+    return format_metric_family(f"pinfold_queue_{name}", _GAUGE, help_text, [("", float(value))])

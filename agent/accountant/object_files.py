@@ -28,18 +28,18 @@ MAX_FILE_BYTES = 2 << 30  # the pods of the largest clusters, 150,000, are 1.2 G
 MAX_FILES = 10_000  # per directory
 
 _Signature = tuple[int, int, int, int]
-_Taken = TypeVar("_Taken")
+_Result = TypeVar("_Result")
 
 
 class ObjectFileError(BadInputError):
     """A file is unreadable, or is neither YAML nor JSON. The message names the file and line."""
 
 
-def read_objects(text: str, name: str) -> Iterator[object]:
+def read_objects(text: str, file_name: str) -> Iterator[object]:
     """Yield the objects in a JSON or YAML text.
 
-    Text that starts with a brace or bracket is tried as a sequence of JSON values first. The items of a List are
-    yielded one at a time, so a whole cluster needs only the memory for its text and one object.
+    Text that starts with a brace or bracket is parsed as a sequence of JSON values, with YAML as the fallback. The
+    items of a List are yielded one at a time, so only the text and one object are held in memory.
 
     Raises ObjectFileError, possibly after some objects were yielded.
     """
@@ -52,16 +52,16 @@ def read_objects(text: str, name: str) -> Iterator[object]:
                 yield value
                 known = True
         except InvisibleCharacterError as error:
-            raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
+            raise ObjectFileError(f"{file_name}:{error.line}: {error.why}") from error
         except (ValueError, RecursionError) as error:
             if (
                 isinstance(error, json.JSONDecodeError)
                 and (cause := detect_invisible_character_error(error)) is not None
             ):
-                raise ObjectFileError(f"{name}:{cause.line}: {cause.why}") from error
+                raise ObjectFileError(f"{file_name}:{cause.line}: {cause.why}") from error
             broken = str(error)  # YAML may begin with a brace too
             if known:
-                raise ObjectFileError(f"{name}: not JSON: {broken}", hint="the file may be truncated") from error
+                raise ObjectFileError(f"{file_name}: not JSON: {broken}", hint="the file may be truncated") from error
         else:
             return
     try:
@@ -72,8 +72,10 @@ def read_objects(text: str, name: str) -> Iterator[object]:
             yield from read_yaml_objects(part, first)
     except DocumentError as error:
         if broken and not isinstance(error, InvisibleCharacterError):
-            raise ObjectFileError(f"{name}: not JSON: {broken}; as YAML, line {error.line}: {error.why}") from error
-        raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
+            raise ObjectFileError(
+                f"{file_name}: not JSON: {broken}; as YAML, line {error.line}: {error.why}"
+            ) from error
+        raise ObjectFileError(f"{file_name}:{error.line}: {error.why}") from error
 
 
 # `kubectl cluster-info dump` writes the logs of pods between its objects
@@ -159,11 +161,11 @@ class LineIndex:
     manifests. The text is scanned once, regardless of the number of invalid objects.
     """
 
-    def __init__(self, text: str, names: Container[str]) -> None:
+    def __init__(self, text: str, object_names: Container[str]) -> None:
         self._text = text
         self._named: dict[str, list[int]] = {}
         for found in _NAMED.finditer(text):
-            if found[1] in names:
+            if found[1] in object_names:
                 self._named.setdefault(found[1], []).append(found.start())
         blocks = (text.count("\n", begin, begin + _BLOCK) for begin in range(0, len(text), _BLOCK))
         self._lines_before = list(accumulate(blocks, initial=0))
@@ -197,18 +199,18 @@ _BLOCK = 1 << 16  # characters per block of the line index
 _NEAR = 20_000  # maximum characters between an object's kind and its name, allowing for annotations
 
 
-def read_text(stream: BinaryIO, name: str) -> str:
+def read_text(stream: BinaryIO, file_name: str) -> str:
     """Read and decode an open file. Raises ObjectFileError if it is too large or not valid text."""
     data = bytearray()
     while len(data) <= MAX_FILE_BYTES and (part := stream.read(_PART_BYTES)):
         data += part
     if len(data) > MAX_FILE_BYTES:
         hint = "split the objects into several files, for example one per namespace"
-        raise ObjectFileError(f"{name}: is larger than {MAX_FILE_BYTES >> 30} GiB", hint=hint)
+        raise ObjectFileError(f"{file_name}: is larger than {MAX_FILE_BYTES >> 30} GiB", hint=hint)
     try:
         return decode_text(data, MAX_FILE_BYTES)
     except DocumentError as error:
-        raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
+        raise ObjectFileError(f"{file_name}:{error.line}: {error.why}") from error
 
 
 _PART_BYTES = 1 << 20
@@ -216,9 +218,11 @@ _PART_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class ObjectFiles:
-    """A set of object files and directories. In directories, hidden files and unknown suffixes are skipped.
+    """A set of files and directories that contain Kubernetes objects.
 
-    deep: also read subdirectories.
+    In a directory, only .yaml, .yml and .json files that are not hidden are read.
+
+    deep: whether to read subdirectories recursively.
     """
 
     paths: Sequence[Path]
@@ -255,19 +259,19 @@ class ObjectFiles:
     def read(self) -> list[object]:
         """Return the documents of all files.
 
-        Raises ObjectFileError if a file is unreadable or has become empty. In that case, no file is marked as read. A file
-        can be empty because its writer has just truncated it or has run out of disk space.
+        Raises ObjectFileError if a file is unreadable or has become empty. In that case, no file is marked as read. An
+        emptied file is an error because its writer may have just truncated it or run out of disk space.
         """
         return [document for _, documents in self.decode_each_file(list) for document in documents]
 
-    def decode_each_file(self, take: Callable[[Iterable[object]], _Taken]) -> Sequence[tuple[Path, _Taken]]:
-        """Read all files, and return a list of (path, result), where the result is `take` applied to the file's objects.
+    def decode_each_file(self, decode: Callable[[Iterable[object]], _Result]) -> Sequence[tuple[Path, _Result]]:
+        """Read all files, call `decode` on the objects of each file, and return the (path, result) pairs.
 
         Raises the same errors as `read`.
         """
         self._failed = True
         signatures = self._stat_files()
-        found: list[tuple[Path, _Taken]] = []
+        found: list[tuple[Path, _Result]] = []
         non_empty: set[Path] = set()
         for path in signatures:
             try:
@@ -277,7 +281,7 @@ class ObjectFiles:
                 raise _file_read_error(path, error) from error
             objects = (each for each in read_objects(text, str(path)) if each is not None)
             first = list(islice(objects, 1))
-            taken = take(chain(first, objects))
+            taken = decode(chain(first, objects))
             if first:
                 non_empty.add(path)
             elif path in self._non_empty:

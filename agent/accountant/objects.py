@@ -30,13 +30,13 @@ _log = logging.getLogger("pinfold")
 
 
 class ClusterObjectCache:
-    """The watches of all object kinds at the API server.
+    """A cache of the API server's queue-related objects, with one watch for each kind.
 
     pods: whether to watch pods as well.
     """
 
-    def __init__(self, access: ConnectionSettings, *, pods: bool = True, queue_label: str = QUEUE_LABEL) -> None:
-        self._access = access
+    def __init__(self, connection: ConnectionSettings, *, pods: bool = True, queue_label: str = QUEUE_LABEL) -> None:
+        self._access = connection
         self._labels = LABELS | {queue_label}
         self._watches = [self._create_watch(kind) for kind in KINDS if kind is not POD]
         self.pod_events = threading.Event()  # set when a pod changes
@@ -99,9 +99,9 @@ class ClusterObjectCache:
             return None
         return objects
 
-    def _relist_with_labels(self, more: Set[str]) -> None:
-        """Restart the pod and pod group watches to also cache the label keys in `more`."""
-        self._labels |= more
+    def _relist_with_labels(self, label_keys: Set[str]) -> None:
+        """Restart the pod and pod group watches so that they also cache the labels with these keys."""
+        self._labels |= label_keys
         self._seen = []
         self._watches = [
             self._restart_watch(watch) if watch.kind.name == "PodGroup" else watch for watch in self._watches
@@ -174,7 +174,8 @@ class QueueObjectPoller:
     def poll(self) -> None:
         """Apply object changes from the files and the cluster.
 
-        Nothing is applied until the files have been read successfully once. Otherwise, their queues would be missing.
+        Nothing is applied until the files have been read successfully once, because the queues that they define would
+        be missing.
         """
         with self._polling:
             silent = None if self._cluster is None else self._cluster.seconds_since_sync()
@@ -186,7 +187,7 @@ class QueueObjectPoller:
                 self._service.record_objects_synced(silent)
 
     def poll_pods(self) -> None:
-        """Apply pod changes immediately. Changes to other objects cost more to apply, and are deferred until the next `poll`."""
+        """Apply only the pod changes. Changes to other objects are slower to apply, so they wait for the next `poll`."""
         with self._polling:
             if self._cluster is not None and self._applied is not None and self._cluster.has_synced():
                 version = self._cluster.pods_resource_version()
@@ -226,7 +227,7 @@ class QueueObjectPoller:
         self._logged_problems = rejected
 
     def _read_files(self) -> bool:
-        """Reread the files if they changed, and return whether that succeeded.
+        """Reread the files if they changed, and return whether new contents were loaded.
 
         If a file is invalid, the error is reported and the previously read objects stay in effect.
         """

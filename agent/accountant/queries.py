@@ -85,25 +85,27 @@ class QueryResult:
 
 
 def _build_shard_result(
-    view: AccountantView, encoded: Callable[[], dict[str, Any]], lines: Callable[[], Iterable[str]] | None = None
+    view: AccountantView,
+    render_json: Callable[[], dict[str, Any]],
+    render_lines: Callable[[], Iterable[str]] | None = None,
 ) -> QueryResult:
     """Build a query result and add the details of the scheduling shard that was queried."""
-    shard_lines = None if lines is None else lambda: (*part_lines(view.part), *lines())
-    return QueryResult(lambda: {**encode_part(view.part), **encoded()}, shard_lines)
+    shard_lines = None if render_lines is None else lambda: (*part_lines(view.part), *render_lines())
+    return QueryResult(lambda: {**encode_part(view.part), **render_json()}, shard_lines)
 
 
 class QueueQueries:
     """The handlers of the accountant's queries.
 
-    standby: called before each query to check that this replica is the leader.
+    standby_reason: returns why this replica is not the leader, or "" if it is. It is called before each query.
 
     Requests are decoded JSON documents in the format of `agent.queues.accounting.what_if`. Every method can raise
     StandbyError and NotInSyncError; methods that take a request can also raise QuestionError.
     """
 
-    def __init__(self, service: AccountantService, standby: Standby = lambda: "") -> None:
+    def __init__(self, service: AccountantService, standby_reason: Standby = lambda: "") -> None:
         self._service = service
-        self._standby = standby
+        self._standby = standby_reason
         self._searching = threading.Lock()  # searches can be slow, so only one runs at a time
 
     def require_leader(self) -> None:
@@ -112,7 +114,7 @@ class QueueQueries:
             raise StandbyError(f"this replica is not the leader: {why}")
 
     def get_shard_view(self, shard: str = "") -> AccountantView:
-        """Return a snapshot of the cluster as one shard's scheduler sees it. Raises ShardError for an unknown shard."""
+        """Return a snapshot of the cluster, limited to one SchedulingShard. Raises ShardError for an unknown shard."""
         self.require_leader()
         view = self._service.get_shard_view(shard)
         if not view.capture.has_objects:
@@ -158,10 +160,10 @@ class QueueQueries:
         view = self._service.get_shard_view()
         return QueryResult(lambda: encode_nodes(view))
 
-    def check_resize(self, question: object) -> QueryResult:
+    def check_resize(self, request: object) -> QueryResult:
         """Check whether a pod resize would be admitted, without reserving quota."""
         self.get_shard_view()
-        old, new = decode_resize_question(question, self._find_pod)
+        old, new = decode_resize_question(request, self._find_pod)
         verdict = self._service.review_resize(old, new, reserve=False)
         warning = None if verdict.unready is None else verdict.unready.value
 
@@ -172,18 +174,18 @@ class QueueQueries:
 
         return QueryResult(lambda: {**encode_resize(verdict.answer), "unready": warning}, format_lines)
 
-    def _find_pod(self, name: str) -> Pod | None:
-        namespace, _, pod = name.rpartition("/")
+    def _find_pod(self, namespaced_name: str) -> Pod | None:
+        namespace, _, pod = namespaced_name.rpartition("/")
         return self._service.find_pod(namespace or "default", pod)
 
-    def find_reclaim_victims(self, document: object) -> QueryResult:
+    def find_reclaim_victims(self, request: object) -> QueryResult:
         """Return the pods that would be evicted to start a job. Raises UnknownNameError or BusyError."""
-        shard, name = shard_asked(document), job_asked(document)
+        shard, name = shard_asked(request), job_asked(request)
         with self._acquire_search_lock():
             view = self.get_shard_view(shard)
             if name and not shard and (own := self._shard_of_job(view, name)) != view.part.name:
                 view = self.get_shard_view(own)
-            question = decode_reclaim_question(document, view.capture.options)
+            question = decode_reclaim_question(request, view.capture.options)
             jobs = self._service.list_jobs(view.part)
             job = question.made or job_named(jobs, question.job)
             if job is None:
@@ -196,11 +198,11 @@ class QueueQueries:
             found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
         return _build_shard_result(view, lambda: encode_answer(found), lambda: answer_lines(found))
 
-    def simulate_scheduling(self, document: object) -> QueryResult:
+    def simulate_scheduling(self, request: object) -> QueryResult:
         """Simulate scheduling cycles, starting from the running and pending jobs. Raises BusyError."""
         with self._acquire_search_lock():
-            view = self.get_shard_view(shard_asked(document))
-            rounds, options = decode_simulation_question(document, view.capture.options)
+            view = self.get_shard_view(shard_asked(request))
+            rounds, options = decode_simulation_question(request, view.capture.options)
             jobs = self._service.list_jobs(view.part)
             outcome = simulate(view.tree, jobs, view.total, options, rounds, room_of(view, jobs), view.capture.taken)
         counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
@@ -208,10 +210,12 @@ class QueueQueries:
             view, lambda: encode_outcome(outcome, counts), lambda: simulation_lines(view.tree, outcome, counts)
         )
 
-    def _shard_of_job(self, view: AccountantView, name: str) -> str:
-        namespace, _, pod = name.rpartition("/")
+    def _shard_of_job(self, view: AccountantView, job_name: str) -> str:
+        namespace, _, pod = job_name.rpartition("/")
         found = self._service.find_pod(namespace, pod)
-        return shard_of_job(replace(view.part.whole, pods=() if found is None else (found,)), name) or view.part.name
+        return (
+            shard_of_job(replace(view.part.whole, pods=() if found is None else (found,)), job_name) or view.part.name
+        )
 
     @contextmanager
     def _acquire_search_lock(self) -> Iterator[None]:

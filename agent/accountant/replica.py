@@ -2,8 +2,8 @@
 
 A new leader must count the resizes that the previous leader admitted:
 
-* If the previous leader crashed, its Lease lasts long enough for the API server to store those resizes.
-* If it released the Lease, the new leader fetches its ledger and waits to receive the same pod events.
+* If the previous leader crashed, the API server stores those resizes before the Lease expires.
+* If the previous leader released the Lease, the new leader fetches the ledger from it and catches up with its pod events.
   If the fetch fails, the new leader waits as long as it would after a crash.
 * If forwarding is disabled, no ledger is fetched. Instead, the previous leader waits before it releases the Lease.
 """
@@ -32,7 +32,7 @@ LINGER_SECONDS = 1.0  # time for the last admitted resize to reach the next lead
 
 @dataclass(frozen=True, slots=True)
 class ForwardingDependencies:
-    """The dependencies of a replica when standbys forward requests to the leader.
+    """The components that a replica needs for the ledger handover when request forwarding is enabled.
 
     fetch: returns the ledger of the replica with the given identity, or raises AgentError.
     """
@@ -45,19 +45,19 @@ class Replica:
     """One accountant replica, which is either the leader or a standby.
 
     lease: the election candidate, or None if there are no other replicas.
-    linger_seconds: the delay between the last response and the release of the Lease.
+    release_delay_seconds: how long to wait at shutdown between the last response and the release of the Lease.
     """
 
     def __init__(
         self,
         service: AccountantService,
         lease: LeaseCandidate | None,
-        linger_seconds: float = LINGER_SECONDS,
+        release_delay_seconds: float = LINGER_SECONDS,
         forwarding: ForwardingDependencies | None = None,
     ) -> None:
         self._service = service
         self._lease = lease
-        self._linger_seconds = linger_seconds
+        self._linger_seconds = release_delay_seconds
         self._forwarding = forwarding
         self._term = 0  # the last term whose takeover completed
         self._taking_over = False
@@ -85,7 +85,7 @@ class Replica:
     def standby_reason(self) -> str:
         """Return why this replica is a standby, or "" if it is the leader.
 
-        Call this again after deciding a resize, because leadership can expire during the decision.
+        Call this both before and after a resize check, because leadership can expire during the check.
         """
         if self._lease is None:
             return ""
@@ -94,13 +94,13 @@ class Replica:
         if why := self._lease.standby_reason():
             return why
         return (
-            "the new lease holder is waiting for resizes that the previous holder admitted to appear in the API server"
+            "the new lease holder is waiting until the API server shows the resizes that the previous holder admitted"
             if self._is_catching_up()
             else ""
         )
 
     def check_readiness(self) -> HealthCheckResult:
-        """Return the readiness check for the Lease."""
+        """Return this replica's readiness based on leader election. A standby is ready only if it can forward requests."""
         if self._draining:
             return HealthCheckResult(False, "terminating")
         if why := self.standby_reason():
@@ -133,7 +133,7 @@ class Replica:
         return not caught_up and time.monotonic() < until
 
     def _start_leadership_term(self) -> None:
-        """Start a leadership term by restoring the reservations of earlier leaders, before serving any request."""
+        """Restore the reservations of earlier leaders. Runs when this replica becomes the leader, before it serves requests."""
         if self._lease is None or not (term := self._lease.leadership_term()):
             return
         self._taking_over = True

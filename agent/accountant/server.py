@@ -1,6 +1,7 @@
 """Startup of the queue accountant: its servers, and one thread that polls objects and runs periodic work.
 
-`pinfold queues serve` runs it as a separate process. The agent can also embed it and pass it reports directly.
+`pinfold queues serve` runs the accountant as a separate process. An agent can also embed the accountant, and then
+delivers its node reports directly.
 """
 
 from __future__ import annotations
@@ -87,13 +88,13 @@ def options_from_config(section: QueuesSection) -> AccountantOptions:
     )
 
 
-def configured_total_capacity(section: QueuesSection) -> ResourceQuantities | None:
+def configured_total_capacity(config: QueuesSection) -> ResourceQuantities | None:
     """Return the configured cluster capacity, or None if it is unset and the sum of the nodes' capacities applies.
 
     Raises ConfigError if the value is invalid.
     """
     try:
-        return parse_total(section.total) if section.total else None
+        return parse_total(config.total) if config.total else None
     except (ValueError, QuantityError) as error:
         raise ConfigError(f"queues.total: {error}") from error
 
@@ -104,23 +105,23 @@ class QueueServer:
     clock: returns Unix seconds.
     cluster: the API server watches, used in addition to the object files.
     lease: the election candidate, if there are several replicas.
-    ticked: called every few seconds with the number of tracked pods.
-    reviews: the access review client for `auth.kubernetes`.
+    on_tick: called every few seconds with the number of tracked pods.
+    review_client: the access review client for `auth.kubernetes`.
     forwarder: the forwarding client for `lease.forward`.
 
-    Entering raises AgentError if a component cannot be started.
+    Entering the context raises AgentError if a component cannot be started.
     """
 
     def __init__(
         self,
-        section: QueuesSection,
+        config: QueuesSection,
         loop: ServingLoop,
         clock: Clock | None = None,
         *,
         cluster: ClusterObjectCache | None = None,
         lease: LeaseCandidate | None = None,
-        ticked: Callable[[int], None] | None = None,
-        reviews: AccessReviewClient | None = None,
+        on_tick: Callable[[int], None] | None = None,
+        review_client: AccessReviewClient | None = None,
         forwarder: Forwarder | None = None,
     ) -> None:
         self.health_checks = HealthChecks()
@@ -128,15 +129,15 @@ class QueueServer:
         self.webhook: HTTPServer | None = None
         self.api: HTTPServer | None = None
         self.grpc: QueueGRPCServer | None = None
-        self._section = section
+        self._section = config
         self._loop = loop
         self._clock = clock or monotonic_unix_clock()
         self._cluster = cluster
         self._lease = lease
-        self._ticked = ticked
-        self._reviews = reviews
+        self._on_tick = on_tick
+        self._reviews = review_client
         self._forwarder = forwarder
-        self._authorizer = Authorizer(section.auth, reviews)
+        self._authorizer = Authorizer(config.auth, review_client)
         self._stack = ExitStack()
         self._servers: list[HTTPServer | QueueGRPCServer] = []
         self._local_node = ""  # the node name, if the accountant is embedded in an agent
@@ -163,14 +164,14 @@ class QueueServer:
             options_from_config(section), self._clock, store, configured_total_capacity(section)
         )
         self._stack.callback(self.service.close)
-        intake = QueueObjectPoller(
+        poller = QueueObjectPoller(
             [Path(each) for each in section.objects], self._cluster, self.service, self.health_checks
         )
         if self._cluster is not None:
             self._cluster.start()
             self._stack.callback(self._cluster.stop)
-        intake.poll()
-        self._update_node_check()
+        poller.poll()
+        self._update_nodes_health_check()
         self.health_checks.register_probe("workers", check_workers)
         self.health_checks.register_probe(
             "store", lambda: HealthCheckResult(not self.service.storage_error, self.service.storage_error)
@@ -178,15 +179,15 @@ class QueueServer:
         if (reviews := self._reviews) is not None:
             self._stack.callback(reviews.close)
             self.health_checks.register_probe("access-reviews", lambda: HealthCheckResult(True, reviews.problem))
-        forward = self._start_replica(intake)
+        forward = self._start_replica(poller)
         self._start_servers(forward)
         self._due = threading.Event() if self._cluster is None else self._cluster.pod_events
-        self._worker = Worker("queues", lambda: self._run_poll_loop(intake), self._due.set)
+        self._worker = Worker("queues", lambda: self._run_poll_loop(poller), self._due.set)
         self._worker.start()
         self._stack.callback(self._worker.stop, math.inf)
 
     def prepare_shutdown(self) -> None:
-        """Prepare for shutdown: release the Lease, and forward requests until the Service removes this replica.
+        """Prepare for shutdown: release the Lease, and forward requests until this replica leaves the Service's endpoints.
 
         Does nothing unless `lease.forward` is set.
         """
@@ -196,9 +197,9 @@ class QueueServer:
                 server.drain()
             time.sleep(lease.forward.drainSeconds)
 
-    def _start_replica(self, intake: QueueObjectPoller) -> Forward | None:
+    def _start_replica(self, poller: QueueObjectPoller) -> Forward | None:
         forwarder = self._forwarder
-        forwarding = None if forwarder is None else ForwardingDependencies(intake, forwarder.fetch_ledger)
+        forwarding = None if forwarder is None else ForwardingDependencies(poller, forwarder.fetch_ledger)
         self._replica = replica = Replica(self.service, self._lease, forwarding=forwarding)
         replica.start()
         self._stack.callback(replica.stop)  # runs after all listeners have stopped
@@ -227,48 +228,55 @@ class QueueServer:
             self._start_server(HTTPServer(loop, "", 0, routes, API_LIMITS, posts=posts, socket=access))
         self._serve_grpc(section.grpc, queries, forward)
 
-    def _create_review_route(self, holder: ReviewForwarder | None = None) -> AsyncPostRoute:
+    def _create_review_route(self, forwarder: ReviewForwarder | None = None) -> AsyncPostRoute:
         """Return an admission review handler for use on a single event loop."""
         return ResizeWebhook(
             self.service,
             self.counters,
             fail_open=self._section.failOpen,
-            standby=self._replica.standby_reason,
-            forward_review=None if holder is None else holder.send_to_leader,
+            standby_reason=self._replica.standby_reason,
+            forward_review=None if forwarder is None else forwarder.send_to_leader,
             known_pods_only=self._section.webhook.knownPodsOnly,
         ).build_post_route()
 
     def _serve_webhook(
-        self, section: QueuesWebhookSection, health: Mapping[str, Route], forward: Forward | None
+        self, config: QueuesWebhookSection, probe_routes: Mapping[str, Route], forward: Forward | None
     ) -> None:
-        if not section.port:
+        if not config.port:
             return
         holder = None if forward is None else ReviewForwarder(forward)
         if holder is not None:
             self._stack.callback(holder.threads.shutdown, cancel_futures=True)
-        tls = ServerTLS(Path(section.certificate), Path(section.key), _optional_path(section.clientCA))
+        tls = ServerTLS(Path(config.certificate), Path(config.key), _optional_path(config.clientCA))
         self.health_checks.register_probe("webhook-certificate", lambda: HealthCheckResult(True, tls.reload_error))
         posts = {WEBHOOK_PATH: self._create_review_route(holder)}
         self.webhook = HTTPServer(
-            self._loop, section.address, section.port, health, WEBHOOK_LIMITS, posts=posts, tls=tls, open_paths=PROBES
+            self._loop,
+            config.address,
+            config.port,
+            probe_routes,
+            WEBHOOK_LIMITS,
+            posts=posts,
+            tls=tls,
+            open_paths=PROBES,
         )
         self._start_server(self.webhook)
 
     def _serve_api(
-        self, loop: ServingLoop, section: QueuesAPISection, routes: Mapping[str, Route], api: QueueAPI
+        self, loop: ServingLoop, config: QueuesAPISection, routes: Mapping[str, Route], api: QueueAPI
     ) -> None:
-        if not section.port:
+        if not config.port:
             return
         tls: ServerTLS | None = None
         posts: dict[str, PostRoute | AsyncPostRoute] = dict(api.query_routes())
         limits, guard = API_LIMITS, None
-        if section.certificate:
-            tls = files = ServerTLS(Path(section.certificate), Path(section.key), _optional_path(section.clientCA))
+        if config.certificate:
+            tls = files = ServerTLS(Path(config.certificate), Path(config.key), _optional_path(config.clientCA))
             self.health_checks.register_probe("api-certificate", lambda: HealthCheckResult(True, files.reload_error))
             if self._section.accepts_remote_reports:
                 posts |= api.write_routes()
                 limits, guard = replace(limits, connections=QUEUE_REPORTS), self._authorizer.authorize_request
-            elif section.address not in ("127.0.0.1", "::1"):
+            elif config.address not in ("127.0.0.1", "::1"):
                 raise ConfigError(
                     "queues.api: a non-loopback address requires client authentication: set clientCA or auth.kubernetes"
                 )
@@ -276,24 +284,20 @@ class QueueServer:
             posts[REVIEW_PATH] = self._create_review_route()
             ledger = convert_errors_to_responses(lambda _: Response(encode_handover(self._replica.export_ledger())))
             routes = {**routes, LEDGER_PATH: InlineRoute(ledger)}
-        self.api = HTTPServer(loop, section.address, section.port, routes, limits, posts=posts, tls=tls, guard=guard)
+        self.api = HTTPServer(loop, config.address, config.port, routes, limits, posts=posts, tls=tls, guard=guard)
         self._start_server(self.api)
 
-    def _serve_grpc(self, section: QueuesGRPCSection, queries: QueueQueries, forward: Forward | None) -> None:
-        if not section.socket and not section.port:
+    def _serve_grpc(self, config: QueuesGRPCSection, queries: QueueQueries, forward: Forward | None) -> None:
+        if not config.socket and not config.port:
             return
         access = tls = None
-        if section.socket:
-            access = SocketAccess(Path(section.socket), int(section.socketMode, 8), section.socketGroup or None)
-        if section.certificate:
-            tls = files = GRPCCertificates(
-                Path(section.certificate), Path(section.key), _optional_path(section.clientCA)
-            )
+        if config.socket:
+            access = SocketAccess(Path(config.socket), int(config.socketMode, 8), config.socketGroup or None)
+        if config.certificate:
+            tls = files = GRPCCertificates(Path(config.certificate), Path(config.key), _optional_path(config.clientCA))
             self.health_checks.register_probe("grpc-certificate", lambda: HealthCheckResult(True, files.reload_error))
         authorizer = None if self._section.auth is None else self._authorizer
-        self.grpc = QueueGRPCServer(
-            self._loop, queries, access, section.address, section.port, tls, authorizer, forward
-        )
+        self.grpc = QueueGRPCServer(self._loop, queries, access, config.address, config.port, tls, authorizer, forward)
         self._start_server(self.grpc)
         self._update_grpc_health()
 
@@ -307,26 +311,26 @@ class QueueServer:
         self._local_node = report.node
         self.service.apply_node_report(report)
 
-    def _run_poll_loop(self, intake: QueueObjectPoller) -> None:
+    def _run_poll_loop(self, poller: QueueObjectPoller) -> None:
         sockets = SocketRecreator(self._servers)
         due = time.monotonic() + TICK_SECONDS
         period, polled = min(self._section.objectsPeriodSeconds, TICK_SECONDS), time.monotonic()
         while not self._worker.stopping.wait(min(_BATCH_SECONDS, period) if self._due.is_set() else 0):
             if self._due.wait(polled + period - time.monotonic()) and time.monotonic() < polled + period:
                 self._due.clear()
-                self._run_and_log_errors(intake.poll_pods)
+                self._run_and_log_errors(poller.poll_pods)
                 continue
             polled = time.monotonic()
-            self._run_and_log_errors(intake.poll)
-            self._run_and_log_errors(self._update_node_check)
+            self._run_and_log_errors(poller.poll)
+            self._run_and_log_errors(self._update_nodes_health_check)
             self._run_and_log_errors(self._update_grpc_health)
             if time.monotonic() >= due:
                 self._run_and_log_errors(self._run_periodic_tasks)
-                self._run_and_log_errors(lambda: self._update_socket_check(sockets.recreate_missing()))
+                self._run_and_log_errors(lambda: self._update_sockets_health_check(sockets.recreate_missing()))
                 due = time.monotonic() + TICK_SECONDS
 
-    def _update_socket_check(self, problem: str) -> None:
-        self.health_checks.set("sockets", HealthCheckResult(not problem, problem))
+    def _update_sockets_health_check(self, error: str) -> None:
+        self.health_checks.set("sockets", HealthCheckResult(not error, error))
 
     def _update_grpc_health(self) -> None:
         """Update the status of the gRPC health service from the current readiness checks."""
@@ -337,8 +341,8 @@ class QueueServer:
         if self._local_node:
             self.service.mark_node_alive(self._local_node)
         pods = self.service.run_periodic_tasks()
-        if self._ticked is not None:
-            self._ticked(pods)
+        if self._on_tick is not None:
+            self._on_tick(pods)
 
     def _run_and_log_errors(self, step: Callable[[], None]) -> None:
         try:
@@ -347,7 +351,7 @@ class QueueServer:
             _log.error("queue accounting: a step failed; it is tried again")
             self._worker.record_crash(error, TICK_SECONDS)
 
-    def _update_node_check(self) -> None:
+    def _update_nodes_health_check(self) -> None:
         """Update the `nodes` health check with the node counts.
 
         The check always passes, because the webhook itself handles missing node reports.

@@ -1,8 +1,8 @@
 """The thread-safe wrapper of the accountant, which adds locking, a clock and persistence.
 
 The lock is normally held only briefly. Decoding, comparing, disk writes, fair share calculation and page rendering happen
-outside it. It is held longer for the initial list and after a change of KAI's settings, because both recompute the
-quota usage of every pod.
+outside it. The lock is held longer for the initial list and after a change of KAI's settings, because both
+recompute the quota usage of every pod.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class AccountantService:
 
     clock: returns Unix seconds, so that the timestamps of saved reservations remain valid after a restart.
     store: persists reservations and node reports; None disables persistence.
-    total: the total cluster capacity, overriding the sum of the nodes.
+    total_capacity: the cluster capacity to use instead of the sum of the nodes' capacities.
     """
 
     def __init__(
@@ -62,11 +62,11 @@ class AccountantService:
         options: AccountantOptions,
         clock: Clock,
         store: AccountantStore | None = None,
-        total: ResourceQuantities | None = None,
+        total_capacity: ResourceQuantities | None = None,
     ) -> None:
         self._clock = clock
         self._store = store
-        self._total = total
+        self._total = total_capacity
         self._lock = threading.Lock()
         self._objects_lock = threading.Lock()  # serializes object updates
         self._accountant = Accountant(options, clock())
@@ -170,10 +170,10 @@ class AccountantService:
                     self._save_node_report(node)
                 time.sleep(_YIELD_SECONDS)
 
-    def record_objects_synced(self, silent_seconds: float) -> None:
-        """Record that the objects were last in sync with the API server `silent_seconds` ago."""
+    def record_objects_synced(self, seconds_since_sync: float) -> None:
+        """Record when the cached objects were last in sync with the API server."""
         with self._lock:
-            self._accountant.objects_seen = self._clock() - silent_seconds
+            self._accountant.objects_seen = self._clock() - seconds_since_sync
 
     def apply_node_report(self, report: NodeReport) -> Taken:
         """Apply a node report. An accepted report is saved to disk before this returns."""
@@ -236,7 +236,7 @@ class AccountantService:
             return not self._report_problem
 
     def node_counts(self) -> tuple[int, int, int]:
-        """Return the number of nodes that are included in accounting, that are stale, and that have not reported."""
+        """Return three node counts: nodes included in accounting, stale nodes, and nodes that have not reported."""
         with self._lock:
             accounting = self._accountant.accounting
             return len(accounting.nodes()), len(accounting.stale()), len(self._accountant.missing_nodes())
@@ -293,18 +293,18 @@ class AccountantService:
             self._journal.wake_writer()
 
     def _on_write_done(
-        self, done: Future[None], uid: str, reservation: Reservation, before: Reservation | None
+        self, write_future: Future[None], uid: str, reservation: Reservation, previous_reservation: Reservation | None
     ) -> None:
         """Roll back a reservation if its ledger write failed.
 
-        Until the rollback, the extra reservation may cause other resizes to be rejected, but never to exceed the quota.
+        Until the rollback, the extra reservation may cause other resizes to be rejected. It never lets a queue exceed its quota.
         """
-        if done.exception() is None:
+        if write_future.exception() is None:
             return
         with self._lock:
             ledger = self._accountant.ledger
             if ledger.reservations.get(uid) is reservation:
-                self._accountant.ledger = ledger.changed({uid: before})
+                self._accountant.ledger = ledger.changed({uid: previous_reservation})
                 self._mark_changed()
 
     def review_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> ReviewResult:
@@ -321,7 +321,7 @@ class AccountantService:
             return refuse_growth(self._accountant, resizes, self._clock())
 
     def get_shard_view(self, shard: str | None = "") -> AccountantView:
-        """Return a snapshot of the cluster as one shard's scheduler sees it.
+        """Return a snapshot of the cluster, limited to one SchedulingShard.
 
         shard: the shard name, or None for the whole cluster.
 
@@ -344,11 +344,11 @@ class AccountantService:
             return (first,)
         return (self.get_shard_view(None), first, *(self.get_shard_view(name) for name in first.part.others))
 
-    def list_jobs(self, part: Part | None = None, queue: str | None = None) -> list[Job]:
+    def list_jobs(self, shard: Part | None = None, queue: str | None = None) -> list[Job]:
         """Return the jobs with their running and pending pods, optionally limited to one shard or queue."""
         with self._lock:
             taken = captured_jobs(self._accountant, queue)
-        return jobs_of_capture(taken, part)
+        return jobs_of_capture(taken, shard)
 
     def find_pod(self, namespace: str, name: str) -> Pod | None:
         """Return a pod from the files or the API server, or None if it is unknown or appears only in node reports."""
@@ -377,13 +377,13 @@ class AccountantService:
 
 
 def monotonic_unix_clock(
-    wall: Callable[[], float] = time.time,
-    elapsed: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
+    wall_clock: Callable[[], float] = time.time,
+    boot_clock: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
 ) -> Callable[[], float]:
     """Return a clock of Unix seconds that never goes backward and keeps counting during a suspend.
 
-    wall: provides the initial time.
-    elapsed: measures the time that has passed since then.
+    wall_clock: provides the initial time.
+    boot_clock: measures the time that has passed since then.
     """
-    began = wall() - elapsed()
-    return lambda: began + elapsed()
+    began = wall_clock() - boot_clock()
+    return lambda: began + boot_clock()

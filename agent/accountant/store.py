@@ -55,7 +55,7 @@ class StoreError(AgentError):
 
 
 class JournalStatus(StrEnum):
-    """The condition of the journal at startup. A last line truncated by a crash does not count as DAMAGED."""
+    """The status of the ledger's journal file at startup. A last line truncated by a crash does not count as DAMAGED."""
 
     WHOLE = "whole"
     DAMAGED = "damaged"
@@ -64,7 +64,10 @@ class JournalStatus(StrEnum):
 
 
 class AccountantStore:
-    """The state directory, as a context manager. Entering raises StoreError if another process has locked it."""
+    """The accountant's state directory, as a context manager that locks it.
+
+    Entering the context raises StoreError if another process holds the lock.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -107,7 +110,7 @@ class AccountantStore:
                 os.close(descriptor)
 
     def load_ledger(self) -> tuple[Ledger, JournalStatus]:
-        """Load the ledger and return it with the journal's condition. Raises StoreError on an I/O error."""
+        """Load the ledger and return it with the status of its journal file. Raises StoreError on an I/O error."""
         found, damage, kept = dict[str, Reservation](), list[str](), JournalStatus.NONE
         try:
             if self._journal.exists():
@@ -129,7 +132,9 @@ class AccountantStore:
             if kept is JournalStatus.NEWER:
                 aside = self._journal.rename(self._backup_path(kept))
                 facts = {"schema": content.newer_schema, "supported": SCHEMA, "kept_as": aside}
-                hint = "upsizes cannot be checked until the reservations in this ledger have expired; see failOpen"
+                hint = (
+                    "upsizes cannot be checked until the reservations in this ledger have expired; see queues.failOpen"
+                )
                 log_event(
                     log, logging.ERROR, "ledger written by a newer version", file=self._journal, **facts, hint=hint
                 )
@@ -161,21 +166,21 @@ class AccountantStore:
                 times.append(self._backup_path(kept).stat().st_ctime)  # set by the rename
         return max(0.0, time.time() - max(times))
 
-    def _backup_path(self, kept: JournalStatus) -> Path:
-        return self._journal.with_name(f"ledger.jsonl.{kept}")
+    def _backup_path(self, status: JournalStatus) -> Path:
+        return self._journal.with_name(f"ledger.jsonl.{status}")
 
     @property
     def saved_reservations(self) -> Mapping[str, Reservation]:
         """The reservations that have been written to disk."""
         return self._written
 
-    def save_reservations(self, changed: Mapping[str, Reservation | None]) -> None:
+    def save_reservations(self, changes: Mapping[str, Reservation | None]) -> None:
         """Append and sync a batch of reservation changes. Raises StoreError, in which case none of them is saved."""
-        if not changed:
+        if not changes:
             return
         self.restore_journal_if_missing()
         try:
-            text = b"".join(encode_line(uid, each) for uid, each in changed.items())
+            text = b"".join(encode_line(uid, each) for uid, each in changes.items())
             before = os.fstat(self._descriptor).st_size
             try:
                 if os.write(self._descriptor, text) != len(text):
@@ -187,8 +192,8 @@ class AccountantStore:
                 raise
         except OSError as error:
             raise StoreError(self._journal, error) from error
-        self._lines += len(changed)
-        for uid, each in changed.items():
+        self._lines += len(changes)
+        for uid, each in changes.items():
             if each is None:
                 self._written.pop(uid, None)
             else:
@@ -266,14 +271,14 @@ class AccountantStore:
                 log_event(log, logging.WARNING, "saved node report ignored", file=path, error=error)
 
     def _report_path(self, node: str) -> Path:
-        """Return the path of a node's report. The name is hashed so that it is never interpreted as a path."""
+        """Return the path of a node's report file. The node name is hashed to prevent path traversal."""
         return self._nodes / f"{hashlib.sha256(node.encode()).hexdigest()[:32]}.json"
 
 
-def _remove_partial_file(partial: Path) -> None:
+def _remove_partial_file(path: Path) -> None:
     """Remove a partially written file, so that its disk space is available to the ledger."""
     with contextlib.suppress(OSError):
-        partial.unlink()
+        path.unlink()
 
 
 def _is_same_file(path: Path, descriptor: int) -> bool:
@@ -301,10 +306,10 @@ class _WriteBatch:
 
 
 class LedgerJournal:
-    """The only writer of the reservation journal, active between `start` and `stop`.
+    """The only writer of the reservation journal. It writes in a background thread.
 
-    A write error and the recovery from it are each logged once. The writer retries failed writes automatically: after a
-    failover, this replica receives no admission reviews that would trigger another write.
+    A write error and the recovery from it are each logged once. Failed writes are retried on a timer, because after a
+    failover this replica receives no admission reviews that would trigger another write.
     """
 
     def __init__(self, store: AccountantStore) -> None:
@@ -391,12 +396,12 @@ class LedgerJournal:
                 batch.done.set_result(None)
             self._writing_since = None
 
-    def _record_write_error(self, problem: str) -> None:
-        if problem and not self._problem:
-            log_event(log, logging.ERROR, "reservations cannot be stored, so no pod may grow", error=problem)
-        elif self._problem and not problem:
+    def _record_write_error(self, message: str) -> None:
+        if message and not self._problem:
+            log_event(log, logging.ERROR, "reservations cannot be stored, so no pod may grow", error=message)
+        elif self._problem and not message:
             log.info("reservations are stored again")
-        self._problem = problem
+        self._problem = message
 
     def _retry_after_write_error(self) -> None:
         """Try to recover from a write error by rewriting the journal."""

@@ -42,9 +42,9 @@ log = logging.getLogger(__name__)
 PATH = "/validate-resize"
 JSON = "application/json"
 _FORWARDING_THREADS = 16
-_NO_HOLDER = "the leading replica of the queue accountant is unavailable"
+_NO_HOLDER = "the queue accountant's leader replica is unavailable"
 
-# Results that depend on charges and reservations, which only the leader knows in full.
+# Results that depend on queue usage and reservations, which only the leader knows in full.
 LEADER_ONLY_REASONS = frozenset({ResizeReason.FITS, ResizeReason.REJECTED, ResizeReason.LEDGER_FULL})
 
 # The API server opens one connection per concurrent review and closes idle ones after 90 seconds (Go's transport), so
@@ -55,10 +55,10 @@ WEBHOOK_LIMITS = HTTPLimits(connections=WEBHOOK, idle_seconds=120.0, body_second
 class ResizeWebhook:
     """The handler of AdmissionReview requests for pod resizes.
 
-    fail_open: if a resize cannot be checked or decoded, admit it with a warning, as KAI does; False rejects it.
-    standby: returns why this replica is a standby, or "" if it is the leader. A standby does not check upsizes.
+    fail_open: True admits a resize that cannot be checked or decoded, with a warning, as KAI does. False rejects it.
+    standby_reason: returns why this replica is a standby, or "" if it is the leader. A standby does not check upsizes.
     forward_review: forwards a review to the leader; returns None if this replica has become the leader, or raises StandbyError.
-    known_pods_only: do not check or reserve an upsize for a pod that the API server watch has not seen.
+    known_pods_only: if True, an upsize is neither checked nor reserved unless the pod is in the API server watch cache.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class ResizeWebhook:
         counters: Counters,
         *,
         fail_open: bool = True,
-        standby: Callable[[], str] = lambda: "",
+        standby_reason: Callable[[], str] = lambda: "",
         forward_review: Callable[[Request], Awaitable[Response | None]] | None = None,
         known_pods_only: bool = False,
     ) -> None:
@@ -76,7 +76,7 @@ class ResizeWebhook:
         self._service = service
         self._counters = counters
         self._fail_open = fail_open
-        self._standby = standby
+        self._standby = standby_reason
         self._commits = _LedgerWriteWaiter(service.start_ledger_write)
 
     def build_post_route(self) -> AsyncPostRoute:
@@ -84,7 +84,7 @@ class ResizeWebhook:
         return AsyncPostRoute(self.handle_review, MAX_BYTES)
 
     async def handle_review(self, request: Request) -> Response:
-        """Handle one AdmissionReview. An undecodable body gets HTTP 400, because a response needs the review's UID."""
+        """Handle one AdmissionReview. Respond with HTTP 400 if the body cannot be decoded, since its UID is then unknown."""
         begin = time.perf_counter()
         try:
             review = decode_review(request.body)
@@ -148,51 +148,54 @@ class ResizeWebhook:
             return self._unavailable_response(old.namespaced_name, verdict.unready.value), UNREADY
         return _build_admission_response(verdict), verdict.answer.reason.name
 
-    def _unavailable_response(self, pod: str, why: str) -> AdmissionAnswer:
-        return replace(self._apply_failure_policy(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
+    def _unavailable_response(self, pod_name: str, cause: str) -> AdmissionAnswer:
+        return replace(self._apply_failure_policy(pod_name, cause, 503, "ServiceUnavailable"), retry_seconds=1)
 
-    def _apply_failure_policy(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
+    def _apply_failure_policy(self, pod_name: str, cause: str, status_code: int, status_reason: str) -> AdmissionAnswer:
         if self._fail_open:
-            return AdmissionAnswer(True, warnings=[f"pinfold: admitted without a queue quota check: {why}"])
+            return AdmissionAnswer(True, warnings=[f"pinfold: admitted without a queue quota check: {cause}"])
         return AdmissionAnswer(
-            False, f"resize rejected: pod {pod}: cannot be checked: {why}; try again later", code, reason
+            False,
+            f"resize rejected: pod {pod_name}: cannot be checked: {cause}; try again later",
+            status_code,
+            status_reason,
         )
 
-    def _count_review(self, answer: str, reason: str) -> None:
-        self._counters.add(REVIEWS, answer=answer, reason=reason)
+    def _count_review(self, result: str, reason: str) -> None:
+        self._counters.add(REVIEWS, answer=result, reason=reason)
 
-    def _log_rejection(self, review: AdmissionRequest, answer: AdmissionAnswer, reason: str) -> None:
+    def _log_rejection(self, review: AdmissionRequest, response: AdmissionAnswer, reason: str) -> None:
         """Log a rejected resize. Ledger write errors are skipped, because the journal already logs them."""
-        if not answer.allowed and reason != LEDGER_WRITE:
+        if not response.allowed and reason != LEDGER_WRITE:
             log_event(
                 log,
                 logging.INFO,
                 "resize rejected",
                 pod=f"{review.namespace}/{review.name}",
                 reason=reason,
-                message=answer.message,
+                message=response.message,
             )
 
 
 class _LedgerWriteWaiter:
-    """A helper that waits on the event loop for ledger writes that several reviews share.
+    """A helper that lets concurrent admission reviews await the same ledger write on the event loop.
 
-    begin: starts writing the queued entries.
+    start_write: starts writing the queued entries.
     """
 
-    def __init__(self, begin: Callable[[], None]) -> None:
-        self._begin = begin
+    def __init__(self, start_write: Callable[[], None]) -> None:
+        self._start_write = start_write
         self._done: Future[None] | None = None
         self._waiting: asyncio.Future[None] | None = None
 
-    async def wait(self, done: Future[None]) -> None:
+    async def wait(self, write_future: Future[None]) -> None:
         """Wait for a ledger write and raise its error, if any.
 
         The write starts after the event loop has run its ready callbacks, so that concurrent reviews share one write.
         """
-        if self._waiting is None or self._done is not done:
-            self._done, self._waiting = done, asyncio.wrap_future(done)
-            asyncio.get_running_loop().call_soon(self._begin)
+        if self._waiting is None or self._done is not write_future:
+            self._done, self._waiting = write_future, asyncio.wrap_future(write_future)
+            asyncio.get_running_loop().call_soon(self._start_write)
         await asyncio.shield(self._waiting)  # one client's disconnect must not cancel the others
 
 

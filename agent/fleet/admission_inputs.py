@@ -1,7 +1,7 @@
 """The annotation in which an agent publishes the inputs of pod admission.
 
 `kubectl pinfold fit` uses these inputs to make the same decision as the agent. The annotation describes free
-resources rather than individual pods, so its size depends only on the machine.
+resources rather than individual pods, so its size depends only on the node's hardware.
 """
 
 from __future__ import annotations
@@ -64,9 +64,9 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
     )
 
 
-def decode_admission_inputs(text: str) -> AdmissionInputs:
+def decode_admission_inputs(annotation: str) -> AdmissionInputs:
     """Decode the admission inputs from an annotation value. Raises FieldError."""
-    root = parse_annotation(text)
+    root = parse_annotation(annotation)
     try:
         machine = Machine(
             _decode_topology(compact(root["topology"].value)),

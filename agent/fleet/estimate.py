@@ -57,8 +57,8 @@ def estimate_admission_inputs(policies: NodePolicies, zones: Mapping[int, Mappin
     return AdmissionInputs(managers, Grants(CPUState(free | reserved), MemoryState(tables)), {}, 0)
 
 
-def _build_numa_memory_state(node: int, memory: Mapping[str, Amounts]) -> NUMANodeState:
+def _build_numa_memory_state(numa_node: int, memory: Mapping[str, Amounts]) -> NUMANodeState:
     tables = {
         name: MemoryTable(each.capacity, 0, each.allocatable, each.held, each.free) for name, each in memory.items()
     }
-    return NUMANodeState(int(any(each.held for each in memory.values())), 1 << node, tables)
+    return NUMANodeState(int(any(each.held for each in memory.values())), 1 << numa_node, tables)

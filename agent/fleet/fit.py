@@ -1,4 +1,4 @@
-"""Determines which nodes can pin a workload now, by running `admit_pod` on each agent's published admission inputs.
+"""Determines on which nodes a workload can be pinned now, by running `admit_pod` on each agent's admission inputs.
 
 Node-level scheduler filters run first. The kubelet's check of allocatable resources runs last.
 """
@@ -119,7 +119,7 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
             pod,
             verdict,
             (*estimate, *_list_fit_caveats(workload, pod, agent)),
-            has_ids=not estimate,
+            cpu_ids_known=not estimate,
         )
         requested = add(inputs.requested, pod_requests(pod, SizingOptions()))
         inputs = replace(inputs, free=verdict.grants, requested=requested, pod_count=inputs.pod_count + 1)
@@ -138,7 +138,7 @@ def _find_ineligibility_reason(pod: Pod, node: ClusterNode) -> str:
 
 
 def _check_agent_availability(agent: FleetNode) -> NodeFit | None:
-    """Return a No or Unknown result if the node's agent is unhealthy or not enforcing. Return None if it can pin pods."""
+    """Return None if the node's agent can pin pods. If it is unhealthy or not enforcing, return a negative or unknown fit."""
     status = agent.published.status
     if agent.health in (AgentHealth.NO_AGENT, AgentHealth.DOWN, AgentHealth.NOT_READY):
         return NodeFit(agent.name, FitVerdict.NO, f"{agent.health}: {agent.reason}")
@@ -192,14 +192,27 @@ def _list_fit_caveats(workload: Workload, pod: Pod, agent: FleetNode) -> Iterato
 
 
 def _build_admitted_result(
-    name: str, inputs: AdmissionInputs, pod: Pod, verdict: AdmissionResult, estimate: tuple[str, ...], *, has_ids: bool
+    node_name: str,
+    inputs: AdmissionInputs,
+    pod: Pod,
+    admission: AdmissionResult,
+    estimate_reasons: tuple[str, ...],
+    *,
+    cpu_ids_known: bool,
 ) -> NodeFit:
-    cpus = verdict.grants.cpu.held_by(pod.uid)
+    cpus = admission.grants.cpu.held_by(pod.uid)
     numa = node_mask(node for node, mask in inputs.managers.machine.topology.numa_masks.items() if mask & cpus.mask)
-    numa |= nodes_of(charged_blocks(verdict.grants.memory, pod.uid))
+    numa |= nodes_of(charged_blocks(admission.grants.memory, pod.uid))
     reason = (
         ""
         if cpus
         else f"only the pod's memory would be pinned: {main_sharing_reason(pod, find_sharing_reasons(pod, inputs.managers))}"
     )
-    return NodeFit(name, FitVerdict.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))
+    return NodeFit(
+        node_name,
+        FitVerdict.YES,
+        reason,
+        estimate_reasons,
+        cpus=cpus if cpu_ids_known else None,
+        numa_nodes=CPUSet(numa),
+    )

@@ -135,13 +135,13 @@ def _parse_quantity_value(text: str) -> int:
     return Quantity.parse(text).value()
 
 
-def index_agent_pods_by_node(documents: Iterable[JSONObject]) -> Mapping[str, AgentPod]:
+def index_agent_pods_by_node(pod_objects: Iterable[JSONObject]) -> Mapping[str, AgentPod]:
     """Return the agent pods by node. Raises FieldError.
 
     If a node has several, as during a rolling update, a running and ready pod is preferred.
     """
     found: dict[str, AgentPod] = {}
-    for document in documents:
+    for document in pod_objects:
         root = Field(document)
         if root.get("status").get("phase").text() in ("Succeeded", "Failed"):
             continue
@@ -150,8 +150,8 @@ def index_agent_pods_by_node(documents: Iterable[JSONObject]) -> Mapping[str, Ag
     return found
 
 
-def _decode_agent_pod(root: Field) -> AgentPod:
-    metadata, status = root["metadata"], root.get("status")
+def _decode_agent_pod(pod_object: Field) -> AgentPod:
+    metadata, status = pod_object["metadata"], pod_object.get("status")
     states = [each.get("state") for each in status.get("containerStatuses").elements()]
     stopped = [
         each.get("waiting").get("reason").text() or each.get("terminated").get("reason").text() or "not running"
@@ -166,7 +166,7 @@ def _decode_agent_pod(root: Field) -> AgentPod:
         for each in status.get("conditions").elements()
     )
     name = f"{metadata.get('namespace').text()}/{metadata['name'].text()}"
-    return AgentPod(name, root.get("spec").get("nodeName").text(), not_running, ready)
+    return AgentPod(name, pod_object.get("spec").get("nodeName").text(), not_running, ready)
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,18 +179,18 @@ class Fleet:
     now_seconds: float  # Unix time
 
     def get_node(self, name: str) -> FleetNode:
-        """Return a node with its agent's health and published data. The node does not need to have an agent."""
+        """Return a node with its agent's health and published data. This also works for a node without an agent."""
         published, pod = self.published.get(name), (self.pods or {}).get(name)
         node = FleetNode(name, AgentHealth.UNKNOWN, "", published or PublishedTopology(), pod)
-        health, reason = self._evaluate_agent_health(node, has_object=published is not None)
+        health, reason = self._evaluate_agent_health(node, has_topology_object=published is not None)
         return replace(node, health=health, reason=reason)
 
-    def _evaluate_agent_health(self, node: FleetNode, *, has_object: bool) -> tuple[AgentHealth, str]:
+    def _evaluate_agent_health(self, node: FleetNode, *, has_topology_object: bool) -> tuple[AgentHealth, str]:
         pod, status, heartbeat = node.pod, node.published.status, node.published.heartbeat
         if pod is not None and pod.not_running:
             return AgentHealth.DOWN, f"pod {pod.name} is {pod.not_running}"
         if status is None or heartbeat is None:
-            return self._infer_health_without_status(node, has_object=has_object)
+            return self._infer_health_without_status(node, has_topology_object=has_topology_object)
         if status.in_pod and pod is None and self.pods is not None:
             return AgentHealth.DOWN, f"the node has no pod with the label {self.selector}"
         age = self.now_seconds - heartbeat.unix_seconds
@@ -214,10 +214,10 @@ class Fleet:
             filter(None, [status.not_enforced, *problems])
         )
 
-    def _infer_health_without_status(self, node: FleetNode, *, has_object: bool) -> tuple[AgentHealth, str]:
+    def _infer_health_without_status(self, node: FleetNode, *, has_topology_object: bool) -> tuple[AgentHealth, str]:
         if node.pod is not None and not node.pod.ready:
             return AgentHealth.NOT_READY, f"pod {node.pod.name} is not ready; see its log"
-        if has_object:
+        if has_topology_object:
             return AgentHealth.UNKNOWN, node.published.error or f"the agent publishes no status; {ENABLE_STATUS}"
         if node.pod is not None:
             return (

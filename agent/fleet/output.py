@@ -35,7 +35,7 @@ POD_COLUMNS_WIDE = frozenset({"CONTAINERS"})
 
 
 def build_node_output(node: FleetNode, now_seconds: float) -> OutputItem:
-    """Return the output for a node.
+    """Return a node's output item for `kubectl pinfold nodes`.
 
     If the node's data is stale, the table hides its free resources; the JSON object keeps them, with `current: false`.
     """
@@ -102,7 +102,7 @@ def build_node_output(node: FleetNode, now_seconds: float) -> OutputItem:
 def _free_resources_by_numa_node(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
     """Return the resources that a new pod can be allocated exclusively, by NUMA node.
 
-    Resources whose manager policy is none are omitted.
+    A resource is omitted if the policy of its manager (CPU Manager or Memory Manager) is `none`.
     """
     policies, status = node.published.policies, node.published.status
     if policies is None or (status is not None and status.mode in (AgentMode.RELEASED, AgentMode.OBSERVING)):

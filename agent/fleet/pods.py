@@ -35,19 +35,19 @@ class FleetPod:
     pinning: PodPinning
 
 
-def decode_fleet_pod(document: JSONObject, node_of: Callable[[str], FleetNode]) -> FleetPod:
+def decode_fleet_pod(document: JSONObject, get_node: Callable[[str], FleetNode]) -> FleetPod:
     """Return the pinning status of a Pod object. Raises FieldError if it has no name."""
     root = Field(document)
     metadata, node = root["metadata"], root.get("spec").get("nodeName").text()
     try:
-        pinning = _determine_pinning_status(root, node_of(node) if node else None)
+        pinning = _determine_pinning_status(root, get_node(node) if node else None)
     except BadInputError as error:
         pinning = PodPinning(PodState.UNKNOWN, f"the pod cannot be read: {error}")
     return FleetPod(metadata.get("namespace").text(), metadata["name"].text(), node, pinning)
 
 
-def _determine_pinning_status(root: Field, node: FleetNode | None) -> PodPinning:
-    status = root.get("status")
+def _determine_pinning_status(pod_object: Field, node: FleetNode | None) -> PodPinning:
+    status = pod_object.get("status")
     if (phase := status.get("phase").text()) in ("Succeeded", "Failed"):
         details = (phase, status.get("reason").text(), status.get("message").text())
         return PodPinning(PodState.FINISHED, ": ".join(filter(None, details)))
@@ -58,14 +58,14 @@ def _determine_pinning_status(root: Field, node: FleetNode | None) -> PodPinning
             if each.get("type").value == "PodScheduled"
         )
         return PodPinning(PodState.PENDING, ": ".join(filter(None, ("not scheduled", *why))))
-    reported, agent = _read_pinning_annotation(root["metadata"], node), node.published.status
+    reported, agent = _read_pinning_annotation(pod_object["metadata"], node), node.published.status
     if reported is not None and node.has_current_data and agent is not None:
         # the agent updates the node's annotation first, so the pod's annotation may be outdated
         if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
             return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
         return reported
     if (reported is None or reported.state is PodState.SHARED) and (
-        shared := _why_pod_uses_shared_pool(_pod_resources_cache_key(root))
+        shared := _why_pod_uses_shared_pool(_pod_resources_cache_key(pod_object))
     ):
         return PodPinning(PodState.SHARED, shared)
     if node.health is AgentHealth.NO_AGENT:
@@ -73,7 +73,8 @@ def _determine_pinning_status(root: Field, node: FleetNode | None) -> PodPinning
     if node.has_current_data and agent is not None:
         return PodPinning(PodState.UNKNOWN, "the agent has not reported this pod yet")
     return PodPinning(
-        PodState.UNKNOWN, f"the agent is {node.health} ({node.reason}){_format_last_reported_status(root, reported)}"
+        PodState.UNKNOWN,
+        f"the agent is {node.health} ({node.reason}){_format_last_reported_status(pod_object, reported)}",
     )
 
 
@@ -89,16 +90,18 @@ def _read_pinning_annotation(metadata: Field, node: FleetNode) -> PodPinning | N
         raise FieldError(f"annotation {STATUS_ANNOTATION}", str(error)) from error
 
 
-def _format_last_reported_status(root: Field, reported: PodPinning | None) -> str:
-    if reported is not None:
-        return f"; last report: {reported.state}" + (f" on CPUs {reported.cpus}" if reported.cpus else "")
-    unplaced = root["metadata"].get("annotations").get(_NOT_PINNED).text()
+def _format_last_reported_status(pod_object: Field, reported_status: PodPinning | None) -> str:
+    if reported_status is not None:
+        return f"; last report: {reported_status.state}" + (
+            f" on CPUs {reported_status.cpus}" if reported_status.cpus else ""
+        )
+    unplaced = pod_object["metadata"].get("annotations").get(_NOT_PINNED).text()
     return f"; last report: {PodState.UNPLACED}: {unplaced}" if unplaced else ""
 
 
-def _pod_resources_cache_key(root: Field) -> str:
+def _pod_resources_cache_key(pod_object: Field) -> str:
     """Return the pod's resources and QoS class as a cache key. These fields decide whether the pod uses the shared pool."""
-    spec = root["spec"]
+    spec = pod_object["spec"]
     containers = {
         listed: [
             {key: each.get(key).value for key in ("name", "resources", "restartPolicy")}
@@ -110,15 +113,15 @@ def _pod_resources_cache_key(root: Field) -> str:
         {
             "metadata": {"name": "pod"},
             "spec": {**containers, "resources": spec.get("resources").value},
-            "status": {"qosClass": root.get("status").get("qosClass").value},
+            "status": {"qosClass": pod_object.get("status").get("qosClass").value},
         }
     )
 
 
 @lru_cache(maxsize=4096)
-def _why_pod_uses_shared_pool(sizes: str) -> str:
+def _why_pod_uses_shared_pool(pod_resources_json: str) -> str:
     """Return why a pod would use the shared pool regardless of its node. Return "" if some node could pin the pod."""
-    pod = decode_pod(json.loads(sizes))
+    pod = decode_pod(json.loads(pod_resources_json))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # a Guaranteed pod's memory may be pinned
         return ""
     return str(main_sharing_reason(pod, find_sharing_reasons(pod)) or "")

@@ -77,47 +77,47 @@ class StatusBuilder:
         self._texts: IncrementalCache[str, str | None] = IncrementalCache()
 
     def build_annotations(
-        self, state: State, managers: Managers, node: AgentRuntimeStatus, requested: ResourceList
+        self, state: State, managers: Managers, agent_status: AgentRuntimeStatus, total_requests: ResourceList
     ) -> StatusAnnotations:
-        """Return all annotations except the heartbeat.
+        """Return the status annotations of the node and its pods. The heartbeat annotation is not included.
 
-        requested: the sum of the requests of all pods.
+        total_requests: the sum of the requests of all pods.
         """
-        before = self._verdicts  # reuse equal mappings, because Derived compares by identity
+        before = self._verdicts  # reuse equal mappings, because IncrementalCache compares by identity
         self._verdicts = {
-            uid: before[uid] if before.get(uid) == own else own for uid, own in node.verification.by_pod.items()
+            uid: before[uid] if before.get(uid) == own else own for uid, own in agent_status.verification.by_pod.items()
         }
         pinnings = self._pinnings.update(
-            lambda uid: _build_pod_status_if_needed(state.pods[uid], state.grants, managers, node),
+            lambda uid: _build_pod_status_if_needed(state.pods[uid], state.grants, managers, agent_status),
             state.pods,
             *state.grants.allocation_maps,
             self._verdicts,
-            node.misaligned,
-            node.late_starts,
-            context=(managers, node.not_enforced_reason),
+            agent_status.misaligned,
+            agent_status.late_starts,
+            context=(managers, agent_status.not_enforced_reason),
         )
         known = {uid: each for uid, each in pinnings.items() if each is not None}
         static = {uid: each for uid, each in known.items() if is_static_pod(state.pods[uid].pod)}
         texts = self._texts.update(lambda uid: None if uid in static else encode_pod_status(uid, known[uid]), known)
         status = AgentStatus(
             version=__version__,
-            ready=node.ready,
-            mode=node.mode,
-            not_enforced=node.not_enforced_reason[:_MAX_TEXT],
-            problems=tuple(each[:_MAX_TEXT] for each in node.problems[:_MAX_PROBLEMS]),
+            ready=agent_status.ready,
+            mode=agent_status.mode,
+            not_enforced=agent_status.not_enforced_reason[:_MAX_TEXT],
+            problems=tuple(each[:_MAX_TEXT] for each in agent_status.problems[:_MAX_PROBLEMS]),
             in_pod=self._in_pod,
             pod_counts=dict(sorted(Counter(each.state for each in known.values()).items())),
             static_pods=static,
         )
         free = hold_back(state.grants, state.pods.values())
-        inputs = AdmissionInputs(managers, free, requested, len(state.pods), node.hugepages)
+        inputs = AdmissionInputs(managers, free, total_requests, len(state.pods), agent_status.hugepages)
         return StatusAnnotations(
             {STATUS_ANNOTATION: encode_agent_status(status), ADMISSION: encode_admission_inputs(inputs)}, texts
         )
 
 
 def _build_pod_status_if_needed(
-    record: PodRecord, grants: Grants, managers: Managers, node: AgentRuntimeStatus
+    record: PodRecord, grants: Grants, managers: Managers, agent_status: AgentRuntimeStatus
 ) -> PodPinning | None:
     """Return the pinning status to publish for a pod, or None if the pod needs no annotation.
 
@@ -125,23 +125,24 @@ def _build_pod_status_if_needed(
     """
     if not admitted_by_kubelet(record.source) or record.phase is PodPhase.TERMINAL:
         return None
-    pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
+    pod, verdicts = record.pod, agent_status.verification.by_pod.get(record.pod.uid, {})
     guaranteed = pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
     if not (guaranteed or holds(grants, pod.uid) or _format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED)):
         return None
-    pinning = _build_pinning_status(record, grants, managers, node)
+    pinning = _build_pinning_status(record, grants, managers, agent_status)
     return replace(pinning, reason=pinning.reason[:_MAX_TEXT])
 
 
 def _build_pinning_status(
-    record: PodRecord, grants: Grants, managers: Managers, node: AgentRuntimeStatus
+    record: PodRecord, grants: Grants, managers: Managers, agent_status: AgentRuntimeStatus
 ) -> PodPinning:
-    pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
+    pod, verdicts = record.pod, agent_status.verification.by_pod.get(record.pod.uid, {})
     scoped_requests = exclusive_requests_in_scope(managers, pod)
     wants_cpus, has_allocation = bool(scoped_requests.cpus or scoped_requests.pod_cpus), holds(grants, pod.uid)
-    if node.mode in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
+    if agent_status.mode in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
         return PodPinning(
-            PodState.NOT_PINNED if node.mode is AgentMode.RELEASED else PodState.UNKNOWN, node.not_enforced_reason
+            PodState.NOT_PINNED if agent_status.mode is AgentMode.RELEASED else PodState.UNKNOWN,
+            agent_status.not_enforced_reason,
         )
     if record.unplaced is not None:
         return PodPinning(PodState.UNPLACED, record.unplaced.message)
@@ -159,13 +160,15 @@ def _build_pinning_status(
     if unknown := _format_container_reasons(verdicts, EnforcementStatus.UNKNOWN):
         return replace(allocation, state=PodState.UNVERIFIED, reason=unknown)
     if not any(each.enforcement and (each.cpus or each.memory_nodes) for each in allocation.containers):
-        return replace(allocation, state=PodState.PENDING, reason="no container with an allocation is running")
-    misaligned = node.misaligned.get(pod.uid)
+        return replace(
+            allocation, state=PodState.PENDING, reason="none of the containers with exclusive resources is running"
+        )
+    misaligned = agent_status.misaligned.get(pod.uid)
     notes = (
         degraded,
         no_cpus and f"only the pod's memory is pinned: {no_cpus}",
         describe_missing_load_balancing(managers.cpu, grants.cpu, pod),
-        describe_unpinned_start(node.late_starts.get(pod.uid, ())),
+        describe_unpinned_start(agent_status.late_starts.get(pod.uid, ())),
         misaligned.message if misaligned is not None else "",
     )
     return replace(

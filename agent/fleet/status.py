@@ -110,9 +110,9 @@ def encode_pod_status(uid: str, pinning: PodPinning) -> str:
     return compact({"schema": SCHEMA, "uid": uid, **encode_pinning(pinning)})
 
 
-def decode_pod_status(text: str, uid: str) -> PodPinning | None:
+def decode_pod_status(annotation: str, uid: str) -> PodPinning | None:
     """Decode a pod's status annotation. Return None if it was written for another pod. Raises FieldError."""
-    root = parse_annotation(text)
+    root = parse_annotation(annotation)
     return _decode_pinning(root) if root["uid"].text() == uid else None
 
 
@@ -149,9 +149,9 @@ def encode_agent_status(status: AgentStatus) -> str:
     )
 
 
-def decode_agent_status(text: str) -> AgentStatus:
+def decode_agent_status(annotation: str) -> AgentStatus:
     """Decode the agent's status annotation. Raises FieldError."""
-    root = parse_annotation(text)
+    root = parse_annotation(annotation)
     return AgentStatus(
         version=root["version"].text(),
         ready=root["ready"].value is True,
@@ -175,8 +175,8 @@ def parse_annotation(text: str) -> Field:
     return root
 
 
-def _decode_enum(kind: type[_E], value: Field) -> _E:
+def _decode_enum(enum_type: type[_E], value: Field) -> _E:
     try:
-        return kind(value.text())
+        return enum_type(value.text())
     except ValueError as error:
         raise value.error(f"{value.text()[:80]!r} is not a known value; upgrade the plugin") from error

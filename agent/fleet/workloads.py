@@ -43,22 +43,22 @@ class Workload:
         return apply_defaults(self.template, gates=gates)
 
 
-def decode_workloads(data: bytes, source: str, max_bytes: int = MAX_BYTES) -> tuple[Workload, ...]:
+def decode_workloads(data: bytes, file_name: str, max_bytes: int = MAX_BYTES) -> tuple[Workload, ...]:
     """Decode the workloads in a YAML or JSON file, skipping objects without a pod template.
 
-    source: the file's name, for error messages.
+    file_name: used in error messages.
 
     Raises BadInputError if the file is invalid or contains an unsupported workload.
     """
-    found = decode_templates(data, source, max_bytes=max_bytes)
+    found = decode_templates(data, file_name, max_bytes=max_bytes)
     if unsupported := [each for each in found.skipped if each.has_pods]:
         raise WorkloadError(
-            f"{source}: {describe_skipped_objects(unsupported)}", hint="pass each pod template as a separate Pod"
+            f"{file_name}: {describe_skipped_objects(unsupported)}", hint="pass each pod template as a separate Pod"
         )
-    return tuple(_build_workload(each, source) for each in found.templates)
+    return tuple(_build_workload(each, file_name) for each in found.templates)
 
 
-def _build_workload(template: PodTemplate, source: str) -> Workload:
+def _build_workload(template: PodTemplate, file_name: str) -> Workload:
     name, spec = f"{template.kind.lower()}/{template.desired.pod.name}", Field(template.manifest.value).get("spec")
     metadata = {"name": template.desired.pod.name, "annotations": template.desired.pod.placement_annotations}
     document = {"metadata": metadata, "spec": spec.value}
@@ -66,7 +66,7 @@ def _build_workload(template: PodTemplate, source: str) -> Workload:
         require_valid(template.desired.pod, pod_level_resources=True)
         placed, unevaluated = QueuePods().read(document), [*_find_unevaluated_constraints(spec)]
     except BadInputError as error:
-        raise WorkloadError(f"{source}:{template.desired.line}: {name}: {error}", hint=error.hint or None) from error
+        raise WorkloadError(f"{file_name}:{template.desired.line}: {name}: {error}", hint=error.hint or None) from error
     tolerations = (*placed.tolerations, *(_DAEMON_TOLERATIONS if template.replicas is None else ()))
     pod = replace(decode_pod(document), node_affinity=placed.node_affinity, tolerations=tolerations)
     if template.desired.pod.uid:  # an existing pod: check where a copy of it would fit

@@ -59,7 +59,7 @@ class AccountantOptions:
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
         """Return a copy of these options with the accounting and resize settings from KAI's Config applied.
 
-        Options that are named in `fixed` are not overridden.
+        Options that the local configuration sets (listed in `fixed`) keep their values.
         """
         found = {key: value for key, value in settings.items() if key not in self.fixed}
         resize = replace(
@@ -171,8 +171,8 @@ class Accountant:
             self.rebuild_ledger(now)
         return gone
 
-    def _update_node_capacities(self, before: Iterable[ClusterNode], now: float) -> None:
-        old = {node.name: node for node in before}
+    def _update_node_capacities(self, previous_nodes: Iterable[ClusterNode], now: float) -> None:
+        old = {node.name: node for node in previous_nodes}
         for node in self.known.objects.nodes:
             if old.pop(node.name, None) is not node:
                 self.accounting.set_capacity(node.name, compute_max_node_charge(node.allocatable), now)
@@ -180,14 +180,16 @@ class Accountant:
             self.accounting.set_capacity(name, None, now)
 
     def _recompute_reported_charges(
-        self, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
+        self, changed_groups: Collection[GroupKey] | None, changed_nodes: Collection[str], now: float
     ) -> None:
-        """Recompute the queue usage of node-reported pods after a change to their pod group, priority or node's GPUs.
+        """Recompute the queue usage of node-reported pods whose pod group, priority or GPU memory size has changed.
 
-        groups: the changed pod groups, or None for all.
+        changed_groups: the changed pod groups, or None for all.
         """
-        concerned = self.reports.everything() if groups is None else self.reports.concerned(groups)
-        concerned |= {node: set(report.pods) for node in nodes if (report := self.reports.get(node)) is not None}
+        concerned = self.reports.everything() if changed_groups is None else self.reports.concerned(changed_groups)
+        concerned |= {
+            node: set(report.pods) for node in changed_nodes if (report := self.reports.get(node)) is not None
+        }
         for node, uids in concerned.items():
             if (report := self.reports.get(node)) is not None:
                 pods = {uid: self._compute_reported_pod_charge(node, uid, report.pods[uid]) for uid in uids}
@@ -205,18 +207,22 @@ class Accountant:
         return pod is not None and pod.scheduler_name not in ("", self.options.resize.scheduler_name)
 
     def _update_observed_pods(
-        self, changes: PodChanges, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
+        self,
+        changes: PodChanges,
+        changed_groups: Collection[GroupKey] | None,
+        changed_nodes: Collection[str],
+        now: float,
     ) -> None:
         """Apply pod changes from the API server, and recompute the queue usage of the affected pods.
 
         A pod is affected if it changed, or if it belongs to one of the given pod groups or nodes.
 
-        groups: the changed pod groups, or None for all.
+        changed_groups: the changed pod groups, or None for all.
         """
         observed = self.observed
         left = {uid: place for uid in changes if (place := observed.place(uid)) is not None}
         observed.take(changes)
-        again = set(observed.pods) if groups is None else observed.concerned(groups, nodes)
+        again = set(observed.pods) if changed_groups is None else observed.concerned(changed_groups, changed_nodes)
         charging = self.charging
         for uid in changes.keys() | again:
             charge, place = observed.charge(uid, self.directory, charging, self.cores), observed.place(uid)
@@ -244,24 +250,24 @@ class Accountant:
         self.ledger_watch.catch_up(changes, now)
 
     def _find_pod_groups_to_recheck(self, uids: Iterable[str]) -> set[GroupKey]:
-        """Return the pod groups of these pods, if the profile supports semi-preemptible groups."""
+        """Return the pod groups of these pods, or an empty set if the KAI profile has no semi-preemptible pod groups."""
         if self.options.queues.profile is not Profile.MAIN:
             return set()
         found = (self.groups[uid].partition("/") for uid in uids if uid in self.groups)
         return {(namespace, name) for namespace, _, name in found}
 
     def _update_non_preemptible_pods(
-        self, groups: Collection[GroupKey] | None, more: Collection[GroupKey], now: float
+        self, changed_groups: Collection[GroupKey] | None, groups_with_changed_pods: Collection[GroupKey], now: float
     ) -> None:
         """Recompute which pods are non-preemptible in each semi-preemptible pod group.
 
-        groups: the pod groups whose object changed, or None for all pod groups.
-        more: the pod groups whose member pods changed.
+        changed_groups: the pod groups whose object changed, or None for all pod groups.
+        groups_with_changed_pods: the pod groups whose member pods changed.
         """
         if self.options.queues.profile is not Profile.MAIN:
             return
         known = self.directory.pod_groups
-        for key in known if groups is None else {*groups, *more}:
+        for key in known if changed_groups is None else {*changed_groups, *groups_with_changed_pods}:
             group = known.get(key)
             if group is None or group.preemptibility is not Preemptibility.SEMI_PREEMPTIBLE:
                 continue
@@ -292,7 +298,10 @@ class Accountant:
             self.accounting.release(node, now)
 
     def take_report(self, report: NodeReport, now: float) -> Taken:
-        """Apply a node report; see `Accounting`. If the result is GAP, a report was missed and the node must send a full one."""
+        """Apply a node report, and return whether it was applied, was already known, or follows a missed report.
+
+        After a missed report (`Taken.GAP`), the node must send a full report.
+        """
         was_stale = self.accounting.is_stale(report.node)
         charges = {uid: self._compute_reported_pod_charge(report.node, uid, pod) for uid, pod in report.pods.items()}
         if report.base is None:
@@ -355,7 +364,7 @@ class Accountant:
             self.accounting.silent(report.node, now)
 
     def heartbeat_seconds(self) -> float:
-        """Return the heartbeat interval for agents: longer in a large cluster, but at most a third of the stale timeout."""
+        """Return the agents' heartbeat interval. It grows with the node count, up to a third of the timeout for stale nodes."""
         return min(self.reports.count_nodes() / _HEARTBEATS_PER_SECOND, self.options.silent_seconds / 3)
 
     def mark_alive(self, node: str, now: float) -> None:
@@ -367,7 +376,7 @@ class Accountant:
     def release(self, node: str, now: float) -> bool:
         """Discard the report of a permanently removed node. Return False if the node is unknown.
 
-        If the API server still lists pods on the node, their specs determine their queue usage, as after a restart.
+        Pods that the API server still lists on the node then count against their queues according to their specs.
         """
         known = node in self.accounting.nodes()
         uids = self.accounting.pods_of(node) if self.ledger.reservations else []

@@ -19,7 +19,7 @@ from agent.queues.rules.workloads import Directory, GroupKey
 
 
 class ObservedPods:
-    """The API server's pods by UID, with the resources that each counts against its queue. Terminated pods count nothing."""
+    """The API server's pods by UID, with the resources that each counts against its queue (none for a terminated pod)."""
 
     def __init__(self) -> None:
         self.pods: dict[str, Pod] = {}
@@ -29,7 +29,10 @@ class ObservedPods:
         self._names: dict[tuple[str, str], str] = {}
 
     def take(self, changes: PodChanges) -> None:
-        """Store added and updated pods, and remove deleted ones. The caller must then call `charge` for each changed pod."""
+        """Store added and updated pods, and remove deleted ones.
+
+        The caller must then call `charge` to recompute the queue usage of each changed pod.
+        """
         for uid, pod in changes.items():
             if (old := self.pods.pop(uid, None)) is not None:
                 self._remove_from_indexes(uid, old)
@@ -55,7 +58,7 @@ class ObservedPods:
         return None if uid is None else self.pods[uid]
 
     def place(self, uid: str) -> str | None:
-        """Return a pod's node name, UNPLACED if it is not scheduled, or None if the pod is unknown."""
+        """Return a pod's node name, "" (UNPLACED) if it is not scheduled, or None if the pod is unknown."""
         pod = self.pods.get(uid)
         return None if pod is None else pod.node_name or UNPLACED
 
@@ -120,8 +123,8 @@ class ReportedNodes:
             pods.pop(uid, None)
         allocatable: ResourceList = report.allocatable or ({} if before is None else before.allocatable)
         gone = old.keys() - pods.keys()
-        self._update_group_index(report.node, (old[uid] for uid in (*gone, *report.pods) if uid in old), known=False)
-        self._update_group_index(report.node, (pods[uid] for uid in report.pods if uid in pods), known=True)
+        self._update_group_index(report.node, (old[uid] for uid in (*gone, *report.pods) if uid in old), add=False)
+        self._update_group_index(report.node, (pods[uid] for uid in report.pods if uid in pods), add=True)
         self._reports[report.node] = replace(report, base=None, pods=pods, gone=(), allocatable=allocatable)
         return before, gone
 
@@ -129,7 +132,7 @@ class ReportedNodes:
         """Remove a node's report."""
         report = self._reports.pop(node, None)
         if report is not None:
-            self._update_group_index(node, report.pods.values(), known=False)
+            self._update_group_index(node, report.pods.values(), add=False)
 
     def concerned(self, groups: Collection[GroupKey]) -> dict[str, set[str]]:
         """Return the UIDs of the pods in these pod groups, by node."""
@@ -144,13 +147,13 @@ class ReportedNodes:
         """Return the UIDs of all reported pods, by node."""
         return {node: set(report.pods) for node, report in self._reports.items()}
 
-    def _update_group_index(self, node: str, pods: Iterable[ReportedPod], *, known: bool) -> None:
+    def _update_group_index(self, node: str, pods: Iterable[ReportedPod], *, add: bool) -> None:
         for pod in pods:
             if not pod.pod_group:
                 continue
             key = pod.namespace, pod.pod_group
             nodes = self._of_group.setdefault(key, {})
-            nodes[node] = nodes.get(node, 0) + (1 if known else -1)
+            nodes[node] = nodes.get(node, 0) + (1 if add else -1)
             if not nodes[node]:
                 del nodes[node]
             if not nodes:
@@ -173,7 +176,11 @@ class NodeRegistry:
         self._missing: frozenset[str] | None = None  # cache; None means that it must be recomputed
 
     def list_all(self, before: Sequence[ClusterNode], nodes: Sequence[ClusterNode]) -> set[str]:
-        """Replace the Node objects `before` with `nodes`. Return the nodes whose GPU memory size changed."""
+        """Replace the known Node objects, and return the names of the nodes whose GPU memory size changed.
+
+        before: the previous Node objects.
+        nodes: the current Node objects.
+        """
         old, listed, had = {node.name: node for node in before}, self.listed, self.device_memory
         self.listed = {
             node.name: ZERO
@@ -222,7 +229,7 @@ class NodeRegistry:
     def deleted(self, stale: Collection[str]) -> list[str]:
         """Return the stale nodes that have no Node object.
 
-        This happens if a node is deleted while the accountant is down, or sends a late report after deletion.
+        Such a node was deleted while the accountant was down, or sent a late report after its deletion.
         """
         return [node for node in stale if node not in self.listed] if self.listed else []
 

@@ -1,7 +1,7 @@
 """The rules of Lease-based leader election among accountant replicas, as pure functions.
 
 The rules are those of client-go, with four differences. They ensure that two accountants never hold the Lease at
-the same time, provided that no clock runs faster than another by lease_seconds / renew_seconds (1.5 by default):
+the same time, provided that clock rates differ by less than a factor of lease_seconds / renew_seconds (1.5 by default):
 
 * Leadership lasts for `renew_seconds` from the moment the leader *sent* its last successful write, even if its
   thread is blocked.
@@ -114,13 +114,13 @@ def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, s
     return Standing(record, now, held_until, standing.term + begins)
 
 
-def is_lease_released(found: LeaseRecord) -> bool:
+def is_lease_released(lease: LeaseRecord) -> bool:
     """Return whether the last holder released the Lease cleanly.
 
     A Lease that never had a holder, or whose holder was removed by an edit, does not count as released. It must
     expire before a candidate can acquire it.
     """
-    return not found.holder and bool(found.acquired) and found.duration_seconds <= RELEASED_SECONDS
+    return not lease.holder and bool(lease.acquired) and lease.duration_seconds <= RELEASED_SECONDS
 
 
 def release(standing: Standing, options: ElectionOptions, wall: float) -> LeaseRecord | None:
@@ -145,14 +145,18 @@ def address_from_identity(identity: str) -> str:
     return identity.partition("@")[2]
 
 
-def find_previous_leader(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
+def find_previous_leader(last_held_lease: LeaseRecord | None, overwritten_lease: LeaseRecord) -> str | None:
     """Return the identity of the previous leader, or None if it did not release the Lease cleanly.
 
     The result is "" if the Lease was released but its last holder is unknown.
 
-    held: the last version of the Lease in which this candidate saw a holder.
-    claimed: the version of the Lease that this candidate overwrote to become the leader.
+    last_held_lease: the last version of the Lease in which this candidate saw a holder.
+    overwritten_lease: the version of the Lease that this candidate overwrote to become the leader.
     """
-    if not is_lease_released(claimed):
+    if not is_lease_released(overwritten_lease):
         return None
-    return held.holder if held is not None and held.transitions == claimed.transitions else ""
+    return (
+        last_held_lease.holder
+        if last_held_lease is not None and last_held_lease.transitions == overwritten_lease.transitions
+        else ""
+    )

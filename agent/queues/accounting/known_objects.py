@@ -1,6 +1,6 @@
 """The last known queue objects, and the changes between two versions of them.
 
-Computing the changes is slow. It is a separate step because applying changes blocks resize admission reviews.
+Computing the changes is slow, so it is done before they are applied: applying them blocks resize admission reviews.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
     )
 
 
-def _index_pod_groups(groups: Sequence[PodGroup], before: KnownObjects) -> Mapping[GroupKey, PodGroup]:
+def _index_pod_groups(groups: Sequence[PodGroup], previous: KnownObjects) -> Mapping[GroupKey, PodGroup]:
     """Index pod groups by namespace and name. The previous index is copied and updated, since few groups change at a time."""
-    old, found = before.objects.pod_groups, dict(before.directory.pod_groups)
+    old, found = previous.objects.pod_groups, dict(previous.directory.pod_groups)
     if len(found) == len(old):
         had, has = set(map(id, old)), set(map(id, groups))
         for group in [each for each in old if id(each) not in has]:
@@ -92,16 +92,16 @@ def _index_pod_groups(groups: Sequence[PodGroup], before: KnownObjects) -> Mappi
 
 
 def split_into_batches(
-    changes: ObjectChanges, pods: PodChanges | None, size: int
+    changes: ObjectChanges, watched_pod_changes: PodChanges | None, batch_size: int
 ) -> Iterator[tuple[ObjectChanges, PodChanges | None]]:
-    """Split a change into batches of at most `size` pods or pod groups.
+    """Split object and pod changes into batches of at most `batch_size` pods or pod groups.
 
     Admission reviews can run between the batches.
     """
-    groups, items = list(changes.groups or ()), list((pods or {}).items())
-    none: PodChanges | None = None if pods is None else {}
-    yield replace(changes, groups=None if changes.groups is None else set(groups[:size])), none
-    for start in range(size, len(groups), size):
-        yield ObjectChanges(changes.known, set(groups[start : start + size]), {}, nodes=False), none
-    for start in range(0, len(items), size):
-        yield ObjectChanges(changes.known, set(), {}, nodes=False), dict(items[start : start + size])
+    groups, items = list(changes.groups or ()), list((watched_pod_changes or {}).items())
+    none: PodChanges | None = None if watched_pod_changes is None else {}
+    yield replace(changes, groups=None if changes.groups is None else set(groups[:batch_size])), none
+    for start in range(batch_size, len(groups), batch_size):
+        yield ObjectChanges(changes.known, set(groups[start : start + batch_size]), {}, nodes=False), none
+    for start in range(0, len(items), batch_size):
+        yield ObjectChanges(changes.known, set(), {}, nodes=False), dict(items[start : start + batch_size])

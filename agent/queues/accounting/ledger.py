@@ -5,9 +5,9 @@ reserved amount decreases as node reports show the pod's larger size. The reserv
 complete, the pod is deleted or the reservation expires.
 
 An admitted resize may never happen: another webhook or a ResourceQuota rejects it, the node cannot fit it, or the user
-reverts it. The Pod object is used to detect these cases. Once its `metadata.generation` reaches the generation in the
-reservation, its sizes replace the admitted ones. If that does not happen within the API server's request timeout, the
-resize was rejected.
+reverts it. The Pod object is used to detect these cases. Once the pod's `metadata.generation` reaches the generation in
+the reservation, the sizes in the Pod object replace the admitted sizes. If that generation is not reached within the API
+server's request timeout, the resize is treated as rejected.
 
 Reserved amounts are summed for each queue and its ancestors, and updated with every change. All functions are pure:
 they read no clock and return a new ledger.
@@ -186,32 +186,40 @@ def admit(
 
 
 def _build_reservation(
-    ledger: Ledger, old: Pod, new: Pod, directory: Directory, more: CPUMemory, seen: CPUMemory, expires: float
+    ledger: Ledger,
+    old_pod: Pod,
+    new_pod: Pod,
+    directory: Directory,
+    increase: CPUMemory,
+    counted_size: CPUMemory,
+    expires_at: float,
 ) -> Reservation | None:
     """Build the reservation for a pod's upsize, or return None if the pod has no pod group.
 
     The target size is the pod's new size or the size of an earlier admitted resize, whichever is larger.
     """
-    if (group := pod_group_of(old, directory)) is None:
+    if (group := pod_group_of(old_pod, directory)) is None:
         return None
-    before = ledger.reservations.get(uid_of(old))
-    occupied, earlier = occupies(old), before.target if before is not None else NOTHING
+    before = ledger.reservations.get(uid_of(old_pod))
+    occupied, earlier = occupies(old_pod), before.target if before is not None else NOTHING
     target = CPUMemory(
-        max(earlier.cpu_millis, occupied.cpu_millis + more.cpu_millis if more.cpu_millis else 0),
-        max(earlier.memory_bytes, occupied.memory_bytes + more.memory_bytes if more.memory_bytes else 0),
+        max(earlier.cpu_millis, occupied.cpu_millis + increase.cpu_millis if increase.cpu_millis else 0),
+        max(earlier.memory_bytes, occupied.memory_bytes + increase.memory_bytes if increase.memory_bytes else 0),
     )
-    generation = max(new.generation, 0 if before is None else before.generation)
+    generation = max(new_pod.generation, 0 if before is None else before.generation)
     preemptible = is_preemptible(group, directory)
-    behind = seen != occupied or (before is not None and before.behind)
-    return Reservation(old.namespaced_name, group.queue, preemptible, target, seen, expires, generation, behind)
+    behind = counted_size != occupied or (before is not None and before.behind)
+    return Reservation(
+        old_pod.namespaced_name, group.queue, preemptible, target, counted_size, expires_at, generation, behind
+    )
 
 
-def _reject_for_full_ledger(answer: ResizeAnswer, pod: Pod, group: PodGroup, capacity: int) -> ResizeAnswer:
+def _reject_for_full_ledger(decision: ResizeAnswer, pod: Pod, group: PodGroup, max_reservations: int) -> ResizeAnswer:
     message = (
         f"resize rejected: pod {pod.namespaced_name} (PodGroup {group.name}), queue {group.queue}: the reservation ledger is "
-        f"full, with {format_count(capacity, 'admitted resize')} in progress; try again when some resizes have finished"
+        f"full, with {format_count(max_reservations, 'admitted resize')} in progress; try again when some resizes have finished"
     )
-    return replace(answer, allowed=False, reason=ResizeReason.LEDGER_FULL, message=message)
+    return replace(decision, allowed=False, reason=ResizeReason.LEDGER_FULL, message=message)
 
 
 def settle(
@@ -254,7 +262,7 @@ def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
 
 
 def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, limits: LedgerOptions) -> Ledger:
-    """Release the reservations that are obsolete according to the API server's pods.
+    """Return the ledger without the reservations that are obsolete according to the API server's pods.
 
     A reservation is obsolete in three cases: its pod does not exist, the API server did not store the resize in
     time, or the resize completed long ago.
@@ -284,7 +292,7 @@ def expire(ledger: Ledger, now: float) -> Ledger:
 
 
 def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
-    """Update reservations to match their pods' current queue and preemptibility.
+    """Return a ledger whose reservations match their pods' current queue and preemptibility.
 
     charged: the queue and preemptibility by pod UID.
     """
@@ -297,7 +305,7 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 
 
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
-    """Reserve the part of each pod's requests that its queue does not count yet.
+    """Return a ledger that also reserves the part of each pod's requests that its queue does not count yet.
 
     If a pod already has a reservation, the larger target size and the later expiry are used. The result may exceed the
     ledger's capacity. New upsizes are then rejected until the ledger has space again.
@@ -324,5 +332,5 @@ def _add_amounts(a: CPUMemory, b: CPUMemory) -> CPUMemory:
 
 
 def _subtract_clamped(a: CPUMemory, b: CPUMemory) -> CPUMemory:
-    """Return a - b, clamped at 0."""
+    """Return `a` minus `b` for CPU and for memory. A negative result becomes 0."""
     return CPUMemory(max(0, a.cpu_millis - b.cpu_millis), max(0, a.memory_bytes - b.memory_bytes))

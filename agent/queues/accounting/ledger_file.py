@@ -1,16 +1,16 @@
 """The journal format that preserves the reservation ledger across restarts of the accountant.
 
-    <CRC-32 of the rest, 8 hex digits> {"schema":3,"lines":N}                     the first line; N others were written with it
+    <CRC-32 of the rest, 8 hex digits> {"schema":3,"lines":N}                     header; N entries were written with it
     <CRC-32 of the rest, 8 hex digits> {"uid":"...","reservation":{...}|null}     null: released; a pod's last line wins
 
 A reservation is {"pod", "queue", "preemptible", "target", "seen", "expires", "generation", "behind"}; target and seen are
 {"cpu_millis", "memory_bytes"}, expires is in Unix seconds. generation is omitted if it is unknown, and behind if it is
 false.
 
-The checksum detects corrupted lines. A journal that a crash truncated is read as the ledger from before the missing lines.
+The checksum detects corrupted lines. If a crash truncated the journal, the ledger is restored from the remaining lines.
 
-Any change of the fields increments the schema number. Earlier schemas stay readable: 1 has neither the first line nor checksums,
-and 2 exists with and without "generation" and "behind".
+Any change of the fields increments the schema number. Earlier schemas stay readable. Schema 1 has no header line and
+no checksums. In schema 2, "generation" and "behind" may be missing.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def read_journal(data: bytes) -> JournalContent:
     expected = 0
     for number, line in enumerate(lines, 1):
         try:
-            text = _verify_line(line, checked=checked)
+            text = _verify_line(line, has_checksum=checked)
             if checked and number == 1:
                 head = Field(json.loads(text))
                 if (schema := head["schema"].count()) > SCHEMA:
@@ -127,11 +127,11 @@ def read_journal(data: bytes) -> JournalContent:
     return JournalContent(found, tuple(damage), bool(last))
 
 
-def _verify_line(line: bytes, *, checked: bool) -> bytes:
+def _verify_line(line: bytes, *, has_checksum: bool) -> bytes:
     """Verify a line's length and checksum, and return its JSON text."""
     if len(line) > _MAX_LINE:
         raise _CorruptLineError(f"is longer than {_MAX_LINE} bytes")
-    if not checked:
+    if not has_checksum:
         return line
     text = line[_CHECKSUM:]
     if line[:_CHECKSUM] != b"%08x " % zlib.crc32(text):
@@ -141,20 +141,20 @@ def _verify_line(line: bytes, *, checked: bool) -> bytes:
 
 def _has_valid_checksum(line: bytes) -> bool:
     try:
-        _verify_line(line, checked=True)
+        _verify_line(line, has_checksum=True)
     except _CorruptLineError:
         return False
     return True
 
 
-def _apply_journal_entry(text: bytes, found: dict[str, Reservation]) -> None:
-    fields = Field(json.loads(text))
+def _apply_journal_entry(entry_json: bytes, reservations: dict[str, Reservation]) -> None:
+    fields = Field(json.loads(entry_json))
     fields.only({"uid", "reservation"})
     uid, reservation = fields["uid"].text(), fields.get("reservation")
     if reservation.present:
-        found[uid] = decode_reservation(reservation.value, reservation.path)
+        reservations[uid] = decode_reservation(reservation.value, reservation.path)
     elif "reservation" in fields:
-        found.pop(uid, None)
+        reservations.pop(uid, None)
     else:
         raise reservation.error("is missing")
 

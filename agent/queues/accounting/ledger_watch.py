@@ -1,6 +1,6 @@
 """Synchronization of the ledger with the pods: updating and releasing reservations, and rebuilding a lost ledger.
 
-The ledger itself, and the reservation of a single resize, are in `agent.queues.accounting.ledger`.
+The ledger, and the code that reserves quota for a single resize, are in `agent.queues.accounting.ledger`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class LedgerWatch:
         return now < max(self._lost_until, self.unreadable_at + wait)
 
     def import_reservations(self, reservations: Mapping[str, Reservation], now: float) -> None:
-        """Import another replica's reservations, resetting their expiry to allow for clock skew."""
+        """Import another replica's reservations. Their timeouts restart now, because the replicas' clocks may differ."""
         if self._limits is None:
             return
         merged = {}
@@ -96,12 +96,12 @@ class LedgerWatch:
         sizes = {uid: decided_size(reservations[uid], pods[uid]) for uid in uids if uid in charges}
         return {uid: size for uid, size in sizes.items() if size is not None}
 
-    def _is_charge_possibly_outdated(self, uid: str, decided: Collection[str]) -> bool:
+    def _is_charge_possibly_outdated(self, uid: str, stored_resize_uids: Collection[str]) -> bool:
         """Return whether the pod's queue may still be counting the size that the pod had before its resize."""
         reservation = self.ledger.reservations[uid]
         if not reservation.generation or uid not in self._observed.charges:
             return False
-        return uid not in decided or (reservation.behind and self._accounting.is_reported(uid))
+        return uid not in stored_resize_uids or (reservation.behind and self._accounting.is_reported(uid))
 
     def follow(self, uids: Iterable[str]) -> None:
         """Update the reservations of pods whose queue or preemptibility has changed."""

@@ -3,7 +3,7 @@
 A node's agent knows the sizes of its pods, but can only infer their queue from labels. The queue and preemptibility
 therefore come from the pod group if the accountant knows it, and otherwise from the report.
 
-An agent posts reports to an accountant, which persists the last one of each node across restarts:
+An agent posts reports in the following format. The accountant persists each node's last report across restarts.
 
     {"schema": 1, "node", "bootId", "epoch", "generation", "base": {"epoch", "generation"}, "allocatable": {...},
      "pods": {"<uid>": {"namespace", "name", "queue", "podGroup", "preemptible", "effective": {...}, "requested": {...},
@@ -139,29 +139,29 @@ def decode_report(body: bytes) -> NodeReport:
         raise ReportError(f"report: {error}") from error
 
 
-def _decode_report_fields(root: Field) -> NodeReport:
-    if (schema := root.get("schema").integer()) != SCHEMA:
-        raise root.get("schema").error(f"{schema} is not supported; the supported version is {SCHEMA}")
-    node = root.get("node")
+def _decode_report_fields(report: Field) -> NodeReport:
+    if (schema := report.get("schema").integer()) != SCHEMA:
+        raise report.get("schema").error(f"{schema} is not supported; the supported version is {SCHEMA}")
+    node = report.get("node")
     if not _NODE.fullmatch(name := node.text(_MAX_NAME)):
         raise node.error(f"{name[:80]!r} is not a valid node name")
-    base = root.get("base")
-    pods = {_validate_uid(uid, pod): pod for uid, pod in root.get("pods").entries(MAX_PODS)}
+    base = report.get("base")
+    pods = {_validate_uid(uid, pod): pod for uid, pod in report.get("pods").entries(MAX_PODS)}
     ended = [uid for uid, pod in pods.items() if pod.get("phase").text(_MAX_NAME) == PodPhase.TERMINAL]
-    gone = [_validate_uid(each.text(_MAX_NAME), each) for each in root.get("gone").elements(MAX_PODS)]
+    gone = [_validate_uid(each.text(_MAX_NAME), each) for each in report.get("gone").elements(MAX_PODS)]
     return NodeReport(
         name,
-        _decode_report_version(root),
+        _decode_report_version(report),
         _decode_report_version(base) if base.present else None,
         {uid: _decode_pod(pod) for uid, pod in pods.items() if uid not in ended},
         (*gone, *ended),
-        decode_resources(root.get("allocatable")),
-        root.get("bootId").text(_MAX_NAME),
+        decode_resources(report.get("allocatable")),
+        report.get("bootId").text(_MAX_NAME),
     )
 
 
-def _decode_report_version(root: Field) -> Stamp:
-    epoch, generation = root.get("epoch"), root.get("generation")
+def _decode_report_version(report: Field) -> Stamp:
+    epoch, generation = report.get("epoch"), report.get("generation")
     number = generation.value
     if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number < 2**63:
         raise generation.error("must be an integer of 0 or more")

@@ -42,17 +42,19 @@ def node_name_of_user(user: User) -> str:
     return nodes[0] if nodes else ""
 
 
-def has_permission(user: User, permission: Permission, users: Mapping[str, Collection[str]] | None) -> bool:
+def has_permission(
+    user: User, permission: Permission, permissions_by_user: Mapping[str, Collection[str]] | None
+) -> bool:
     """Return whether a user has a permission, without consulting RBAC.
 
     A kubelet may always report for its own node. If `auth` is not configured, kubelets may also read, and all other
     users have every permission.
 
-    users: the configured permissions by user name, or None if `auth` is not configured.
+    permissions_by_user: the configured permissions by user name, or None if `auth` is not configured.
     """
     is_node = user.name.startswith(NODE_PREFIX)
     if is_node and permission is Permission.REPORT_OWN_NODE:
         return True
-    if users is None:
+    if permissions_by_user is None:
         return not is_node or permission is Permission.READ
-    return permission in users.get(user.name, ())
+    return permission in permissions_by_user.get(user.name, ())

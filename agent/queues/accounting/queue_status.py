@@ -29,7 +29,7 @@ class StatusWatch:
         }
 
     def differing(self) -> Mapping[str, float]:
-        """Return the queues whose `Queue.status` differs from the accountant's totals, each with the time this began."""
+        """Return the queues whose `Queue.status` differs from the accountant's totals, and when each mismatch began."""
         return dict(self._since)
 
     def charge(self, queue: Queue, totals: QueueTotals, *, complete: bool, now: float) -> QueueCharge:

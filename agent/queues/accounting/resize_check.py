@@ -39,7 +39,7 @@ class Unready(StrEnum):
     NO_OBJECTS = "queues and pod groups have not been read yet"
     LEDGER_LOST = "reservations of admitted resizes may have been lost; waiting until those reservations expire"
     OUTDATED = "the accountant cannot reach the API server, so its queues and pods are out of date"
-    POD_UNKNOWN = "the accountant has not seen this pod at the API server"
+    POD_UNKNOWN = "the accountant has not seen this pod in its API server watch"
     NODES_MISSING = "not every node has reported yet, and Queue.status does not contain the queues' allocations"
 
 
@@ -77,8 +77,8 @@ def decide(
 def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
     """Return whether the API server has a pod with this UID, name and pod group."""
 
-    def get_name_and_pod_group(each: Pod) -> tuple[str, str | None]:
-        return each.namespaced_name, each.annotations.get(POD_GROUP_ANNOTATION)
+    def get_name_and_pod_group(pod_object: Pod) -> tuple[str, str | None]:
+        return pod_object.namespaced_name, pod_object.annotations.get(POD_GROUP_ANNOTATION)
 
     return (known := accountant.observed.pods.get(uid_of(pod))) is not None and get_name_and_pod_group(
         known
@@ -86,7 +86,10 @@ def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
 
 
 def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
-    """Return a lookup index in which the pod's semi-preemptible group is preemptible only if this pod is."""
+    """Return the pod group index to use for checking this pod's resize.
+
+    If the pod's group is semi-preemptible, the result is a copy in which the group has this pod's preemptibility.
+    """
     key, directory = (group.namespace, group.name), accountant.directory
     if (core := accountant.cores.get(key)) is None:
         return directory
@@ -94,28 +97,28 @@ def _with_pod_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) 
     return replace(directory, pod_groups={**directory.pod_groups, key: replace(group, preemptibility=own)})
 
 
-def _without_outdated_status(accountant: Accountant, old: Pod) -> Pod:
-    """Remove the resource sizes from a pod's status if its node has since reported a smaller size.
+def _without_outdated_status(accountant: Accountant, pod: Pod) -> Pod:
+    """Return the pod without the resource sizes in its status if its node has since reported a smaller size.
 
     In that case a downsize has completed, and the freed quota may already be in use.
     """
-    uid = uid_of(old)
+    uid = uid_of(pod)
     charge, reservation = accountant.accounting.charge_of(uid), accountant.ledger.reservations.get(uid)
-    if charge is None or not accountant.accounting.is_reported(uid) or resize_infeasible(old):
-        return old
+    if charge is None or not accountant.accounting.is_reported(uid) or resize_infeasible(pod):
+        return pod
     known = charge.allocated.cpu_memory()
     if reservation is not None:
         known = CPUMemory(*map(max, known, reservation.target))
-    if all(amount <= found for amount, found in zip(occupies(old), known, strict=True)):
-        return old
-    status = replace(old.status, container_statuses=(), allocated_resources=None, resources=None)
-    return replace(old, status=status)
+    if all(amount <= found for amount, found in zip(occupies(pod), known, strict=True)):
+        return pod
+    status = replace(pod.status, container_statuses=(), allocated_resources=None, resources=None)
+    return replace(pod, status=status)
 
 
-def _is_resize_superseded(accountant: Accountant, old: Pod, new: Pod) -> bool:
+def _is_resize_superseded(accountant: Accountant, old_pod: Pod, new_pod: Pod) -> bool:
     """Return whether the resize lost a race with another pod update. The API server retries such a resize."""
-    stored = accountant.observed.pods.get(uid_of(old))
-    return stored is not None and old.generation < new.generation <= stored.generation
+    stored = accountant.observed.pods.get(uid_of(old_pod))
+    return stored is not None and old_pod.generation < new_pod.generation <= stored.generation
 
 
 def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], now: float) -> dict[str, str]:
@@ -154,37 +157,39 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
     return refused
 
 
-def _resources_freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
+def _resources_freed_by_downsize(accountant: Accountant, pod: Pod) -> PodCharge | None:
     """Return the resources freed by a downsize that the pod's node has not reported yet.
 
-    This is the size that the queue counts for the pod, minus the pod's current size. A new upsize of the pod uses
-    this amount first.
+    This is the size that the queue counts for the pod, minus the pod's current size. If the pod is upsized again,
+    this amount is reused before any additional quota.
     """
-    charge = accountant.accounting.charge_of(uid_of(old))
+    charge = accountant.accounting.charge_of(uid_of(pod))
     if charge is None:
         return None
-    held = amounts_held(old)
+    held = amounts_held(pod)
     less = QueueAmounts(max(0, charge.allocated.cpu - held.cpu), max(0, charge.allocated.memory - held.memory))
     return None if less == NO_AMOUNTS else charge._replace(allocated=less, requested=NO_AMOUNTS)
 
 
 def _compute_queue_charges(
-    accountant: Accountant, names: Iterable[str], now: float, without: PodCharge | None = None
+    accountant: Accountant, queue_names: Iterable[str], now: float, excluded_charge: PodCharge | None = None
 ) -> dict[str, QueueCharge]:
     """Return the usage of the named queues for the resize check, excluding reservations.
 
-    without: a pod's resources to subtract from its queue and that queue's ancestors.
+    excluded_charge: a pod's resources to subtract from its queue and that queue's ancestors.
     """
     complete, totals, watch = accountant.is_complete(now), accountant.accounting.totals, accountant.status_watch
-    less = set() if without is None else {queue.name for queue in totals.tree.path(without.queue)}
+    less = set() if excluded_charge is None else {queue.name for queue in totals.tree.path(excluded_charge.queue)}
     return {
         name: watch.charge(
             queue,
-            totals.of(name) if without is None or name not in less else totals.of(name).without(without),
+            totals.of(name)
+            if excluded_charge is None or name not in less
+            else totals.of(name).without(excluded_charge),
             complete=complete,
             now=now,
         )
-        for name in names
+        for name in queue_names
         if (queue := accountant.directory.queues.get(name)) is not None
     }
 
@@ -203,17 +208,17 @@ def _find_not_ready_reason(accountant: Accountant, queue: str, now: float) -> Un
     return None if all(each.status.allocated for each in path) else Unready.NODES_MISSING
 
 
-def _needs_complete_accounting(accountant: Accountant, answer: ResizeAnswer) -> bool:
+def _needs_complete_accounting(accountant: Accountant, decision: ResizeAnswer) -> bool:
     """Return whether more complete accounting data could change the result of a resize check.
 
     A rejection cannot change, because more data can only increase a queue's usage.
     """
     if not accountant.has_objects:
-        return answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(answer.delta)
-    return answer.reason is ResizeReason.FITS
+        return decision.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(decision.delta)
+    return decision.reason is ResizeReason.FITS
 
 
-def _get_charged_pod_size(accountant: Accountant, old: Pod) -> CPUMemory:
+def _get_charged_pod_size(accountant: Accountant, pod: Pod) -> CPUMemory:
     """Return the size that a pod counts against its queue, falling back to the size in the Pod object."""
-    charge = accountant.accounting.charge_of(uid_of(old))
-    return occupies(old) if charge is None else charge.allocated.cpu_memory()
+    charge = accountant.accounting.charge_of(uid_of(pod))
+    return occupies(pod) if charge is None else charge.allocated.cpu_memory()

@@ -2,8 +2,8 @@
 
 A pod's charge is the amount of resources that it counts against its queue.
 
-* If pods are watched, the API server determines which pods exist, on which node and in which queue. A report can only
-  raise the size of a pod on its own node, for example during a downsize. The report of a stale node is ignored.
+* If pods are watched, the API server determines which pods exist, on which node and in which queue. A node report can
+  only increase the size of a pod on that node, for example during a downsize. The report of a stale node is ignored.
 * If pods are not watched, a node's charges come from its report, even if the node is stale. For a node without a
   report, they come from the known Pod objects.
 
@@ -141,7 +141,7 @@ class Accounting:
         return Taken.APPLIED
 
     def restate(self, node: str, pods: PodCharges, now: float) -> None:
-        """Replace the charges of some pods in the node's last report, after their pod groups changed."""
+        """Replace the queue usage of these pods in the node's last report, after their pod groups changed."""
         state = self._nodes.get(node)
         if state is not None and state.report is not None:
             changed = {uid for uid, charge in pods.items() if state.report.get(uid, charge) != charge}
@@ -191,7 +191,10 @@ class Accounting:
             self._recompute_mismatched_pods(state)
 
     def _recompute_mismatched_pods(self, state: _NodeState) -> None:
-        """Recompute pods whose size differs between the node report and the API server, after the node goes stale or recovers."""
+        """Recompute the queue usage of the pods on which the node report and the API server disagree.
+
+        This is needed when the node becomes stale or recovers.
+        """
         if self.watched and state.differs:
             self._recompute_pod_charges(state.name, list(state.differs), max(state.differs.values()))
 
@@ -215,9 +218,7 @@ class Accounting:
             self._stamps.pop(node, None)
 
     def tick(self, now: float) -> None:
-        """Resolve persistent mismatches between a pod's size in the node report and in the API server by using the
-        larger size.
-        """
+        """Use the larger size for each pod whose node report and API server object have disagreed for too long."""
         while self._waiting and self._waiting[0][0] + self._grace_seconds <= now:
             since, node, uid = self._waiting.popleft()
             state = self._nodes.get(node)
@@ -225,12 +226,12 @@ class Accounting:
                 self._recompute_pod_charges(node, (uid,), now)
 
     def move_to(self, tree: QueueTree) -> None:
-        """Switch to a new queue tree."""
+        """Regroup the queue totals under a new queue tree."""
         self.totals.move_to(tree)
         self._stale.move_to(tree)
 
     def stale(self) -> Mapping[str, float]:
-        """Return a copy of the stale nodes, each with the time of its last message."""
+        """Return the nodes that have stopped reporting, each with the time of its last message."""
         return self._stale_since.copy()
 
     def is_stale(self, node: str) -> bool:
@@ -273,7 +274,7 @@ class Accounting:
         return bool(self._stamps)
 
     def observed(self) -> set[str]:
-        """Return the nodes, including UNPLACED, whose pods are known from the API server."""
+        """Return the nodes whose pods are known from the API server, including the placeholder node for unscheduled pods."""
         return {node for node, state in self._nodes.items() if state.api is not None}
 
     def observed_of(self, node: str) -> list[str]:
@@ -298,7 +299,7 @@ class Accounting:
         return state
 
     def _recompute_pod_charges(self, node: str, uids: Iterable[str], now: float) -> None:
-        """Recompute the charges of these pods on a node, and update the queue totals."""
+        """Recompute the queue usage of these pods on a node, and update the queue totals."""
         state = self._nodes[node]
         for uid, new in self._merge_and_cap_charges(state, uids, now).items():
             old = state.claims.get(uid)
@@ -393,19 +394,21 @@ class Accounting:
         return (reported or seen) if reported is None or seen is None else larger(reported, seen)
 
 
-def _deduplicate_pod_charges(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
+def _deduplicate_pod_charges(charges_by_node: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
     """Deduplicate the usage entries of a pod that several nodes report, and return them largest first.
 
-    An entry is dropped only if the largest entry covers it. This prevents one node from hiding the usage of another
-    node's pod. The result is independent of report order.
+    An entry is dropped only if the largest entry already counts at least as much against the same queue. This
+    prevents one node from hiding the usage of another node's pod. The result is independent of report order.
     """
-    if len(claims) < 2:
-        return claims
-    first, *others = sorted(claims, key=lambda claim: (claim[0] != UNPLACED, *claim[1][3:], claim[0]), reverse=True)
-    return [first, *(each for each in others if each[0] != UNPLACED and not _charge_covers_other(first[1], each[1]))]
+    if len(charges_by_node) < 2:
+        return charges_by_node
+    first, *others = sorted(
+        charges_by_node, key=lambda claim: (claim[0] != UNPLACED, *claim[1][3:], claim[0]), reverse=True
+    )
+    return [first, *(each for each in others if each[0] != UNPLACED and not _is_charge_at_least(first[1], each[1]))]
 
 
-def _charge_covers_other(charge: PodCharge, other: PodCharge) -> bool:
+def _is_charge_at_least(charge: PodCharge, other: PodCharge) -> bool:
     return (
         charge.queue == other.queue
         and (other.preemptible or not charge.preemptible)
@@ -414,19 +417,24 @@ def _charge_covers_other(charge: PodCharge, other: PodCharge) -> bool:
 
 
 def _cap_charges_to_capacity(
-    views: Mapping[str, PodCharge | None], api: PodCharges, capacity: QueueAmounts
+    merged_charges: Mapping[str, PodCharge | None], api_server_charges: PodCharges, capacity: QueueAmounts
 ) -> dict[str, PodCharge]:
     """Scale down the pod sizes that a node reports so that they fit its capacity, and return the reduced sizes.
 
     Only the amount above each pod's size in the API server is scaled. The factor is the same for all pods.
     """
-    pods = {uid: view for uid, view in views.items() if view is not None}
+    pods = {uid: view for uid, view in merged_charges.items() if view is not None}
     excess = [sum(view.allocated[index] for view in pods.values()) - most for index, most in enumerate(capacity)]
     if max(excess) <= 0:
         return {}
     above = {
         uid: [
-            max(0, a - b) for a, b in zip(view.allocated, api[uid].allocated if uid in api else NO_AMOUNTS, strict=True)
+            max(0, a - b)
+            for a, b in zip(
+                view.allocated,
+                api_server_charges[uid].allocated if uid in api_server_charges else NO_AMOUNTS,
+                strict=True,
+            )
         ]
         for uid, view in pods.items()
     }
@@ -451,11 +459,11 @@ def remove_from_index(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
         del index[key]
 
 
-def _reuse_equal_charges(pods: PodCharges, others: PodCharges | None) -> dict[str, PodCharge]:
-    """Return a copy of `pods` in which each value is replaced by the equal object from `others`, if any, to save memory."""
-    if others is None:
-        return dict(pods)
+def _reuse_equal_charges(charges: PodCharges, existing: PodCharges | None) -> dict[str, PodCharge]:
+    """Return a copy of `charges` that shares equal values with `existing`, to save memory."""
+    if existing is None:
+        return dict(charges)
     return {
-        uid: other if (other := others.get(uid)) == charge and other is not None else charge
-        for uid, charge in pods.items()
+        uid: other if (other := existing.get(uid)) == charge and other is not None else charge
+        for uid, charge in charges.items()
     }

@@ -100,8 +100,8 @@ class Capture:
 _T = TypeVar("_T")
 
 
-def _filter_by_name(found: Mapping[str, _T], names: Set[str]) -> Mapping[str, _T]:
-    return found if found.keys() <= names else {name: each for name, each in found.items() if name in names}
+def _filter_by_name(items: Mapping[str, _T], names: Set[str]) -> Mapping[str, _T]:
+    return items if items.keys() <= names else {name: each for name, each in items.items() if name in names}
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,16 +264,16 @@ def _find_violations(
             yield from violations_of(share, options.profile)
 
 
-def _capacity_available_to_queues(taken: Capture) -> ResourceQuantities:
+def _capacity_available_to_queues(state: Capture) -> ResourceQuantities:
     """Return the capacity available to queues: the ready nodes' capacity minus the resources of pods without a queue.
 
     Nodes are added in name order, so that the float sums are reproducible.
     """
-    nodes = taken.allocatable
+    nodes = state.allocatable
     total = summed(nodes[name] for name in sorted(nodes))
-    for name in sorted(taken.unpaid.keys() & nodes.keys()):
+    for name in sorted(state.unpaid.keys() & nodes.keys()):
         if any(nodes[name]):
-            total = minus(total, taken.unpaid[name].quantities())
+            total = minus(total, state.unpaid[name].quantities())
     return total
 
 

@@ -19,11 +19,11 @@ _MAX_READS = 100_000
 class WatchedPodDecoder:
     """A caching decoder for watched pods. It is not thread-safe.
 
-    labels: the label keys to retain in addition to KAI's own.
+    label_keys: the label keys to retain in addition to KAI's own.
     """
 
-    def __init__(self, labels: Collection[str]) -> None:
-        self._labels = labels
+    def __init__(self, label_keys: Collection[str]) -> None:
+        self._labels = label_keys
         self._clear_caches()
 
     def _clear_caches(self) -> None:

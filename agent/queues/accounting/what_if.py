@@ -90,12 +90,16 @@ def resized(pod: Pod, sizes: Mapping[str, str]) -> Pod:
 def _with_resource_request(pod: Pod, container: str, resource: str, amount: Quantity) -> Pod:
     if not container:
         if pod.resources is None:
-            raise BadInputError(f"pod {pod.namespaced_name} has no pod-level resources", hint="name a container")
+            raise BadInputError(
+                f"pod {pod.namespaced_name} has no pod-level resources", hint="specify a container, as in CONTAINER.cpu"
+            )
         requests = {**pod.resources.requests, resource: amount}
         return replace(pod, resources=replace(pod.resources, requests=requests))
     if container not in [each.name for each in pod.containers]:
         names = ", ".join(each.name for each in pod.containers)
-        raise BadInputError(f"pod {pod.namespaced_name} has no container {container}", hint=f"its containers: {names}")
+        raise BadInputError(
+            f"pod {pod.namespaced_name} has no container {container}", hint=f"available containers: {names}"
+        )
     containers = tuple(
         replace(each, resources=replace(each.resources, requests={**each.resources.requests, resource: amount}))
         if each.name == container
@@ -148,7 +152,7 @@ def decode_reclaim_question(document: object, options: QueueOptions) -> ReclaimQ
 def decode_simulation_question(document: object, options: QueueOptions) -> tuple[int, QueueOptions]:
     """Decode a simulation request such as {"rounds": 100} into the number of rounds and the options.
 
-    It accepts the same flags as a reclaim request. Raises QuestionError if the request is invalid.
+    The request can override the same settings as a reclaim request. Raises QuestionError if the request is invalid.
     """
     try:
         root = Field(document)

@@ -182,8 +182,8 @@ def _encode_ignored_constraints(ignored: Iterable[IgnoredConstraint]) -> list[di
     return [{"constraint": each.constraint.name, "jobs": list(each.jobs), "message": str(each)} for each in ignored]
 
 
-def _encode_victim(piece: VictimPiece) -> dict[str, Any]:
-    return {"job": piece.job.name, "queue": piece.job.queue, "resources": quantities(piece.resources)}
+def _encode_victim(victim: VictimPiece) -> dict[str, Any]:
+    return {"job": victim.job.name, "queue": victim.job.queue, "resources": quantities(victim.resources)}
 
 
 def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
@@ -267,10 +267,10 @@ def encode_view(view: AccountantView) -> dict[str, Any]:
     }
 
 
-def _encode_reserved_and_stale_amounts(view: AccountantView, name: str) -> dict[str, Any]:
-    found: dict[str, Any] = {"reserved": _encode_cpu_memory(view.reserved.get(name, NOTHING))}
-    if name in view.stale:
-        found["stale"] = quantities(view.stale[name].allocated.quantities())
+def _encode_reserved_and_stale_amounts(view: AccountantView, queue_name: str) -> dict[str, Any]:
+    found: dict[str, Any] = {"reserved": _encode_cpu_memory(view.reserved.get(queue_name, NOTHING))}
+    if queue_name in view.stale:
+        found["stale"] = quantities(view.stale[queue_name].allocated.quantities())
     return found
 
 
@@ -342,7 +342,7 @@ def encode_reservation(uid: str, reservation: Reservation) -> dict[str, Any]:
 
 
 def encode_nodes(view: AccountantView) -> dict[str, Any]:
-    """Encode the nodes that have accounting data, with the source of that data, and the nodes that have none."""
+    """Encode the accounting status of all nodes: each node's data source, and the nodes that have no data."""
     taken = view.capture
     return {
         "time": moment(taken.taken),

@@ -1,5 +1,6 @@
-"""The queue tree as an HTML page, with a bar per queue and resource for allocated, reserved, quota, fair share and limit.
+"""The queue tree as an HTML page.
 
+For each queue and resource, a bar shows the allocated and reserved amounts, the quota, the fair share and the limit.
 The page is rendered on the server, has no scripts and loads no external resources. Text from objects is escaped.
 The light or dark theme follows the browser's preference.
 """
@@ -168,13 +169,13 @@ def _render_queues(view: AccountantView) -> str:
     )
 
 
-def _is_resource_used(share: QueueShare, position: int) -> bool:
+def _is_resource_used(share: QueueShare, resource_index: int) -> bool:
     queue = share.queue
     amounts = (share.allocated, share.request, share.fair_share, queue.deserved, queue.limit)
-    return any(amount[position] > 0 for amount in amounts)
+    return any(amount[resource_index] > 0 for amount in amounts)
 
 
-def _render_tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
+def _render_tree_rows(view: AccountantView, resource_indexes: list[int]) -> Iterator[str]:
     """Yield the collapsible rows of the queue tree. Uses a stack instead of recursion, because a tree can be deep."""
     tree = view.tree
     stack: list[tuple[str, int] | None] = [(name, 0) for name in reversed(tree.children.get("", ()))]
@@ -184,7 +185,7 @@ def _render_tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
             yield "</details>"
             continue
         name, depth = top
-        row = _render_queue_row(view, name, depth, shown)
+        row = _render_queue_row(view, name, depth, resource_indexes)
         if tree.is_leaf(name):
             yield f'<div class="row">{row}</div>'
             continue
@@ -193,7 +194,7 @@ def _render_tree_rows(view: AccountantView, shown: list[int]) -> Iterator[str]:
         stack += [(child, depth + 1) for child in reversed(tree.children.get(name, ()))]
 
 
-def _render_queue_row(view: AccountantView, name: str, depth: int, shown: list[int]) -> str:
+def _render_queue_row(view: AccountantView, name: str, depth: int, resource_indexes: list[int]) -> str:
     share = view.shares[name]
     title = safe(name)
     if share.queue.display_name and share.queue.display_name != name:
@@ -202,59 +203,59 @@ def _render_queue_row(view: AccountantView, name: str, depth: int, shown: list[i
     priority = f'<span class="soft">{share.queue.priority}</span>'
     label = f'<span class="name" style="--depth:{min(depth, 12)}">{title} {priority}{mark}</span>'
     reserved = view.reserved.get(name, NOTHING)
-    return label + "".join(_render_resource_cell(view, share, position, reserved) for position in shown)
+    return label + "".join(_render_resource_cell(view, share, position, reserved) for position in resource_indexes)
 
 
-def _render_resource_cell(view: AccountantView, share: QueueShare, position: int, reserved: CPUMemory) -> str:
-    resource, queue = RESOURCES[position], share.queue
-    held, fixed = share.allocated[position], share.allocated_non_preemptible[position]
-    quota, fair, limit = queue.deserved[position], share.fair_share[position], queue.limit[position]
-    coming = float(reserved[position]) if position < len(reserved) else 0.0
+def _render_resource_cell(view: AccountantView, share: QueueShare, resource_index: int, reserved: CPUMemory) -> str:
+    resource, queue = RESOURCES[resource_index], share.queue
+    held, fixed = share.allocated[resource_index], share.allocated_non_preemptible[resource_index]
+    quota, fair, limit = queue.deserved[resource_index], share.fair_share[resource_index], queue.limit[resource_index]
+    coming = float(reserved[resource_index]) if resource_index < len(reserved) else 0.0
     full = max(held + coming, fair, *(bound for bound in (quota, limit) if bound != UNLIMITED), 0.0)
-    if limit == UNLIMITED and full < view.total[position]:
-        full = min(view.total[position], full * 1.25)
+    if limit == UNLIMITED and full < view.total[resource_index]:
+        full = min(view.total[resource_index], full * 1.25)
     over = any(each.queue == queue.name and each.resource is resource for each in view.violations)
     says = _format_bar_caption(resource, held, quota, fair, limit)
     bar = '<span class="bar none"></span>'
     if full > 0:
-        bar = _render_bar(full, held, fixed, coming, quota, fair, limit, over=over, says=says)
+        bar = _render_bar(full, held, fixed, coming, quota, fair, limit, exceeds_bound=over, caption=says)
     return f'<span class="cell">{bar}<span class="says"><b>{resource}</b> {says}</span></span>'
 
 
 def _render_bar(
-    full: float,
-    held: float,
-    fixed: float,
-    coming: float,
+    scale_max: float,
+    allocated: float,
+    non_preemptible: float,
+    reserved: float,
     quota: float,
-    fair: float,
+    fair_share: float,
     limit: float,
     *,
-    over: bool,
-    says: str,
+    exceeds_bound: bool,
+    caption: str,
 ) -> str:
     def format_css_percentage(amount: float) -> str:
-        return f"{min(100.0, max(0.0, amount / full * 100)):.4g}%"
+        return f"{min(100.0, max(0.0, amount / scale_max * 100)):.4g}%"
 
-    parts = [f'<i class="held{" over" if over else ""}" style="width:{format_css_percentage(held)}"></i>']
-    if fixed > 0:
-        parts.append(f'<i class="fixed" style="width:{format_css_percentage(fixed)}"></i>')
-    if coming > 0:
+    parts = [f'<i class="held{" over" if exceeds_bound else ""}" style="width:{format_css_percentage(allocated)}"></i>']
+    if non_preemptible > 0:
+        parts.append(f'<i class="fixed" style="width:{format_css_percentage(non_preemptible)}"></i>')
+    if reserved > 0:
         parts.append(
-            f'<i class="reserved" style="left:{format_css_percentage(held)};width:{format_css_percentage(coming)}"></i>'
+            f'<i class="reserved" style="left:{format_css_percentage(allocated)};width:{format_css_percentage(reserved)}"></i>'
         )
-    for kind, amount in (("quota", quota), ("fair", fair), ("limit", limit)):
+    for kind, amount in (("quota", quota), ("fair", fair_share), ("limit", limit)):
         if amount != UNLIMITED and (amount > 0 or kind == "limit"):
             parts.append(f'<i class="mark {kind}" style="left:{format_css_percentage(amount)}"></i>')
-    return f'<span class="bar" role="img" aria-label="{says}">{"".join(parts)}</span>'
+    return f'<span class="bar" role="img" aria-label="{caption}">{"".join(parts)}</span>'
 
 
-def _format_bar_caption(resource: ResourceName, held: float, quota: float, fair: float, limit: float) -> str:
-    allocated, deserved, share, most = (
+def _format_bar_caption(resource: ResourceName, allocated: float, quota: float, fair_share: float, limit: float) -> str:
+    allocated_text, quota_text, fair_share_text, limit_text = (
         "∞" if amount == UNLIMITED else safe(_UNIT_WORDS.sub("", format_amount(resource, amount)))
-        for amount in (held, quota, fair, limit)
+        for amount in (allocated, quota, fair_share, limit)
     )
-    return f"{allocated} · quota {deserved} · fair share {share} · limit {most}"
+    return f"{allocated_text} · quota {quota_text} · fair share {fair_share_text} · limit {limit_text}"
 
 
 def _render_reservations(view: AccountantView) -> str:

@@ -30,7 +30,7 @@ _AMOUNTS = ("ALLOCATED", "NON-PREEMPTIBLE", "REQUESTED", "QUOTA", "FAIR SHARE", 
 
 
 def part_lines(part: Part) -> Iterator[str]:
-    """Yield a line that names the shard of a result, if the cluster has shards."""
+    """Yield a line that names the SchedulingShard that a result applies to, if the cluster has shards."""
     if part.shard is not None:
         others = f"; other shards: {', '.join(part.others)} (select one with --shard)" if part.others else ""
         yield f"shard {part.name}{others}"
@@ -81,7 +81,7 @@ def order_lines(found: Iterable[Precedence]) -> Iterator[str]:
     """Yield the scheduling order of sibling queues, with the deciding criterion for each pair."""
     found = list(found)
     if not found:
-        yield "no order to show: no two sibling queues have pending jobs"
+        yield "no scheduling order to show: it requires at least two sibling queues with pending jobs"
     for each in found:
         of = f"under {each.parent}" if each.parent else "top level"
         order = each.order
@@ -94,8 +94,8 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
         share, divided = shares[queue.name], f"in {queue.parent}" if queue.parent else "in the cluster"
         for position, (resource, steps) in enumerate(zip(RESOURCES, fair.phases(tree, queue.name), strict=True)):
 
-            def format_in_unit(number: float, of: ResourceName = resource) -> str:
-                return format_amount(of, number)
+            def format_in_unit(amount: float, resource_name: ResourceName = resource) -> str:
+                return format_amount(resource_name, amount)
 
             given = [dict(step.amounts) for step in steps]
             quota, over_quota, left_over = (format_in_unit(each["given"]) for each in given)
@@ -146,13 +146,13 @@ def _walk_depth_first(tree: QueueTree, parent: str, depth: int) -> Iterator[tupl
         stack += [(child, level + 1) for child in reversed(tree.children.get(name, ()))]
 
 
-def _is_resource_shown(share: QueueShare, position: int) -> bool:
-    if share.allocated[position] > 0 or share.request[position] > 0 or share.fair_share[position] > 0:
+def _is_resource_shown(share: QueueShare, resource_index: int) -> bool:
+    if share.allocated[resource_index] > 0 or share.request[resource_index] > 0 or share.fair_share[resource_index] > 0:
         return True
-    return share.queue.deserved[position] > 0 or share.queue.limit[position] > 0
+    return share.queue.deserved[resource_index] > 0 or share.queue.limit[resource_index] > 0
 
 
-def _format_amount_cells(share: QueueShare, resource: ResourceName, position: int) -> tuple[str, ...]:
+def _format_amount_cells(share: QueueShare, resource: ResourceName, resource_index: int) -> tuple[str, ...]:
     columns = (
         share.allocated,
         share.allocated_non_preemptible,
@@ -161,18 +161,22 @@ def _format_amount_cells(share: QueueShare, resource: ResourceName, position: in
         share.fair_share,
         share.queue.limit,
     )
-    return tuple(format_amount(resource, amounts[position]) for amounts in columns)
+    return tuple(format_amount(resource, amounts[resource_index]) for amounts in columns)
 
 
-def _format_reserved(amounts: CPUMemory, resource: ResourceName, position: int) -> str:
+def _format_reserved(amounts: CPUMemory, resource: ResourceName, resource_index: int) -> str:
     """Format a reserved amount. The result is blank for GPUs, because only CPU and memory can be resized."""
-    return format_amount(resource, amounts[position]) if position < len(amounts) else ""
+    return format_amount(resource, amounts[resource_index]) if resource_index < len(amounts) else ""
 
 
-def _draw_allocation_bar(share: QueueShare, position: int) -> str:
+def _draw_allocation_bar(share: QueueShare, resource_index: int) -> str:
     """Draw the allocation as a bar scaled to the largest of allocation, fair share, quota and limit."""
-    held, fair = share.allocated[position], share.fair_share[position]
-    bounds = [amount for amount in (share.queue.deserved[position], share.queue.limit[position]) if amount != UNLIMITED]
+    held, fair = share.allocated[resource_index], share.fair_share[resource_index]
+    bounds = [
+        amount
+        for amount in (share.queue.deserved[resource_index], share.queue.limit[resource_index])
+        if amount != UNLIMITED
+    ]
     full = max(held, fair, *bounds, 0.0)
     if full <= 0:
         return "." * _BAR
@@ -229,21 +233,21 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     yield f"decision: {_DECISIONS[event.kind]}" + (f"; on {nodes}" if nodes else "") + late
 
 
-def _format_victims(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> Iterator[str]:
+def _format_victims(victims: Iterable[VictimPiece], destination_nodes: Mapping[str, str]) -> Iterator[str]:
     """Yield one line for each job whose pods are evicted or moved.
 
-    moves: the destination node of each moved pod, by pod name.
+    destination_nodes: the destination node of each moved pod, by pod name.
     """
     given: dict[tuple[str, str, str], list[JobPod]] = {}
-    for piece in pieces:
+    for piece in victims:
         for pod in piece.pods:
-            given.setdefault(("moves" if pod.name in moves else "victim", piece.job.name, piece.job.queue), []).append(
-                pod
-            )
+            given.setdefault(
+                ("moves" if pod.name in destination_nodes else "victim", piece.job.name, piece.job.queue), []
+            ).append(pod)
     for (what, name, queue), pods in given.items():
         count = f"{len(pods)} pods of " if len(pods) > 1 else ""
         where = ", ".join(dict.fromkeys(pod.node for pod in pods if pod.node))
-        to = ", ".join(dict.fromkeys(moves[pod.name] for pod in pods if pod.name in moves))
+        to = ", ".join(dict.fromkeys(destination_nodes[pod.name] for pod in pods if pod.name in destination_nodes))
         line = f"{what}: {count}{name} of queue {queue}, {amounts_text(summed(pod.amounts for pod in pods))}"
         yield line + (f", on {where}" if where else "") + (f", to {to}" if to else "")
 
@@ -323,7 +327,7 @@ def _format_steps(steps: Iterable[QueueStep]) -> Iterator[str]:
 
 
 def accountant_lines(view: AccountantView) -> Iterator[str]:
-    """Yield an accountant's queue tree in the format used for queues read from files, followed by any problems."""
+    """Yield an accountant's queue tree in the format of `pinfold queues status`, followed by any problems."""
     yield from overview_lines(view.snapshot, view.reserved)
     yield from remark_lines(view)
     if not view.capture.complete and view.capture.outdated_since is None:
@@ -331,7 +335,7 @@ def accountant_lines(view: AccountantView) -> Iterator[str]:
 
 
 def remark_lines(view: AccountantView) -> Iterator[str]:
-    """Yield the problems with queues, objects and nodes."""
+    """Yield one line for each problem with a queue, an object or a node."""
     taken = view.capture
     yield from trouble_lines(view.snapshot, view.violations)
     if taken.outdated_since is not None:

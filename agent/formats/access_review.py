@@ -35,9 +35,9 @@ class User:
 
     @property
     def without_token_extras(self) -> User:
-        """The user without the `extra` fields that vary per token.
+        """A copy of the user without the `extra` fields that vary per token.
 
-        All pods of a ServiceAccount can then share one SubjectAccessReview.
+        Removing those fields lets all pods of a ServiceAccount share one SubjectAccessReview result.
         """
         return replace(self, extra=tuple(each for each in self.extra if not each[0].startswith(_TOKEN_EXTRAS_PREFIX)))
 
@@ -65,7 +65,7 @@ def encode_token_review(token: str, audience: str) -> bytes:
 
 
 def decode_token_review(data: bytes, audience: str) -> User | None:
-    """Return the token's user, or None if the token is invalid or for another audience.
+    """Return the user from a TokenReview response, or None if the token is invalid or is for another audience.
 
     Raises AccessReviewError if the response is malformed.
     """
@@ -102,7 +102,7 @@ def encode_access_review(user: User, action: RBACAction) -> bytes:
 
 
 def decode_access_review(data: bytes) -> bool:
-    """Return whether the action is allowed. Raises AccessReviewError."""
+    """Return whether a SubjectAccessReview response allows the action. Raises AccessReviewError if it is malformed."""
     try:
         return bool(_decode_review_status(data, "SubjectAccessReview").get("allowed").boolean())
     except FieldError as error:

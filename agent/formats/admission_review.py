@@ -27,7 +27,7 @@ _MAX_NAME = 320
 
 
 class ReviewError(BadInputError):
-    """The request is not a valid AdmissionReview, so there is no UID to put in a response."""
+    """The request is not a valid AdmissionReview. Without a request UID, no AdmissionReview response can be built."""
 
     hint = "call this endpoint from a ValidatingWebhookConfiguration with admissionReviewVersions [v1]"
 
@@ -54,7 +54,7 @@ class AdmissionRequest:
 
     @property
     def is_pod_resize(self) -> bool:
-        """Whether the request is an in-place pod resize. The webhook checks no other requests."""
+        """Whether the request is an in-place pod resize, the only kind of request that the webhook validates."""
         return (self.operation, self.resource, self.sub_resource) == ("UPDATE", "pods", "resize")
 
 
@@ -143,17 +143,19 @@ def reviewed_pods(request: AdmissionRequest) -> tuple[Pod, Pod]:
     return old, new
 
 
-def _explain_incomplete_review(request: AdmissionRequest, old: Pod, new: Pod) -> str:
+def _explain_incomplete_review(request: AdmissionRequest, old_pod: Pod, new_pod: Pod) -> str:
     """Return why the AdmissionReview does not describe a complete pod resize, or "" if it does."""
     for name, document in (("oldObject", request.old), ("object", request.new)):
         version = (document or {}).get("apiVersion", _POD_VERSION)
         if version != _POD_VERSION:
             return f"{name} has apiVersion {str(version)[:80]!r}; only {_POD_VERSION} is supported"
-    if not old.containers:
+    if not old_pod.containers:
         return "oldObject has no containers"
-    if [(each.name, each.kind) for each in old.containers] != [(each.name, each.kind) for each in new.containers]:
+    if [(each.name, each.kind) for each in old_pod.containers] != [
+        (each.name, each.kind) for each in new_pod.containers
+    ]:
         return "object and oldObject have different containers"
-    if old.scheduler_name != new.scheduler_name:
+    if old_pod.scheduler_name != new_pod.scheduler_name:
         return "object and oldObject have different schedulers"
     return ""
 

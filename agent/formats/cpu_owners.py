@@ -20,8 +20,8 @@ ISOLATED = CPUOwner("free isolated CPUs, available only for exclusive allocation
 def pod_colours(state: State) -> Mapping[str, str]:
     """Return the CSS class (`owner-N`) of each pod with exclusive CPUs, keyed by pod UID.
 
-    There are 32 classes, each a combination of a hue and a border style. The pod's UID selects the hue. If another pod
-    has that hue, the next free one is used. Once all hues are taken, they are reused with the next border style.
+    Each of the 32 classes combines a hue with a border style. The hue is derived from the pod's UID; if another pod
+    already has that hue, the next free one is used. Once all hues are taken, they are reused with the next border style.
     """
     colours: dict[str, str] = {}
     free: list[int] = []
@@ -37,7 +37,7 @@ def pod_colours(state: State) -> Mapping[str, str]:
 
 
 def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
-    """Return the owner of each CPU. CPUs reused from an init container are attributed to the app container."""
+    """Return the owner of each CPU. If an app container reuses an init container's CPU, the app container is the owner."""
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     owners = dict.fromkeys(managers.online_isolated_cpus, ISOLATED) | dict.fromkeys(state.grants.cpu.default, SHARED)
     owners |= dict.fromkeys(reserved, RESERVED)

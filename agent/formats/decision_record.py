@@ -53,9 +53,9 @@ _EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING}
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Return whether all of these decisions can be replayed.
+    """Return whether `pinfold replay` can reproduce all of these decisions.
 
-    If they can, the next record refers to their record instead of including the node's full state.
+    If so, the next decision record can refer to the previous record instead of including the node's full state.
     """
     return all(
         each.event in _REPLAYABLE_KINDS
@@ -65,8 +65,11 @@ def can_follow(decisions: Sequence[Decision]) -> bool:
     )
 
 
-def find_pods_with_changed_records(one: State, other: State) -> set[str]:
-    """Return the UIDs of the pods whose recorded fields differ between the two states. The phase is not recorded."""
+def find_pods_with_changed_records(old_state: State, new_state: State) -> set[str]:
+    """Return the UIDs of the pods that changed between two states.
+
+    Only the fields that a decision record stores are compared, so a change of phase is ignored.
+    """
 
     def get_recorded_fields(state: State, uid: str) -> object:
         record = state.pods.get(uid)
@@ -74,9 +77,13 @@ def find_pods_with_changed_records(one: State, other: State) -> set[str]:
             held.get(uid) for held in state.grants.allocation_maps
         ]
 
-    pairs = zip((one.pods, *one.grants.allocation_maps), (other.pods, *other.grants.allocation_maps), strict=True)
+    pairs = zip(
+        (old_state.pods, *old_state.grants.allocation_maps),
+        (new_state.pods, *new_state.grants.allocation_maps),
+        strict=True,
+    )
     changed = {uid for pair in pairs for uid in find_changed_keys(*pair)}
-    return {uid for uid in changed if get_recorded_fields(one, uid) != get_recorded_fields(other, uid)}
+    return {uid for uid in changed if get_recorded_fields(old_state, uid) != get_recorded_fields(new_state, uid)}
 
 
 def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> bool:
@@ -94,13 +101,17 @@ class SnapshotEncoder:
         self._grants = GrantsEncoder()
         self._pods: IncrementalCache[str, str] = IncrementalCache()
 
-    def encode(self, record: Mapping[str, Any], before: State) -> str:
-        """Encode a decision record with the node's full state, `before`, in place of the reference to the previous record."""
+    def encode(self, record: Mapping[str, Any], state_before: State) -> str:
+        """Encode a self-contained decision record, which includes the node's full state.
+
+        state_before: the node's state before the decisions. It replaces the reference to the previous record.
+        """
         pods = self._pods.update(
-            lambda uid: compact(_encode_recorded_pod(pod_with_admission_requests(before.pods[uid]))), before.pods
+            lambda uid: compact(_encode_recorded_pod(pod_with_admission_requests(state_before.pods[uid]))),
+            state_before.pods,
         )
         state = {
-            "grants": encode_object(self._grants.encode(before.grants)),
+            "grants": encode_object(self._grants.encode(state_before.grants)),
             "pods": JSONText(f"[{','.join(pods.values())}]"),
         }
         given = {"before" if name == "follows" else name: value for name, value in record["input"].items()}
@@ -108,7 +119,7 @@ class SnapshotEncoder:
 
 
 def topology_record(machine: Machine) -> dict[str, Any]:
-    """Return the `topology` record of a machine. Its ID is a digest of the content."""
+    """Return a machine's topology as a `pinfold replay` record. The record's ID is a hash of its content."""
     content = {
         "cpus": [
             {"id": cpu.id, "core": cpu.core, "socket": cpu.socket, "numa": cpu.numa, "uncore": cpu.uncore}
@@ -130,9 +141,11 @@ def decision_record(
     after: State,
     decisions: Sequence[Decision],
 ) -> dict[str, Any] | None:
-    """Return the decisions of one reconcile iteration as an `admission` record, or None if none can be replayed.
+    """Encode the decisions of one reconcile iteration as an `admission` record for `pinfold replay`.
 
-    before: the node's state before the decisions, or the ID of the previous record, which ends in that state.
+    Return None if no decision can be replayed.
+
+    before: the node's state before the decisions, or the ID of the previous record if replaying it yields that state.
     after: the node's state after the decisions.
     """
     ops: list[dict[str, Any]] = []
@@ -161,16 +174,16 @@ def decision_record(
     }
 
 
-def _encode_admit_operation(decision: Decision, after: State) -> dict[str, Any]:
+def _encode_admit_operation(decision: Decision, state_after: State) -> dict[str, Any]:
     """Encode an admission decision as the `admit` operation of a decision record.
 
     Besides the pod, the operation has these fields:
 
-    second: whether a kubelet has already admitted the pod.
+    second: whether this is the pod's second admission, because a kubelet has already admitted it.
     placed: true if the decision retried the allocation for a pod that was already running; otherwise absent.
     devices: the NUMA nodes of the pod's devices, if known.
     """
-    record = after.pods.get(decision.pod.uid)
+    record = state_after.pods.get(decision.pod.uid)
     op: dict[str, Any] = {"op": "admit", "pod": _encode_recorded_pod(decision.pod)}
     op["second"] = record is not None and admitted_by_kubelet(record.source)
     if decision.event in (DecisionKind.PLACED, DecisionKind.UNPLACED):
@@ -181,7 +194,7 @@ def _encode_admit_operation(decision: Decision, after: State) -> dict[str, Any]:
 
 
 def encode_config(config: ManagerConfig) -> dict[str, Any]:
-    """Encode the resource managers' configuration as a record's `input.config`. `agent.replay.node` decodes it."""
+    """Encode the CPU, Memory and Topology Manager settings as the `input.config` field of a decision record."""
     return {
         "cpu_policy": config.cpu_policy,
         "cpu_options": dict(config.cpu_options),
@@ -200,8 +213,11 @@ def encode_config(config: ManagerConfig) -> dict[str, Any]:
     }
 
 
-def _encode_capacity(node: NodeCapacity) -> dict[str, Any]:
-    return {"capacity": encode_resources(node.capacity), "allocatable": encode_resources(node.allocatable)}
+def _encode_capacity(node_capacity: NodeCapacity) -> dict[str, Any]:
+    return {
+        "capacity": encode_resources(node_capacity.capacity),
+        "allocatable": encode_resources(node_capacity.allocatable),
+    }
 
 
 def _encode_state(state: State) -> dict[str, Any]:

@@ -76,7 +76,7 @@ class DuplicateKeyError(DocumentError):
 
 @dataclass(slots=True)
 class Lines:
-    """The line numbers of a value and its members."""
+    """The source line numbers of a parsed YAML or JSON value and of its nested values."""
 
     line: int
     members: dict[str, Lines] = field(default_factory=dict)
@@ -94,7 +94,7 @@ class Lines:
         return found.line
 
     def get_nested(self, *keys: str) -> Lines:
-        """Return the line numbers of a nested member. An absent member gets the line of its nearest ancestor."""
+        """Return the line numbers of the value at this key path. If it is absent, use the line of its nearest ancestor."""
         found = self
         for key in keys:
             found = found.members.get(key, Lines(found.line))
@@ -121,7 +121,7 @@ def decode_text(data: bytes | bytearray, max_bytes: int = MAX_BYTES) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise DocumentError(line, f"not {encoding.upper()} text: {_describe_decode_error(data, error)}") from error
+        raise DocumentError(line, f"not {encoding.upper()} text: {_describe_unicode_error(data, error)}") from error
     if "\0" in text:
         line = _count_line_breaks(text[: text.index("\0")]) + 1
         raise DocumentError(
@@ -144,7 +144,7 @@ def _guess_encoding(data: bytes | bytearray) -> str:
             return "utf-8"
 
 
-def _describe_decode_error(data: bytes | bytearray, error: UnicodeDecodeError) -> str:
+def _describe_unicode_error(data: bytes | bytearray, error: UnicodeDecodeError) -> str:
     if error.end == len(data) and error.reason in ("unexpected end of data", "truncated data"):
         return "the last character is incomplete; the file may be truncated"
     letter = data[error.start : error.start + 1].decode("cp1252", "replace")
@@ -152,9 +152,11 @@ def _describe_decode_error(data: bytes | bytearray, error: UnicodeDecodeError) -
     return f"{meant}save the file as UTF-8"
 
 
-def _format_size(count: int) -> str:
+def _format_size(size_bytes: int) -> str:
     """Format a byte count in the largest unit that divides it exactly."""
-    unit, amount = next(((unit, count >> bits) for unit, bits in _UNITS if count % (1 << bits) == 0), ("bytes", count))
+    unit, amount = next(
+        ((unit, size_bytes >> bits) for unit, bits in _UNITS if size_bytes % (1 << bits) == 0), ("bytes", size_bytes)
+    )
     return f"{amount} {unit}"
 
 
@@ -164,6 +166,7 @@ _UNITS = (("GiB", 30), ("MiB", 20), ("KiB", 10))
 def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES, *, as_go: bool = False) -> Document:
     """Parse a file that contains one document. The document's value is None if the file is empty.
 
+    most: the maximum number of values in the document.
     as_go: whether to be as lenient as Go's parsers. If so, extra documents are ignored, the last duplicate key wins,
         and keys may contain invisible characters.
 
@@ -176,10 +179,10 @@ def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES
         raise DocumentError(found[1][0], "unexpected second document; the file must contain only one")
     first_line, text = found[0]
     if not text.lstrip().startswith("{"):
-        return read_yaml(text, first_line, most, twice=as_go, invisible=as_go)
+        return read_yaml(text, first_line, most, twice=as_go, allow_invisible_characters=as_go)
     # Try YAML first, because only its parser reports line numbers. JSON is valid YAML except for tabs and some escapes.
     try:
-        return read_yaml(text.replace("\t", " "), first_line, most, twice=as_go, invisible=as_go)
+        return read_yaml(text.replace("\t", " "), first_line, most, twice=as_go, allow_invisible_characters=as_go)
     except DocumentError as error:
         try:
             return read_json(text, first_line, most)
@@ -187,22 +190,25 @@ def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES
             raise error from None
 
 
-def read_value(text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: bool = False) -> Document:
+def read_value(
+    text: str, first_line: int = 1, most: int = MAX_NODES, *, allow_duplicate_keys: bool = False
+) -> Document:
     """Parse one document: as JSON if it starts with a brace or bracket, otherwise as YAML.
 
-    twice: whether YAML may have duplicate keys, in which case the last value is used.
+    most: the maximum number of values in the document.
+    allow_duplicate_keys: whether to accept duplicate keys in YAML, in which case the last value is used.
 
     Raises DocumentError if the document is invalid.
     """
     if not text.lstrip().startswith(("{", "[")):
-        return read_yaml(text, first_line, most, twice=twice)
+        return read_yaml(text, first_line, most, twice=allow_duplicate_keys)
     try:  # JSON first: some of its escapes are invalid in YAML
         return read_json(text, first_line, most)
     except InvisibleCharacterError:
         raise
     except DocumentError as not_json:
         try:  # YAML flow style, such as {metadata: {name: web}}
-            return read_yaml(text, first_line, most, twice=twice)
+            return read_yaml(text, first_line, most, twice=allow_duplicate_keys)
         except DocumentError as not_yaml:
             raise (not_json if _JSON_START.match(text) else not_yaml) from None
 
@@ -241,7 +247,7 @@ _NUMBER_START = "+-.0123456789"
 
 
 def resolve(text: str) -> bool | int | float | str | None:
-    """Return the value of an unquoted YAML scalar. A number that would overflow to infinity stays a string."""
+    """Convert an unquoted YAML scalar to a null, boolean, number or string. Numbers that overflow remain strings."""
     if text in _NULLS:
         return None
     if text in _BOOLEANS:
@@ -266,18 +272,23 @@ _ALLOWED_TAGS = {_TAG + name for name in ("int", "float", "bool", "null", "map",
 
 
 def read_yaml(
-    text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: bool = False, invisible: bool = False
+    text: str,
+    first_line: int = 1,
+    most: int = MAX_NODES,
+    *,
+    twice: bool = False,
+    allow_invisible_characters: bool = False,
 ) -> Document:
     """Parse one YAML document.
 
     most: the maximum number of values in the document, after expanding aliases.
     twice: whether to allow duplicate keys, in which case the last value is used.
-    invisible: whether to allow invisible characters in keys and indentation.
+    allow_invisible_characters: whether to allow invisible characters in keys and indentation.
 
     Raises DocumentError, with the line number, if the document is invalid.
     """
-    builder = _YamlValueBuilder(first_line, most, twice=twice)
-    for _ in _parse_yaml_events(text, builder, invisible=invisible):
+    builder = _YamlValueBuilder(first_line, most, allow_duplicate_keys=twice)
+    for _ in _parse_yaml_events(text, builder, allow_invisible_characters=allow_invisible_characters):
         pass
     return builder.build_document()
 
@@ -285,22 +296,28 @@ def read_yaml(
 def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> Iterator[Value]:
     """Yield the objects of one YAML document, streaming the items of a Kubernetes List.
 
-    kubectl exports a whole cluster as one List, so only one item is held in memory at a time. The enclosing List is
-    yielded last. Items without a `kind` are not streamed and stay in the List.
+    Streaming saves memory, because kubectl exports a whole cluster as one List. The enclosing List is yielded last.
+    Items without a `kind` are not streamed and stay in the List.
 
     most: the maximum number of values per object.
 
     Raises DocumentError, possibly after some objects have been yielded.
     """
-    builder = _YamlValueBuilder(first_line, most, apart=True)
+    builder = _YamlValueBuilder(first_line, most, stream_items=True)
     yield from _parse_yaml_events(text, builder)
     yield builder.build_document().value
 
 
-def _parse_yaml_events(text: str, builder: _YamlValueBuilder, *, invisible: bool = False) -> Iterator[Value]:
-    """Parse YAML text into the builder, and yield each List item as soon as it is complete. Raises DocumentError."""
+def _parse_yaml_events(
+    text: str, builder: _YamlValueBuilder, *, allow_invisible_characters: bool = False
+) -> Iterator[Value]:
+    """Feed YAML parser events to `builder`, yielding each Kubernetes List item once it is complete. Raises DocumentError."""
     first_line = builder.first_line
-    check = _InvisibleCharacterCheck(text, first_line) if not invisible and find_invisible_character(text) else None
+    check = (
+        _InvisibleCharacterCheck(text, first_line)
+        if not allow_invisible_characters and find_invisible_character(text)
+        else None
+    )
     try:
         for event in yaml.parse(text, Loader=_LOADER):
             if check is not None:
@@ -341,7 +358,7 @@ class _InvisibleCharacterCheck:
     def check_event(self, event: yaml.Event, *, is_key: bool) -> None:
         """Raise InvisibleCharacterError if a YAML scalar has an invisible character in a key or in indentation.
 
-        Indentation is checked only for unquoted scalars, because no other scalar can contain it.
+        Indentation is checked only for plain (unquoted) scalars, because only they can absorb a misindented line.
         """
         if not isinstance(event, yaml.ScalarEvent) or event.start_mark is None or event.end_mark is None:
             return
@@ -360,17 +377,17 @@ class _InvisibleCharacterCheck:
             self._raise_if_invisible(start, character)
         for number in range(start, end + 1):
             self._raise_if_invisible(
-                number, find_invisible_in_indentation(self._lines[number], separator=number == start)
+                number, find_invisible_in_indentation(self._lines[number], check_separator=number == start)
             )
 
-    def check_syntax_error_cause(self, line: int) -> None:
-        """Raise InvisibleCharacterError if an invisible character after the last scalar caused a syntax error."""
-        for number, text in enumerate(self._lines[self._parsed : line + 1], self._parsed):
+    def check_syntax_error_cause(self, error_line: int) -> None:
+        """Raise InvisibleCharacterError if a YAML syntax error was caused by an invisible character in the unparsed lines."""
+        for number, text in enumerate(self._lines[self._parsed : error_line + 1], self._parsed):
             self._raise_if_invisible(number, find_invisible_before_value(text))
 
-    def _raise_if_invisible(self, number: int, character: str) -> None:
+    def _raise_if_invisible(self, line_index: int, character: str) -> None:
         if character:
-            raise InvisibleCharacterError(self._first_line + number, character)
+            raise InvisibleCharacterError(self._first_line + line_index, character)
 
 
 def _guess_syntax_error_cause(text: str, mark: yaml.Mark | None) -> str:
@@ -417,18 +434,20 @@ class _UnfinishedCollection:
 class _YamlValueBuilder:
     """A non-recursive builder that assembles a value from YAML parser events.
 
-    Expanded aliases count against the size and depth limits.
+    Values that are expanded from YAML aliases count towards the size and depth limits.
 
-    apart: whether to stream the items of a Kubernetes List. If so, each finished item that has a `kind` is appended
+    stream_items: whether to stream the items of a Kubernetes List. If so, each finished item that has a `kind` is appended
         to `ready`, and line numbers are not recorded.
     """
 
-    def __init__(self, first_line: int, most: int, *, apart: bool = False, twice: bool = False) -> None:
+    def __init__(
+        self, first_line: int, max_values: int, *, stream_items: bool = False, allow_duplicate_keys: bool = False
+    ) -> None:
         self.first_line = first_line
         self.ready: list[Value] = []
-        self._max_values = most
-        self._stream_items = apart
-        self._allow_duplicates = twice
+        self._max_values = max_values
+        self._stream_items = stream_items
+        self._allow_duplicates = allow_duplicate_keys
         self._open: list[_UnfinishedCollection] = []
         self._anchors: dict[str, _ParsedValue] = {}
         self._roots: list[_ParsedValue] = []
@@ -466,34 +485,34 @@ class _YamlValueBuilder:
                 raise DocumentError(line, f"alias *{event.anchor} is undefined or recursive")
             self._add_to_parent(self._anchors[event.anchor], None, line)
 
-    def _add_to_parent(self, part: _ParsedValue, anchor: str | None, line: int) -> None:
+    def _add_to_parent(self, child: _ParsedValue, anchor: str | None, line: int) -> None:
         if anchor is not None:
-            self._anchors[anchor] = part
+            self._anchors[anchor] = child
         if not self._open:
-            self._roots.append(part)
+            self._roots.append(child)
             return
         parent = self._open[-1]
-        if self._stream_items and len(self._open) == 2 and self._open[0].key == "items" and _has_kind(part.value):
-            self.ready.append(part.value)
+        if self._stream_items and len(self._open) == 2 and self._open[0].key == "items" and _has_kind(child.value):
+            self.ready.append(child.value)
             return
-        parent.size += part.size
-        if parent.depth <= part.depth:
-            parent.depth = part.depth + 1
+        parent.size += child.size
+        if parent.depth <= child.depth:
+            parent.depth = child.depth + 1
         if parent.size > self._max_values:
-            raise DocumentError(line, f"expands to more than {self._max_values} values")
-        if len(self._open) + part.depth > MAX_DEPTH:
+            raise DocumentError(line, f"the document expands to more than {self._max_values} values")
+        if len(self._open) + child.depth > MAX_DEPTH:
             raise DocumentError(line, f"nested more than {MAX_DEPTH} levels deep")
         if not parent.is_mapping:
             if not self._stream_items:
-                parent.lines.members[str(len(parent.items))] = part.lines
-            parent.items.append(part.value)
+                parent.lines.members[str(len(parent.items))] = child.lines
+            parent.items.append(child.value)
         elif parent.key_merges:
-            parent.merged.append(part)
+            parent.merged.append(child)
             parent.key, parent.key_merges = None, False
         elif parent.key is not None:
             if not self._stream_items:
-                parent.lines.members[parent.key] = part.lines
-            parent.mapping[parent.key] = part.value
+                parent.lines.members[parent.key] = child.lines
+            parent.mapping[parent.key] = child.value
             parent.key = None
 
 
@@ -501,27 +520,29 @@ def _has_kind(value: Value) -> bool:
     return isinstance(value, Mapping) and "kind" in value
 
 
-def _set_current_mapping_key(parent: _UnfinishedCollection, event: yaml.ScalarEvent, line: int, twice: bool) -> None:
+def _set_current_mapping_key(
+    parent: _UnfinishedCollection, event: yaml.ScalarEvent, line: int, allow_duplicate_keys: bool
+) -> None:
     key = event.value
     parent.key = key
     parent.key_merges = key == "<<" and event.implicit[0]
-    if not twice and (key in parent.mapping or (parent.key_merges and parent.merged)):
+    if not allow_duplicate_keys and (key in parent.mapping or (parent.key_merges and parent.merged)):
         first = parent.lines.members.get(key)
         where = f", first defined in line {first.line}" if first is not None else ""
         raise DuplicateKeyError(line, f"duplicate key {key[:80]!r}{where}")
 
 
-def _finish_yaml_collection(done: _UnfinishedCollection, line: int) -> _ParsedValue:
-    if not done.is_mapping:
-        return _ParsedValue(done.items, done.lines, done.size, done.depth)
-    for part in done.merged:  # explicit keys win, then the first merged mapping that has the key
+def _finish_yaml_collection(collection: _UnfinishedCollection, line: int) -> _ParsedValue:
+    if not collection.is_mapping:
+        return _ParsedValue(collection.items, collection.lines, collection.size, collection.depth)
+    for part in collection.merged:  # explicit keys win, then the first merged mapping that has the key
         sources = [part.value] if isinstance(part.value, Mapping) else part.value
         if not isinstance(sources, list) or not all(isinstance(each, Mapping) for each in sources):
             raise DocumentError(line, "the merge key << can merge only mappings")
         for source in sources:
             if isinstance(source, Mapping):
-                done.mapping = {**source, **done.mapping}
-    return _ParsedValue(done.mapping, done.lines, done.size, done.depth)
+                collection.mapping = {**source, **collection.mapping}
+    return _ParsedValue(collection.mapping, collection.lines, collection.size, collection.depth)
 
 
 def _check_yaml_tag(event: yaml.ScalarEvent | yaml.CollectionStartEvent, line: int) -> None:
@@ -537,7 +558,9 @@ def _resolve_scalar_event(event: yaml.ScalarEvent, line: int) -> Value:
 
 
 def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document:
-    """Parse one JSON object or list. Only the line number of the document's first line is recorded.
+    """Parse one JSON object or list. Line numbers are not tracked per field: every field maps to `first_line`.
+
+    most: the maximum number of values in the document.
 
     Raises DocumentError, with a line number, if the text is invalid, too large or nested too deeply.
     """
@@ -591,12 +614,12 @@ def _dict_without_duplicate_keys(pairs: list[tuple[str, Value]]) -> dict[str, Va
     return members
 
 
-def _check_size_and_depth(value: Value, line: int, most: int) -> None:
+def _check_size_and_depth(value: Value, line: int, max_values: int) -> None:
     level, seen = [value], 0
     for _ in range(MAX_DEPTH):
         seen += len(level)
-        if seen > most:
-            raise DocumentError(line, f"has more than {most} values")
+        if seen > max_values:
+            raise DocumentError(line, f"the document has more than {max_values} values")
         level = [member for each in level for member in _get_child_values(each)]
         if not level:
             return

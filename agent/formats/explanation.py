@@ -62,7 +62,7 @@ class Explanation:
     record: PodRecord | None = None  # the pod's new record; None keeps its current one
 
     def after(self, state: State) -> State:
-        """Return a simulated state with this pod admitted, as the input for explaining the next pod."""
+        """Return the node state that would result from this admission decision. It is used to check the next pod."""
         if not self.verdict.admitted:
             return state
         record = self.record or state.pods.get(self.pod.uid, PodRecord(self.pod))
@@ -109,8 +109,8 @@ def explain_each(
     """Simulate admitting the pods in order, and explain each result.
 
     Each admitted pod reduces the resources available to later pods, unless it is a Helm hook or belongs to a workload
-    that currently creates no pods. For each workload, one replica is checked. If a manifest names a running pod, it is
-    checked as a resize or a replacement of that pod.
+    that currently creates no pods. For each workload, one replica is checked. A manifest with the name of a running pod
+    is checked as a resize or a replacement of that pod.
     """
     for each in pods:
         node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused)
@@ -144,7 +144,10 @@ def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
 
 
 def _assume_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
-    """Return the node snapshot with unlimited capacity for unknown extended resources, which only the kubelet can check."""
+    """Return a copy of the snapshot in which the pod's unknown extended resources have unlimited capacity.
+
+    These are the resources that the node does not report as allocatable. Only the kubelet can check them.
+    """
     allocatable = node.capacity.allocatable
     requests = pod_requests(pod, SizingOptions())
     devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
@@ -152,18 +155,18 @@ def _assume_unlimited_devices(node: _NodeSnapshot, pod: Pod) -> _NodeSnapshot:
     return replace(node, capacity=capacity, unchecked_devices=tuple(devices))
 
 
-def _explain_manifest(node: _NodeSnapshot, wanted: DesiredPod) -> Explanation:
-    """Explain the admission of a Pod manifest. If the manifest names a running pod, it is treated as an update."""
-    here = _find_running_pod(node.state, wanted.pod)
-    if here is None or not is_in_place_resize(here, wanted):
+def _explain_manifest(node: _NodeSnapshot, desired: DesiredPod) -> Explanation:
+    """Explain the admission of a Pod manifest. A manifest with the name of a running pod is treated as an update."""
+    here = _find_running_pod(node.state, desired.pod)
+    if here is None or not is_in_place_resize(here, desired):
         return _explain_new_pod(
-            _assume_unlimited_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here
+            _assume_unlimited_devices(node, desired.pod) if node.capacity.has_kubelet else node, desired, here
         )
-    notes = _format_lint_findings(wanted.findings)
-    if same_sizes(here.pod, wanted.pod):
+    notes = _format_lint_findings(desired.findings)
+    if same_sizes(here.pod, desired.pod):
         return _explain_admitted_pod(node.managers, node.capacity, node.state, here, NO_DEVICES, notes)
     managers = node.managers
-    preview = preview_resize(managers, node.capacity, node.state, here, wanted.pod, is_paused=node.is_paused)
+    preview = preview_resize(managers, node.capacity, node.state, here, desired.pod, is_paused=node.is_paused)
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
     pod, grants = record.resize.desired or record.pod, preview.state.grants
     rule = "a pod with this name is running, so the edit is an in-place resize"
@@ -186,20 +189,20 @@ def _explain_manifest(node: _NodeSnapshot, wanted: DesiredPod) -> Explanation:
 
 def _explain_new_pod(
     node: _NodeSnapshot,
-    wanted: DesiredPod,
-    replaced: PodRecord | None = None,
+    desired: DesiredPod,
+    replaced_pod: PodRecord | None = None,
     *,
     devices: NodeDevices = NO_DEVICES,
     template: PodTemplate | None = None,
 ) -> Explanation:
     """Explain the admission of a new pod.
 
-    replaced: the running pod that the new one replaces.
+    replaced_pod: the running pod that the new one replaces.
     """
-    managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, wanted.pod
+    managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, desired.pod
     notes = [] if template is None else [*_describe_workload(template)]
-    if replaced is not None:
-        uid = replaced.pod.uid
+    if replaced_pod is not None:
+        uid = replaced_pod.pod.uid
         state = replace(state, grants=remove(managers, state.grants, uid), pods=without_key(state.pods, uid))
         pod = replace(pod, uid=uid)
         notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
@@ -209,19 +212,19 @@ def _explain_new_pod(
     verdict = admit_pod(managers, capacity, state, pod, hugepages, held_devices, amounts)
     verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
     if node.is_paused:
-        verdict = _apply_pause_to_admission(verdict, pod)
+        verdict = _reject_exclusive_allocation_while_paused(verdict, pod)
     derivation = _analyze_admission(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
     if (
-        replaced is not None
-        and not admitted_by_kubelet(replaced.source)
-        and (mistakes := describe_misspelled_fields(wanted))
+        replaced_pod is not None
+        and not admitted_by_kubelet(replaced_pod.source)
+        and (mistakes := describe_misspelled_fields(desired))
     ):
         rule = "the running pod is not replaced if its new manifest has a misspelt field"
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
-    notes += _format_lint_findings(wanted.findings)
+    notes += _format_lint_findings(desired.findings)
     notes += _collect_pod_warnings(managers, pod, template)
     if node.unchecked_devices:
         notes.append(
@@ -233,7 +236,7 @@ def _explain_new_pod(
     found = _build_explanation(managers, verdict, derivation, notes, template)
     # cannot clash with a Pod's name
     named = pod if template is None else replace(pod, name=f"{template.kind.lower()}/{pod.name}")
-    return replace(found, record=PodRecord(named, fingerprint=wanted.fingerprint))
+    return replace(found, record=PodRecord(named, fingerprint=desired.fingerprint))
 
 
 def _describe_workload(template: PodTemplate) -> Iterator[str]:
@@ -249,8 +252,12 @@ def _format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
     return [f"{each}: {each.advice}" for each in findings]
 
 
-def _apply_pause_to_admission(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
-    return paused(verdict) if verdict.admitted and holds(verdict.grants, pod.uid) else verdict
+def _reject_exclusive_allocation_while_paused(admission_result: AdmissionResult, pod: Pod) -> AdmissionResult:
+    return (
+        paused(admission_result)
+        if admission_result.admitted and holds(admission_result.grants, pod.uid)
+        else admission_result
+    )
 
 
 def _explain_admitted_pod(
@@ -259,9 +266,9 @@ def _explain_admitted_pod(
     state: State,
     record: PodRecord,
     devices: NodeDevices,
-    enforcement: Iterable[str],
+    enforcement_notes: Iterable[str],
 ) -> Explanation:
-    """Explain the allocation of an admitted pod. If the pod runs without its allocation (unplaced), explain why."""
+    """Explain the allocation of an admitted pod. If the pod runs without the allocation that it requested, explain why."""
     pod, mark = record.pod, record.unplaced
     rule = "already admitted; its allocation is unchanged"
     if managers.cpu is None:
@@ -277,7 +284,10 @@ def _explain_admitted_pod(
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
     return _build_explanation(
-        managers, verdict, derivation, [*enforcement, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
+        managers,
+        verdict,
+        derivation,
+        [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)],
     )
 
 
@@ -293,7 +303,7 @@ def _analyze_admission(
     capacity: NodeCapacity | None,
     state: State,
     pod: Pod,
-    verdict: AdmissionResult,
+    admission_result: AdmissionResult,
     hugepages: FreeHugepages | None,
     devices: PodDevices | None,
     amounts: PodAmounts,
@@ -302,18 +312,26 @@ def _analyze_admission(
 ) -> Derivation:
     owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
 
-    def try_admission(grants: Grants, changed: Pod) -> AdmissionResult:
+    def try_admission(grants: Grants, candidate_pod: Pod) -> AdmissionResult:
         """Run admission as a dry run against the allocations in `grants`.
 
-        A pod is treated as deleted if it has an allocation on the node but none in `grants`.
+        To simulate deleting a pod, omit its allocation from `grants`.
         """
         here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
         here_now = replace(state, grants=grants, pods=here)
-        found = admit_pod(managers, capacity, here_now, changed, hugepages, devices, amounts)
-        return _apply_pause_to_admission(found, changed) if is_paused else found
+        found = admit_pod(managers, capacity, here_now, candidate_pod, hugepages, devices, amounts)
+        return _reject_exclusive_allocation_while_paused(found, candidate_pod) if is_paused else found
 
     return derive(
-        managers, state.grants, pod, verdict, owners, try_admission, state.pods.values(), hugepages, is_paused=is_paused
+        managers,
+        state.grants,
+        pod,
+        admission_result,
+        owners,
+        try_admission,
+        state.pods.values(),
+        hugepages,
+        is_paused=is_paused,
     )
 
 
@@ -341,13 +359,13 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | 
 
 def _build_explanation(
     managers: Managers,
-    verdict: AdmissionResult,
+    admission_result: AdmissionResult,
     derivation: Derivation,
     notes: Sequence[str],
     template: PodTemplate | None = None,
     resize: ResizeOutcome | None = None,
 ) -> Explanation:
-    grants, kind = with_shared_pool(managers, verdict.grants), "Pod" if template is None else template.kind
+    grants, kind = with_shared_pool(managers, admission_result.grants), "Pod" if template is None else template.kind
     outcome = "" if resize is None else f"resize {resize}"
     if unbalanced := describe_missing_load_balancing(managers.cpu, grants.cpu, derivation.pod):
         notes = [*notes, unbalanced]
@@ -362,7 +380,7 @@ def _build_explanation(
         "resize": resize and str(resize),
         "notes": notes,
     }
-    return Explanation(derivation.pod, verdict, "\n".join(map(visible, lines)), encoded)
+    return Explanation(derivation.pod, admission_result, "\n".join(map(visible, lines)), encoded)
 
 
 def _render_explanation_lines(
@@ -418,10 +436,10 @@ def _render_explanation_lines(
         yield f"  would fit after deleting all of: {', '.join(derivation.all_in_the_way)}"
 
 
-def _render_shared_pool_reasons(shared: Mapping[str, SharingReason]) -> Iterator[str]:
+def _render_shared_pool_reasons(reasons_by_container: Mapping[str, SharingReason]) -> Iterator[str]:
     """Yield the reasons why containers have no exclusive CPUs, grouping the containers that have the same reason."""
     containers: dict[tuple[str, str], list[str]] = {}
-    for name, reason in shared.items():
+    for name, reason in reasons_by_container.items():
         if reason.cause is not SharedPoolCause.NO_ROOM:  # shown as `unplaced`
             containers.setdefault((reason.message, reason.advice), []).append(name)
     for (message, advice), names in containers.items():
@@ -430,22 +448,22 @@ def _render_shared_pool_reasons(shared: Mapping[str, SharingReason]) -> Iterator
             yield f"    to fix: {advice}"
 
 
-def _encode_shared_pool_reason(reason: SharingReason, prefix: str) -> dict[str, Any]:
+def _encode_shared_pool_reason(reason: SharingReason, template_path: str) -> dict[str, Any]:
     changes = [
-        {"field": prefix + each.field if each.field.startswith("spec.") else each.field, "value": each.value}
+        {"field": template_path + each.field if each.field.startswith("spec.") else each.field, "value": each.value}
         for each in reason.changes
     ]
     return {"cause": str(reason.cause), "message": reason.message, "advice": reason.advice, "changes": changes}
 
 
 def _encode_explanation(
-    derivation: Derivation, grants: Grants, gates: FeatureGates, prefix: str = ""
+    derivation: Derivation, grants: Grants, gates: FeatureGates, template_path: str = ""
 ) -> dict[str, Any]:
-    """Return the JSON output, with CPU sets in kernel list format and memory in bytes.
+    """Return the JSON output of `pinfold explain`, with CPU sets in kernel list format and memory in bytes.
 
-    prefix: the field path of the pod's template in its workload.
+    template_path: the field path of the pod's template in its workload.
     """
-    shared = {name: _encode_shared_pool_reason(reason, prefix) for name, reason in derivation.shared.items()}
+    shared = {name: _encode_shared_pool_reason(reason, template_path) for name, reason in derivation.shared.items()}
     near = derivation.nearest
     return {
         "pod": derivation.pod.namespaced_name,
@@ -524,7 +542,7 @@ def _describe_numa_node(resource: str, node: NUMAReport) -> str:
     else:
         text = f"{format_bytes(free)} of {format_bytes(node.capacity)} free"
     if node.group:
-        text += f", only for memory that spans {aligned_nodes(node.group)}"
+        text += f", usable only by allocations that span {aligned_nodes(node.group)}"
     owners = ", ".join(f"{owner} ({_format_amount(resource, amount)})" for owner, amount in sorted(node.held.items()))
     return f"{text}; allocated to {owners}" if owners else text
 
@@ -573,7 +591,7 @@ def _encode_hint(hint: Hint) -> Mapping[str, Any]:
 def _encode_hints(hints: ResourceHints) -> Any:
     """Encode topology hints as a list.
 
-    `CapacityHints` are encoded as constraints instead, because listing them can take exponential space.
+    `CapacityHints` are encoded as constraints instead, because the list can grow exponentially with the NUMA node count.
     """
     if hints is None:
         return None
@@ -588,5 +606,5 @@ def _encode_hints(hints: ResourceHints) -> Any:
 
 
 def block_objects(blocks: Blocks) -> list[dict[str, Any]]:
-    """Encode memory blocks for the status, explanations and decision records: sizes in bytes, NUMA IDs as a list."""
+    """Encode memory blocks as JSON objects, each with its type, its size in bytes and a list of NUMA node IDs."""
     return [{"type": block.type, "size": block.size, "numa": list(node_ids(block.nodes))} for block in blocks]

@@ -59,23 +59,23 @@ class Field:
         return self.value is not None
 
     def get(self, key: str) -> Field:
-        """Return the member `key` of this object. If the object is absent, the returned field is absent too."""
+        """Return the child field named `key`. If this field is absent, the child is absent too."""
         value = self._as_mapping().get(key)
         return Field(value, f"{self.path}.{key}" if self.path else key)
 
     def __getitem__(self, key: str) -> Field:
-        """Return the member `key`. Raises FieldError if it is absent or null."""
+        """Return the required child field named `key`. Raises FieldError if it is absent or null."""
         member = self.get(key)
         if member.value is None:
             raise member.error("is missing")
         return member
 
     def __contains__(self, key: str) -> bool:
-        """Return whether the object has the member `key`, even if it is null."""
+        """Return whether the object has a field named `key`, even if its value is null."""
         return key in self._as_mapping()
 
     def only(self, known: Set[str]) -> None:
-        """Raise FieldError if the object has an unknown field. `known` lists the allowed field names."""
+        """Raise FieldError if the object has a field whose name is not in `known`."""
         for name in self._as_mapping():
             if name not in known:
                 raise self.get(name).error("is not a field of this schema")
@@ -161,9 +161,9 @@ class Field:
             raise self._make_wrong_type_error("an object")
         return self.value
 
-    def _make_wrong_type_error(self, wanted: str, hint: str | None = None) -> FieldError:
+    def _make_wrong_type_error(self, expected_type: str, hint: str | None = None) -> FieldError:
         found = next((name for kind, name in _TYPE_NAMES if isinstance(self.value, kind)), type(self.value).__name__)
-        return self.error(f"must be {wanted}, not {found if self.present else 'null'}", hint=hint)
+        return self.error(f"must be {expected_type}, not {found if self.present else 'null'}", hint=hint)
 
 
 def text(value: object, path: str) -> str:
@@ -186,7 +186,7 @@ def mapping(value: object, path: str, decode: Callable[[object, str], T]) -> dic
 
 
 def numbered(value: object, path: str, decode: Callable[[object, str], T]) -> dict[int, T]:
-    """Return a map whose keys are decimal NUMA node IDs. Raises FieldError if it is invalid."""
+    """Decode a map keyed by NUMA node ID, converting the keys to integers. Raises FieldError if it is invalid."""
     found = mapping(value, path, decode)
     for key in found:
         if not (key.isascii() and key.isdigit() and len(key) <= 6 and str(int(key)) == key):

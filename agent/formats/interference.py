@@ -13,56 +13,56 @@ from agent.policy.cgroups.interference import WHOLE_POD, InterferenceLevel, Inte
 MEASURES = InterferenceMeasures._fields
 
 
-def encode_measurement(container: str, reading: InterferenceReading) -> dict[str, Any]:
+def encode_measurement(container: str, measurement: InterferenceReading) -> dict[str, Any]:
     """Encode a container's CPU interference measurement as JSON.
 
-    Each share is a fraction from 0 to 1, or null if unknown. `measure_over_threshold` names the share that exceeds its threshold.
+    Each metric is a fraction from 0 to 1, or null if unknown. The `excess` field names the metric that exceeds its threshold.
     """
-    shares = {name: None if share is None else round(share, 4) for name, share in reading.shares._asdict().items()}
+    shares = {name: None if share is None else round(share, 4) for name, share in measurement.shares._asdict().items()}
     return {
         "container": container,
-        "cpus": str(reading.cpus),
-        "level": str(reading.level),
-        "excess": reading.measure_over_threshold,
+        "cpus": str(measurement.cpus),
+        "level": str(measurement.level),
+        "excess": measurement.measure_over_threshold,
         **shares,
-        "windowSeconds": round(reading.seconds, 1),
-        "reason": reading.reason,
+        "windowSeconds": round(measurement.seconds, 1),
+        "reason": measurement.reason,
     }
 
 
-def format_percent(share: float | None) -> str:
+def format_percent(fraction: float | None) -> str:
     """Format a fraction as a percentage, such as "17%", or as "unknown" if it is None."""
-    return "unknown" if share is None else f"{share:.0%}"
+    return "unknown" if fraction is None else f"{fraction:.0%}"
 
 
-def summarize_measurement(reading: Mapping[str, Any]) -> str:
+def summarize_measurement(measurement: Mapping[str, Any]) -> str:
     """Return a short label for a CPU interference measurement.
 
     The label is "quiet", "unknown", or the metric that exceeds its threshold, such as "lost 17%".
     """
-    excess = reading["excess"]
-    return f"{excess} {format_percent(reading[excess])}" if excess else str(reading["level"])
+    excess = measurement["excess"]
+    return f"{excess} {format_percent(measurement[excess])}" if excess else str(measurement["level"])
 
 
-def describe_measured_container(reading: Mapping[str, Any]) -> str:
+def describe_measured_container(measurement: Mapping[str, Any]) -> str:
     """Describe the container or pod whose interference was measured, such as "container main on CPUs 2-3"."""
-    who = "the whole pod" if reading["container"] == WHOLE_POD else f"container {reading['container']}"
-    return f"{who} on {format_cpus(CPUSet.parse(reading['cpus']))}"
+    who = "the whole pod" if measurement["container"] == WHOLE_POD else f"container {measurement['container']}"
+    return f"{who} on {format_cpus(CPUSet.parse(measurement['cpus']))}"
 
 
-def describe_measurement(reading: Mapping[str, Any]) -> str:
+def describe_measurement(measurement: Mapping[str, Any]) -> str:
     """Describe all metrics of a CPU interference measurement. If some are unknown, include the reason."""
-    if all(reading[name] is None for name in MEASURES):
-        return f"{InterferenceLevel.UNKNOWN}: {reading['reason']}"
-    shares = ", ".join(f"{name} {format_percent(reading[name])}" for name in MEASURES)
-    why = f" ({reading['reason']})" if reading["reason"] else ""
-    return f"{reading['level']} in the last {reading['windowSeconds']:.0f} s: {shares}{why}"
+    if all(measurement[name] is None for name in MEASURES):
+        return f"{InterferenceLevel.UNKNOWN}: {measurement['reason']}"
+    shares = ", ".join(f"{name} {format_percent(measurement[name])}" for name in MEASURES)
+    why = f" ({measurement['reason']})" if measurement["reason"] else ""
+    return f"{measurement['level']} in the last {measurement['windowSeconds']:.0f} s: {shares}{why}"
 
 
 def attach_measurements_to_pods(status: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the node status with each pod's interference measurements added as `readings`, keyed by container.
 
-    The pod-level measurement comes first.
+    For each pod, the pod-level measurement precedes those of its containers.
     """
     by_pod: dict[str, dict[str, Mapping[str, Any]]] = {}
     for each in status.get("interference", ()):  # absent in the status of older agents

@@ -27,16 +27,16 @@ def find_invisible_character(text: str) -> str:
     return "" if text.isascii() else _get_matched_character(_INVISIBLE.search(text))
 
 
-def find_invisible_in_indentation(line: str, *, separator: bool = False) -> str:
+def find_invisible_in_indentation(line: str, *, check_separator: bool = False) -> str:
     """Return the invisible character in a line's indentation, or "" if there is none.
 
-    separator: whether to also check the space after the line's first `-` or `key:`.
+    check_separator: whether to also check the space after the line's first `-` or `key:`.
     """
-    return _get_matched_character((_SEPARATOR if separator else _INDENTATION).match(line))
+    return _get_matched_character((_SEPARATOR if check_separator else _INDENTATION).match(line))
 
 
 def find_invisible_before_value(line: str) -> str:
-    """Return the invisible character in a YAML line's indentation or after its `-` or `key:`; "" if there is none."""
+    """Return the first invisible character that precedes the value in a YAML line, or "" if there is none."""
     return _get_matched_character(_BEFORE_VALUE.match(line))
 
 

@@ -15,15 +15,15 @@ class JSONText(str):
 
 
 def encode_member(name: str, value: object) -> str:
-    """Encode one member of an object. A JSONText value is inserted as it is."""
+    """Encode one name-value pair of a JSON object. A JSONText value is inserted verbatim."""
     return ":".join((compact(name), value if isinstance(value, JSONText) else compact(value)))
 
 
 def join_object_members(members: Iterable[str]) -> JSONText:
-    """Join encoded members into a JSON object."""
+    """Join already encoded name-value pairs into a JSON object."""
     return JSONText(f"{{{','.join(members)}}}")
 
 
 def encode_object(members: Mapping[str, object]) -> JSONText:
-    """Encode an object whose direct members may be JSONText."""
+    """Encode a mapping as a JSON object. Top-level JSONText values are inserted verbatim."""
     return join_object_members(encode_member(name, value) for name, value in members.items())

@@ -108,7 +108,7 @@ _SHARD_KEYS = (
 
 
 def decode_shard(name: str, spec: Field) -> Shard:
-    """Decode the spec of a SchedulingShard. A plugin's arguments override the corresponding shard fields.
+    """Decode the spec of a SchedulingShard. Plugin arguments take precedence over the equivalent top-level fields.
 
     Raises FieldError if a field has the wrong type.
     """
@@ -158,26 +158,26 @@ def _collect_plugin_arguments(spec: Field) -> Iterator[tuple[str, dict[str, str]
 
 
 def _parse_settings(
-    what: str, texts: Mapping[str, str], known: Mapping[str, _Parser], remarks: list[tuple[str, str]]
+    setting_kind: str, raw_values: Mapping[str, str], parsers: Mapping[str, _Parser], warnings: list[tuple[str, str]]
 ) -> dict[str, object]:
     found: dict[str, object] = {}
-    for key, text in texts.items():
-        if key not in known:
-            remarks.append((key, _describe_unknown_key(what, key, known)))
-        elif (value := known[key](text)) is None:
-            remarks.append((key, f"{key}: {visible(text)[:60]!r} is invalid, so KAI-Scheduler uses its default"))
+    for key, text in raw_values.items():
+        if key not in parsers:
+            warnings.append((key, _describe_unknown_key(setting_kind, key, parsers)))
+        elif (value := parsers[key](text)) is None:
+            warnings.append((key, f"{key}: {visible(text)[:60]!r} is invalid, so KAI-Scheduler uses its default"))
         else:
             found[key] = value
     return found
 
 
-def _describe_unknown_key(what: str, key: str, known: Iterable[str]) -> str:
-    similar = get_close_matches(key, list(known), 1)
-    return f"{visible(key)[:80]} is not a known {what}" + (f"; did you mean {similar[0]}?" if similar else "")
+def _describe_unknown_key(setting_kind: str, key: str, known_keys: Iterable[str]) -> str:
+    similar = get_close_matches(key, list(known_keys), 1)
+    return f"{visible(key)[:80]} is not a known {setting_kind}" + (f"; did you mean {similar[0]}?" if similar else "")
 
 
 def _setting_as_string(field: Field) -> str:
-    """Return a setting as a string. KAI's schema requires strings, but users also write unquoted values."""
+    """Return a setting as a string. Unquoted booleans and numbers are converted, although KAI's schema requires strings."""
     if isinstance(field.value, bool):
         return "true" if field.value else "false"
     return f"{field.value:g}" if isinstance(field.value, int | float) else field.text(_MAX_TEXT)
@@ -223,9 +223,11 @@ def decode_config(spec: Field) -> Mapping[str, object]:
 
 
 def decode_workload_defaults(text: str) -> Mapping[str, WorkloadKindDefaults]:
-    """Parse the workload defaults in the pod grouper's ConfigMap (`data.types`), keyed by "Kind.group" or "Kind".
+    """Parse the default priority class and preemptibility of each workload kind, keyed by "Kind.group" or "Kind".
 
-    Raises FieldError if they are invalid.
+    text: the `data.types` field of the ConfigMap that KAI's pod grouper reads.
+
+    Raises FieldError if the text is invalid.
     """
     try:
         entries = Field(json.loads(text), "data.types")

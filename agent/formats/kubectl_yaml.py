@@ -71,12 +71,12 @@ def _parse_list_item(lines: list[str], first_line: int) -> Value:
     return value
 
 
-def _parse_mapping(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
-    """Parse the YAML mapping that starts at line `at`. Return the mapping and the index of the line after it."""
+def _parse_mapping(lines: list[str], line_index: int, indent: int) -> tuple[Value, int]:
+    """Parse the YAML mapping that starts at `line_index`. Return the mapping and the index of the line after it."""
     found: dict[str, Value] = {}
     prefix, count = " " * indent, len(lines)
-    while at < count:
-        line = lines[at]
+    while line_index < count:
+        line = lines[line_index]
         if not line.startswith(prefix):
             break
         if line[indent : indent + 1] == " ":
@@ -84,29 +84,29 @@ def _parse_mapping(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
         if line.startswith("- ", indent):
             break
         key, colon, text = line[indent:].partition(": ")
-        at += 1
+        line_index += 1
         if text in _NON_SCALAR_MARKERS:
-            value, at = _parse_block_or_empty_collection(text, lines, at, indent)
+            value, line_index = _parse_block_or_empty_collection(text, lines, line_index, indent)
         elif colon:
             value = _parse_scalar(text)
         elif key.endswith(":"):
             key = key[:-1]
-            value, at = _parse_nested_value(lines, at, indent)
+            value, line_index = _parse_nested_value(lines, line_index, indent)
         else:
             raise _UnsupportedYamlError
         if key in found:
             raise _UnsupportedYamlError
         found[_parse_key(key)] = value
-    return found, at
+    return found, line_index
 
 
 _NON_SCALAR_MARKERS = ("|", "|-", "{}", "[]")  # values other than single-line scalars
 
 
-def _parse_block_or_empty_collection(text: str, lines: list[str], at: int, indent: int) -> tuple[Value, int]:
-    if text[0] == "|":
-        return _parse_literal_block(lines, at, indent, clip=text == "|")
-    return ({} if text == "{}" else []), at
+def _parse_block_or_empty_collection(marker: str, lines: list[str], line_index: int, indent: int) -> tuple[Value, int]:
+    if marker[0] == "|":
+        return _parse_literal_block(lines, line_index, indent, keep_final_newline=marker == "|")
+    return ({} if marker == "{}" else []), line_index
 
 
 @lru_cache(10_000)
@@ -116,48 +116,54 @@ def _parse_key(text: str) -> str:
     return text
 
 
-def _parse_nested_value(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
+def _parse_nested_value(lines: list[str], line_index: int, indent: int) -> tuple[Value, int]:
     """Parse the nested value of a key: a list at the same indentation, or a collection indented by two more spaces."""
-    if at == len(lines):
-        return None, at
-    line = lines[at]
+    if line_index == len(lines):
+        return None, line_index
+    line = lines[line_index]
     if line.startswith("- ", indent) and line[:indent].isspace():
-        return _parse_list(lines, at, indent)
+        return _parse_list(lines, line_index, indent)
     if line.startswith(" " * (indent + 2)) and line[indent + 2 : indent + 3] not in (" ", ""):
         if line.startswith("- ", indent + 2):
-            return _parse_list(lines, at, indent + 2)
-        return _parse_mapping(lines, at, indent + 2)
+            return _parse_list(lines, line_index, indent + 2)
+        return _parse_mapping(lines, line_index, indent + 2)
     if line.startswith(" " * (indent + 1)):
         raise _UnsupportedYamlError
-    return None, at
+    return None, line_index
 
 
-def _parse_list(lines: list[str], at: int, indent: int) -> tuple[Value, int]:
+def _parse_list(lines: list[str], line_index: int, indent: int) -> tuple[Value, int]:
     items: list[Value] = []
-    while at < len(lines) and lines[at].startswith("- ", indent) and not lines[at][:indent].strip(" "):
-        text = lines[at][indent + 2 :]
+    while (
+        line_index < len(lines)
+        and lines[line_index].startswith("- ", indent)
+        and not lines[line_index][:indent].strip(" ")
+    ):
+        text = lines[line_index][indent + 2 :]
         if text.startswith(("- ", " ", "|")):
             raise _UnsupportedYamlError
         if text[:1] not in _INDICATORS and (": " in text or text.endswith(":")):
-            lines[at] = " " * (indent + 2) + text
-            value, at = _parse_mapping(lines, at, indent + 2)
+            lines[line_index] = " " * (indent + 2) + text
+            value, line_index = _parse_mapping(lines, line_index, indent + 2)
         elif text in _NON_SCALAR_MARKERS:
-            value, at = _parse_block_or_empty_collection(text, lines, at + 1, indent)
+            value, line_index = _parse_block_or_empty_collection(text, lines, line_index + 1, indent)
         else:
-            value, at = _parse_scalar(text), at + 1
+            value, line_index = _parse_scalar(text), line_index + 1
         items.append(value)
-    return items, at
+    return items, line_index
 
 
-def _parse_literal_block(lines: list[str], at: int, indent: int, *, clip: bool) -> tuple[Value, int]:
+def _parse_literal_block(
+    lines: list[str], line_index: int, indent: int, *, keep_final_newline: bool
+) -> tuple[Value, int]:
     """Parse a YAML literal block scalar.
 
-    clip: whether the text ends with one line break (`|`) rather than none (`|-`).
+    keep_final_newline: whether the text ends with one line break (`|`) rather than none (`|-`).
     """
-    end = at
+    end = line_index
     while end < len(lines) and (not lines[end].strip(" ") or lines[end].startswith(" " * (indent + 1))):
         end += 1
-    inside = lines[at:end]
+    inside = lines[line_index:end]
     first = next((line for line in inside if line.strip(" ")), "")
     depth = len(first) - len(first.lstrip(" "))
     if (
@@ -166,7 +172,7 @@ def _parse_literal_block(lines: list[str], at: int, indent: int, *, clip: bool) 
         or any(line.strip(" ") and not line.startswith(" " * depth) for line in inside)
     ):
         raise _UnsupportedYamlError
-    return "\n".join(line[depth:] for line in inside).rstrip("\n") + ("\n" if clip else ""), end
+    return "\n".join(line[depth:] for line in inside).rstrip("\n") + ("\n" if keep_final_newline else ""), end
 
 
 @lru_cache(50_000)  # most scalars repeat across objects

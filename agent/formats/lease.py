@@ -33,7 +33,7 @@ class LeaseRecord:
 class LeaseError(BadInputError):
     """The document is not a Lease."""
 
-    hint = "inspect it with `kubectl get lease -o yaml`, and delete it if another program wrote it"
+    hint = "inspect the Lease with `kubectl get lease -o yaml`, and delete it if another program wrote it"
 
 
 def decode_lease(data: bytes) -> tuple[LeaseRecord, dict[str, object]]:
@@ -65,7 +65,9 @@ def decode_lease(data: bytes) -> tuple[LeaseRecord, dict[str, object]]:
 
 
 def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[str, object] | None = None) -> bytes:
-    """Encode a new Lease, or an update of the existing Lease `before`.
+    """Encode a Lease for a create or update request.
+
+    before: the existing Lease object to update, or None to create one.
 
     If `record` has a resourceVersion, the API server rejects the update when another client has changed the Lease.
     """
@@ -94,14 +96,15 @@ def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[st
 
 
 def micro_time(seconds: float, unlike: str = "") -> str:
-    """Format a Unix time as a Kubernetes MicroTime, adding one microsecond if the result would equal `unlike`.
+    """Format a Unix time as a Kubernetes MicroTime.
 
-    Every Lease renewal must change the object, because other replicas detect renewals by a new resourceVersion.
+    unlike: the Lease's previous timestamp. If the result would equal it, one microsecond is added, because other
+        replicas detect a renewal only if the Lease changes.
     """
     moment = datetime.fromtimestamp(seconds, UTC)
     text = _format_micro_time(moment)
     return text if text != unlike else _format_micro_time(moment + timedelta(microseconds=1))
 
 
-def _format_micro_time(moment: datetime) -> str:
-    return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
+def _format_micro_time(timestamp: datetime) -> str:
+    return timestamp.isoformat(timespec="microseconds").replace("+00:00", "Z")

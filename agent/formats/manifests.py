@@ -83,7 +83,7 @@ def decode_manifests(
     max_bytes: int = MAX_BYTES,
     gates: FeatureGates | None = None,
 ) -> Manifests:
-    """Decode a manifest file. Errors are returned in `problems`, not raised.
+    """Decode the pods in a manifest file. Errors are not raised, but collected in the result's `problems` field.
 
     source: the file name to use in error messages.
     pod_level_resources: whether the PodLevelResources feature gate is enabled; used only if `gates` is None.
@@ -123,10 +123,10 @@ class PodManifest:
     kind: str = "pod"  # the kind of the owning object, for messages
     prefix: str = ""  # the path of a template in its owner, such as "spec.template."
 
-    def error(self, source: str, path: str, why: str, hint: str) -> ManifestError:
-        """Return an error about a field of the pod, with its line and its path in the file."""
+    def error(self, source: str, path: str, message: str, hint: str) -> ManifestError:
+        """Return a ManifestError for one field of the pod, including the field's path and line number."""
         prefix = "" if path in ("metadata.name", "metadata.namespace") else self.prefix
-        text = f"{self.kind} {describe(self.value)}: {visible(prefix + path)}: {why}"
+        text = f"{self.kind} {describe(self.value)}: {visible(prefix + path)}: {message}"
         return ManifestError(source, self.lines.find(path), text, hint=hint)
 
 
@@ -160,8 +160,10 @@ def _iter_pods_in_document(document: Document, source: str) -> Iterator[PodManif
         yield from _iter_pods_in_list(value, lines, source)
 
 
-def _iter_pods_in_list(value: Mapping[str, Value], lines: Lines, source: str) -> Iterator[PodManifest | ManifestError]:
-    items = value.get("items")
+def _iter_pods_in_list(
+    pod_list: Mapping[str, Value], lines: Lines, source: str
+) -> Iterator[PodManifest | ManifestError]:
+    items = pod_list.get("items")
     if items is not None and not isinstance(items, list):
         yield ManifestError(source, lines.find("items"), "items must be a list")
         return
@@ -170,65 +172,65 @@ def _iter_pods_in_list(value: Mapping[str, Value], lines: Lines, source: str) ->
         if not isinstance(item, Mapping):
             yield ManifestError(source, lines.find(path), f"{path} must be an object")
         # the items of a PodList may omit apiVersion and kind
-        elif value["kind"] == "List" and (why := describe_wrong_kind(item, ("Pod",))):
+        elif pod_list["kind"] == "List" and (why := describe_wrong_kind(item, ("Pod",))):
             yield _make_wrong_kind_error(item, source, lines.find(path), f"{path}: {why}")
         else:
             yield PodManifest(item, lines.get_nested("items", str(index)))
 
 
-def _differs_only_in_case(key: str, right: str) -> bool:
-    return key != right and key.lower() == right.lower()
+def _differs_only_in_case(key: str, expected_key: str) -> bool:
+    return key != expected_key and key.lower() == expected_key.lower()
 
 
-def _make_wrong_kind_error(value: Mapping[str, Value], source: str, line: int, why: str) -> ManifestError:
-    kind = value.get("kind")
-    if not isinstance(kind, str) or "apiVersion" not in value or kind.lower() in ("pod", *map(str.lower, _LISTS)):
-        return ManifestError(source, line, why)
-    spec = value.get("spec")
-    hint = "pinfold accepts only Pods here: create a Pod from its spec.template"
-    return OtherKindError(source, line, why, hint=hint if isinstance(spec, Mapping) and "template" in spec else None)
+def _make_wrong_kind_error(document: Mapping[str, Value], source: str, line: int, message: str) -> ManifestError:
+    kind = document.get("kind")
+    if not isinstance(kind, str) or "apiVersion" not in document or kind.lower() in ("pod", *map(str.lower, _LISTS)):
+        return ManifestError(source, line, message)
+    spec = document.get("spec")
+    hint = "only Pods are accepted here; create a Pod from the object's spec.template"
+    return OtherKindError(
+        source, line, message, hint=hint if isinstance(spec, Mapping) and "template" in spec else None
+    )
 
 
-def describe_wrong_kind(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
+def describe_wrong_kind(document: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
     """Return an error message if the object is not one of these core/v1 kinds, otherwise ""."""
-    kind, version = value.get("kind"), value.get("apiVersion")
+    kind, version = document.get("kind"), document.get("apiVersion")
     if kind is None or version is None:
         near = [
             f"{key}: did you mean {right}?"
-            for key in value
+            for key in document
             for right in ("apiVersion", "kind")
             if _differs_only_in_case(key, right)
         ]
-        return "; ".join([f"{describe(value)}: apiVersion and kind are required", *near])
+        return "; ".join([f"{describe(document)}: apiVersion and kind are required", *near])
     if kind not in kinds or version != "v1":
-        return (
-            f"{str(version)[:80]} {str(kind)[:80]} ({describe(value)}) is not supported; expected v1 {', '.join(kinds)}"
-        )
+        return f"{str(version)[:80]} {str(kind)[:80]} ({describe(document)}) is not supported; expected v1 {', '.join(kinds)}"
     return ""
 
 
-def decode_manifest_pod(found: PodManifest, source: str, gates: FeatureGates) -> DesiredPod:
+def decode_manifest_pod(manifest: PodManifest, source: str, gates: FeatureGates) -> DesiredPod:
     """Decode a pod manifest and apply defaults. The result includes the manifest's fingerprint and unknown fields.
 
     Raises ManifestError if the manifest is invalid.
     """
-    _reject_misspelt_resource_fields(found, source)
+    _reject_misspelt_resource_fields(manifest, source)
     try:
-        pod = decode_pod(found.value)
+        pod = decode_pod(manifest.value)
     except PodError as error:
-        raise found.error(source, error.path, error.why, error.hint) from error
+        raise manifest.error(source, error.path, error.why, error.hint) from error
     defaulted = apply_defaults(pod, gates=gates)
-    findings = unknown_fields(found.value)
-    return DesiredPod(defaulted, fingerprint=fingerprint(found.value), line=found.lines.line, findings=findings)
+    findings = unknown_fields(manifest.value)
+    return DesiredPod(defaulted, fingerprint=fingerprint(manifest.value), line=manifest.lines.line, findings=findings)
 
 
-def _reject_misspelt_resource_fields(found: PodManifest, source: str) -> None:
+def _reject_misspelt_resource_fields(manifest: PodManifest, source: str) -> None:
     """Reject a misspelt field in `resources`. If it were ignored, the pod would silently lose its exclusive CPUs."""
-    for path, resources in _iter_resource_requirements(found.value.get("spec")):
+    for path, resources in _iter_resource_requirements(manifest.value.get("spec")):
         for key in resources:
             if key not in _REQUIREMENTS and is_invalid_resources_key(key):
                 hint = f"the fields of resources are {', '.join(_REQUIREMENTS)}"
-                raise found.error(source, f"{path}.{key[:80]}", "unknown field", hint)
+                raise manifest.error(source, f"{path}.{key[:80]}", "unknown field", hint)
 
 
 def _iter_resource_requirements(spec: Value) -> Iterator[tuple[str, Mapping[str, Value]]]:
@@ -264,9 +266,9 @@ def _spec_without_cpu_and_memory(spec: Mapping[str, Value]) -> Mapping[str, Valu
     return kept
 
 
-def _without_cpu_and_memory(holder: Mapping[str, Value]) -> dict[str, Value]:
+def _without_cpu_and_memory(container_or_pod_spec: Mapping[str, Value]) -> dict[str, Value]:
     """Return a container or pod spec without its cpu and memory amounts. Fields that become empty are removed."""
-    kept = dict(holder)
+    kept = dict(container_or_pod_spec)
     resources = kept.pop("resources", None)
     if not isinstance(resources, Mapping):
         return kept if resources is None else {**kept, "resources": resources}
@@ -288,9 +290,10 @@ def apply_defaults(pod: Pod, *, pod_level_resources: bool = True, gates: Feature
     3. A request that is still missing defaults to the limit.
 
     Since 1.37, requests are defaulted even without a limit. If all containers have a limit, a missing pod-level limit
-    defaults to the larger of the request and the containers' limits. An empty `resources` counts as absent.
+    defaults to the pod-level request or the containers' total limit, whichever is larger. An empty `resources` counts
+    as absent.
 
-    gates: defaults to those of 1.36, with PodLevelResources set to `pod_level_resources`.
+    gates: the feature gates. If None, the 1.36 defaults are used, with PodLevelResources set to `pod_level_resources`.
 
     Source: Kubernetes 1.36 pkg/apis/core/v1/defaults.go (SetDefaults_Pod, SetDefaults_ResourceList); KEP-2837;
     Kubernetes 1.37 pkg/api/pod/util.go (DefaultPodLevelResources).
@@ -315,7 +318,10 @@ def apply_defaults(pod: Pod, *, pod_level_resources: bool = True, gates: Feature
     if not (resources.requests or resources.limits):
         return replace(pod, resources=None if gates.pod_level_resources_fix_qos_class else resources)
     return replace(
-        pod, resources=_default_pod_level_resources(pod, resources, as_1_37=gates.pod_level_resources_fix_defaulting)
+        pod,
+        resources=_default_pod_level_resources(
+            pod, resources, use_1_37_defaulting=gates.pod_level_resources_fix_defaulting
+        ),
     )
 
 
@@ -323,20 +329,22 @@ def _default_requests_to_limits(resources: ResourceRequirements) -> ResourceRequ
     return ResourceRequirements({**resources.limits, **resources.requests}, resources.limits)
 
 
-def _default_pod_level_resources(pod: Pod, resources: ResourceRequirements, *, as_1_37: bool) -> ResourceRequirements:
+def _default_pod_level_resources(
+    pod: Pod, resources: ResourceRequirements, *, use_1_37_defaulting: bool
+) -> ResourceRequirements:
     requests, limits = dict(resources.requests), dict(resources.limits)
     of_containers = aggregate((each.kind, each.resources.limits) for each in pod.containers)
     for name, amount in of_containers.items():
         if is_hugepages(name) and name not in requests:
             limits.setdefault(name, amount)
-    if limits or as_1_37:
+    if limits or use_1_37_defaulting:
         for name, amount in aggregate((each.kind, each.resources.requests) for each in pod.containers).items():
             if is_pod_level_resource(name) and not is_hugepages(name):
                 requests.setdefault(name, amount)
         for name, amount in limits.items():
             if is_pod_level_resource(name):
                 requests.setdefault(name, amount)
-    for name, request in requests.items() if as_1_37 else ():
+    for name, request in requests.items() if use_1_37_defaulting else ():
         if (
             is_pod_level_resource(name)
             and name in of_containers

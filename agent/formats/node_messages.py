@@ -22,12 +22,12 @@ _ISOLATION = {
 
 
 def position_message(state: State) -> v1.Position:
-    """Return the Position message with the state's epoch and generation."""
+    """Return the gRPC Position message, which identifies a version of the node's state by epoch and generation."""
     return v1.Position(epoch=str(state.epoch), generation=state.generation)
 
 
 def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: str) -> v1.NodeState:
-    """Return the NodeState message, without pods.
+    """Return the gRPC NodeState message, without the node's pods.
 
     status: the output of `agent.formats.status.encode_status`.
     """
@@ -84,7 +84,7 @@ def pod_message(
     misaligned: PodProblem | None = None,
     verdicts: Mapping[str, ContainerVerdict] | None = None,
 ) -> v1.Pod:
-    """Return the gRPC Pod message for one pod. The allocations of other pods do not affect the result."""
+    """Return the gRPC Pod message for one pod. The message depends only on this pod's own allocation."""
     pod, affinities = record.pod, record.affinities
     containers = [
         v1.Container(

@@ -117,7 +117,7 @@ def _is_status_outdated(obj: JSONObject, pod: Pod) -> bool:
 def _containers_without_allocated_resources(pod: Pod) -> tuple[str, ...]:
     """Return the names of the containers whose status has no `allocatedResources`, such as those not created yet.
 
-    The name "" stands for the pod-level resources.
+    The result includes "" if the pod has pod-level resources and their `allocatedResources` is missing too.
     """
     reported = {
         name for name, status in _index_container_statuses(pod).items() if status.allocated_resources is not None
@@ -144,10 +144,10 @@ def container_id(text: str) -> str:
 
 
 def _pod_with_allocated_resources(pod: Pod) -> Pod:
-    """Return the pod with its resources set to the allocated ones (KEP-1287), and its status reduced to the QoS class.
+    """Return a copy of the pod whose spec has the resources that the kubelet allocated (KEP-1287).
 
     Normally the allocated resources equal the spec. During a pending resize, they are inferred from the allocated
-    requests and the actual limits in the pod's status.
+    requests and the actual limits in the pod's status. The copy's status contains only the QoS class.
     """
     statuses = _index_container_statuses(pod)
     containers = tuple(
@@ -156,7 +156,7 @@ def _pod_with_allocated_resources(pod: Pod) -> Pod:
     return replace(
         pod,
         containers=containers,
-        resources=_get_allocated_pod_resources(pod),
+        resources=_get_allocated_pod_level_resources(pod),
         annotations={key: text for key, text in pod.annotations.items() if key != _LAST_APPLIED},
         status=PodStatus(qos_class=pod.status.qos_class),
     )
@@ -166,8 +166,10 @@ def _index_container_statuses(pod: Pod) -> Mapping[str, ContainerStatus]:
     return {each.name: each for each in pod.status.container_statuses if each.listed is not StatusList.EPHEMERAL}
 
 
-def _find_active_condition(pod: Pod, kind: str) -> PodCondition | None:
-    return next((each for each in pod.status.conditions if each.type == kind and each.status != "False"), None)
+def _find_active_condition(pod: Pod, condition_type: str) -> PodCondition | None:
+    return next(
+        (each for each in pod.status.conditions if each.type == condition_type and each.status != "False"), None
+    )
 
 
 def _container_with_allocated_resources(pod: Pod, container: Container, status: ContainerStatus | None) -> Container:
@@ -185,12 +187,13 @@ def _container_with_allocated_resources(pod: Pod, container: Container, status: 
 def _is_completed_init_container(container: Container, status: ContainerStatus) -> bool:
     """Return whether this is a completed init container.
 
-    The resources in its status may be stale, because the kubelet stops updating the status of a removed container.
+    The resources in such a container's status may be stale, because the kubelet stops updating them once the container
+    is removed.
     """
     return container.kind is ContainerKind.INIT and status.state is ContainerState.TERMINATED
 
 
-def _get_allocated_pod_resources(pod: Pod) -> ResourceRequirements | None:
+def _get_allocated_pod_level_resources(pod: Pod) -> ResourceRequirements | None:
     if pod.resources is None or pod.status.allocated_resources is None:
         return pod.resources
     limits = pod.status.resources.limits if pod.status.resources is not None else None
@@ -208,49 +211,54 @@ def _subtract_pod_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
 
 
 def _infer_allocated_resources(
-    pod: Pod, spec: ResourceRequirements, allocated: ResourceList, reported: ResourceList | None, overhead: ResourceList
+    pod: Pod,
+    spec: ResourceRequirements,
+    allocated_requests: ResourceList,
+    actual_limits: ResourceList | None,
+    overhead: ResourceList,
 ) -> ResourceRequirements:
     """Return the allocated requests and limits of a container or pod.
 
     The pod status reports only the allocated requests, so the limits are inferred.
-    reported: the actual limits, or None if the status has none.
+
+    actual_limits: the actual limits, or None if the status has none.
     overhead: the pod overhead that the actual limits may include.
     """
     pending = _find_active_condition(pod, RESIZE_PENDING) is not None
     # a resource that is missing from the status is being added by the pending resize
     addable = (CPU, MEMORY) if pending else ()
-    waiting = {name for name, amount in spec.requests.items() if allocated.get(name, amount) != amount}
+    waiting = {name for name, amount in spec.requests.items() if allocated_requests.get(name, amount) != amount}
     if not waiting and not pending:
         return spec
     requests = {
-        name: allocated[name] if name in waiting else amount
+        name: allocated_requests[name] if name in waiting else amount
         for name, amount in spec.requests.items()
-        if name in allocated or name not in addable
+        if name in allocated_requests or name not in addable
     }
     if pod.status.qos_class == QOSClass.GUARANTEED and spec.requests == spec.limits:
         return ResourceRequirements(requests, requests)
-    if reported is None:
+    if actual_limits is None:
         return ResourceRequirements(requests, spec.limits)
     if pending and (not waiting or _find_active_condition(pod, _RESIZE_IN_PROGRESS) is None):
         waiting = set(spec.limits)
-    actual = _normalize_reported_amounts(spec.limits, reported, limit_matches_after_rounding, overhead)
+    actual = _normalize_reported_amounts(spec.limits, actual_limits, limit_matches_after_rounding, overhead)
     limits = {
         name: max(actual[name], requests.get(name, ZERO)) if name in waiting else amount
         for name, amount in spec.limits.items()
-        if name in reported or name not in addable
+        if name in actual_limits or name not in addable
     }
     return ResourceRequirements(requests, limits)
 
 
-def _decode_resize(pod: Pod, allocated: Pod) -> Resize:
+def _decode_resize(pod: Pod, allocated_pod: Pod) -> Resize:
     """Return the pod's resize state with its desired and actual resources, according to the kubelet's status."""
     pending, progress = _find_active_condition(pod, RESIZE_PENDING), _find_active_condition(pod, _RESIZE_IN_PROGRESS)
-    desired = replace(allocated, containers=pod.containers, resources=pod.resources)
-    actual = _pod_with_actual_resources(pod, allocated)
-    waits = _collect_all_resources(desired) != _collect_all_resources(allocated) or (
+    desired = replace(allocated_pod, containers=pod.containers, resources=pod.resources)
+    actual = _pod_with_actual_resources(pod, allocated_pod)
+    waits = _collect_all_resources(desired) != _collect_all_resources(allocated_pod) or (
         pending is not None and bool(_containers_without_allocated_resources(pod))
     )
-    moves = progress is not None or _collect_all_resources(actual) != _collect_all_resources(allocated)
+    moves = progress is not None or _collect_all_resources(actual) != _collect_all_resources(allocated_pod)
     error = progress.message if progress is not None and progress.reason == "Error" else ""
     state = ResizeState.NONE
     if waits:
@@ -270,21 +278,23 @@ def _collect_all_resources(pod: Pod) -> object:
     return [(container.name, container.resources) for container in pod.containers], pod.resources
 
 
-def _pod_with_actual_resources(pod: Pod, allocated: Pod) -> Pod:
+def _pod_with_actual_resources(pod: Pod, allocated_pod: Pod) -> Pod:
     """Return the pod with its actual resources, as the runtime reports them.
 
     If the runtime reports none, the allocated resources are used instead.
     """
     statuses = _index_container_statuses(pod)
-    containers = tuple(_container_with_actual_resources(each, statuses.get(each.name)) for each in allocated.containers)
-    own, reported = allocated.resources, pod.status.resources
+    containers = tuple(
+        _container_with_actual_resources(each, statuses.get(each.name)) for each in allocated_pod.containers
+    )
+    own, reported = allocated_pod.resources, pod.status.resources
     # These values come from the pod's cgroup, which pinfold also writes. They indicate a resize only if the resize
     # condition is set.
     if own is not None and reported is not None and _find_active_condition(pod, _RESIZE_IN_PROGRESS) is not None:
         own = _normalize_actual_resources(
             own, ResourceRequirements(reported.requests, reported.limits or {}), pod.overhead
         )
-    return replace(allocated, containers=containers, resources=own)
+    return replace(allocated_pod, containers=containers, resources=own)
 
 
 def _container_with_actual_resources(container: Container, status: ContainerStatus | None) -> Container:
@@ -305,7 +315,7 @@ def _normalize_actual_resources(
 def _normalize_reported_amounts(
     expected: ResourceList,
     reported: ResourceList,
-    reads_as: Callable[[str, Quantity, Quantity], bool],
+    matches_after_rounding: Callable[[str, Quantity, Quantity], bool],
     overhead: ResourceList,
 ) -> dict[str, Quantity]:
     """Return the resource amounts from a pod's status, minus the pod overhead.
@@ -315,6 +325,10 @@ def _normalize_reported_amounts(
     found = dict(expected)
     for name, amount in expected.items():
         seen, extra = reported.get(name, amount), overhead.get(name, ZERO)
-        if seen != amount and not reads_as(name, amount, seen) and not reads_as(name, amount + extra, seen):
+        if (
+            seen != amount
+            and not matches_after_rounding(name, amount, seen)
+            and not matches_after_rounding(name, amount + extra, seen)
+        ):
             found[name] = seen - extra if seen > extra else seen
     return found

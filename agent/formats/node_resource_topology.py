@@ -58,7 +58,8 @@ def check_schedulers(report: Occupancy) -> None:
     """Raise SparseNUMAIdsError if this node's NUMA layout would crash or stall the NodeResourceTopologyMatch plugin.
 
     With scoringStrategy LeastNUMANodes, this scheduler plugin tries all 2^n sets of NUMA nodes for a pod that does not
-    fit (least_numa.go). Nodes with the single-numa-node policy cannot stall it, because they are filtered out first.
+    fit (least_numa.go). Nodes with the single-numa-node policy are safe, because the plugin filters them out before
+    scoring.
     """
     check_numa_ids(zone.node for zone in report.zones)
     if len(report.zones) > _MAX_SCORED_NUMA_NODES and report.policies.topology != "single-numa-node":
@@ -70,8 +71,8 @@ def check_schedulers(report: Occupancy) -> None:
 def check_numa_ids(nodes: Iterable[int]) -> None:
     """Raise SparseNUMAIdsError if these NUMA IDs would crash a scheduler's NodeResourceTopologyMatch plugin.
 
-    The plugin ignores IDs above 64. It uses each other ID as an index into its list of NUMA nodes (score.go) and into
-    a list of length 64 (pluginhelpers.go).
+    The plugin ignores IDs above 64 and uses the rest as list indexes. The index is out of range if the IDs have gaps
+    (score.go) or if an ID is exactly 64 (pluginhelpers.go).
     """
     known = sorted(node for node in nodes if node <= _SCHEDULER_MAX_NUMA_ID)
     if known and known[-1] == _SCHEDULER_MAX_NUMA_ID:
@@ -101,7 +102,7 @@ def encode_node_resource_topology(
     pods_fingerprint: whether to include the pod fingerprint, which schedulers with a reservation cache require.
     running_pods_only: whether to fingerprint only Running pods, for schedulers with informerMode: Shared.
     settled: an opaque annotation value that the caller changes to make schedulers retry pending pods.
-    renewed: a flag that the caller toggles to make a caching scheduler reread the object (see `offers_less` and `is_emptied`).
+    renewed: a flag that the caller toggles to change an attribute, which makes a caching scheduler reread the object.
     fingerprints: a cache of pod name hashes that is shared between calls, so that only new pods are hashed.
     """
     metadata: dict[str, Any] = {"name": report.node}
@@ -131,8 +132,8 @@ def encode_node_resource_topology(
 def offers_less(before: Occupancy, after: Occupancy) -> bool:
     """Return whether a NUMA node's available resources decreased although the set of pods is unchanged.
 
-    This happens after a pause or a resize. A caching scheduler can miss the decrease, because it rereads the object only
-    after pods fail to fit on the node or an attribute changes (attr_watch.go).
+    This happens when the agent is paused or a pod is resized. A caching scheduler can miss the decrease, because it
+    rereads the object only after pods fail to fit on the node or an attribute changes (attr_watch.go).
     """
 
     def get_available_amounts(report: Occupancy) -> dict[tuple[int, str], int]:
@@ -151,10 +152,10 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
 
 
 def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
-    """Return whether the node had pods in the previous report and has none now, as the scheduler counts them.
+    """Return whether the node's last pod was removed between two reports. Only pods that the scheduler tracks count.
 
-    The scheduler's cache does not resync an empty node by its pod fingerprint (overreserve.go). The scheduler then
-    treats the node as full until an attribute of its NodeResourceTopology object changes.
+    This case needs special handling, because the scheduler does not refresh its cache for an empty node
+    (overreserve.go). The node would appear full until an attribute of its NodeResourceTopology object changes.
     """
     if any(_find_pods_counted_by_scheduler(after, running_pods_only)):
         return False
@@ -163,25 +164,25 @@ def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) 
     )
 
 
-def _encode_policy_attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]:
+def _encode_policy_attributes(policies: NodePolicies, max_numa_nodes: int) -> list[dict[str, str]]:
     named = {
         "topologyManagerPolicy": policies.topology,
         "topologyManagerScope": policies.scope,
         "cpuManagerPolicy": policies.cpu,
         "memoryManagerPolicy": policies.memory,
-        "topologyManagerMaxNUMANodes": str(most_nodes),
+        "topologyManagerMaxNUMANodes": str(max_numa_nodes),
     }
     return [{"name": name, "value": value} for name, value in named.items()]
 
 
 def _encode_fingerprint_attributes(
-    report: Occupancy, running_only: bool, fingerprints: PodFingerprintCache
+    report: Occupancy, running_pods_only: bool, fingerprint_cache: PodFingerprintCache
 ) -> list[dict[str, str]]:
-    value = fingerprints.compute(_find_pods_counted_by_scheduler(report, running_only))
+    value = fingerprint_cache.compute(_find_pods_counted_by_scheduler(report, running_pods_only))
     return [{"name": ATTRIBUTE, "value": value}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
 
 
-def _find_pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
+def _find_pods_counted_by_scheduler(report: Occupancy, running_pods_only: bool) -> Iterable[tuple[str, str]]:
     """Return the pods that a scheduler includes in the node's pod fingerprint.
 
     These are the pods that are bound to the node and not Pending. Completed pods are included.
@@ -189,7 +190,7 @@ def _find_pods_counted_by_scheduler(report: Occupancy, running_only: bool) -> It
     """
     if report.bound is None:
         return ((pod.namespace, pod.name) for pod in report.pods.values())
-    if running_only:
+    if running_pods_only:
         return ((pod.namespace, pod.name) for pod in report.bound if pod.phase == "Running")
     return ((pod.namespace, pod.name) for pod in report.bound if pod.phase != "Pending")
 
@@ -211,9 +212,9 @@ def _zones_with_machine_wide_memory(report: Occupancy) -> Iterable[Zone]:
     return [replace(zone, resources={**zone.resources, **whole}) for zone in report.zones]
 
 
-def _sum_amounts(zones: Sequence[Amounts]) -> Amounts:
-    free = sum(zone.free if zone.available is None else zone.available for zone in zones)
-    return Amounts(sum(zone.capacity for zone in zones), sum(zone.allocatable for zone in zones), 0, free)
+def _sum_amounts(zone_amounts: Sequence[Amounts]) -> Amounts:
+    free = sum(zone.free if zone.available is None else zone.available for zone in zone_amounts)
+    return Amounts(sum(zone.capacity for zone in zone_amounts), sum(zone.allocatable for zone in zone_amounts), 0, free)
 
 
 def _encode_zone(zone: Zone) -> dict[str, Any]:
@@ -299,16 +300,16 @@ def _xxh64_round(lane: int, word: int) -> int:
     return _rotate_left((lane + word * _P2) & _MASK, 31) * _P1 & _MASK
 
 
-def _xxh64_hash_remaining_bytes(digest: int, rest: bytes) -> int:
-    while len(rest) >= 8:
-        digest ^= _xxh64_round(0, int.from_bytes(rest[:8], "little"))
+def _xxh64_hash_remaining_bytes(digest: int, remaining: bytes) -> int:
+    while len(remaining) >= 8:
+        digest ^= _xxh64_round(0, int.from_bytes(remaining[:8], "little"))
         digest = (_rotate_left(digest, 27) * _P1 + _P4) & _MASK
-        rest = rest[8:]
-    if len(rest) >= 4:
-        digest ^= int.from_bytes(rest[:4], "little") * _P1 & _MASK
+        remaining = remaining[8:]
+    if len(remaining) >= 4:
+        digest ^= int.from_bytes(remaining[:4], "little") * _P1 & _MASK
         digest = (_rotate_left(digest, 23) * _P2 + _P3) & _MASK
-        rest = rest[4:]
-    for byte in rest:
+        remaining = remaining[4:]
+    for byte in remaining:
         digest = _rotate_left(digest ^ byte * _P5 & _MASK, 11) * _P1 & _MASK
     return digest
 
@@ -319,5 +320,5 @@ def _xxh64_avalanche(digest: int) -> int:
     return digest ^ digest >> 32
 
 
-def _rotate_left(value: int, turn: int) -> int:
-    return (value << turn | value >> 64 - turn) & _MASK
+def _rotate_left(value: int, bits: int) -> int:
+    return (value << bits | value >> 64 - bits) & _MASK

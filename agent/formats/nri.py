@@ -136,13 +136,13 @@ class MessageReader:
             yield found
 
 
-def _check_message_length(what: str, length: int) -> None:
+def _check_message_length(kind: str, length: int) -> None:
     if length > MAX_MESSAGE + _HEADER.size:
-        raise NRIError(f"a {what} of {length} bytes exceeds the limit of {MAX_MESSAGE}")
+        raise NRIError(f"a {kind} of {length} bytes exceeds the limit of {MAX_MESSAGE}")
 
 
 def encode_message(message: WireMessage) -> bytes:
-    """Encode a message as frames: one for the first 4096 bytes, and one for the rest."""
+    """Encode a ttrpc message as NRI frames: one for the first 4096 bytes, and one for any remaining bytes."""
     whole = _HEADER.pack(len(message.data), message.stream, message.kind, 0) + message.data
     first, rest = whole[:_FIRST_FRAME], whole[_FIRST_FRAME:]
     return b"".join(_FRAME.pack(message.connection, len(piece)) + piece for piece in (first, rest) if piece)
@@ -174,7 +174,7 @@ def check_answer(message: WireMessage) -> None:
 
 
 def register_call(name: str, index: str, stream: int = 1) -> bytes:
-    """Encode the RegisterPlugin call, the first one sent to a runtime.
+    """Encode the RegisterPlugin call, which is the first call that an NRI plugin sends to the runtime.
 
     index: two digits that determine the order in which plugins are called.
     """
@@ -192,7 +192,7 @@ def answer(call: Call, reply: Message | None = None) -> bytes:
 
 
 def unknown_method(call: Call) -> bytes:
-    """Encode the response to an unimplemented method. NRI 0.12 then falls back to `StateChange`."""
+    """Encode an Unimplemented error response. It makes NRI 0.12 runtimes resend the event as a `StateChange` call."""
     text = f"method {call.method[:64]} is not implemented"
     return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNIMPLEMENTED, message=text)))
 
@@ -253,7 +253,8 @@ class Runtime:
     def supports_validating_plugins(self) -> bool:
         """Whether the runtime supports validating NRI plugins.
 
-        Such a runtime can require plugins, and fails container creation if a validating plugin hangs or exits.
+        Such a runtime can be configured to require a plugin. It also fails container creation if a validating plugin
+        hangs or exits.
         """
         version = re.match(r"v?(\d{1,4})\.(\d{1,4})", self.version)
         first = _FIRST_VALIDATING.get(self.name.lower())
@@ -268,8 +269,8 @@ class NRIContainer:
     id: the runtime's container ID.
     qos: derived from the pod's cgroup; None if the kubelet does not manage that cgroup.
     cpu_millis: the CPU request; 0 if there is none.
-    is_restart: an earlier instance has run in this pod.
-    is_created: the container exists but has not been started.
+    is_restart: whether the container has been restarted.
+    is_created: whether the container exists but has not been started.
     """
 
     id: str
@@ -287,7 +288,7 @@ class ContainerEvent:
     """A pod or container event from the runtime.
 
     qos: the pod's QoS class, as in `NRIContainer`.
-    container: None for a pod event, and if the container name or pod UID is not one that a kubelet would use.
+    container: the affected container. None for a pod event, or if the container name or pod UID is invalid in Kubernetes.
     """
 
     event: Event
@@ -318,7 +319,7 @@ def subscription(events: Iterable[Event]) -> nri.ConfigureResponse:
 
 
 class ContainerList:
-    """The created and running containers that the runtime lists, in one or more chunks, after a plugin registers."""
+    """The list of created and running containers that the runtime sends, possibly in chunks, after a plugin registers."""
 
     def __init__(self) -> None:
         self._listed = nri.SynchronizeRequest()
@@ -407,21 +408,21 @@ def _get_pod_qos_class(pod: nri.PodSandbox) -> QOSClass | None:
     return group.qos if group is not None else None
 
 
-def _get_pod_cgroup_path(parent: str) -> PurePosixPath:
-    """Return the path of a pod's cgroup. With the systemd driver, the runtime reports only the innermost slice."""
-    if "/" in parent or not parent.endswith(".slice"):
-        return PurePosixPath(parent)
+def _get_pod_cgroup_path(cgroup_parent: str) -> PurePosixPath:
+    """Return the full path of a pod's cgroup. With the systemd cgroup driver, the path is derived from the slice name."""
+    if "/" in cgroup_parent or not cgroup_parent.endswith(".slice"):
+        return PurePosixPath(cgroup_parent)
     try:
-        return nested_slices(parent.removesuffix(".slice").split("-"))
+        return nested_slices(cgroup_parent.removesuffix(".slice").split("-"))
     except CgroupNameError:
-        return PurePosixPath(parent)
+        return PurePosixPath(cgroup_parent)
 
 
 # --- container adjustments ---
 
 
 def created(settings: Settings) -> nri.CreateContainerResponse:
-    """Return the response that creates the container with these CPUs, memory nodes and CFS quota."""
+    """Return the CreateContainer response that sets the container's CPUs, memory nodes and CFS quota."""
     response = nri.CreateContainerResponse()
     if settings:
         response.adjust.linux.resources.CopyFrom(_encode_linux_resources(settings))
@@ -446,7 +447,7 @@ def _encode_linux_resources(settings: Settings) -> nri.LinuxResources:
 
 
 def _parse_protobuf(message: AnyMessage, data: bytes) -> AnyMessage:
-    """Parse a protobuf message. Raises NRIError if it is invalid. The error message never includes the received data."""
+    """Parse a protobuf message. Raises NRIError if it is invalid. The error omits the data, which may contain secrets."""
     try:
         message.ParseFromString(data)
     except DecodeError as error:

@@ -40,7 +40,7 @@ def zone_name(node: int) -> str:
 
 
 class OccupancyEncoder:
-    """An encoder for one node's full reports. It caches each pod's JSON text, because most pods do not change."""
+    """An encoder for a node's full occupancy reports. It caches each pod's JSON text, because most pods do not change."""
 
     def __init__(self) -> None:
         self._texts: IncrementalCache[str, str] = IncrementalCache()
@@ -150,12 +150,12 @@ def _encode_container(container: ContainerOccupancy) -> dict[str, Any]:
     }
 
 
-def _encode_requests(terms: Terms) -> dict[str, Any]:
+def _encode_requests(requests: Terms) -> dict[str, Any]:
     return {
-        "requested": _encode_resources(terms.desired),
-        "allocated": _encode_resources(terms.allocated),
-        "actual": _encode_resources(terms.actual),
-        "effective": _encode_resources(terms.effective),
+        "requested": _encode_resources(requests.desired),
+        "allocated": _encode_resources(requests.allocated),
+        "actual": _encode_resources(requests.actual),
+        "effective": _encode_resources(requests.effective),
     }
 
 
@@ -177,27 +177,27 @@ def _encode_resize(resize: ResizeReport) -> dict[str, Any]:
     }
 
 
-def _encode_resource_shortfall(lack: Shortfall) -> Mapping[str, Any]:
-    unit = {"milliCpus": lack.amount} if lack.resource == "cpu" else {"amount": lack.amount}
-    return {"resource": lack.resource, **unit, "zones": _format_zone_names(lack.nodes)}
+def _encode_resource_shortfall(shortfall: Shortfall) -> Mapping[str, Any]:
+    unit = {"milliCpus": shortfall.amount} if shortfall.resource == "cpu" else {"amount": shortfall.amount}
+    return {"resource": shortfall.resource, **unit, "zones": _format_zone_names(shortfall.nodes)}
 
 
 def _format_zone_names(nodes: NodeMask) -> list[str]:
     return [zone_name(node) for node in node_ids(nodes)]
 
 
-def _encode_allocations(held: Holdings) -> dict[str, Any]:
+def _encode_allocations(allocations: Holdings) -> dict[str, Any]:
     return {
         zone_name(node): {"cpus": str(each.cpus), "memory": dict(sorted(each.memory.items()))}
-        for node, each in held.items()
+        for node, each in allocations.items()
     }
 
 
 def encode_placement(held: Holdings) -> str | None:
     """Return the value of the `kai.scheduler/numa-placement-observed` annotation, or None if the pod needs none.
 
-    The format matches KAI-Scheduler's exporter, which rewrites the annotation unless the strings are equal: a compact
-    JSON array of zones sorted by name, with sorted keys and canonical decimal quantities.
+    The value is a compact JSON array of zones sorted by name, with sorted keys and canonical decimal quantities. It must
+    match the output of KAI-Scheduler's exporter exactly, or the exporter rewrites the annotation.
     """
     zones = []
     for name, node in sorted((zone_name(node), node) for node in held):

@@ -33,7 +33,7 @@ _KINDS = {  # kinds that define quotas or gangs
 
 
 def scheduler_of(document: Mapping[str, object]) -> str:
-    """Return the name of the other scheduler that a queue, pod group or job belongs to, or "" if there is none."""
+    """Return the non-KAI scheduler, such as Volcano, that a queue, pod group or job belongs to, or "" if there is none."""
     group = str(document.get("apiVersion", "")).partition("/")[0]
     kind = document.get("kind")
     if kind in _KINDS and group in _SCHEDULER_BY_API_GROUP:

@@ -18,7 +18,7 @@ _Object = Mapping[str, object]
 def find_unchecked_constraints(pod: _Object) -> tuple[str, ...]:
     """Return the pod's scheduling constraints that the scheduler simulation does not check.
 
-    They are in the order in which `UncheckedConstraint` defines them.
+    The result follows the order of the `UncheckedConstraint` enum.
     """
     spec = _get_object_field(pod, "spec")
     found = {
@@ -55,7 +55,7 @@ def _find_affinity_constraints(affinity: _Object) -> Iterator[UncheckedConstrain
 
 
 def _find_volume_and_container_constraints(spec: _Object) -> Iterator[UncheckedConstraint]:
-    """Yield the unchecked scheduling constraints that a pod's volumes and containers impose."""
+    """Yield the scheduling constraints from a pod's volumes and containers that the scheduler simulation does not check."""
     config_maps: list[_Object] = []
     for volume in _get_list_of_objects(spec, "volumes"):
         if "persistentVolumeClaim" in volume or "ephemeral" in volume:

@@ -74,8 +74,8 @@ def is_invalid_resources_key(key: str) -> bool:
     return is_resource or bool(_suggest_fix(key, frozenset(_RESOURCES_FIELDS)))
 
 
-def _find_unknown_resource_fields(holder: object, path: str) -> Iterator[LintFinding]:
-    resources = holder.get("resources") if isinstance(holder, Mapping) else None
+def _find_unknown_resource_fields(container_or_pod_spec: object, path: str) -> Iterator[LintFinding]:
+    resources = container_or_pod_spec.get("resources") if isinstance(container_or_pod_spec, Mapping) else None
     return _find_unknown_fields(resources, f"{path}.resources", frozenset(_RESOURCES_FIELDS))
 
 
@@ -97,37 +97,37 @@ def _check_pod_level_resources(spec: object) -> Iterator[LintFinding]:
         yield LintFinding("resources-of-the-pod", LintSeverity.NOTE, "spec.resources", message, advice)
 
 
-def _find_unknown_fields(holder: object, path: str, known: frozenset[str]) -> Iterator[LintFinding]:
-    for key in holder if isinstance(holder, Mapping) else ():
-        if key in known:
+def _find_unknown_fields(parent: object, path: str, known_fields: frozenset[str]) -> Iterator[LintFinding]:
+    for key in parent if isinstance(parent, Mapping) else ():
+        if key in known_fields:
             continue
         place = visible(f"{path}.{str(key)[:80]}" if path else str(key)[:80])
-        if advice := _suggest_fix(str(key), known):
+        if advice := _suggest_fix(str(key), known_fields):
             message = "unknown field; Kubernetes rejects it and pinfold ignores it"
             yield LintFinding("unknown-field", LintSeverity.ERROR, place, message, advice)
         else:
             message = f"Kubernetes 1.{NEWEST_MINOR} has no such field; pinfold ignores it"
-            advice = "remove it, unless it belongs to a newer Kubernetes version"
+            advice = "remove the field, unless it belongs to a newer Kubernetes version"
             yield LintFinding("newer-field", LintSeverity.WARNING, place, message, advice)
 
 
-def _suggest_fix(key: str, known: frozenset[str]) -> str:
+def _suggest_fix(unknown_key: str, known_fields: frozenset[str]) -> str:
     """Return a suggested fix for an unknown key, or "" if there is no likely one."""
-    if key in _RESOURCES_FIELDS and "resources" in known:
-        return f"indent {key} under resources"
+    if unknown_key in _RESOURCES_FIELDS and "resources" in known_fields:
+        return f"indent {unknown_key} under resources"
     places = (("a container", _CONTAINER), ("spec", _SPEC), ("metadata", _METADATA))
-    place = next((name for name, fields in places if key in fields), "")
-    lower = {each.lower(): each for each in known}
-    near = difflib.get_close_matches(key.lower(), lower, n=1, cutoff=_SIMILARITY_CUTOFF)
-    if not place and near and _is_typo(key.lower(), near[0]):
+    place = next((name for name, fields in places if unknown_key in fields), "")
+    lower = {each.lower(): each for each in known_fields}
+    near = difflib.get_close_matches(unknown_key.lower(), lower, n=1, cutoff=_SIMILARITY_CUTOFF)
+    if not place and near and _is_typo(unknown_key.lower(), near[0]):
         return f"did you mean {lower[near[0]]}?"
-    return f"{key} is a field of {place}: check the indentation" if place else ""
+    return f"{unknown_key} is a field of {place}: check the indentation" if place else ""
 
 
-def _is_typo(key: str, field: str) -> bool:
-    """Return whether `key` differs from `field` in only a few characters.
+def _is_typo(key: str, known_field: str) -> bool:
+    """Return whether `key` differs from `known_field` in only a few characters.
 
     A similarity ratio is not enough, because different long field names can be very similar.
     """
-    same = sum(block.size for block in difflib.SequenceMatcher(None, key, field).get_matching_blocks())
-    return max(len(key), len(field)) - same <= _TYPO_CHARACTERS
+    same = sum(block.size for block in difflib.SequenceMatcher(None, key, known_field).get_matching_blocks())
+    return max(len(key), len(known_field)) - same <= _TYPO_CHARACTERS

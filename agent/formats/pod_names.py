@@ -12,7 +12,7 @@ KINDS = ("pod", "pods", "po")  # the prefixes that kubectl accepts before a pod 
 def full_names(name: str, namespace: str | None = None) -> Sequence[str]:
     """Return each "NAMESPACE/NAME" that a pod argument can mean, most likely first.
 
-    `pod/db` is ambiguous, because `pod` may be a namespace.
+    There can be several: in `pod/db`, `pod` may be either the resource type or a namespace.
     """
     first, _, rest = name.partition("/")
     if not rest:

@@ -60,7 +60,7 @@ class PodTemplate:
     has_claim_templates: bool = False
 
     def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
-        """Return the lint findings with each field path made relative to the workload instead of its pod template."""
+        """Return the lint findings with the template's path, such as "spec.template.", prepended to each field path."""
         return [replace(each, path=self.manifest.prefix + each.path) for each in findings]
 
 
@@ -131,13 +131,13 @@ class _TemplateReader:
     def read_document(self, text: str, first_line: int) -> None:
         """Read the pod templates of one YAML or JSON document.
 
-        A duplicate key is an error in a Pod, as in the manifests directory, and only a warning in a workload.
+        A duplicate key is an error in a Pod, as it is for static pod manifests. In a workload it is only a warning.
         """
         duplicate = None
         try:
             document = read_value(text, first_line, self._max_values)
         except DuplicateKeyError as error:
-            document, duplicate = read_value(text, first_line, self._max_values, twice=True), error
+            document, duplicate = read_value(text, first_line, self._max_values, allow_duplicate_keys=True), error
         for each in self._find_templates(document.value, document.lines):
             if duplicate is not None and each.is_named_pod:
                 raise duplicate
@@ -174,40 +174,46 @@ class _TemplateReader:
                 SkippedObject(kind or "without a kind", describe(value), has_pod_spec(value.get("spec")))
             )
 
-    def _find_templates_in_list(self, value: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
-        items, kind = value["items"], str(value["kind"]).removesuffix("List")
+    def _find_templates_in_list(self, object_list: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
+        items, kind = object_list["items"], str(object_list["kind"]).removesuffix("List")
         if items is not None and not isinstance(items, list):
             raise self._make_manifest_error(lines.find("items"), "items must be a list")
         for index, item in enumerate(items or ()):
             if kind and isinstance(item, Mapping):  # the items of a typed list have no kind of their own
-                item = {"apiVersion": value.get("apiVersion"), "kind": kind, **item}
+                item = {"apiVersion": object_list.get("apiVersion"), "kind": kind, **item}
             yield from self._find_templates(item, lines.get_nested("items", str(index)))
 
-    def _decode_template_if_supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
+    def _decode_template_if_supported(self, document: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
         """Return the object's pod template. Return None for a custom resource whose `spec.template` is missing or invalid."""
-        is_custom = "." in str(value.get("apiVersion")) or value.get("kind") not in ("Pod", "PodTemplate", *_BUILT_IN)
-        if is_custom and not has_pod_spec(value.get("spec")):
+        is_custom = "." in str(document.get("apiVersion")) or document.get("kind") not in (
+            "Pod",
+            "PodTemplate",
+            *_BUILT_IN,
+        )
+        if is_custom and not has_pod_spec(document.get("spec")):
             return None
         try:
-            return self._decode_template(value, lines)
+            return self._decode_template(document, lines)
         except FieldError as error:
             if is_custom:
                 return None
-            why = f"{str(value['kind']).lower()} {describe(value)}: {error}"
+            why = f"{str(document['kind']).lower()} {describe(document)}: {error}"
             raise ManifestError(self._source, lines.find(error.path), why, hint=error.hint) from error
         except ManifestError:
             if is_custom:
                 return None
             raise
 
-    def _decode_template(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate:
-        root = Field(value)
+    def _decode_template(self, document: Mapping[str, Value], lines: Lines) -> PodTemplate:
+        root = Field(document)
         kind, metadata = root["kind"].text(), root.get("metadata")
         hook = metadata.get("annotations").get(_HELM_HOOK).text()
         if kind == "Pod":
             is_named = bool(metadata.get("name").value)
             named = (
-                value if is_named else {**value, "metadata": {**_as_dict(metadata), "name": decode_workload_name(root)}}
+                document
+                if is_named
+                else {**document, "metadata": {**_as_dict(metadata), "name": decode_workload_name(root)}}
             )
             manifest = PodManifest(named, lines)
             desired = decode_manifest_pod(manifest, self._source, self._gates)
@@ -229,24 +235,24 @@ class _TemplateReader:
             desired=replace(desired, line=lines.line, findings=tuple(found.prefix_finding_paths(desired.findings))),
         )
 
-    def _make_manifest_error(self, line: int, why: str) -> ManifestError:
-        return ManifestError(self._source, line, visible(why), hint=_HINT)
+    def _make_manifest_error(self, line: int, message: str) -> ManifestError:
+        return ManifestError(self._source, line, visible(message), hint=_HINT)
 
 
-def _looks_like_pod(value: Mapping[str, Value], kind: str) -> bool:
+def _looks_like_pod(document: Mapping[str, Value], kind: str) -> bool:
     """Return whether an object looks like a Pod whose `kind` is missing or misspelt."""
     if not kind:
-        return any(key.lower() in ("spec", "items") for key in value)
-    spec = value.get("spec")
+        return any(key.lower() in ("spec", "items") for key in document)
+    spec = document.get("spec")
     return kind.lower() == "pod" or (
-        value.get("apiVersion") == "v1" and isinstance(spec, Mapping) and "containers" in spec
+        document.get("apiVersion") == "v1" and isinstance(spec, Mapping) and "containers" in spec
     )
 
 
-def _with_duplicate_key_warning(template: PodTemplate, duplicate: DuplicateKeyError) -> PodTemplate:
-    message = f"{duplicate.why}; the last value is used, as Helm does"
+def _with_duplicate_key_warning(template: PodTemplate, error: DuplicateKeyError) -> PodTemplate:
+    message = f"{error.why}; the last value is used, as Helm does"
     finding = LintFinding(
-        "duplicate-key", LintSeverity.WARNING, f"line {duplicate.line}", message, "remove the duplicate key"
+        "duplicate-key", LintSeverity.WARNING, f"line {error.line}", message, "remove the duplicate key"
     )
     return replace(template, desired=replace(template.desired, findings=(*template.desired.findings, finding)))
 
@@ -255,33 +261,33 @@ def _as_dict(field: Field) -> dict[str, Any]:
     return field.mapping(lambda value, _: value)
 
 
-def decode_workload_name(root: Field) -> str:
+def decode_workload_name(workload: Field) -> str:
     """Return an object's `metadata.name`, or else its `generateName` prefix. Raises FieldError if neither is set."""
-    metadata = root.get("metadata")
+    metadata = workload.get("metadata")
     name = metadata.get("name").text(MAX_TEXT) or metadata.get("generateName").text(MAX_TEXT).rstrip("-.")
     if not name:
         raise metadata.get("name").error("required", hint="set metadata.name or metadata.generateName")
     return name
 
 
-def get_template_owner(root: Field) -> Field:
+def get_template_owner(workload: Field) -> Field:
     """Return the object that has `spec.template`: the workload itself, or the Job of a CronJob."""
-    return root.get("spec").get("jobTemplate") if root.get("kind").value == "CronJob" else root
+    return workload.get("spec").get("jobTemplate") if workload.get("kind").value == "CronJob" else workload
 
 
-def decode_replica_count(root: Field) -> tuple[int, str]:
+def decode_replica_count(workload: Field) -> tuple[int, str]:
     """Return a workload's replica count and, if it currently creates no pods, the reason.
 
     Raises FieldError if a field is invalid.
     """
-    kind, spec = root.get("kind").value, get_template_owner(root).get("spec")
+    kind, spec = workload.get("kind").value, get_template_owner(workload).get("spec")
     is_job = kind in ("Job", "CronJob")
     wanted = spec.get("parallelism" if is_job else "replicas")
     bounds = [(_decode_non_negative_int(wanted) if wanted.present else 1, wanted.path)]
     if is_job and (completions := spec.get("completions")).present:
         bounds.append((_decode_non_negative_int(completions), completions.path))
     count, path = min(bounds)
-    for switch in (root.get("spec").get("suspend"), spec.get("suspend")) if is_job else (spec.get("paused"),):
+    for switch in (workload.get("spec").get("suspend"), spec.get("suspend")) if is_job else (spec.get("paused"),):
         if switch.boolean():
             return count, f"{switch.path} is true"
     return count, "" if count else f"{path} is 0"

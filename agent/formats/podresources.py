@@ -31,7 +31,7 @@ class Answers:
 class AnswersEncoder:
     """An encoder for PodResources responses that serializes only the pods that changed.
 
-    Only the pods of the latest view are cached, so memory does not grow with pod churn.
+    Only the pods from the latest call are cached, so memory use does not grow with pod churn.
     """
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class AnswersEncoder:
         self._v1alpha1: list[bytes] = []
 
     def encode(self, view: PodResourcesView) -> Answers:
-        """Return the serialized responses for `view`."""
+        """Return the serialized PodResources API responses for a snapshot of the node's allocations."""
         old, new = find_changed_slices(self._pods, view.pods)
         known = dict(zip(self._pods[old], zip(self._v1[old], self._v1alpha1[old], strict=True), strict=True))
         made = [known.get(pod) or (encode_get(pod), _encode_pod_v1alpha1(pod)) for pod in view.pods[new]]

@@ -61,9 +61,9 @@ class PodError(BadInputError):
 
 
 def decode_pod(obj: JSONObject, before: tuple[JSONObject, Pod] | None = None) -> Pod:
-    """Decode a core/v1 Pod. The only default applied is the namespace, "default".
+    """Decode a core/v1 Pod. No defaults are applied, except that a missing namespace becomes "default".
 
-    before: an earlier version of the object and its decoded Pod, whose status is reused if unchanged.
+    before: an earlier version of the pod, as a (JSON object, decoded Pod) pair. An unchanged status is not decoded again.
 
     Raises PodError for a wrong type, an invalid name or quantity, a duplicate container name, or an oversized field.
     """
@@ -203,8 +203,8 @@ def _decode_generation(field: Field) -> int:
     return field.count() if field.present else 0
 
 
-def _decode_string_map(field: Field, limit: int) -> Mapping[str, str]:
-    return {key: each.text(limit) for key, each in field.entries(MAX_METADATA)}
+def _decode_string_map(field: Field, max_value_length: int) -> Mapping[str, str]:
+    return {key: each.text(max_value_length) for key, each in field.entries(MAX_METADATA)}
 
 
 def _decode_dns_label(field: Field) -> str:
@@ -226,14 +226,14 @@ def has_plain_names(uid: str, name: str, namespace: str) -> bool:
     )
 
 
-def _validate_name(field: Field, pattern: re.Pattern[str], limit: int) -> str:
+def _validate_name(field: Field, pattern: re.Pattern[str], max_length: int) -> str:
     text = field.text(MAX_TEXT)
     if not text:
         raise field.error("required")
-    if len(text) > limit or not pattern.fullmatch(text):
+    if len(text) > max_length or not pattern.fullmatch(text):
         dots = ", optionally in several parts separated by '.'" if pattern is _SUBDOMAIN else ""
         raise field.error(
-            f"{text[:80]!r} is not a valid name", hint=f"use at most {limit} characters: {_NAME_HINT}{dots}"
+            f"{text[:80]!r} is not a valid name", hint=f"use at most {max_length} characters: {_NAME_HINT}{dots}"
         )
     return text
 
@@ -246,7 +246,7 @@ def _validate_uid(field: Field) -> str:
 
 
 def encode_pod(pod: Pod) -> dict[str, object]:
-    """Encode a pod as a core/v1 object that `decode_pod` decodes to an equal pod. Empty fields are omitted."""
+    """Encode a pod as a core/v1 object, omitting empty fields. This is the inverse of `decode_pod`."""
     status = _encode_status(pod.status)
     return {
         "metadata": _omit_empty_fields(

@@ -73,8 +73,8 @@ _GROUP_ANNOTATIONS = (_DELAY, _LAST_EVICTION, _LAST_START, _STALE, _STALE_SECOND
 class QueueObjectError(BadInputError):
     """An object that cannot be decoded. The message includes its kind, its name and the invalid field."""
 
-    def __init__(self, kind: str, name: str, error: FieldError, place: str = "") -> None:
-        where = f"{place}: " if place else ""  # file and line, if known
+    def __init__(self, kind: str, name: str, error: FieldError, location: str = "") -> None:
+        where = f"{location}: " if location else ""  # file and line, if known
         subject = kind if kind == USAGE_KIND and not name else f"{kind} {name or 'without a name'}"
         super().__init__(f"{where}{visible(subject)}: {error}", hint=error.hint)
         self.error = error
@@ -177,7 +177,7 @@ class _ObjectCollector:
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_get_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
             self._notes.append(
-                f"{item['kind']} {visible(_get_display_name(item))} is not applied: this kind of object is ignored"
+                f"{item['kind']} {visible(_get_display_name(item))} is ignored: this kind is not supported"
             )
         elif has_unknown_pods(item):
             kind, name = visible(str(item.get("kind"))), visible(_get_display_name(item))
@@ -220,18 +220,18 @@ class _ObjectCollector:
         return tuple(each for each in self._found if isinstance(each, kind))
 
 
-def _find_ignored_keys(item: Mapping[str, object], value: object) -> Iterable[UnknownKey]:
-    if isinstance(value, Queue):
-        return _find_unknown_queue_keys(item, value.name)
-    if isinstance(value, PodGroup):
-        return _find_pod_group_warnings(item, value)
-    if isinstance(value, Shard):
-        return (UnknownKey("SchedulingShard", value.name, *each) for each in value.remarks)
+def _find_ignored_keys(document: Mapping[str, object], decoded_object: object) -> Iterable[UnknownKey]:
+    if isinstance(decoded_object, Queue):
+        return _find_unknown_queue_keys(document, decoded_object.name)
+    if isinstance(decoded_object, PodGroup):
+        return _find_pod_group_warnings(document, decoded_object)
+    if isinstance(decoded_object, Shard):
+        return (UnknownKey("SchedulingShard", decoded_object.name, *each) for each in decoded_object.remarks)
     return ()
 
 
 def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
-    """Merge several sets of decoded objects into one."""
+    """Merge several QueueObjects collections into one."""
     return QueueObjects(
         tuple(each for part in parts for each in part.queues),
         tuple(each for part in parts for each in part.pod_groups),
@@ -251,19 +251,19 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
     )
 
 
-def add_file_name_to_errors(objects: QueueObjects, name: str) -> QueueObjects:
+def add_file_name_to_errors(objects: QueueObjects, file_name: str) -> QueueObjects:
     """Return the objects with the file name added to the message of each error."""
     problems = (
-        QueueObjectError(each.kind, each.name, each.error, name) if isinstance(each, QueueObjectError) else each
+        QueueObjectError(each.kind, each.name, each.error, file_name) if isinstance(each, QueueObjectError) else each
         for each in objects.problems
     )
     return replace(objects, problems=tuple(problems))
 
 
-def _decode_workload_with_pods(document: Mapping[str, object], reader: QueuePods) -> Workload:
+def _decode_workload_with_pods(document: Mapping[str, object], pod_decoder: QueuePods) -> Workload:
     """Decode a workload manifest, including the pods that its controller would create."""
     try:
-        return replace(decode_workload(document), pods=tuple(map(reader.read, pods_of_workload(document))))
+        return replace(decode_workload(document), pods=tuple(map(pod_decoder.read, pods_of_workload(document))))
     except FieldError as error:
         raise QueueObjectError(str(document.get("kind")), _get_display_name(document), error) from error
 
@@ -271,7 +271,8 @@ def _decode_workload_with_pods(document: Mapping[str, object], reader: QueuePods
 def _extract_workload_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
     """Return `{"namespace/name": data.types}` for a ConfigMap, or an empty dict if it has no `data.types`.
 
-    That field has the pod grouper's defaults per workload kind. It is parsed only if KAI's Config names this ConfigMap.
+    `data.types` holds the defaults that KAI's pod grouper applies to each workload kind. The text is returned unparsed,
+    because it is needed only if KAI's Config refers to this ConfigMap.
     """
     data, metadata = config_map.get("data"), config_map.get("metadata")
     if not (isinstance(data, Mapping) and isinstance(metadata, Mapping) and isinstance(data.get("types"), str)):
@@ -289,7 +290,7 @@ class _NotAnObjectError(BadInputError):
 
 
 def _describe_other_scheduler_objects(kind: str, scheduler: str, names: Sequence[str]) -> str:
-    """Return the note that another scheduler's queues or pod groups are ignored."""
+    """Return a message saying that these objects are ignored because they belong to another scheduler."""
     if len(names) == 1:
         return f"{kind} {visible(names[0])} belongs to {scheduler} and is ignored"
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
@@ -322,11 +323,13 @@ def _reject_misspelt_kind(document: Mapping[str, object]) -> None:
     if right is None:
         return
     if right != kind:
-        error = FieldError("kind", f"{kind} is not supported; did you mean {right}?", hint=f"write {right}")
+        error = FieldError("kind", f"{kind} is not supported; did you mean {right}?", hint=f"set kind to {right}")
         raise QueueObjectError(kind, _get_display_name(document), error)
     if group in (_KINDS[right].partition("/")[0], ""):
         error = FieldError(
-            "apiVersion", f"{version} is not supported" if version else "is missing", hint=f"write {_KINDS[right]}"
+            "apiVersion",
+            f"{version} is not supported" if version else "is missing",
+            hint=f"set apiVersion to {_KINDS[right]}",
         )
         raise QueueObjectError(kind, _get_display_name(document), error)
 
@@ -455,7 +458,7 @@ def _iter_list_items(document: object) -> Iterator[object] | None:
 
 
 def _decode_by_kind(
-    document: Mapping[str, object], pods: QueuePods
+    document: Mapping[str, object], pod_decoder: QueuePods
 ) -> Queue | PodGroup | PriorityClass | Pod | ClusterNode | Topology | Shard | None:
     match document.get("apiVersion"), document.get("kind"):
         case (str(version), "Queue") if version.startswith("scheduling.run.ai/"):
@@ -465,7 +468,7 @@ def _decode_by_kind(
         case (str(version), "PriorityClass") if version.startswith("scheduling.k8s.io/"):
             return decode_priority_class(document)
         case ("v1", "Pod"):
-            return pods.read(document)
+            return pod_decoder.read(document)
         case ("v1", "Node"):
             return decode_node(document)
         case (str(version), "Topology") if version.startswith(("kai.scheduler/", "kueue.x-k8s.io/")):
@@ -487,8 +490,8 @@ def decode_queue(document: Mapping[str, object]) -> Queue:
             parent=visible(spec.get("parentQueue").text(_MAX_TEXT)),
             priority=DEFAULT_QUEUE_PRIORITY if priority is None else priority,
             created=_decode_creation_time(root.get("metadata").get("creationTimestamp")),
-            deserved=_decode_amounts(resources, "quota"),
-            limit=_decode_amounts(resources, "limit"),
+            deserved=_decode_quota_or_limit(resources, "quota"),
+            limit=_decode_quota_or_limit(resources, "limit"),
             over_quota_weight=_decode_weights(resources),
             has_resources=resources.present,
             display_name=visible(spec.get("displayName").text(_MAX_TEXT)),
@@ -503,7 +506,7 @@ def decode_queue(document: Mapping[str, object]) -> Queue:
 
 
 def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
-    """Decode a PodGroup. As upstream, an unknown `preemptibility` is treated as unset.
+    """Decode a PodGroup. As in KAI-Scheduler, an unknown `preemptibility` is treated as unset.
 
     Raises QueueObjectError if the object is invalid.
     """
@@ -584,7 +587,7 @@ def _find_last_failed_node_pool(root: Field) -> str:
 
 
 def _select_map_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
-    """Yield the map entries with these keys. Other entries are skipped, because annotations can be large."""
+    """Yield only the map entries with these keys. This avoids decoding other annotations, which can be large."""
     return ((key, each) for key in keys if (each := field.get(key)).present)
 
 
@@ -610,7 +613,7 @@ def decode_priority_class(document: Mapping[str, object]) -> PriorityClass:
 
 
 def decode_node(document: Mapping[str, object]) -> ClusterNode:
-    """Decode a Node. As upstream, the GPU memory label is ignored unless it is a number.
+    """Decode a Node. As in KAI-Scheduler, the GPU memory label is ignored unless it is a number.
 
     Raises QueueObjectError if the object is invalid.
     """
@@ -651,7 +654,7 @@ def _get_unschedulable_reason(node: Field) -> str:
 def _require_api_version(document: Mapping[str, object], api_version: str) -> Field:
     root = Field(document)
     if (found := root.get("apiVersion").text(_MAX_TEXT)) not in ("", api_version):
-        raise root.get("apiVersion").error(f"{found} is not supported", hint=f"write {api_version}")
+        raise root.get("apiVersion").error(f"{found} is not supported", hint=f"set apiVersion to {api_version}")
     return root
 
 
@@ -674,9 +677,9 @@ def _get_display_name(document: object) -> str:
     return name[:253] if isinstance(name, str) else ""
 
 
-def _decode_amounts(resources: Field, kind: str) -> ResourceQuantities:
+def _decode_quota_or_limit(resources: Field, field_name: str) -> ResourceQuantities:
     """Decode a Queue's quotas or limits for CPU, memory and GPU, and convert them to KAI-Scheduler's units."""
-    cpu, memory, gpu = (_decode_number(resources.get(resource).get(kind)) for resource in RESOURCES)
+    cpu, memory, gpu = (_decode_number(resources.get(resource).get(field_name)) for resource in RESOURCES)
     return ResourceQuantities(cpu, max(UNLIMITED, memory * MEGABYTE), gpu)
 
 

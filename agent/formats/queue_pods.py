@@ -48,7 +48,8 @@ class QueuePods:
     def _decode_with_cache(self, document: Mapping[str, object]) -> Pod | None:
         """Decode a pod, reusing the cached fields of pods with the same template.
 
-        If the pod is not in the form that an API server writes, return None or raise a built-in exception.
+        This fast path handles only pods as an API server stores them. For other input it returns None or raises an
+        exception, and the caller falls back to the full decoder.
         """
         metadata, spec, status = (document.get(key) for key in ("metadata", "spec", "status"))
         if type(metadata) is not dict or type(spec) is not dict or type(status) is not dict:
@@ -62,7 +63,7 @@ class QueuePods:
         uid, name, namespace, made, ends, node = texts
         if not has_plain_names(uid, name, namespace):
             return None
-        common: Any = _extract_template_fields(spec, status, placed=node != "")
+        common: Any = _extract_template_fields(spec, status, is_bound=node != "")
         key = marshal.dumps(common, 2)  # marshal version 2 encodes equal values identically
         if (template := self._templates.get(key)) is None:
             template = self._templates[key] = _with_tolerations_and_affinity(as_stored(decode_pod(common)), common)
@@ -94,12 +95,12 @@ class QueuePods:
             unchecked_constraints=find_unchecked_constraints(document),
         )
 
-    def _intern_string_map(self, texts: Mapping[str, str]) -> Mapping[str, str]:
+    def _intern_string_map(self, string_map: Mapping[str, str]) -> Mapping[str, str]:
         """Return a cached copy of these labels or annotations, so that pods with equal ones share one dict.
 
         Raises TypeError if a key or value is not a string, and ValueError if a value is too long.
         """
-        pairs = tuple(texts.items())
+        pairs = tuple(string_map.items())
         if (found := self._interned_maps.get(pairs)) is None:
             if not all(type(key) is str and type(text) is str for key, text in pairs):
                 raise TypeError
@@ -110,13 +111,13 @@ class QueuePods:
 
 
 def _extract_template_fields(
-    spec: Mapping[str, object], status: Mapping[str, object], *, placed: bool
+    spec: Mapping[str, object], status: Mapping[str, object], *, is_bound: bool
 ) -> Mapping[str, object]:
     """Return a minimal Pod object with the spec and status fields that pods of one template have in common."""
     wanted = {key: spec[key] for key in (*_SPEC, *_PLACEMENT_FIELDS) if key in spec}
     for listed in ("initContainers", "containers"):
         wanted[listed] = _select_keys(spec.get(listed), _CONTAINER)
-    if placed:
+    if is_bound:
         wanted["nodeName"] = "node"
     sizes = {key: status[key] for key in _STATUS if key in status}
     conditions = _select_keys(status.get("conditions"), ("type", "status", "reason", "observedGeneration"))
@@ -166,7 +167,7 @@ def _select_keys(items: object, keys: Iterable[str]) -> list[dict[str, object]]:
 
 
 def as_stored(pod: Pod) -> Pod:
-    """Return the pod with the defaults that an API server applies. An exported pod already has them."""
+    """Return the pod with the API server's defaults applied. A pod exported from a cluster is returned unchanged."""
     stored = pod
     if not pod.status.phase:
         stored = replace(stored, status=replace(pod.status, phase="Pending"))

@@ -25,9 +25,9 @@ _FRACTION_HINT = "write a fraction of the cluster's capacity, such as 0.24 for 2
 
 
 def decode_usage(document: object) -> Mapping[str, ResourceQuantities]:
-    """Return the past usage by queue name. An omitted resource is 0.
+    """Decode a QueueUsage document into each queue's past resource usage. An omitted resource counts as 0.
 
-    Raises FieldError, whose path names the queue and the resource.
+    Raises FieldError if the document is invalid. The error's path identifies the queue and the resource.
     """
     root = Field(document)
     try:

@@ -51,7 +51,7 @@ class Redaction:
         return self._known.setdefault(text, f"{kind}-{digest}")
 
     def uid(self, text: str) -> str:
-        """Return a pseudonym for a UID, because a user may have chosen it. A UID in UUID format is returned unchanged."""
+        """Return a pseudonym for a UID that may contain a user-chosen name. A UID in UUID format is returned unchanged."""
         return text if not text or _UUID.fullmatch(text) else self.name(text, "uid")
 
     def full_name(self, text: str) -> str:
@@ -96,7 +96,7 @@ class Redaction:
         )
 
     def pod(self, pod: Pod) -> Pod:
-        """Return the pod with pseudonyms, and without its labels, conditions and most annotations."""
+        """Return a copy of the pod with names replaced by pseudonyms. Labels, conditions and most annotations are removed."""
         statuses = tuple(self._redact_container_status(status) for status in pod.status.container_statuses)
         return replace(
             pod,
@@ -142,8 +142,8 @@ class Redaction:
             ),
         )
 
-    def _redact_container_keys(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        return {self.name(name, "c"): value for name, value in values.items()}
+    def _redact_container_keys(self, by_container: Mapping[str, Any]) -> dict[str, Any]:
+        return {self.name(name, "c"): value for name, value in by_container.items()}
 
     def record(self, record: Mapping[str, Any]) -> Mapping[str, Any]:
         """Redact a decision record (`agent.formats.decision_record`)."""
@@ -162,16 +162,16 @@ class Redaction:
             "want": {**want, "ops": [self._redact_outcome(each) for each in want["ops"]]},
         }
 
-    def _redact_operation(self, op: Mapping[str, Any]) -> Mapping[str, Any]:
-        if "pod" in op:
-            changed = {**op, "pod": self._redact_pod_json(op["pod"])}
-            if "devices" in op:
+    def _redact_operation(self, operation: Mapping[str, Any]) -> Mapping[str, Any]:
+        if "pod" in operation:
+            changed = {**operation, "pod": self._redact_pod_json(operation["pod"])}
+            if "devices" in operation:
                 changed["devices"] = {
-                    **op["devices"],
-                    "containers": self._redact_container_keys(op["devices"]["containers"]),
+                    **operation["devices"],
+                    "containers": self._redact_container_keys(operation["devices"]["containers"]),
                 }
             return changed
-        return {**op, "uid": self.uid(op["uid"])} if "uid" in op else op
+        return {**operation, "uid": self.uid(operation["uid"])} if "uid" in operation else operation
 
     def _redact_pod_json(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         meta, spec = pod["metadata"], dict(pod["spec"])
@@ -248,25 +248,30 @@ class Redaction:
         uid = {"uid": self.uid(pod["uid"])} if "uid" in pod else {}
         return {**pod, **uid, "namespace": self.name(pod["namespace"], "ns"), "name": self.name(pod["name"], "pod")}
 
-    def _redact_messages(self, pod: Mapping[str, Any]) -> dict[str, Any]:
+    def _redact_messages(self, status_entry: Mapping[str, Any]) -> dict[str, Any]:
         """Return the message fields of a status entry, redacted.
 
-        Any string that contains a space is treated as a message, so that a new field cannot leak a name.
+        Any string that contains a space is treated as a message, so that fields added later are redacted too.
         """
         said: dict[str, Any] = {
             key: self.text(value)
-            for key, value in pod.items()
+            for key, value in status_entry.items()
             if isinstance(value, str) and (key == "message" or " " in value)
         }
-        if "conditions" in pod:
-            said["conditions"] = [{**each, "message": self.text(each["message"])} for each in pod["conditions"]]
+        if "conditions" in status_entry:
+            said["conditions"] = [
+                {**each, "message": self.text(each["message"])} for each in status_entry["conditions"]
+            ]
         return said
 
-    def _redact_allocations(self, held: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        return [{**each, "pod": self.full_name(each["pod"])} for each in held]
+    def _redact_allocations(self, allocations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        return [{**each, "pod": self.full_name(each["pod"])} for each in allocations]
 
     def config(self, value: Any, key: str = "") -> Any:
-        """Return the configuration with server addresses redacted. Secrets appear only as file paths, which are preserved."""
+        """Return the configuration with server addresses redacted.
+
+        Secrets need no redaction, because the configuration contains only the paths of their files.
+        """
         if isinstance(value, Mapping):
             return {name: self.config(each, name) for name, each in value.items()}
         return REDACTED if key in _ADDRESS_KEYS and value and isinstance(value, str) else value

@@ -33,7 +33,7 @@ def decode_resources(field: Field) -> ResourceList:
 
 
 def decode_optional(field: Field) -> ResourceList | None:
-    """Decode an optional ResourceList. Return None if it is absent, which differs from an empty list."""
+    """Decode an optional ResourceList. Return None, rather than an empty list, if the field is absent."""
     return decode_resources(field) if field.present else None
 
 

@@ -61,23 +61,23 @@ _HEADER = re.compile(rb'\{"schema":([1-9]\d{0,8}),"bytes":(\d{1,9}),"sha256":"([
 class DamagedStateError(AgentError):
     """The state file is truncated, modified, or not a state file at all."""
 
-    hint = "the agent renames the file and continues with the previous generation; nothing is deleted"
+    hint = "the agent renames the file and falls back to the previously saved state; nothing is deleted"
 
 
 class UnreadableStateError(AgentError):
     """The state file's checksum matches, but its content is invalid for its schema."""
 
-    hint = "the agent renames the file and continues with the previous generation; nothing is deleted"
+    hint = "the agent renames the file and falls back to the previously saved state; nothing is deleted"
 
 
 class NewerStateError(AgentError):
     """A newer pinfold version wrote the state file.
 
-    state: the part that this version can decode, or None.
+    state: the part of the state that this version can decode, or None.
     """
 
     hint = (
-        "install the pinfold version that wrote it; to downgrade, run `pinfold checkpoint export` with that version "
+        "install the pinfold version that wrote the file; to downgrade, run `pinfold checkpoint export` with that version "
         "and `pinfold checkpoint import` with this one"
     )
 
@@ -215,7 +215,10 @@ def _migrate_to_schema_2(payload: object) -> None:
 
 
 def _migrate_to_schema_3(payload: object) -> None:
-    """Migrate to schema 3 by adding default values for the new resize fields. Schema 2 never stored a resize in progress."""
+    """Migrate a state payload to schema 3 by adding default values for the new resize fields.
+
+    The defaults are sufficient, because schema 2 never stored a resize in progress.
+    """
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict) and isinstance(resize := pod.value.get("resize"), dict):
             resize.setdefault("error", "")
@@ -356,9 +359,9 @@ def _encode_affinity(hint: Affinity) -> dict[str, Any]:
 
 
 def decode_record(fields: Field, *, strict: bool) -> PodRecord:
-    """Decode the output of `encode_record`.
+    """Decode a pod record from the state file. This is the inverse of `encode_record`.
 
-    strict: reject unknown fields.
+    strict: whether to reject unknown fields.
 
     Raises BadInputError for an invalid field.
     """
@@ -378,16 +381,16 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
     )
 
 
-def _decode_optional_field(fields: Field, name: str, decode: Callable[[Field], T]) -> T | None:
-    """Decode an optional member, or return None if it is absent."""
-    return decode(fields[name]) if name in fields else None
+def _decode_optional_field(parent: Field, name: str, decode: Callable[[Field], T]) -> T | None:
+    """Decode an optional field, or return None if it is absent."""
+    return decode(parent[name]) if name in parent else None
 
 
-def _decode_enum(kind: type[E], field: Field) -> E:
+def _decode_enum(enum_type: type[E], field: Field) -> E:
     try:
-        return kind(field.text())
+        return enum_type(field.text())
     except ValueError:
-        raise field.error(f"{field.value!r} is not one of {', '.join(kind)}") from None
+        raise field.error(f"{field.value!r} is not one of {', '.join(enum_type)}") from None
 
 
 def _decode_pod(field: Field) -> Pod:
@@ -396,13 +399,13 @@ def _decode_pod(field: Field) -> Pod:
     return decode_pod(field.value)
 
 
-def _decode_original_allocation(first: Field) -> FirstGrant:
-    first.only(_FIRST)
+def _decode_original_allocation(allocation: Field) -> FirstGrant:
+    allocation.only(_FIRST)
     return FirstGrant(
-        cpus=first["cpus"].mapping(decode_set),
-        memory=first["memory"].mapping(decode_blocks),
-        pod_cpus=_decode_optional_field(first, "pod_cpus", lambda field: field.decoded(decode_set)),
-        pod_memory=_decode_optional_field(first, "pod_memory", lambda field: field.decoded(decode_blocks)),
+        cpus=allocation["cpus"].mapping(decode_set),
+        memory=allocation["memory"].mapping(decode_blocks),
+        pod_cpus=_decode_optional_field(allocation, "pod_cpus", lambda field: field.decoded(decode_set)),
+        pod_memory=_decode_optional_field(allocation, "pod_memory", lambda field: field.decoded(decode_blocks)),
     )
 
 
@@ -421,9 +424,11 @@ def _decode_resize(resize: Field) -> Resize:
     )
 
 
-def _decode_resize_shortfall(lack: Field) -> Shortfall:
-    lack.only(_SHORTFALL)
-    return Shortfall(lack["resource"].text(), lack["amount"].count(), lack["nodes"].decoded(decode_nodes))
+def _decode_resize_shortfall(shortfall: Field) -> Shortfall:
+    shortfall.only(_SHORTFALL)
+    return Shortfall(
+        shortfall["resource"].text(), shortfall["amount"].count(), shortfall["nodes"].decoded(decode_nodes)
+    )
 
 
 def _decode_affinity(affinity: Field) -> Affinity:
@@ -473,8 +478,8 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
     }
 
 
-def _encode_container_memory(held: Mapping[str, Blocks]) -> dict[str, Any]:
-    return {name: encode_blocks(blocks) for name, blocks in held.items()}
+def _encode_container_memory(blocks_by_container: Mapping[str, Blocks]) -> dict[str, Any]:
+    return {name: encode_blocks(blocks) for name, blocks in blocks_by_container.items()}
 
 
 def _encode_numa_node(state: NUMANodeState) -> dict[str, Any]:
@@ -525,7 +530,7 @@ def _decode_memory_block(block: Field) -> MemoryBlock:
 
 
 def decode_grants(cpu: object, memory: object) -> Grants:
-    """Decode the output of `encode_grants`. Raises FieldError for an invalid field."""
+    """Decode the CPU and memory allocations in the state file. Raises FieldError for an invalid field."""
     cpus, mem = Field(cpu, "cpu"), Field(memory, "memory")
     cpus.only(_CPU)
     mem.only(_MEMORY)

@@ -55,7 +55,7 @@ def encode_status(
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
     problems: the node's problems, one sentence each.
-    released: whether all pods have been unpinned. Their retained allocations are still listed under `numa`.
+    released: whether all pods have been unpinned. Their allocations are retained, and still listed under `numa`.
     pods: whether to include the list of pods.
     misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
     late_starts: the containers that started before their cpuset was applied, by pod UID.
@@ -123,7 +123,11 @@ def encode_status(
 
 
 def _encode_pod(
-    record: PodRecord, state: State, managers: Managers, misaligned: PodProblem | None, late: tuple[str, ...]
+    record: PodRecord,
+    state: State,
+    managers: Managers,
+    misalignment: PodProblem | None,
+    late_started_containers: tuple[str, ...],
 ) -> dict[str, Any]:
     pod = record.pod
     pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
@@ -146,9 +150,9 @@ def _encode_pod(
         ],
         "unplaced": record.unplaced.message if record.unplaced else "",
         "degraded": record.degraded.message if record.degraded else "",
-        "misaligned": misaligned.message if misaligned else "",
+        "misaligned": misalignment.message if misalignment else "",
         "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
-        "startedUnpinned": describe_unpinned_start(late),
+        "startedUnpinned": describe_unpinned_start(late_started_containers),
         **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
             {
@@ -166,10 +170,8 @@ def _encode_pod(
 def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
     """Return the status fields that explain why a pod has no exclusive CPUs.
 
-    notPinned: a problem that recreating the pod would fix.
-    whyShared: advice for a healthy pod that appears to request exclusive CPUs.
-
-    Reasons that appear elsewhere in the status are omitted.
+    `notPinned` is set if recreating the pod would give it exclusive CPUs. `whyShared` is set if the pod appears to
+    request exclusive CPUs but does not qualify for them. Reasons that appear elsewhere in the status are omitted.
     """
     pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
     if record.phase is PodPhase.TERMINAL or (reason := main_sharing_reason(pod, reasons)) is None:
@@ -183,11 +185,11 @@ def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, Sha
 
 
 def _add_enforcement_results(
-    pod: Mapping[str, Any], record: PodRecord, verification: NodeVerification
+    pod_entry: Mapping[str, Any], record: PodRecord, verification: NodeVerification
 ) -> dict[str, Any]:
     """Return a pod's status entry plus fields that report whether its allocation is applied to its cgroups.
 
-    The pod-level fields also cover ephemeral containers, which are not listed individually.
+    Ephemeral containers have no entries of their own, so their results appear only in the pod-level fields.
     """
     verdicts = verification.verdicts_for_pod(record.pod)
 
@@ -203,30 +205,33 @@ def _add_enforcement_results(
         }
 
     return {
-        **pod,
+        **pod_entry,
         "notApplied": describe_containers_with_outcome(EnforcementStatus.NOT_APPLIED),
         "unverified": "" if verification.disabled else describe_containers_with_outcome(EnforcementStatus.UNKNOWN),
-        "containers": [{**each, **encode_enforcement_fields(verdicts.get(each["name"]))} for each in pod["containers"]],
+        "containers": [
+            {**each, **encode_enforcement_fields(verdicts.get(each["name"]))} for each in pod_entry["containers"]
+        ],
     }
 
 
-def _clear_pinning_fields(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
+def _clear_pinning_fields(pod_entry: Mapping[str, Any], online_cpus: CPUSet) -> dict[str, Any]:
     """Return a pod's status entry with its CPU and memory pinning cleared. Used when all pods on the node are unpinned."""
-    anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online), "memory": []}
+    anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online_cpus), "memory": []}
     return {
-        **pod,
+        **pod_entry,
         "cpus": None,
         "memory": [],
-        "notPinned": pod["notPinned"] or "the node is released; `pinfold pause --off` pins the pod again",
-        "containers": [{**container, **anywhere} for container in pod["containers"]],
+        "notPinned": pod_entry["notPinned"] or "the node is released; `pinfold pause --off` pins the pod again",
+        "containers": [{**container, **anywhere} for container in pod_entry["containers"]],
     }
 
 
 def _encode_numa_nodes(state: State, managers: Managers) -> list[dict[str, Any]]:
     """Encode the allocations on each NUMA node, including memory-only nodes.
 
-    `held` lists exclusive allocations in admission order. A memory block that spans NUMA nodes is listed in full on
-    each of them, because the policy does not decide how it is split. CPU lists use the kernel's format, sizes are bytes.
+    The `held` field lists exclusive allocations in admission order. A memory block that spans NUMA nodes is listed in
+    full on each of them, because the memory policy does not determine how the block is split. CPU lists use the
+    kernel's format, and sizes are in bytes.
     """
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
@@ -282,7 +287,7 @@ def encode_steps(plan: RepairPlan) -> list[dict[str, Any]]:
 
 
 def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -> Iterator[str]:
-    """Yield one line per step from `encode_steps`, or "nothing to repair" if there are none."""
+    """Yield one line of text per checkpoint repair step, or "nothing to repair" if there are no steps."""
     for step in steps:
         done = "done " if applied else "safe " if step["safe"] else "waits"
         yield f"{done} {step['rule']}: {step['text']}"

@@ -70,7 +70,7 @@ def render_page(node: str, body: str, tag: str) -> str:
     """Render the complete status page.
 
     body: the output of `render_body`.
-    tag: identifies this version of the content, so that the script can poll for a newer one.
+    tag: a version identifier for the content, which the page's script uses to poll for changes.
     """
     refresh = '<noscript><meta http-equiv="refresh" content="10"></noscript>'
     main = f'<main id="content" data-tag="{safe(tag)}">{body}</main>'
@@ -91,15 +91,15 @@ def render_explanation(node: str, pod: str, text: str) -> str:
     return _render_document(node, "", "", main, "")
 
 
-def _render_document(node: str, head: str, link: str, main: str, script: str) -> str:
+def _render_document(node: str, head_html: str, header_html: str, main_html: str, script_html: str) -> str:
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width,initial-scale=1">'
-        f'<title>{safe(node)} · pinfold</title><link rel="icon" href="{_ICON}">{head}<style>{STYLE}</style></head><body>'
+        f'<title>{safe(node)} · pinfold</title><link rel="icon" href="{_ICON}">{head_html}<style>{STYLE}</style></head><body>'
         '<a class="skip" href="#content">Skip to content</a>'
-        f"<header><h1>{safe(node)} <span>pinfold</span></h1>{link}</header>{main}"
+        f"<header><h1>{safe(node)} <span>pinfold</span></h1>{header_html}</header>{main_html}"
         '<footer>See also: <a href="metrics">metrics</a> · <a href="readyz?verbose">health</a>. '
-        f"This page is read-only.</footer>{script}</body></html>\n"
+        f"This page is read-only.</footer>{script_html}</body></html>\n"
     )
 
 
@@ -194,23 +194,26 @@ def _render_rejections(status: Mapping[str, Any]) -> str:
     return f'<section class="trouble"><h2>Rejected pods ({len(refused)})</h2>{items}{again}</section>'
 
 
-def _render_rejection(each: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
-    lines = [each["message"], *_describe_requested_and_free(each["asked"], nodes)]
-    hint = f'<p class="wrap"><b>Hint:</b> {safe(_truncate(each["hint"]))}</p>' if each["hint"] else ""
+def _render_rejection(rejection: Mapping[str, Any], numa_nodes: Sequence[Mapping[str, Any]]) -> str:
+    lines = [rejection["message"], *_compare_requests_with_free_resources(rejection["asked"], numa_nodes)]
+    hint = f'<p class="wrap"><b>Hint:</b> {safe(_truncate(rejection["hint"]))}</p>' if rejection["hint"] else ""
     paragraphs = "".join(f'<p class="wrap">{safe(_truncate(line))}</p>' for line in lines)
     return (
-        f'<div class="refusal" {_render_search_attributes(each, "rejected")}><h3 class="wrap">{safe(_format_pod_name(each))} '
-        f'<span class="pill bad">{safe(each["reason"])}</span></h3>'
-        f"{paragraphs}{hint}<p>{_render_explain_link(each, 'Show the full explanation')}</p></div>"
+        f'<div class="refusal" {_render_search_attributes(rejection, "rejected")}>'
+        f'<h3 class="wrap">{safe(_format_pod_name(rejection))} '
+        f'<span class="pill bad">{safe(rejection["reason"])}</span></h3>'
+        f"{paragraphs}{hint}<p>{_render_explain_link(rejection, 'Show the full explanation')}</p></div>"
     )
 
 
-def _describe_requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _compare_requests_with_free_resources(
+    exclusive_requests: Mapping[str, int], numa_nodes: Sequence[Mapping[str, Any]]
+) -> Iterator[str]:
     """Yield one sentence per resource that compares the pod's exclusive request with the free amount on each NUMA node."""
-    for resource, amount in asked.items():
+    for resource, amount in exclusive_requests.items():
         if not amount:
             continue
-        free = {node["node"]: _get_free_amount(node, resource) for node in nodes}
+        free = {node["node"]: _get_free_amount(node, resource) for node in numa_nodes}
         every = ", ".join(f"NUMA {node}: {_format_amount(resource, count)}" for node, count in free.items())
         if len(free) > _LISTED_NODES:
             most = max(free, key=lambda node: free[node])
@@ -224,10 +227,10 @@ def _describe_requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mappi
         yield f"Requests {requested}; free now: {every}."
 
 
-def _get_free_amount(node: Mapping[str, Any], resource: str) -> int:
+def _get_free_amount(numa_node: Mapping[str, Any], resource: str) -> int:
     if resource == "cpu":
-        return len(CPUSet.parse(node["shared"]) | CPUSet.parse(node["freeIsolated"]))
-    return sum(table["free"] for table in node["memory"] if table["type"] == resource)
+        return len(CPUSet.parse(numa_node["shared"]) | CPUSet.parse(numa_node["freeIsolated"]))
+    return sum(table["free"] for table in numa_node["memory"] if table["type"] == resource)
 
 
 def _format_amount(resource: str, amount: int) -> str:
@@ -252,10 +255,10 @@ def _render_resizes(pods: Sequence[Mapping[str, Any]]) -> str:
     return f"<section><h2>Active resizes ({len(waiting)})</h2>{items}</section>"
 
 
-def _render_repaired_drift(lines: Sequence[str]) -> str:
-    if not lines:
+def _render_repaired_drift(messages: Sequence[str]) -> str:
+    if not messages:
         return ""
-    items = "".join(f'<li class="wrap">{safe(line)}</li>' for line in reversed(lines))
+    items = "".join(f'<li class="wrap">{safe(line)}</li>' for line in reversed(messages))
     return f"<section><h2>Repaired drift, newest first</h2><ul>{items}</ul></section>"
 
 
@@ -292,7 +295,7 @@ def _add_interference_to_cpu_owners(content: PageContent) -> Mapping[int, CPUOwn
     return owners
 
 
-def _render_legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
+def _render_legend(content: PageContent, owners_with_interference: Mapping[int, CPUOwner]) -> str:
     cpus: dict[CPUOwner, int] = {}
     for cpu, owner in content.owners.items():
         cpus[owner] = cpus.get(owner, 0) | 1 << cpu
@@ -311,14 +314,14 @@ def _render_legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
         items.append(f'<li class="soft">and {len(holders) - _LEGEND_PODS} more in the table below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
         items.append(f"<li>{_render_colour_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
-    marks = {owner.mark for owner in marked.values()}
+    marks = {owner.mark for owner in owners_with_interference.values()}
     items += [f"<li>{_render_colour_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
     return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
 
 
-def _render_legend_item(classes: str, text: str, cpus: CPUSet) -> str:
-    attributes = _render_highlight_attributes(f"legend {text}", cpus)
-    return f"<li {attributes}>{_render_colour_swatch(classes)}<span>{safe(text)} ({len(cpus)})</span></li>"
+def _render_legend_item(css_classes: str, label: str, cpus: CPUSet) -> str:
+    attributes = _render_highlight_attributes(f"legend {label}", cpus)
+    return f"<li {attributes}>{_render_colour_swatch(css_classes)}<span>{safe(label)} ({len(cpus)})</span></li>"
 
 
 def _render_numa_cards(content: PageContent) -> str:
@@ -328,10 +331,10 @@ def _render_numa_cards(content: PageContent) -> str:
     return f'<section><h2>Allocations by NUMA node</h2><div class="nodes">{cards}</div></section>'
 
 
-def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> str:
-    every, reserved, shared = (CPUSet.parse(node[key]) for key in ("cpus", "reserved", "shared"))
-    held = [(each["pod"], CPUSet.parse(each["cpus"])) for each in node["held"]]
-    number = node["node"]
+def _render_numa_card(numa_node: Mapping[str, Any], colours: Mapping[str, str]) -> str:
+    every, reserved, shared = (CPUSet.parse(numa_node[key]) for key in ("cpus", "reserved", "shared"))
+    held = [(each["pod"], CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
+    number = numa_node["node"]
     parts = [f'<div class="node-card"><h3>NUMA node {number}</h3>']
     if every:
         bars = [(colours.get(pod, ""), len(cpus)) for pod, cpus in held]
@@ -358,43 +361,45 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
         parts.append("</ul>")
     else:
         parts.append('<div class="soft">no CPUs</div>')
-    parts += [_render_memory(table) for table in node["memory"] if table["allocatable"]]
+    parts += [_render_memory(table) for table in numa_node["memory"] if table["allocatable"]]
     return "".join([*parts, "</div>"])
 
 
-def _render_cpu_item(key: str, what: str, cpus: CPUSet) -> str:
+def _render_cpu_item(highlight_key: str, label_html: str, cpus: CPUSet) -> str:
     shown = (
         f'<span class="cpus">{_format_wrappable_cpu_list(cpus)}</span>' if cpus else '<span class="soft">none</span>'
     )
-    return f'<li {_render_highlight_attributes(key, cpus)}><span class="wrap">{what}</span><span>{shown}</span></li>'
+    attributes = _render_highlight_attributes(highlight_key, cpus)
+    return f'<li {attributes}><span class="wrap">{label_html}</span><span>{shown}</span></li>'
 
 
-def _render_stacked_bar(parts: Sequence[tuple[str, int]]) -> str:
+def _render_stacked_bar(segments: Sequence[tuple[str, int]]) -> str:
     """Render a stacked bar whose segment widths are proportional to their amounts."""
-    total = sum(amount for _, amount in parts) or 1
+    total = sum(amount for _, amount in segments) or 1
     x, rects = 0.0, []
-    for classes, amount in parts:
+    for classes, amount in segments:
         width = 100 * amount / total
         rects.append(f'<rect class="{safe(classes)}" x="{x:.2f}" width="{width:.2f}" height="12"/>' if amount else "")
         x += width
     return f'<svg class="bar" viewBox="0 0 100 12" preserveAspectRatio="none" aria-hidden="true">{"".join(rects)}</svg>'
 
 
-def _render_memory(table: Mapping[str, Any]) -> str:
-    taken = table["allocatable"] - table["free"]
+def _render_memory(numa_memory: Mapping[str, Any]) -> str:
+    taken = numa_memory["allocatable"] - numa_memory["free"]
     lines = "".join(
         f'<li><span class="wrap">{safe(each["pod"])}</span>'
         f"<span>{format_bytes(each['size'])}{_describe_numa_span(each['numa'])}</span></li>"
-        for each in table["held"]
+        for each in numa_memory["held"]
     )
     return (
-        f'<div class="soft">{safe(table["type"])}: {format_bytes(table["free"])} of {format_bytes(table["allocatable"])} free'
-        f"</div>{_render_stacked_bar([('taken', taken), ('rest', table['free'])])}<ul>{lines}</ul>"
+        f'<div class="soft">{safe(numa_memory["type"])}: {format_bytes(numa_memory["free"])} '
+        f"of {format_bytes(numa_memory['allocatable'])} free"
+        f"</div>{_render_stacked_bar([('taken', taken), ('rest', numa_memory['free'])])}<ul>{lines}</ul>"
     )
 
 
-def _describe_numa_span(numa: Sequence[int]) -> str:
-    return f" across NUMA {','.join(map(str, numa))}" if len(numa) > 1 else ""
+def _describe_numa_span(numa_ids: Sequence[int]) -> str:
+    return f" across NUMA {','.join(map(str, numa_ids))}" if len(numa_ids) > 1 else ""
 
 
 _OUTCOME_CLASSES = {"applied": "good", "not applied": "bad", "quiet": "good", "disturbed": "bad"}
@@ -414,12 +419,12 @@ def _render_pod_table(content: PageContent) -> str:
     )
 
 
-def _render_search_attributes(pod: Mapping[str, Any], *words: str) -> str:
+def _render_search_attributes(pod: Mapping[str, Any], *extra_keywords: str) -> str:
     """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
     containers = [container["name"] for container in pod.get("containers", ())]
     marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
     marks += ["disturbed"] if has_interference(pod) else []
-    text = " ".join([_format_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *words])
+    text = " ".join([_format_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *extra_keywords])
     return f'data-pod="{safe(_format_pod_name(pod))}" data-words="{safe(text.lower())}"'
 
 
@@ -456,8 +461,8 @@ def _render_pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
         head = "<td></td>"
 
 
-def _render_interference_badge(pod: Mapping[str, Any], name: str) -> str:
-    if not (reading := pod["readings"].get(name)):
+def _render_interference_badge(pod: Mapping[str, Any], container_name: str) -> str:
+    if not (reading := pod["readings"].get(container_name)):
         return ""
     level = reading["level"]
     text = "interference unknown" if level == "unknown" else summarize_measurement(reading)
@@ -466,16 +471,24 @@ def _render_interference_badge(pod: Mapping[str, Any], name: str) -> str:
 
 
 def _render_table_row(
-    attributes: str, head: str, key: str, what: str, cpus: CPUSet, how: str, memory: Sequence[Mapping[str, Any]]
+    attributes: str,
+    pod_cell: str,
+    highlight_key: str,
+    container_label: str,
+    cpus: CPUSet,
+    allocation_cell: str,
+    memory: Sequence[Mapping[str, Any]],
 ) -> str:
-    """Render one row of the pod table. `attributes`, `head` and `how` must already be escaped HTML."""
+    """Render one row of the pod table. `attributes`, `pod_cell` and `allocation_cell` must be escaped HTML."""
     blocks = "<br>".join(
         f"{safe(block['type'])} {format_bytes(block['size'])} on NUMA {','.join(map(str, block['numa']))}"
         for block in memory
     )
     return (
-        f'<tr {attributes} {_render_highlight_attributes(f"row {key}", cpus)}>{head}<td data-name="Container">{safe(what)}</td>'
-        f'<td data-name="CPUs" class="cpus">{_format_wrappable_cpu_list(cpus) or "-"}</td><td data-name="Allocation">{how}</td>'
+        f"<tr {attributes} {_render_highlight_attributes(f'row {highlight_key}', cpus)}>{pod_cell}"
+        f'<td data-name="Container">{safe(container_label)}</td>'
+        f'<td data-name="CPUs" class="cpus">{_format_wrappable_cpu_list(cpus) or "-"}</td>'
+        f'<td data-name="Allocation">{allocation_cell}</td>'
         f'<td data-name="Memory">{blocks}</td></tr>'
     )
 
@@ -489,7 +502,7 @@ def _render_colour_swatch(classes: str) -> str:
 
 
 def _render_highlight_attributes(key: str, cpus: CPUSet) -> str:
-    """Return the HTML attributes that let the script highlight these CPUs on hover or keyboard focus."""
+    """Return the HTML attributes that let the page's script highlight these CPUs on hover or keyboard focus."""
     return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
 
 

@@ -37,12 +37,12 @@ def topology_object(topology: Topology) -> dict[str, JSON]:
 
 
 def render_json(topology: Topology) -> str:
-    """Serialize `topology_object` with one line per row, so that it is readable and diffs stay small."""
+    """Serialize the topology as JSON with one line per CPU, CPU group and NUMA node, to keep diffs small and readable."""
     return f"{_serialize(topology_object(topology), depth=0)}\n"
 
 
 def _serialize(value: JSON, depth: int) -> str:
-    """Serialize a value as indented JSON, with one row per line."""
+    """Serialize a value as indented JSON. Each object in a list is written on a single line."""
     inner = " " * (depth + 1)
     if isinstance(value, dict) and value and depth < 2:
         lines = [f"{inner}{json.dumps(name)}: {_serialize(item, depth + 1)}" for name, item in value.items()]

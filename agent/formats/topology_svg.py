@@ -86,8 +86,8 @@ class CPUOwner:
 def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None, *, legend: bool = True) -> str:
     """Render the topology as one <svg> element.
 
-    owners: CPU -> its owner; CPUs without an owner get a neutral colour.
-    legend: list the owners below the diagram.
+    owners: the owner of each CPU. CPUs without an owner get a neutral colour.
+    legend: whether to list the owners below the diagram.
     """
     owners = owners or {}
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
@@ -103,47 +103,49 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
 
 
 def owner_fills(*scopes: str) -> str:
-    """Return the CSS rules that give a page's swatches the diagram's colours.
+    """Return CSS rules that apply the topology diagram's colours to other page elements, such as legend swatches.
 
     scopes: the CSS selectors under which the rules apply.
     """
 
-    def render_scheme_rules(scheme: int) -> str:
+    def render_scheme_rules(colour_scheme: int) -> str:
         names = [
             name for name in _FILLS if name.startswith("owner-") or name in ("shared", "reserved", "alarm", "doubt")
         ]
-        return f"{_render_css_fill_rules(names, scopes, scheme)}{_render_css_border_rules(scopes, scheme)}"
+        return (
+            f"{_render_css_fill_rules(names, scopes, colour_scheme)}{_render_css_border_rules(scopes, colour_scheme)}"
+        )
 
     return f"{render_scheme_rules(0)}@media (prefers-color-scheme:dark){{{render_scheme_rules(1)}}}"
 
 
-def _render_css_fill_rules(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
+def _render_css_fill_rules(css_classes: Iterable[str], parent_selectors: Sequence[str], colour_scheme: int) -> str:
     return "".join(
-        f"{_build_css_selector(scopes, _find_css_classes_with_same_fill(name))}{{fill:{_FILLS[name][scheme]}}}"
-        for name in names
+        f"{_build_css_selector(parent_selectors, _find_css_classes_with_same_fill(name))}{{fill:{_FILLS[name][colour_scheme]}}}"
+        for name in css_classes
     )
 
 
-def _render_css_border_rules(scopes: Sequence[str], scheme: int) -> str:
-    ink = f"stroke:{_FILLS['ink'][scheme]}"
+def _render_css_border_rules(parent_selectors: Sequence[str], colour_scheme: int) -> str:
+    ink = f"stroke:{_FILLS['ink'][colour_scheme]}"
     rules = [
-        f"{_build_css_selector(scopes, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
+        f"{_build_css_selector(parent_selectors, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
         f"{{{ink};vector-effect:non-scaling-stroke;{edge}}}"
         for turn, edge in enumerate(_BORDERS)
         if edge
     ]
-    return f"{''.join(rules)}{_build_css_selector(scopes, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
+    return f"{''.join(rules)}{_build_css_selector(parent_selectors, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
 
 
-def _find_css_classes_with_same_fill(name: str) -> list[str]:
+def _find_css_classes_with_same_fill(css_class: str) -> list[str]:
     """Return the CSS classes that share the fill colour of this class."""
-    if not name.startswith("owner-"):
-        return [name]
-    return [f"owner-{number}" for number in range(int(name.removeprefix("owner-")), OWNER_LOOKS, HUES)]
+    if not css_class.startswith("owner-"):
+        return [css_class]
+    return [f"owner-{number}" for number in range(int(css_class.removeprefix("owner-")), OWNER_LOOKS, HUES)]
 
 
-def _build_css_selector(scopes: Iterable[str], names: Iterable[str]) -> str:
-    return ",".join(f"{scope} .{name}" for scope in scopes for name in names)
+def _build_css_selector(parent_selectors: Iterable[str], css_classes: Iterable[str]) -> str:
+    return ",".join(f"{scope} .{name}" for scope in parent_selectors for name in css_classes)
 
 
 def _render_svg_header(topology: Topology, width: str, height: str) -> str:
@@ -159,9 +161,9 @@ def _render_svg_header(topology: Topology, width: str, height: str) -> str:
     )
 
 
-def _render_style_element(cell: int) -> str:
+def _render_style_element(cell_pixels: int) -> str:
     """Return the diagram's <style> element. It avoids CSS variables, which some SVG viewers do not support."""
-    digits = max(7.0, min(11.0, cell * 0.45))
+    digits = max(7.0, min(11.0, cell_pixels * 0.45))
     return (
         "<style>.pinfold-machine{max-width:100%;height:auto;font-size:11px;"
         "font-family:system-ui,-apple-system,'Segoe UI',Roboto,'DejaVu Sans',sans-serif}"
@@ -171,28 +173,28 @@ def _render_style_element(cell: int) -> str:
     )
 
 
-def _render_css_colour_rules(scheme: int) -> str:
+def _render_css_colour_rules(colour_scheme: int) -> str:
     scope = (".pinfold-machine",)
     frames = _build_css_selector(scope, ("socket", "die", "node"))
     return (
-        f"{_render_css_fill_rules(_FILLS, scope, scheme)}{frames}{{stroke:{_FRAMES[scheme]}}}"
-        f"{_render_css_border_rules(scope, scheme)}"
+        f"{_render_css_fill_rules(_FILLS, scope, colour_scheme)}{frames}{{stroke:{_FRAMES[colour_scheme]}}}"
+        f"{_render_css_border_rules(scope, colour_scheme)}"
     )
 
 
-def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
-    block = placed.block
+def _render_block(placed_block: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
+    block = placed_block.block
     name, fact = _format_block_heading(block)
-    yield f'<g transform="translate({placed.x:.1f} {placed.y:.1f})">'
+    yield f'<g transform="translate({placed_block.x:.1f} {placed_block.y:.1f})">'
     yield (
-        f'<rect class="{block.level.value}" width="{placed.width:.1f}" height="{placed.height:.1f}" rx="5">'
+        f'<rect class="{block.level.value}" width="{placed_block.width:.1f}" height="{placed_block.height:.1f}" rx="5">'
         f"<title>{escape(_format_block_tooltip(block))}</title></rect>"
         f'<text class="ink" x="8" y="13"><tspan class="name">{escape(name)}</tspan> '
         f'<tspan class="fact">{escape(fact)}</tspan></text>'
     )
-    for inner in placed.inner:
+    for inner in placed_block.inner:
         yield from _render_block(inner, cpus, owners)
-    for core in placed.cores:
+    for core in placed_block.cores:
         yield from _render_core(core, cpus, owners)
     yield "</g>"
 
@@ -315,7 +317,7 @@ def cell_size(cpus: int) -> int:
 
 
 def place(blocks: Sequence[Block], cell: int) -> tuple[tuple[PlacedBlock, ...], float, float]:
-    """Lay out the outermost blocks in a grid. Return them with the total width and height."""
+    """Lay out the diagram's outermost boxes, such as sockets, in a grid. Return them with the total width and height."""
     return _layout_grid([_layout_block(block, cell, MAX_WIDTH - 2 * PADDING) for block in blocks], MAX_WIDTH)
 
 
@@ -325,14 +327,14 @@ def _format_block_heading(block: Block) -> tuple[str, str]:
     return block.name, fact if block.whole else f"{fact} (partial)".strip()
 
 
-def _layout_block(block: Block, cell: int, max_width: float) -> PlacedBlock:
+def _layout_block(block: Block, cell_pixels: int, max_width: float) -> PlacedBlock:
     inner: tuple[PlacedBlock, ...] = ()
     cores: tuple[PlacedCore, ...] = ()
     if block.inner:
-        children = [_layout_block(child, cell, max_width - 2 * PADDING) for child in block.inner]
+        children = [_layout_block(child, cell_pixels, max_width - 2 * PADDING) for child in block.inner]
         inner, width, height = _layout_grid(children, max_width - 2 * PADDING)
     else:
-        cores, width, height = _layout_cores(block.cores, cell)
+        cores, width, height = _layout_cores(block.cores, cell_pixels)
     heading = len(" ".join(_format_block_heading(block))) * CHARACTER
     return PlacedBlock(
         x=0,
@@ -365,25 +367,28 @@ def _layout_grid(children: Sequence[PlacedBlock], max_width: float) -> tuple[tup
     return tuple(placed), sum(widths) + GAP * (columns - 1), max(0.0, y - GAP)
 
 
-def _layout_cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore, ...], float, float]:
-    """Lay out cores in a grid about twice as wide as high. Four or more SMT siblings take two rows."""
+def _layout_cores(cores: Sequence[CPUSet], cell_pixels: int) -> tuple[tuple[PlacedCore, ...], float, float]:
+    """Lay out cores in a grid about twice as wide as it is high. A core with four or more CPUs is drawn in two rows."""
     threads = max((len(core) for core in cores), default=1)
     columns = threads if threads < 4 else ceil(threads / 2)
-    width = columns * cell + 4
-    height = ceil(threads / columns) * cell + 4
+    width = columns * cell_pixels + 4
+    height = ceil(threads / columns) * cell_pixels + 4
     per_row = _choose_cores_per_row(len(cores), sqrt(len(cores) * 2 * height / width))
     placed = tuple(
-        PlacedCore((index % per_row) * (width + 3), (index // per_row) * (height + 3), core, columns, cell)
+        PlacedCore((index % per_row) * (width + 3), (index // per_row) * (height + 3), core, columns, cell_pixels)
         for index, core in enumerate(cores)
     )
     rows = ceil(len(cores) / per_row)
     return placed, per_row * (width + 3) - 3, rows * (height + 3) - 3
 
 
-def _choose_cores_per_row(count: int, ideal: float) -> int:
+def _choose_cores_per_row(core_count: int, ideal_per_row: float) -> int:
     """Choose the number of cores per row that leaves the fewest grid cells empty.
 
-    The result is between `ideal` and 1.7 times `ideal`.
+    The result is between `ideal_per_row` and 1.7 times `ideal_per_row`.
     """
-    least = max(1, round(ideal))
-    return min(range(least, max(least + 1, ceil(ideal * 1.7) + 1)), key=lambda per_row: (-count % per_row, per_row))
+    least = max(1, round(ideal_per_row))
+    return min(
+        range(least, max(least + 1, ceil(ideal_per_row * 1.7) + 1)),
+        key=lambda per_row: (-core_count % per_row, per_row),
+    )

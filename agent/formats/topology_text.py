@@ -49,7 +49,7 @@ _Layer = tuple[TreeLevel, Sequence[_CPUGroup]]
 
 
 def topology_blocks(topology: Topology) -> tuple[Block, ...]:
-    """Return the top-level blocks of the topology tree, ordered by lowest CPU. Each online CPU is in exactly one block."""
+    """Return the top level of the topology tree, usually the sockets, ordered by lowest CPU. Each online CPU appears once."""
     layers: list[_Layer] = [
         (TreeLevel.SOCKET, _group_cpus_by_socket(topology)),
         (TreeLevel.NUMA_NODE, _group_cpus_by_numa_node(topology)),
@@ -72,8 +72,8 @@ def topology_blocks(topology: Topology) -> tuple[Block, ...]:
 def _should_show_caches(topology: Topology) -> bool:
     """Return whether the tree should show last-level caches.
 
-    At least one cache must be shared by several cores. If a cache spans sockets, the kernel's data is unreliable and
-    no caches are shown.
+    Caches are shown if at least one is shared by several cores. They are hidden if any cache spans sockets, because
+    that indicates unreliable kernel data.
     """
     package = {cpu.id: cpu.package for cpu in topology.cpus}
     if any(len({package[cpu] for cpu in cache.cpus}) > 1 for cache in topology.llc):
@@ -102,7 +102,8 @@ def _build_block_tree(cpus: CPUSet, layers: Sequence[_Layer], cores: Sequence[CP
 def _group_cpus_by_socket(topology: Topology) -> list[_CPUGroup]:
     """Return one CPU group per socket.
 
-    A socket is numbered by its kernel ID, as in the policies. If those IDs are not unique, its lowest CPU ID is used.
+    Each socket is labelled with its kernel ID, as in the allocation policies. If the kernel's IDs are not unique, the
+    socket's lowest CPU ID is used instead.
     """
     ids = [package.id for package in topology.packages]
     unique = len(set(ids)) == len(ids) and all(package_id is not None and package_id >= 0 for package_id in ids)
@@ -161,7 +162,7 @@ _CPUS_WIDTH = 28  # a longer CPU list shifts only the details on its own line
 
 
 def render_text(topology: Topology) -> str:
-    """Render the summary, the tree, NUMA nodes without CPUs, distances and notes, with a final newline."""
+    """Render the text output of `pinfold topology`: a summary, the tree, CPU-less NUMA nodes, distances and notes."""
     sections = (
         _render_summary(topology),
         _render_tree(topology_blocks(topology)),

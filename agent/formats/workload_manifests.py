@@ -81,7 +81,7 @@ def _is_not_yet_applied(document: Mapping[str, object]) -> bool:
 
 
 def has_unknown_pods(document: Mapping[str, object]) -> bool:
-    """Return whether the document is an unapplied workload of an unsupported kind, such as a PyTorchJob."""
+    """Return whether the document is a workload of an unsupported kind, such as a PyTorchJob, that is not applied yet."""
     return _is_not_yet_applied(document) and has_pod_spec(document.get("spec"))
 
 
@@ -113,14 +113,18 @@ def parse_min_member(text: str) -> int | None:
 
 
 def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]:
-    """Yield a Pod object for each of the workload's concurrent pods, named NAME-0, NAME-1 and so on. Raises FieldError."""
+    """Yield a Pod object for each pod that the workload would run at the same time, named NAME-0, NAME-1 and so on.
+
+    Raises FieldError if the manifest is invalid.
+    """
     root, workload = Field(document), decode_workload(document)
     if workload.kind == "Pod":
         yield {**document, "metadata": {**dict(_iter_raw_map_entries(root.get("metadata"))), "name": workload.name}}
         return
     template = get_template_owner(root).get("spec")["template"]
     labels, annotations = (
-        _decode_string_map(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations")
+        _decode_string_map(template.get("metadata").get(key), max_value_length=None)
+        for key in ("labels", "annotations")
     )
     if QUEUE_LABEL in workload.labels:
         labels[QUEUE_LABEL] = workload.labels[QUEUE_LABEL]
@@ -143,5 +147,5 @@ def _iter_raw_map_entries(field: Field) -> Iterator[tuple[str, object]]:
     return ((key, each.value) for key, each in field.entries())
 
 
-def _decode_string_map(field: Field, prefix: str = "", limit: int | None = _MAX_TEXT) -> dict[str, str]:
-    return {key: each.text(limit) for key, each in field.entries(_MAX_ENTRIES) if key.startswith(prefix)}
+def _decode_string_map(field: Field, key_prefix: str = "", max_value_length: int | None = _MAX_TEXT) -> dict[str, str]:
+    return {key: each.text(max_value_length) for key, each in field.entries(_MAX_ENTRIES) if key.startswith(key_prefix)}
